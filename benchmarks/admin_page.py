@@ -15,7 +15,7 @@ from statistics import median
 import requests
 
 from benchmarks.processes import cpu_s
-from tests.browser.site.cluster import Sites
+from tests.system.browser.site.cluster import Sites
 
 UPDATES, LOADS = 300, 5
 INTERVAL_S = 2.0

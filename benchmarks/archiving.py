@@ -19,8 +19,8 @@ from statistics import median
 from benchmarks.processes import cpu_s
 from benchmarks.systems import SETTINGS
 from benchmarks.workloads import WORKLOADS
-from tests.harness import Cluster, Worker
-from tests.waiting import wait_until
+from tests.support.harness import Cluster, Worker
+from tests.support.waiting import wait_until
 
 CASES = (("create", 1), ("create", 6), ("atomic", 6))
 TURN_S = 4.2

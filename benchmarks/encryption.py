@@ -17,7 +17,7 @@ from statistics import quantiles
 
 from benchmarks.systems import SETTINGS
 from benchmarks.workloads import WORKLOADS
-from tests.harness import Cluster, Worker, encryption
+from tests.support.harness import Cluster, Worker, encryption
 
 SET_UPS = {"plain HTTP": None, "TLS": "", **{proxy: proxy for proxy in encryption.PROXIES}}
 PLACES = ("leader", "follower")

@@ -14,7 +14,7 @@ from pathlib import Path
 from statistics import median
 
 from benchmarks.systems import SETTINGS
-from tests.harness import Cluster
+from tests.support.harness import Cluster
 
 WORKLOADS = ("create", "update", "atomic")
 SUBSCRIBE = "from raftdjango.events import watch; watch(Item)"

@@ -16,7 +16,7 @@ from statistics import median
 
 from benchmarks.run import Writers
 from benchmarks.systems import RaftDjango
-from tests.waiting import wait_until
+from tests.support.waiting import wait_until
 
 WRITING_S, KILL_AFTER_S = 1.5, 0.75
 

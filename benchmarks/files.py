@@ -26,8 +26,8 @@ from statistics import median
 from benchmarks.processes import cpu_s, peak_memory, reset_peak_memory
 from benchmarks.systems import SETTINGS
 from benchmarks.workloads import WORKLOADS
-from tests.harness import Cluster
-from tests.waiting import wait_until
+from tests.support.harness import Cluster
+from tests.support.waiting import wait_until
 
 ROW_BYTES = 207
 """What a row takes in the file, with its entry in the index."""

@@ -15,12 +15,12 @@ from pathlib import Path
 from statistics import mean
 
 from benchmarks.processes import threads_cpu_s
-from tests.harness import ROOT, Cluster
+from tests.support.harness import ROOT, Cluster
 
 SETTLING_S = 8
 """New databases need a few seconds to reach the newest level, and to spread their leaders."""
 SETTINGS = """
-from tests.cluster.project.settings import *
+from tests.support.project.settings import *
 for n in range({count}):
     default = DATABASES["default"]
     DATABASES[f"idle{{n}}"] = default | {{"NAME": f"{{default['NAME']}}.{{n}}"}}

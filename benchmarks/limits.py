@@ -1,6 +1,6 @@
 """`python -m benchmarks.limits` measures the time and memory of one large transaction.
 
-A case is `KIND:ROWS` or `KIND:ROWS:ROW_BYTES`, with a kind from `tests/cluster/large.py`. Each case
+A case is `KIND:ROWS` or `KIND:ROWS:ROW_BYTES`, with a kind from `tests/system/cluster/large.py`. Each case
 runs on three new nodes, and with `--stock` also on stock SQLite.
 """
 
@@ -12,7 +12,7 @@ import time
 from pathlib import Path
 
 from benchmarks.processes import cpu_s, peak_memory, reset_peak_memory
-from tests.harness import Cluster, WorkerError
+from tests.support.harness import Cluster, WorkerError
 
 TIMEOUT_S = 3600
 GROWTH = [
@@ -36,7 +36,7 @@ HEAD = (
 def measure(case: str, folder: Path, *, stock: bool) -> str:
     """Return a row of the table. Memory is the peak above what the process had before."""
     kind, *numbers = case.split(":")
-    settings = "tests.cluster.project.large"
+    settings = "tests.system.cluster.settings.large"
     with Cluster(folder, django_settings=settings, COMMIT_TIMEOUT_S=TIMEOUT_S) as cluster:
         if stock:
             worker = cluster.worker("n1", STOCK_DATABASE=str(folder / "stock.sqlite3"))

@@ -22,7 +22,7 @@ from benchmarks.filling import begin_with, write_entries
 from benchmarks.run import Writers
 from benchmarks.systems import RaftDjango
 from benchmarks.workloads import WORKLOADS
-from tests.harness import Cluster
+from tests.support.harness import Cluster
 
 JOIN_S = 20.0
 """How long the writer goes on from when a machine begins to join; with a large database longer."""

@@ -27,7 +27,7 @@ from benchmarks.workloads import new_item
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from tests.harness import Cluster, Worker
+    from tests.support.harness import Cluster, Worker
 
 BACKEND = "raftdjango.backends.sqlite3"
 NEVER_BLIND = {f"{BACKEND}.planner.Planner._target_table": lambda *_: None}

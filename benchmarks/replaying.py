@@ -28,9 +28,9 @@ from raftdjango.entries import (
     row_digest,
 )
 from raftdjango.ops.as_of import now_ms
-from tests.applier.replica import sql
-from tests.archive.writing import ArchivedDatabase
-from tests.harness import Cluster
+from tests.raftdjango.applier.replica import sql
+from tests.support.archive.writing import ArchivedDatabase
+from tests.support.harness import Cluster
 
 DAY_MS, WRITES_A_DAY = 86_400_000, 1_000_000
 BATCH, SEGMENT = 100, 40_000

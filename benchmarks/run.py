@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from benchmarks.processes import cpu_s
 from benchmarks.systems import System
-from tests.harness import ROOT
+from tests.support.harness import ROOT
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -20,8 +20,8 @@ from typing import NamedTuple
 from benchmarks.processes import threads_cpu_s
 from benchmarks.systems import SETTINGS
 from benchmarks.workloads import WORKLOADS
-from tests.harness import ROOT, Cluster, free_ports
-from tests.waiting import wait_until
+from tests.support.harness import ROOT, Cluster, free_ports
+from tests.support.waiting import wait_until
 
 WRITES_PER_TURN = 50
 STARTING_S = 180

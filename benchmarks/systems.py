@@ -13,8 +13,8 @@ from abc import ABC, abstractmethod
 from pathlib import Path
 from typing import Any, ClassVar
 
-from tests.harness import ROOT, Cluster, Process, free_ports
-from tests.waiting import wait_until
+from tests.support.harness import ROOT, Cluster, Process, free_ports
+from tests.support.waiting import wait_until
 
 SETTINGS = "benchmarks.project.settings"
 

@@ -20,9 +20,9 @@ from celery import Celery
 from redis import Redis as Client
 
 from benchmarks.encryption import time_writes
-from tests.harness import Cluster
-from tests.tasks.brokers import Redis
-from tests.waiting import TIMEOUT_S, wait_until
+from tests.support.harness import Cluster
+from tests.support.waiting import TIMEOUT_S, wait_until
+from tests.system.celery.brokers import Redis
 
 __all__ = ["time_writes"]
 

@@ -16,7 +16,7 @@ from pathlib import Path
 from statistics import median
 
 from benchmarks.systems import RaftDjango, StockSQLite, System
-from tests.harness import ROOT
+from tests.support.harness import ROOT
 
 CASES = {
     "WritesRolledBack": "`TestCase`, 9 writes",

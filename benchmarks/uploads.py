@@ -7,7 +7,7 @@ import statistics
 import tempfile
 from pathlib import Path
 
-from tests.harness import Cluster
+from tests.support.harness import Cluster
 
 SIZES = {"100 KiB": (100 << 10, 20), "5 MiB": (5 << 20, 5)}
 """The bytes of each kind of file, and how many of them are timed."""
@@ -19,7 +19,7 @@ def main() -> None:
     largest = parser.parse_args().mebibytes
     with (
         tempfile.TemporaryDirectory(prefix="uploads-") as folder,
-        Cluster(Path(folder), django_settings="tests.files.settings") as cluster,
+        Cluster(Path(folder), django_settings="tests.system.files.settings") as cluster,
     ):
         cluster.start()
         worker = cluster.worker(cluster.followers()[0])

@@ -16,8 +16,8 @@ import hypothesis
 import pytest
 from django.apps import apps
 
-from tests.flushing import quick_flush
-from tests.needs import find
+from tests.support.flushing import quick_flush
+from tests.support.needs import find
 
 __all__ = ["quick_flush"]
 

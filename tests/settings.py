@@ -26,7 +26,7 @@ INSTALLED_APPS = [
     "django_celery_results",
     "raftdjango",
     "raftdjango.celery",
-    "tests.backend",
+    "tests.support.backend",
     "demo_site.booking",
 ]
 MIDDLEWARE = [

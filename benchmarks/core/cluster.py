@@ -22,7 +22,7 @@ def log_of(count: int, size: int = 100) -> MemoryLog:
 class Cluster:
     """Every effect is carried out at once; `applied` counts entries on all members.
 
-    It has no use for the driver of `tests/core`, whose records would cost a quarter of the rate of single entries.
+    It has no use for the driver of `tests/support/core`, whose records would cost a quarter of the rate of single entries.
     """
 
     def __init__(self, members: int, *, log_length: int = 0, codec: bool = True) -> None:

@@ -23,7 +23,7 @@ from typing import NamedTuple
 
 from benchmarks.processes import cpu_s
 from benchmarks.systems import StockSQLite, manage
-from tests.harness import ROOT, Cluster
+from tests.support.harness import ROOT, Cluster
 
 SETTINGS = "benchmarks.migrating.settings"
 MIGRATIONS = ("0002_alter_field", "0003_foreign_key_and_index", "0004_update")

@@ -28,8 +28,8 @@ from benchmarks.pages.report import RESULTS, tables
 from benchmarks.pages.results import Results, Run
 from benchmarks.pages.sites import MACHINES, SITES, RaftDjango, Setup, Sharded, Site
 from benchmarks.pages.users import HOT_PRODUCT
-from tests.harness import ROOT
-from tests.harness.releases import unpack
+from tests.support.harness import ROOT
+from tests.support.harness.releases import unpack
 
 WORKLOADS = [*ALONE, "checkouts:6", "checkouts:24", "hot:6", "mix:6"]
 

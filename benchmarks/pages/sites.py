@@ -17,8 +17,8 @@ from typing import Any
 
 from benchmarks import systems
 from benchmarks.pages.network import HOST, Network
-from tests.harness import ROOT, Cluster
-from tests.waiting import wait_until
+from tests.support.harness import ROOT, Cluster
+from tests.support.waiting import wait_until
 
 MACHINES = ("n1", "n2", "n3")
 PROJECT = Path(__file__).with_name("project")

@@ -3,7 +3,7 @@
 A feature's patches are made once the project needs it, and only if Django has all its names.
 Otherwise `checks/django_internals.py` says what is lost. So no module that `django.setup()` imports
 may look up a feature's name while it is being imported. docs/ref/django.md lists the patches, and
-tests/operator/test_django_internals.py holds the code and that page to this table.
+tests/raftdjango/patches/test_table.py holds the code and that page to this table.
 
 A name is written in one of two ways, both without the leading `django.`:
 

@@ -6,7 +6,7 @@ while the other holds the GIL and waits for the mutex. So every call that may re
 or sets a callback, takes this connection's lock first.
 
 The class also refuses those methods of the driver that would write past the guard and the journal.
-`tests/backend/test_driver_methods.py` lists every method, and why it is safe.
+`tests/raftdjango/backends/sqlite3/test_connection.py` lists every method, and why it is safe.
 """
 
 from __future__ import annotations

@@ -1,7 +1,0 @@
-"""The original migrations, together with the squashed one that replaces them."""
-
-from __future__ import annotations
-
-from tests.cluster.evolving import migrations
-
-__path__ += migrations.__path__

@@ -1,7 +1,0 @@
-"""The cluster tests' settings, in which Django's own applications have their migrations."""
-
-from __future__ import annotations
-
-from tests.cluster.project.settings import *  # noqa: F403
-
-MIGRATION_MODULES = {}

@@ -1,5 +1,0 @@
-"""The settings with shards, whose uploaded files are in the database `files`."""
-
-from tests.shards.site.settings import *  # noqa: F403
-
-STORAGES["default"] = {"BACKEND": "raftdjango.storage.ReplicatedStorage"}  # noqa: F405

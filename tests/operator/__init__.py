@@ -1,1 +1,0 @@
-"""Checks, commands and the admin page: what an operator meets."""

@@ -1,0 +1,31 @@
+"""All edits that make a mistake, in the order of `MISTAKES`."""
+
+from __future__ import annotations
+
+from tests.raftcore.mutants import (
+    compaction,
+    early_commit,
+    membership,
+    protocol,
+    reads,
+    sequences,
+    snapshots,
+    storage,
+)
+
+MUTANTS = tuple(
+    sorted(
+        (
+            *protocol.SIMULATED,
+            *protocol.TESTED,
+            *sequences.TESTED,
+            *membership.TESTED,
+            *reads.TESTED,
+            *snapshots.TESTED,
+            *compaction.TESTED,
+            *storage.TESTED,
+            *early_commit.TESTED,
+        ),
+        key=lambda mutant: mutant.item or 1000,
+    )
+)

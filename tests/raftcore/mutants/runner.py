@@ -1,0 +1,142 @@
+"""Makes a copy of `raftcore` with one mistake in it, and tests and simulates that."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from tests import ROOT
+from tests.raftcore.mutants.mutant import Mutant
+
+SUITE = "tests/raftcore"
+"""A mutant names its tests relative to this directory."""
+_IGNORED = (
+    # These test the repository's files, which a mutant's copy does not have.
+    "test_guide.py",
+    "test_paper_map.py",
+    "test_purity.py",
+    # The simulator is run separately, and no mutant changes the decoders or the stream.
+    "test_simulation.py",
+    "fuzz",
+    "mutants",
+    "snapshot_stream",
+)
+_STORAGE = "storage"
+"""The tests of the storage are slow, so they run only for a mutant that changes it."""
+_PLUGINS_OFF = ("django", "randomly", "xdist", "cacheprovider", "playwright", "base_url")
+_CACHES = shutil.ignore_patterns("__pycache__")
+_SIMULATION = """
+import json, sys
+sys.path[:0] = [sys.argv[1], sys.argv[2]]
+import raftcore
+assert raftcore.__file__.startswith(sys.argv[1]), raftcore.__file__
+from tests.support.simulated_core.run import SimulationFailed, run
+failures = []
+for seed in range(int(sys.argv[3])):
+    try:
+        run(seed)
+    except SimulationFailed as failed:
+        failures.append((seed, f"{type(failed.cause).__name__}: {failed.cause}"))
+        if sys.argv[4] == "first":
+            break
+print(json.dumps(failures))
+"""
+_TESTING = """
+import sys
+import pytest, raftcore
+assert raftcore.__file__.startswith(sys.argv[1]), raftcore.__file__
+sys.exit(pytest.main(sys.argv[2:]))
+"""
+
+
+def edited(mutant: Mutant) -> dict[str, str]:
+    """The changed files' text."""
+    texts: dict[str, str] = {}
+    for file, before, after in mutant.edits:
+        text = texts.get(file) or (ROOT / "raftcore" / file).read_text()
+        if text.count(before) != 1:
+            raise LookupError(f"{mutant.name!r} no longer fits {file}: adapt it to the code")
+        texts[file] = text.replace(before, after)
+    return texts
+
+
+@contextmanager
+def _copy(mutant: Mutant) -> Iterator[Path]:
+    """A folder with `raftcore` as the mutant has it."""
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        shutil.copytree(ROOT / "raftcore", folder / "raftcore", ignore=_CACHES)
+        for file, text in edited(mutant).items():
+            (folder / "raftcore" / file).write_text(text)
+        yield folder
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """Which seeds noticed, and how."""
+
+    failures: tuple[tuple[int, str], ...]
+
+
+def simulate(mutant: Mutant, seeds: int, *, first_only: bool) -> Verdict:
+    """Run seeds against the mutant."""
+    with _copy(mutant) as folder:
+        done = subprocess.run(
+            [
+                *(sys.executable, "-c", _SIMULATION, str(folder), str(ROOT), str(seeds)),
+                "first" if first_only else "all",
+            ],
+            cwd=folder,
+            check=False,
+            capture_output=True,
+            text=True,
+        )
+        if done.returncode:
+            raise RuntimeError(f"{mutant.name!r} cannot be simulated:\n{done.stderr}")
+        return Verdict(tuple((seed, cause) for seed, cause in json.loads(done.stdout)))
+
+
+def failing_tests(
+    mutant: Mutant, files: tuple[str, ...] = (), *, first_only: bool
+) -> tuple[str, ...]:
+    """The tests that fail with the mutant: of these files, or of all of `SUITE`."""
+    with _copy(mutant) as folder:
+        ignored = _IGNORED
+        if not any(file.startswith(f"{_STORAGE}/") for file, _, _ in mutant.edits):
+            ignored += (_STORAGE,)
+        for directory in (SUITE, "tests/support"):
+            shutil.copytree(ROOT / directory, folder / directory, ignore=_CACHES)
+        for file in ("__init__.py", "conftest.py"):
+            shutil.copy(ROOT / "tests" / file, folder / "tests" / file)
+        # None of the project's own settings, among them Django's. A mistake may make a test hang.
+        (folder / "pytest.ini").write_text("[pytest]\ntimeout = 180\n")
+        done = subprocess.run(
+            [
+                *(sys.executable, "-c", _TESTING, str(folder), "-q", "--tb=no", "-rfE"),
+                *(f"-pno:{plugin}" for plugin in _PLUGINS_OFF),
+                *(f"--ignore={SUITE}/{name}" for name in ignored),
+                *(["-x"] if first_only else []),
+                *(f"{SUITE}/{file}" for file in files or [""]),
+            ],
+            cwd=folder,
+            env=os.environ | {"HYPOTHESIS_STORAGE_DIRECTORY": str(folder / "examples")},
+            check=False,
+            capture_output=True,
+            text=True,
+        )
+    if done.returncode not in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED):
+        raise RuntimeError(f"{mutant.name!r} cannot be tested:\n{done.stdout}{done.stderr}")
+    return tuple(
+        re.findall(rf"^(?:FAILED|ERROR) {SUITE}/(.*?)(?: - .*)?$", done.stdout, re.MULTILINE)
+    )

@@ -1,0 +1,94 @@
+"""A leader sends at once what a commit or a client waits for, and the rest once in an interval."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftcore import AddLearner
+from raftcore.messages import AppendEntries, ReadIndex
+from tests.support.core.cluster import acknowledge, leader
+
+GATHER_MS = 20
+
+
+def sent(node, to):
+    """Of each message, its entries and the commit index that it tells."""
+    return [
+        ([entry.index for entry in message.entries], message.leader_commit)
+        for message in node.take(AppendEntries, to)
+    ]
+
+
+def batching(voters="abc"):
+    """A leader whose followers have answered entry 2 in the order of their names."""
+    node = leader(voters=voters, gather_ms=GATHER_MS)
+    node.tick(node.now_ms + GATHER_MS)
+    node.propose(b"x")
+    for follower in voters[1:]:
+        assert sent(node, follower) == [([2], 1)], "after a pause all get it at once"
+        acknowledge(node, follower)
+    return node
+
+
+def commit(node, follower):
+    index, _ = node.propose(b"x")
+    acknowledge(node, follower)
+    assert node.core.commit_index == index
+
+
+@pytest.mark.parametrize(("voters", "quick"), [("ab", "b"), ("abc", "b"), ("abcde", "bc")])
+def test_entries_go_at_once_to_the_quickest_majority_alone(voters, quick):
+    node = batching(voters)
+    node.propose(b"x")
+    assert "".join(each for each in voters[1:] if sent(node, each)) == quick
+
+
+def test_all_get_everything_within_the_interval():
+    node = batching()
+    began_ms = node.now_ms
+    commit(node, "b")
+    commit(node, "b")
+    assert sent(node, "b") == [([3], 1), ([4], 1)]
+    node.tick()
+    assert node.now_ms <= began_ms + GATHER_MS
+    assert (sent(node, "b"), sent(node, "c")) == ([([], 4)], [([3, 4], 4)])
+
+
+def test_another_follower_takes_the_place_of_a_quick_one_that_fails():
+    node = batching()
+    node.propose(b"x")
+    node.tick()
+    assert sent(node, "c") == [([3], 2)]
+    acknowledge(node, "c")
+    node.propose(b"x")
+    assert sent(node, "c") == [([4], 2)]
+
+
+@pytest.mark.parametrize(
+    "reason",
+    [
+        pytest.param(lambda core, now: core.hurry("c", now), id="hurry"),
+        pytest.param(lambda core, now: core.transfer_leadership("c", now), id="transfer"),
+        pytest.param(
+            lambda core, now: core.receive(ReadIndex(core.current_term, "c", 1), now), id="read"
+        ),
+    ],
+)
+def test_nothing_is_held_back_that_is_waited_for(reason):
+    node = batching()
+    commit(node, "b")
+    node.call(reason)
+    assert sent(node, "c") == [([3], 3)]
+
+
+def test_a_membership_comes_with_the_present_commit_index():
+    node = batching()
+    node.call(lambda core, now: core.change_membership([AddLearner("d")], now))
+    assert sent(node, "b") == sent(node, "c") == [([3], 2)]
+
+
+def test_an_idle_leader_wakes_for_heartbeats_alone():
+    node = batching()
+    node.tick()
+    node.tick()
+    assert node.core.next_timer() > node.now_ms + GATHER_MS

@@ -1,0 +1,68 @@
+"""The simulator, on as many seeds as a test run can bear; `make soak` runs more."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.simulated_core.batch import run_batch
+from tests.support.simulated_core.churn import MACHINES_MAX
+from tests.support.simulated_core.run import run
+
+SEEDS = int(os.environ.get("RAFT_SIM_SEEDS", "160"))
+RARE_SEEDS = (228,)
+"""Under these happens what is too rare for the first 160."""
+RECORDED_SEEDS = (1, 24, 37)
+RECORDED = (
+    "conflicting suffix replaced",
+    "crash between log and state machine",
+    "follower commits before its leader",
+    "joint membership",
+    "leadership handed over",
+    "read served by a follower",
+    "snapshot installed by a witness",
+    "snapshot taken",
+)
+"""What happens under those seeds, taken together."""
+
+
+def test_every_promise_holds_under_every_fault() -> None:
+    summary = run_batch(0, SEEDS)
+    assert not summary.failure, summary.failure
+    for seed in RARE_SEEDS:
+        summary.coverage.update(run(seed).coverage)
+    assert summary.missing == [], "these never happened, so nothing is known about them"
+
+
+@pytest.mark.parametrize("seed", [29, 73], ids=["in memory", "on files"])
+def test_the_same_seed_gives_the_same_run(seed: int) -> None:
+    # To the last message, whatever order sets and dictionaries of strings would have.
+    program = f"from tests.support.simulated_core.run import run; print(run({seed}, trace_length=1 << 30))"
+    told = {
+        subprocess.run(
+            [sys.executable, "-c", program],
+            env={**os.environ, "PYTHONHASHSEED": hash_seed},
+            check=True,
+            capture_output=True,
+            text=True,
+        ).stdout
+        for hash_seed in ("1", "2")
+    }
+    assert len(told) == 1
+    result = run(seed, trace_length=1 << 30)
+    assert f"digest={result.digest}," in told.copy().pop()
+    assert f"trace={result.trace})" in told.pop()
+
+
+def test_all_that_a_cluster_does_can_be_run_again_from_its_traces() -> None:
+    names = frozenset(f"n{number}" for number in range(MACHINES_MAX))
+    coverage = [run(seed, recorded=names).coverage for seed in RECORDED_SEEDS]
+    assert all(each["trace run again"] >= 3 for each in coverage)
+    assert [what for what in RECORDED if not any(each[what] for each in coverage)] == []
+
+
+def test_different_seeds_give_different_runs() -> None:
+    assert len({run(seed).digest for seed in (73, 75, 81)}) == 3

@@ -1,0 +1,362 @@
+"""The admin's cluster page, with made-up answers. `tests/system/browser` has it on real nodes."""
+
+from __future__ import annotations
+
+import itertools
+import re
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+from unittest import mock
+
+import pytest
+from django.conf.urls.i18n import i18n_patterns
+from django.contrib import admin
+from django.contrib.admin.models import LogEntry
+from django.contrib.auth.models import Permission, User
+from django.db import connection, connections
+from django.http import HttpResponse
+from django.template.loader import render_to_string
+from django.test import RequestFactory, TestCase, TransactionTestCase, override_settings
+from django.urls import path, re_path
+
+from raftdjango.admin import log, picture
+from raftdjango.client.consistency_scopes import in_force
+from raftdjango.conf import get_settings
+from raftdjango.consistency.cluster_page import is_for_cluster_page
+from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
+from raftdjango.node.status.audit_trail.files import new_event
+from raftdjango.node.status.reports import unreported
+from raftdjango.node.status.summary import summarize
+from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.overview import Overview
+from raftdjango.ops.verbs import OPERATIONS
+from raftdjango.ops.verbs.operation import Outcome
+from raftdjango.wire.status import MemberState
+from tests.raftdjango.ops.databases import cluster_database, rows
+from tests.support.fake_status import LEADER_STATUS
+
+PAGE = "/admin/raftdjango/cluster/"
+VERSIONS = {"raftdjango": "0.1.0", "Django": "5.2.1", "Python": "3.11.2", "SQLite": "3.40.1"}
+
+
+def member(name: str, **facts: Any) -> dict[str, Any]:
+    return unreported(MemberState.UP) | {
+        "id": name,
+        "member": name,
+        "address": f"http://{name}:7001",
+        "role": "leader" if name == "n1" else "follower",
+        "voter": True,
+        "wanted": "voter",
+        "match_index": 123456,
+        "lag": 0,
+        "last_contact_ms": 10,
+        "versions": VERSIONS,
+        **facts,
+    }
+
+
+def status(*members: dict[str, Any], **facts: Any) -> dict[str, Any]:
+    """Return the status of n1, n2 and n3, which are up unless `members` has another row."""
+    by_name = {row["id"]: row for row in [*map(member, ("n1", "n2", "n3")), *members]}
+    made = {**LEADER_STATUS, "group": "default", "level": 8, "ready": True, "expected": {}}
+    made |= {"members": list(by_name.values()), **facts}
+    return made | {"health": summarize(made)}
+
+
+@contextmanager
+def cluster_is(default: dict[str, Any], local_problem: str = "") -> Iterator[None]:
+    """Have the page find this status for `default`, and a healthy one for `other`."""
+
+    def overview(alias: str) -> Overview:
+        if alias == "default":
+            return Overview(alias, default, "n1", local_problem)
+        return Overview(alias, status(), "n1")
+
+    with (
+        mock.patch("raftdjango.admin.get_overview", overview),
+        mock.patch("raftdjango.admin.context.get_overview", overview),
+        mock.patch("raftdjango.admin.context.activity_context", return_value={}),
+    ):
+        yield
+
+
+def text_of(html: str) -> str:
+    return re.sub(r"\s+", " ", re.sub(r"<[^>]*>", " ", html))
+
+
+class OperatorTestCase(TestCase):
+    permissions = ("view_cluster",)
+
+    def setUp(self) -> None:
+        self.user = User.objects.create_user("olivia", is_staff=True)
+        self.allow(*self.permissions)
+        self.client.force_login(self.user)
+        self.enterContext(cluster_is(status()))
+
+    def allow(self, *names: str) -> None:
+        self.user.user_permissions.set(Permission.objects.filter(codename__in=names))
+
+    def page(self, shown: dict[str, Any], local_problem: str = "") -> str:
+        """Return the page of the database `default`."""
+        with cluster_is(shown, local_problem):
+            response = self.client.get(PAGE, {"database": "default"})
+        assert response.status_code == 200
+        return response.content.decode()
+
+
+class PageTests(OperatorTestCase):
+    def test_the_health_comes_first(self) -> None:
+        text = text_of(self.page(status(member("n2", state="down"), member("n3", state="unknown"))))
+        order = ["Degraded: n2 is down.", "n3 has not been heard", "Round trip", "Last backup"]
+        assert sorted(order, key=text.index) == order
+        assert text.count("n2 is down.") == 1
+
+    def test_an_alarm_names_its_entry_of_the_manual(self) -> None:
+        assert "docs/troubleshooting.md#down" in self.page(status(member("n2", state="down")))
+
+    def test_the_facts_of_a_member(self) -> None:
+        sizes = {"database_bytes": 5 << 20, "log_bytes": 32 << 20, "free_bytes": 0}
+        since = time.time() - 600  # noqa: TID251
+        row = member("n2", lag=170, round_trip_ms=0.4, uptime_s=3 * 86400, since=since, **sizes)
+        text = text_of(self.page(status(row)))
+        assert (
+            "up for 10 min Lag 170 entries Round trip 0.4 ms Uptime 3 days Data 5.0 MB "
+            "Log 32.0 MB Free disk 0 bytes"
+        ) in text
+        assert re.search(r"Lag 0 entries Round trip \W Uptime \W Data \W Log \W ", text)
+        assert "Terms and indexes Term 7 Commit index 123456" in text
+
+    def test_versions_are_marked_unless_most_members_share_them(self) -> None:
+        newer = member("n2", versions=VERSIONS | {"Django": "6.1"})
+        marked = re.compile("<mark>(.*?) .differs.</mark>").findall
+        assert marked(self.page(status(newer))) == ["Django 6.1"]
+        silent = member("n3", versions={})
+        assert marked(self.page(status(newer, silent))) == ["Django 5.2.1", "Django 6.1"]
+
+    def test_what_is_worth_knowing_besides_the_health(self) -> None:
+        shown = status(healed="healed its log", log_held_up_by=["n3"])
+        text = text_of(self.page(shown, "Its raftnode had to end."))
+        assert "part of it is kept for n3" in text
+        assert "n1 has healed its log" in text
+        assert "Its raftnode had to end." in text
+
+    def test_the_archive_is_shown_if_there_is_one(self) -> None:
+        archive = dict.fromkeys(("oldest_time", "complete_since", "writer"))
+        shown = status(archive=archive | {"lag_s": 3, "error": ""})
+        assert "Archive no moment yet, 3 s behind." in text_of(self.page(shown))
+        assert "Archive" not in self.page(status())
+
+    def test_names_and_messages_stay_text(self) -> None:
+        self.allow("change_cluster")
+        bad = '"><u>'
+        problems = [{"code": "", "text": bad, "next_step": bad}]
+        row = member(bad, state="differs", reason=bad, problems=problems, versions={bad: bad})
+        last = {"time": 1, "node": bad, "text": bad}
+        shown = status(row, expected={f"{bad}2": bad}, healed=bad, last_backup=last, group=bad)
+        events = [new_event("backup", bad, bad, asked_by=bad)] * 10
+        with mock.patch("raftdjango.admin.context.read_audit_trail", return_value=events):
+            pages = [self.page(shown, bad)]
+        with cluster_is(shown):
+            query = {"verb": "resync", "alias": "default", "node": bad}
+            pages.append(self.client.get(PAGE, query).content.decode())
+            pages.append(self.client.get(PAGE).content.decode())
+        for html in pages:
+            assert "<u>" not in html
+            assert "&lt;u&gt;" in html
+
+    @override_settings(LANGUAGE_CODE="de", USE_THOUSAND_SEPARATOR=True)
+    def test_coordinates_are_not_localized(self) -> None:
+        html = self.page(status(*(member(f"m{number}") for number in range(40))))
+        assert re.search(r"translate\(-?\d{4} ", html)
+        assert not re.search(r"translate\(-?\d+\.", html)
+
+    def test_the_nonce_is_passed_on(self) -> None:
+        html = render_to_string("admin/raftdjango/cluster.html", {"csp_nonce": "abc"})
+        tags = re.findall(r"<[^<]*static/raftdjango/[^>]*>", html)
+        assert len(tags) == 3
+        assert all('nonce="abc"' in tag for tag in tags)
+
+    def test_the_page_needs_a_permission(self) -> None:
+        assert "raftdjango/cluster" in self.client.get("/admin/").content.decode()
+        assert "?verb=" not in self.page(status())
+        self.allow()
+        assert "raftdjango/cluster" not in self.client.get("/admin/").content.decode()
+        assert {self.client.get(url).status_code for url in (PAGE, f"{PAGE}?live")} == {403}
+        self.client.logout()
+        assert {self.client.get(url).status_code for url in (PAGE, f"{PAGE}?live")} == {302}
+
+    def test_there_is_no_page_of_a_single_object(self) -> None:
+        assert self.client.get(f"{PAGE}1/change/").status_code == 404
+        assert self.client.get(f"{PAGE}add/").status_code == 404
+        assert self.client.get(PAGE, {"database": "plain"}).status_code == 404
+
+
+class ProjectTests(TestCase):
+    databases = frozenset({"default", "other"})
+
+    def test_a_project_can_visit_the_page_in_its_own_tests(self) -> None:
+        self.client.force_login(User.objects.create_superuser("olivia"))
+        self.assertContains(self.client.get(PAGE), "raft-summary", count=1)
+
+
+class ActionTests(OperatorTestCase):
+    permissions = ("change_cluster",)
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.carry_out = mock.Mock(return_value="It is done.")
+        for each in OPERATIONS:
+            if each.button and each.verb != "backup":
+                self.enterContext(
+                    mock.patch.object(each, "run_in_admin", lambda it: Outcome(self.carry_out(it)))
+                )
+        self.logged = self.enterContext(mock.patch("raftdjango.admin.log_action"))
+
+    def post(self, **fields: str) -> Any:
+        return self.client.post(PAGE, {"alias": "default", "node": "n2", **fields}, follow=True)
+
+    def test_an_action_needs_its_permission_and_a_known_verb_and_alias(self) -> None:
+        for fields in (
+            *({"verb": verb} for verb in ("propose", "restore", "")),
+            {"verb": "verify", "alias": "plain"},
+        ):
+            assert self.post(**fields, sure="yes").status_code == 403
+        self.allow("view_cluster", "backup_cluster")
+        assert self.post(verb="transfer").status_code == 403
+        assert self.client.get(PAGE, {"verb": "verify", "alias": "default"}).status_code == 403
+        assert not self.carry_out.called
+
+    def test_a_link_only_asks(self) -> None:
+        query = {"verb": "transfer", "alias": "default", "node": "n2", "sure": "yes"}
+        self.assertContains(self.client.get(PAGE, query), "n2 becomes the leader")
+        assert not self.carry_out.called
+
+    def test_a_post_needs_sure_for_what_cannot_be_undone(self) -> None:
+        self.assertContains(self.post(verb="remove"), "This cannot be undone.")
+        assert not self.carry_out.called
+        self.assertContains(self.post(verb="remove", sure="yes"), "It is done.")
+        self.assertContains(self.post(verb="transfer"), "It is done.")
+        asked_by = f"olivia in the admin of {get_settings().node_id}"
+        assert [
+            (each.verb, each.alias, each.options.node, each.options.asked_by)
+            for (each,), _ in self.carry_out.call_args_list
+        ] == [(verb, "default", "n2", asked_by) for verb in ("remove", "transfer")]
+
+    def test_a_form_needs_sure_and_keeps_what_was_typed_after_a_refusal(self) -> None:
+        typed = {"verb": "add", "node": "", "name": " n4 ", "url": "http://n4"}
+        self.assertContains(self.post(**typed), 'name="name" value="n4"')
+        assert not self.carry_out.called
+        self.carry_out.side_effect = CommandRefused("Not now.")
+        self.assertContains(self.post(**typed, sure="yes"), 'name="url" value="http://n4"')
+        options = self.carry_out.call_args.args[0].options
+        assert (options.node, options.url) == ("n4", "http://n4")
+        self.logged.assert_called_once_with(
+            self.user, "add", "2 databases", "n4", "Not now.", has_failed=True
+        )
+
+    def test_an_action_that_is_no_longer_offered(self) -> None:
+        self.assertContains(self.post(verb="replace"), "not possible at the moment")
+
+    def test_a_rejection_names_the_entry_that_the_operator_has_seen(self) -> None:
+        stuck = {"index": 1234, "tables": ["shop_item"], "members": {"n1": "failed"}}
+        with cluster_is(status(stuck_entry=stuck)):
+            self.assertContains(self.post(verb="reject", node=""), 'name="index" value="1234"')
+            self.post(verb="reject", node="", index="1234", sure="yes")
+        assert self.carry_out.call_args.args[0].options.index == "1234"
+
+    def test_an_action_runs_outside_of_the_transaction_of_atomic_requests(self) -> None:
+        outside = len(connection.atomic_blocks)
+        self.carry_out.side_effect = lambda *_, **__: f"{len(connection.atomic_blocks)} blocks"
+        with mock.patch.dict(connections.settings["default"], ATOMIC_REQUESTS=True):
+            self.assertContains(self.post(verb="transfer"), f"{outside} blocks")
+
+    @override_settings(MESSAGE_STORAGE="django.contrib.messages.storage.session.SessionStorage")
+    def test_the_result_needs_no_session_and_outlasts_an_update(self) -> None:
+        self.client.post(PAGE, {"verb": "verify", "alias": "default"})
+        self.client.get(f"{PAGE}?live")
+        self.assertContains(self.client.get(PAGE), "It is done.")
+
+    def test_a_refusal_is_shown_and_logged(self) -> None:
+        self.carry_out.side_effect = CommandRefused("Not now.")
+        self.assertContains(self.post(verb="transfer"), '<li class="error">Not now.</li>')
+        self.logged.assert_called_once_with(
+            self.user, "transfer", "default", "n2", "Not now.", has_failed=True
+        )
+
+    def test_a_backup_has_a_permission_of_its_own(self) -> None:
+        assert self.post(verb="backup").status_code == 403
+        self.allow("view_cluster", "backup_cluster")
+        noted = self.enterContext(mock.patch("raftdjango.ops.verbs.backups.note_backup"))
+        database = cluster_database(Path(self.enterContext(TemporaryDirectory())) / "db")
+        with mock.patch("raftdjango.ops.verbs.backups.database_path", lambda alias: database):
+            answer = self.post(verb="backup")
+            with mock.patch("raftdjango.ops.verbs.backups.DOWNLOAD_BYTES_MAX", 1000):
+                self.assertContains(self.post(verb="backup"), "raftctl backup FILE")
+                assert "verb=backup" not in self.page(status())
+        assert 'filename="default-7.sqlite3"' in answer["Content-Disposition"]
+        copy = database.with_name("copy")
+        copy.write_bytes(b"".join(answer.streaming_content))
+        assert rows(copy, "SELECT id FROM shop_item") == [(1,), (2,)]
+        assert noted.call_count == 1
+
+
+class LogTests(TransactionTestCase):
+    def test_the_line_is_written_once_however_many_attempts_fail(self) -> None:
+        user, save = User.objects.create_user("olivia"), LogEntry.objects.get_or_create
+        attempts: list[bool] = []
+
+        def attempt(**line: Any) -> None:
+            if not attempts:
+                attempts.append(False)
+                raise ClusterUnavailable("Nothing was written.")
+            attempts.append(save(**line)[1])
+            if len(attempts) == 2:
+                raise CommitUncertain("It may have been written.")
+
+        with (
+            mock.patch.object(LogEntry.objects, "get_or_create", attempt),
+            mock.patch.multiple(log, PAUSE_S=0, WAIT_S=180),
+        ):
+            assert log.log_action(user, "resync", "default", "n2", "Done.", has_failed=False)
+        assert attempts == [False, True, False]
+        line = LogEntry.objects.get()
+        assert (line.object_repr, line.get_change_message()) == ("resync n2 (default)", "Done.")
+
+
+def level_in_force(request: Any) -> HttpResponse:
+    return HttpResponse("fresh" if in_force("default") else "local")
+
+
+urlpatterns = [
+    *i18n_patterns(path("backstage/", admin.site.urls)),
+    path("like/raftdjango/cluster/", level_in_force, name="raftdjango_cluster_changelist"),
+    re_path("", level_in_force),
+]
+
+
+@override_settings(ROOT_URLCONF=__name__, RAFTDJANGO={"DEFAULT_CONSISTENCY": "linearizable"})
+class ExemptionTests(TestCase):
+    def test_the_page_is_known_under_any_prefix_and_language(self) -> None:
+        assert is_for_cluster_page(RequestFactory().get("/de/backstage/raftdjango/cluster/"))
+
+    def test_no_other_view_is_exempt(self) -> None:
+        assert self.client.get("/wiki/raftdjango/cluster/").content == b"fresh"
+        assert self.client.get("/like/raftdjango/cluster/").content == b"local"
+
+    async def test_under_asgi(self) -> None:
+        assert (await self.async_client.get("/wiki/raftdjango/cluster/")).content == b"fresh"
+        assert (await self.async_client.get("/like/raftdjango/cluster/")).content == b"local"
+
+
+@pytest.mark.parametrize("count", range(16))
+def test_no_members_overlap_in_the_picture(count: int) -> None:
+    drawn = picture.draw([{"leads": place == 0} for place in range(count)])
+    assert len(drawn["boxes"]) == count
+    assert len(drawn["lines"]) == max(count - 1, 0)
+    for one, other in itertools.combinations(drawn["boxes"], 2):
+        apart_x, apart_y = abs(one["x"] - other["x"]), abs(one["y"] - other["y"])
+        assert apart_x > picture.BOX_WIDTH or apart_y > picture.BOX_HEIGHT + picture.MARGIN

@@ -1,0 +1,82 @@
+"""Wrong passwords are limited and logged, and monitoring has a token."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import requests
+from django.contrib.auth.models import User
+
+from raftdjango.node.link.http.wrong_logins import WINDOW_S, WRONG_MAX, WrongLogins
+from tests.support.peers.callers import Caller, refusal, still_serves, with_node
+from tests.support.peers.nodes import Node
+from tests.support.waiting import TIMEOUT_S
+
+TOKEN = "what-monitoring-sends"
+
+
+def get(node: Node, path: str = "metrics", token: str | None = None, **more: Any) -> Any:
+    headers = {} if token is None else {"Authorization": f"Bearer {token}"}
+    return requests.get(f"{node.url}/raft/v1/{path}", headers=headers, timeout=TIMEOUT_S, **more)
+
+
+def test_wrong_passwords_are_logged_and_then_no_longer_checked(
+    monkeypatch: pytest.MonkeyPatch, caplog: Any
+) -> None:
+    checked = []
+
+    def authenticate(*, request: Any, username: str, password: str) -> User | None:
+        checked.append(password)
+        return User(username=username, is_staff=True) if password == "right" else None
+
+    monkeypatch.setattr("rest_framework.authentication.authenticate", authenticate)
+
+    def scenario(n2: Node, n1: Caller) -> None:
+        n2.server.wrong_logins = WrongLogins(lambda: 0)
+        for _ in range(WRONG_MAX):
+            assert get(n2, auth=("boss", "right")).status_code == 200
+            assert refusal(get(n2, auth=("boss", "a guess"))) == (401, "authentication_failed")
+        checked.clear()
+        for password in ("a guess", "right"):
+            response = get(n2, "default/status", auth=("boss", password))
+            assert refusal(response) == (429, "throttled")
+            assert response.headers["Retry-After"] == "60"
+        assert refusal(get(n2, token="a guess")) == (429, "throttled")
+        assert not checked
+        assert get(n2, token=TOKEN).status_code == get(n2, "health/live").status_code == 200
+        still_serves(n2, n1)
+
+    with_node(scenario, monitoring_token=TOKEN)
+    assert caplog.text.count("127.0.0.1 sent a wrong password for 'boss'.") == WRONG_MAX
+    assert caplog.text.count("Its logins are refused for 60 s.") == 1
+    assert "a guess" not in caplog.text
+
+
+def test_the_limit_is_for_one_address_and_ends() -> None:
+    now = 100.0
+    logins = WrongLogins(lambda: now)
+    for _ in range(WRONG_MAX):
+        assert not logins.wait_s("one")
+        logins.add("one", "a wrong token")
+        now += 1
+    assert (logins.wait_s("one"), logins.wait_s("another")) == (WINDOW_S - WRONG_MAX, 0)
+    now = 100 + WINDOW_S
+    assert not logins.wait_s("one")
+    logins.add("one", "a wrong token")
+    assert logins.wait_s("one") == 1
+
+
+@pytest.mark.parametrize("token", [TOKEN, ""])
+def test_the_token_reads_metrics_and_status_and_nothing_else(token: str, caplog: Any) -> None:
+    def scenario(n2: Node, n1: Caller) -> None:
+        n2.group.facts = {"node": "n2"}
+        for path in ("metrics", "default/status"):
+            assert get(n2, path, TOKEN).status_code == (200 if token else 401)
+            for wrong in ("", "ä", TOKEN + "x"):
+                assert refusal(get(n2, path, wrong)) == (401, "authentication_failed")
+        assert refusal(n1.post(b"", Authorization=f"Bearer {TOKEN}")) == (401, "unsigned")
+
+    with_node(scenario, monitoring_token=token)
+    assert "127.0.0.1 sent a wrong token." in caplog.text
+    assert TOKEN not in caplog.text

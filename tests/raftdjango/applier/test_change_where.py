@@ -1,0 +1,56 @@
+"""Each node finds the rows of a `ChangeWhere` by its condition."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftdjango.entries import ChangeWhere, Table, Verdict, VerdictKind
+from tests.raftdjango.applier.replica import sql
+
+PARENT = Table("parent", ("id", "size"), (0,))
+CHILD = Table("child", ("id", "parent", "note"), (0,))
+SCHEMA = (
+    "CREATE TABLE parent (id integer PRIMARY KEY, size integer CHECK (size > 0))",
+    "CREATE TABLE child (id integer PRIMARY KEY, parent integer REFERENCES parent, note text)",
+)
+ONE_BY_ONE = Verdict(VerdictKind.CONFLICT, "parent", message="one by one")
+
+
+@pytest.fixture
+def node(replica):
+    node = replica(*SCHEMA)
+    node.apply(*(node.insert(PARENT, key, key) for key in (1, 2, 3)))
+    node.apply(*(node.insert(CHILD, key, 1, "x") for key in (1, 2)))
+    return node
+
+
+def test_all_rows_that_meet_the_condition_are_changed(node):
+    change = ChangeWhere(PARENT, (1,), "SET size = size + ? WHERE size > ?", (10, 1))
+    assert node.apply(change) == Verdict(VerdictKind.APPLIED, row_count=2)
+    assert node.select("SELECT size FROM parent") == [(1,), (12,), (13,)]
+    assert node.apply(ChangeWhere(CHILD, (), "WHERE note = ?", ("x",))).row_count == 2
+    assert node.apply(ChangeWhere(PARENT, (), "", ())).row_count == 3
+    assert node.apply(ChangeWhere(PARENT, (), "", ())) == Verdict(VerdictKind.APPLIED)
+
+
+def test_no_error_tells_which_row_met_it_first(node):
+    assert node.apply(ChangeWhere(PARENT, (1,), "SET size = size - ?", (2,))) == ONE_BY_ONE
+    assert node.select("SELECT size FROM parent") == [(1,), (2,), (3,)]
+
+
+def test_foreign_keys_hold(node):
+    reference = (ChangeWhere(CHILD, (1,), "SET parent = ?", (9,)), "child")
+    referred = (ChangeWhere(PARENT, (), "WHERE size < ?", (3,)), "child")
+    for change, table in (reference, referred):
+        verdict = node.apply(change)
+        assert (verdict.kind, verdict.table) == (VerdictKind.INTEGRITY_ERROR, table)
+    assert node.apply(ChangeWhere(CHILD, (1,), "SET parent = ?", (2,))).row_count == 2
+    assert node.apply(ChangeWhere(PARENT, (), "WHERE size <> ?", (2,))).row_count == 2
+    assert node.select("SELECT parent FROM child") == [(2,), (2,)]
+
+
+def test_rows_that_take_others_along_are_deleted_one_by_one(node):
+    node.apply(
+        sql("CREATE TABLE toy (id integer PRIMARY KEY, p REFERENCES parent ON DELETE CASCADE)")
+    )
+    assert node.apply(ChangeWhere(PARENT, (), "", ())) == ONE_BY_ONE

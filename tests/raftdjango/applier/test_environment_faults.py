@@ -1,0 +1,241 @@
+"""A fault of the machine is no verdict: the applier stops, and nothing of the entry stays."""
+
+from __future__ import annotations
+
+import sqlite3
+import threading
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from raftdjango.applier import (
+    Applier,
+    EnvironmentFault,
+    Locked,
+    LogEntry,
+    OutOfOrder,
+    open_database,
+)
+from raftdjango.client.local_database import local_outcome, local_state, not_adopted
+from raftdjango.entries import LEVEL, Insert, Table, VerdictKind, WriteSet
+from raftdjango.system_tables.schema import project_tables_and_views, read_state
+from raftdjango.testing.applier import VerificationFailed, expected_digest, verify_digest
+from tests.raftdjango.applier.replica import Replica, sql
+
+T = Table("t", ("id", "v"), (0,))
+SCHEMA = "CREATE TABLE t (id integer PRIMARY KEY, v)"
+
+
+def test_a_full_disk_is_the_environments_fault(replica, tmp_path):
+    node = replica(SCHEMA, path=tmp_path / "db.sqlite3")
+    pages = node.select("PRAGMA page_count")[0][0]
+    node.connection.execute(f"PRAGMA max_page_count = {pages + 2}")
+    entries = node.entries(
+        [node.command(Insert(T, (1, 1))), node.command(Insert(T, (2, b"x" * 100_000)))]
+    )
+    with pytest.raises(EnvironmentFault, match="SQLITE_FULL") as caught:
+        node.applier.apply_batch(entries)
+    assert [each.index for each in caught.value.applied] == [2], "the entries before the faulty one"
+    assert node.select("SELECT * FROM t") == [(1, 1)]
+    assert node.applier.state.applied_index == 2
+    node.connection.execute("PRAGMA max_page_count = 100000")
+    (applied,) = node.applier.apply_batch(entries[1:])
+    assert applied.verdict.kind is VerdictKind.APPLIED, "the same entry, once there is space"
+
+
+def test_what_was_committed_before_the_fault_is_told(replica, tmp_path):
+    node = replica(SCHEMA, path=tmp_path / "db.sqlite3")
+    node.connection.execute(f"PRAGMA max_page_count = {node.select('PRAGMA page_count')[0][0] + 3}")
+    entries = node.entries(
+        [
+            node.command(Insert(T, (1, 1))),
+            node.command(sql("CREATE TABLE more (x)")),
+            node.command(sql("INSERT INTO t VALUES (2, zeroblob(100000))")),
+        ]
+    )
+    with pytest.raises(EnvironmentFault) as caught:
+        node.applier.apply_batch(entries)
+    assert [applied.index for applied in caught.value.applied] == [2, 3]
+    assert node.applier.state.applied_index == 3
+    assert read_state(node.connection) == node.applier.state
+
+
+def test_a_damaged_file_is_the_environments_fault(tmp_path):
+    path = tmp_path / "db.sqlite3"
+    node = Replica(SCHEMA, path=path)
+    node.apply(*(Insert(T, (n, "x" * 1000)) for n in range(100)))
+    ((root_page,),) = node.select("SELECT rootpage FROM sqlite_master WHERE name = 't'")
+    ((page_size,),) = node.select("PRAGMA page_size")
+    node.connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+    node.connection.close()
+    content = bytearray(path.read_bytes())
+    # Only the table's root page is damaged, so the system tables can still be read.
+    content[(root_page - 1) * page_size : root_page * page_size] = b"\xff" * page_size
+    path.write_bytes(content)
+    with closing(open_database(path)) as connection:
+        node.applier = Applier(connection)
+        node.applier.prepare()
+        with pytest.raises(EnvironmentFault, match="SQLITE_CORRUPT"):
+            node.apply(Insert(T, (500, 0)))
+        assert read_state(connection).applied_index == 2
+
+
+def test_a_lock_held_by_another_process_is_waited_for(replica, tmp_path):
+    node = replica(SCHEMA, path=tmp_path / "db.sqlite3")
+    other = sqlite3.connect(tmp_path / "db.sqlite3", isolation_level=None)
+    node.applier = Applier(node.connection, lock_timeout_s=0.01)
+    node.applier.prepare()
+    entries = node.entries([node.command(Insert(T, (1, 1)))])
+    other.execute("BEGIN IMMEDIATE")
+    with pytest.raises(Locked, match="write lock"):
+        node.applier.apply_batch(entries)
+    other.execute("ROLLBACK")
+    assert node.applier.apply_batch(entries)[0].verdict.kind == VerdictKind.APPLIED
+    other.close()
+
+
+@pytest.mark.parametrize("index", [1, 3, 4])
+def test_entries_must_follow_the_applied_index(replica, index):
+    node = replica(SCHEMA)
+    with pytest.raises(OutOfOrder, match=rf"Entry {index} .* entry 2"):
+        node.applier.apply_batch([LogEntry(index, 1, 1, None)])
+    assert node.applier.state.applied_index == 1
+
+
+def test_what_this_version_cannot_read_stops_the_node(replica):
+    node = replica(SCHEMA)
+    entries = node.entries([node.command(Insert(T, (1, 1))), b"\xff\xff"])
+    with pytest.raises(EnvironmentFault, match="Entry 3 cannot be applied") as caught:
+        node.applier.apply_batch(entries)
+    assert [applied.index for applied in caught.value.applied] == [2]
+
+
+def test_tables_of_another_format_are_refused(replica):
+    node = replica()
+    node.connection.execute("UPDATE raftdjango_state SET format = 3")
+    with pytest.raises(EnvironmentFault, match=r"format 3.*Upgrade this node"):
+        Applier(node.connection).prepare()
+    node.connection.execute("UPDATE raftdjango_state SET format = 1")
+    with pytest.raises(EnvironmentFault, match=r"format 1.*Begin with a new database"):
+        Applier(node.connection).prepare()
+
+
+def test_a_higher_level_stops_an_applier_but_no_worker(tmp_path):
+    path = tmp_path / "db.sqlite3"
+    with closing(open_database(path)) as connection:
+        Applier(connection).prepare()
+        connection.execute("INSERT INTO raftdjango_lock VALUES ('level', x'', ?)", (LEVEL + 1,))
+        with pytest.raises(EnvironmentFault, match=rf"level {LEVEL + 1}.*Upgrade this node"):
+            Applier(connection).prepare()
+    assert local_state(path).level == LEVEL + 1
+    assert local_outcome(path, b"unknown") == (None, local_state(path))
+    assert not_adopted(path) == ""
+
+
+def test_a_database_without_the_products_tables(tmp_path):
+    connection = sqlite3.connect(tmp_path / "db.sqlite3", isolation_level=None)
+    assert read_state(connection) is None
+    assert project_tables_and_views(connection) == []
+    connection.execute("CREATE TABLE theirs (x INTEGER PRIMARY KEY AUTOINCREMENT)")
+    connection.execute("CREATE VIEW seen AS SELECT 1")
+    assert project_tables_and_views(connection) == ["seen", "theirs"]
+    Applier(connection).prepare()
+    assert project_tables_and_views(connection) == ["seen", "theirs"]
+    assert read_state(connection).applied_index == 0
+    connection.close()
+
+
+def test_verify_mode_finds_a_lost_change(replica):
+    node = replica(SCHEMA)
+    node.applier = Applier(node.connection, after_write_set=partial(verify_digest, node.connection))
+    node.applier.prepare()
+    write_set = WriteSet(1, (Insert(T, (1, 1)), Insert(T, (2, 2))))
+    node.connection.execute("BEGIN")
+    node.connection.execute("INSERT INTO t VALUES (1, 1), (2, 2)")
+    expected = expected_digest(node.connection, write_set)
+    node.connection.execute("ROLLBACK")
+    lost = node.command(*write_set.operations[:1], expected_digest=expected)
+    with pytest.raises(VerificationFailed):
+        node.submit(lost)
+    assert node.select("SELECT * FROM t") == []
+    whole = node.command(*write_set.operations, expected_digest=expected)
+    assert node.submit(whole).kind == VerdictKind.APPLIED
+
+
+def test_the_connection_for_reading_cannot_write(tmp_path):
+    Replica(SCHEMA, path=tmp_path / "db.sqlite3").connection.close()
+    connection = open_database(tmp_path / "db.sqlite3", for_applier=False)
+    assert read_state(connection).applied_index == 1
+    with pytest.raises(sqlite3.OperationalError, match="readonly"):
+        connection.execute("INSERT INTO t VALUES (1, 1)")
+    connection.close()
+
+
+def _empty(node: Replica, path: Path, copy: Path) -> None:
+    with closing(sqlite3.connect(":memory:")) as other, closing(sqlite3.connect(path)) as worker:
+        other.backup(worker)
+
+
+def _older_copy(node: Replica, path: Path, copy: Path) -> None:
+    with closing(sqlite3.connect(copy)) as other, closing(sqlite3.connect(path)) as worker:
+        other.backup(worker)
+
+
+def _another_cluster(node: Replica, path: Path, copy: Path) -> None:
+    """That has come just as far."""
+    with closing(sqlite3.connect(path)) as worker, worker:
+        worker.execute("UPDATE raftdjango_state SET cluster_id = x'07'")
+
+
+def _removed(node: Replica, path: Path, copy: Path) -> None:
+    path.unlink()
+
+
+def _another_file(node: Replica, path: Path, copy: Path) -> None:
+    copy.replace(path)
+
+
+REPLACED = {
+    _empty: "it shows none",
+    _older_copy: "applied entry 3 last, and it shows entry 2",
+    _another_cluster: "another cluster",
+    _removed: "was removed",
+    _another_file: "another was put in its place",
+}
+
+
+@pytest.mark.parametrize("way", ["apply_batch", "apply_at_once"])
+@pytest.mark.parametrize("replace", REPLACED)
+def test_another_database_in_its_place_is_not_written(replica, tmp_path, replace, way):
+    path, copy = tmp_path / "db.sqlite3", tmp_path / "copy.sqlite3"
+    node = replica(SCHEMA, path=path)
+    node.apply(Insert(T, (1, 1)))
+    with closing(sqlite3.connect(copy)) as other:
+        node.connection.backup(other)
+    node.apply(Insert(T, (2, 2)))
+    entries = node.entries([node.command(Insert(T, (3, 3)))])
+    replace(node, path, copy)
+    before = node.dump()
+    with pytest.raises(EnvironmentFault, match=REPLACED[replace]) as caught:
+        getattr(node.applier, way)(entries)
+    assert caught.value.applied == []
+    assert "Restart the raftnode" in str(caught.value)
+    assert node.dump() == before
+    assert not node.connection.in_transaction
+
+
+@pytest.mark.parametrize("for_applier", [True, False])
+def test_opening_waits_for_a_connection_that_has_the_file_to_itself(tmp_path, for_applier):
+    """As a worker has while it recovers SQLite's write-ahead log after the raftnode was killed."""
+    other = open_database(tmp_path / "db.sqlite3")
+    other.execute("PRAGMA locking_mode = EXCLUSIVE")
+    other.execute(SCHEMA)
+    closing_other = threading.Timer(0.2, other.close)
+    closing_other.start()
+    with closing(open_database(tmp_path / "db.sqlite3", for_applier=for_applier)) as connection:
+        assert connection.execute("SELECT count(*) FROM t").fetchall() == [(0,)]
+        if for_applier:
+            assert connection.execute("PRAGMA busy_timeout").fetchall() == [(0,)]
+    closing_other.join()

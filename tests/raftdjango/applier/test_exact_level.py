@@ -1,0 +1,92 @@
+"""From level 7 on the applier follows SQLite more exactly. Below it, it acts as earlier releases
+do.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from raftdjango.entries import Insert, InsertStaged, RaiseLevel, Stage, Table, VerdictKind
+from raftdjango.entries.commands import EXACT_LEVEL
+from tests.raftdjango.applier.test_key_leases import create
+
+ITEM = Table("item", ("id", "body"), (0,))
+SCHEMA = "CREATE TABLE item (id INTEGER PRIMARY KEY, body TEXT)"
+
+
+@pytest.fixture(params=[False, True], ids=["below", "exact"])
+def exact(request):
+    return request.param
+
+
+@pytest.fixture
+def make(replica, exact):
+    def made(*schema):
+        node = replica(*schema)
+        # What the applier has cached at a lower level must not stay.
+        node.applier._machine.schema.outgoing("item")
+        node.do(RaiseLevel(EXACT_LEVEL if exact else EXACT_LEVEL - 1))
+        return node
+
+    return made
+
+
+def test_a_foreign_key_of_a_column_with_a_capital_beyond_ascii(make, exact):
+    node = make(SCHEMA, 'CREATE TABLE child (id INTEGER PRIMARY KEY, "Ära" REFERENCES item (id))')
+    node.apply(Insert(ITEM, (1, "a")), Insert(Table("child", ("id", "Ära"), (0,)), (1, 1)))
+    verdict = node.apply(node.delete(ITEM, 1))
+    assert verdict.kind is (VerdictKind.CONSTRAINT_CONFLICT if exact else VerdictKind.APPLIED)
+
+
+def test_tables_whose_names_differ_in_such_a_letter(make, exact):
+    names = "Ära", "ära"
+    node = make(*[f'CREATE TABLE "{name}" (id INTEGER PRIMARY KEY, v)' for name in names])
+    keys = [create(node, Table(name, ("id", "v"), (0,)), "a") for name in names]
+    assert keys == [[1], [1 if exact else 2]]
+
+
+@pytest.mark.parametrize("change", ["insert", "inserts", "staged", "update", "delete"])
+def test_a_row_that_a_trigger_ignores_is_a_conflict(make, exact, change):
+    node = make(
+        SCHEMA,
+        "INSERT INTO item VALUES (1, 'a')",
+        "CREATE VIRTUAL TABLE found USING fts5 (body)",
+        *[
+            f"CREATE TRIGGER no_{event} BEFORE {event} ON item WHEN {row}.id < 3 BEGIN"
+            " INSERT INTO found VALUES ('fired'); SELECT RAISE(IGNORE); END"
+            for event, row in {"INSERT": "NEW", "UPDATE": "OLD", "DELETE": "OLD"}.items()
+        ],
+    )
+    node.do(Stage(0, ((2, "b"), (3, "c"), (4, "d"))))
+    operations = {
+        "insert": [Insert(ITEM, (2, "b"))],
+        "inserts": [Insert(ITEM, (2, "b")), Insert(ITEM, (3, "c"))],
+        "staged": [InsertStaged(ITEM, 0, 2)],
+        "update": [node.update(ITEM, 1, body="b")],
+        "delete": [node.delete(ITEM, 1)],
+    }[change]
+    assert node.apply(*operations).kind is (VerdictKind.CONFLICT if exact else VerdictKind.APPLIED)
+    assert node.select("SELECT count(*) FROM found") == [(0 if exact else 1,)]
+    let_pass = InsertStaged(ITEM, 2, 1), Insert(ITEM, (5, "e")), Insert(ITEM, (6, "f"))
+    assert node.apply(*let_pass).kind is VerdictKind.APPLIED
+
+
+def test_a_trigger_may_replace_rows_of_a_full_text_table(make, exact):
+    node = make(
+        SCHEMA,
+        "CREATE VIRTUAL TABLE found USING fts5 (body)",
+        *[
+            f"CREATE TRIGGER on_{event} AFTER {event} ON item BEGIN"
+            " INSERT OR REPLACE INTO found (rowid, body) VALUES (NEW.id, NEW.body); END"
+            for event in ("INSERT", "UPDATE")
+        ],
+    )
+    node.apply(Insert(ITEM, (1, "a")))
+    node.apply(node.update(ITEM, 1, body="b"))
+    assert node.select("SELECT body FROM found") == [("b" if exact else "a",)]
+
+
+def test_a_tables_own_conflict_clause_stays_overridden(make):
+    node = make(SCHEMA.replace("TEXT", "TEXT UNIQUE ON CONFLICT REPLACE"))
+    node.apply(Insert(ITEM, (1, "a")))
+    assert node.apply(Insert(ITEM, (2, "a"))).kind is VerdictKind.CONSTRAINT_CONFLICT

@@ -1,0 +1,86 @@
+"""The raftnode's `REGEXP` gives Django's results, and lets other threads run while it searches."""
+
+from __future__ import annotations
+
+import re
+import threading
+
+import pytest
+from django.db.backends.sqlite3._functions import _sqlite_regexp
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftdjango.applier import regexp as module
+from raftdjango.applier.regexp import regexp
+from raftdjango.entries import Insert, Table, VerdictKind
+from tests.support.waiting import wait_until
+
+WORDS = r"^(\w+\s?)*$"
+patterns = st.sampled_from([WORDS, "^[a-c]+$", "(?i)ä", r"(a|b){2}\d", "", r"^b'", r"\.", None])
+values = st.one_of(st.text("abcÄ1 \n\0", max_size=8), st.binary(max_size=2), st.floats(), st.none())
+
+
+@given(patterns, values)
+def test_the_results_are_djangos(pattern, value):
+    assert regexp(pattern, value) is _sqlite_regexp(pattern, value)
+
+
+def test_a_wrong_pattern_is_the_statements_error():
+    with pytest.raises(re.error):
+        regexp("(a)*(", "a")
+
+
+@pytest.mark.parametrize(
+    ("pattern", "length"),
+    [
+        (WORDS, 1),
+        ("(?x)(a+) +b", 1),
+        ("a*a*a*a*a*a*b", 20),
+        ("(a|a)" * 30 + "b", 1),
+        ("a+b", 10**5),
+    ],
+)
+def test_searches_that_may_take_long_are_not_run_here(pattern, length):
+    assert module._quick_length(pattern) <= length
+
+
+def test_a_child_that_is_killed_changes_no_result():
+    assert regexp(WORDS, "two words")
+    module._child._process.kill()
+    assert (regexp(WORDS, "two words"), regexp(WORDS, "no!")) == (True, False)
+
+
+def test_a_forked_process_does_not_share_the_child(monkeypatch):
+    """Django's parallel tests fork after they have migrated."""
+    assert regexp(WORDS, "before")
+    inherited = module._child._process
+    monkeypatch.setattr(module.os, "getpid", lambda: -1)
+    assert regexp(WORDS, "after")
+    assert module._child._process is not inherited
+    module._child.end()
+    with inherited:
+        assert inherited.poll() is None
+
+
+def test_other_threads_run_during_a_search():
+    """The search is over only when this thread has ended it, by killing the child."""
+    regexp(WORDS, "start")
+    child, results = module._child._process, []
+    thread = threading.Thread(
+        target=lambda: results.append(module._child.search(WORDS, "a" * 60 + "!")), daemon=True
+    )
+    thread.start()
+    wait_until(module._child._lock.locked, "the search to begin")
+    child.kill()
+    thread.join()
+    assert results == [None]
+
+
+def test_the_applier_thread_checks_such_a_constraint_in_the_child(replica, monkeypatch):
+    searched = []
+    monkeypatch.setattr(module._child, "search", lambda *asked: searched.append(asked))
+    node = replica(f"CREATE TABLE t (id integer PRIMARY KEY, v CHECK (v REGEXP '{WORDS}'))")
+    table = Table("t", ("id", "v"), (0,))
+    assert node.apply(Insert(table, (1, "no!"))).kind is VerdictKind.CONSTRAINT_CONFLICT
+    assert searched == [(WORDS, "no!")]
+    assert node.applier.apply_at_once(node.entries([node.command(Insert(table, (2, "a")))])) is None

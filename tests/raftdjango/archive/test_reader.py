@@ -1,0 +1,199 @@
+"""The reader finds moments by time and index, and names what is damaged or missing."""
+
+from __future__ import annotations
+
+import shutil
+import sqlite3
+import stat
+from contextlib import closing
+from dataclasses import replace
+
+import pytest
+from django.core.files.storage import InMemoryStorage
+
+from raftdjango.archive import ArchiveError, MomentMissing, open_archive, pieces
+from raftdjango.archive.reader import Choice
+from raftdjango.archive.writing import write_segment
+from raftdjango.entries import Barrier, Command, Restore
+from raftdjango.files.places import InStorage
+from tests.support.archive.writing import START_MS, ArchivedDatabase
+
+
+@pytest.fixture
+def folder(tmp_path):
+    return tmp_path / "archive"
+
+
+@pytest.fixture
+def source(folder, tmp_path):
+    """Entry N is N - 2 seconds after the start. Segments end at 5, 8 and 11; the base is at 2."""
+    with closing(ArchivedDatabase(folder, tmp_path / "db")) as source:
+        for _ in range(3):
+            add(source, 3)
+        source.timeline.refresh()
+        yield source
+
+
+def add(source, count, time_ms=None):
+    for number in range(count):
+        source.apply(Barrier(), time_ms=time_ms and time_ms + 1000 * number)
+    return source.flush()[0]
+
+
+def any_of(archive):
+    return Choice(archive.existing(""))
+
+
+def at(seconds):
+    return START_MS + int(1000 * seconds)
+
+
+def flip_a_bit(path):
+    data = bytearray(path.read_bytes())
+    data[len(data) // 2] ^= 1
+    path.write_bytes(data)
+
+
+def test_a_time_gives_the_last_entry_up_to_it(source, folder):
+    archive = open_archive("default", folder)
+    times = [0, 0.999, 1, 3, 3.5, 4, 9, 1000]
+    assert [any_of(archive).at_time(at(each)).index for each in times] == [2, 2, 3, 5, 5, 6, 11, 11]
+    assert any_of(archive).at_index(7).time_ms == at(5)
+    with pytest.raises(MomentMissing, match=r"begins after .* No earlier moment"):
+        any_of(archive).at_time(at(-1))
+    with pytest.raises(MomentMissing, match=r"ends before entry 20\. .* is entry 11 of"):
+        any_of(archive).at_index(20)
+
+
+def test_entries_come_back_as_they_were_written(source):
+    twice = Command(b"twice", 0, Barrier())
+    written = [source.apply(each) for each in (None, twice, twice, Command(b"late", 1, Barrier()))]
+    written.append(source.apply(Barrier(), rejection="it never ends"))
+    source.flush()
+    read = list(source.archive.timelines()[0].entries(12, 16))
+    assert read == written
+    assert [each.is_applied for each in read] == [False, True, False, False, False]
+
+
+def test_only_the_owner_can_read_the_files(source, folder):
+    assert {stat.S_IMODE(path.stat().st_mode) for path in folder.rglob("*")} == {0o600, 0o700}
+
+
+@pytest.mark.parametrize("harm", ["flipped", "cut", "deleted", "deleted after the listing"])
+def test_a_harmed_segment_is_named_with_the_latest_moment(source, folder, harm):
+    timeline, piece = source.timeline, source.timeline.segments[1]
+    path = folder / piece.name
+    if harm == "flipped":
+        flip_a_bit(path)
+    elif harm == "cut":
+        path.write_bytes(path.read_bytes()[:-3])
+    else:
+        path.unlink()
+    if harm == "deleted":
+        timeline.refresh()
+    with pytest.raises(MomentMissing) as raised:
+        list(timeline.entries(3, 11))
+    assert ("entries 6 to 8 are missing" if harm == "deleted" else piece.name) in str(raised.value)
+    assert (raised.value.latest.index, raised.value.latest.time_ms) == (5, at(3))
+    for seconds in (3.5, 5, 8):
+        with pytest.raises(MomentMissing, match="is entry 5 of"):
+            Choice([timeline]).at_time(at(seconds))
+    source.base()
+    assert any_of(source.archive).at_time(at(9)).index == 11
+
+
+def test_a_damaged_base_gives_way_to_an_older_one(source, folder, tmp_path):
+    newer, path = source.base(), tmp_path / "fetched"
+    assert source.archive.timelines()[0].fetch_base(11, path) == 11
+    flip_a_bit(folder / newer.name)
+    (timeline,) = source.archive.timelines()
+    assert timeline.fetch_base(11, path) == 2
+    with closing(sqlite3.connect(path)) as base:
+        assert base.execute("SELECT applied_index FROM raftdjango_state").fetchall() == [(2,)]
+    flip_a_bit(folder / (older := timeline.bases[0]).name)
+    with pytest.raises(MomentMissing, match=f"{older.name} is damaged.* No earlier moment"):
+        timeline.fetch_base(11, path)
+
+
+def test_a_restore_is_reached_only_by_its_own_base(source, tmp_path):
+    sqlite3.connect(file := tmp_path / "restored").close()
+    source.applier.find_file = lambda digest: file
+    source.apply(Restore(bytes(32)))
+    source.flush()
+    with pytest.raises(MomentMissing, match=r"Entry 12 is a restore.* is entry 11 of"):
+        any_of(source.archive).at_index(12)
+    source.base()
+    add(source, 2)
+    (timeline,) = source.archive.timelines()
+    assert [span[:2] for span in timeline.spans()] == [(2, 14)]
+    assert [[base.last for base in timeline.bases_for(each)] for each in (11, 14)] == [[2], [12]]
+
+
+def test_segments_may_overlap_and_be_merged_under_a_reader(source, folder):
+    timeline = source.timeline
+    entries = list(timeline.entries(1, 11))
+    reading = timeline.entries(1, 11)
+    first = next(reading)
+    for part in (entries[:7], entries[3:9], entries[8:]):
+        write_segment(timeline, part, after_ms=-1, machine="n.2", folder=pieces.MERGED)
+    shutil.rmtree(folder / timeline.path / pieces.RECENT)
+    assert [first, *reading] == entries
+    assert Choice([timeline]).at_time(at(6)).index == 8
+
+
+@pytest.mark.parametrize("first", [10, 12])
+def test_entries_of_two_histories_are_never_joined(source, first):
+    timeline = source.timeline
+    other = [replace(source.last, index=index, cluster_ms=77) for index in range(first, 14)]
+    write_segment(timeline, other, after_ms=77, machine="n1")
+    timeline.refresh()
+    with pytest.raises(MomentMissing, match="belongs to another history"):
+        list(timeline.entries(3, 13))
+
+
+def test_clocks_that_differ_a_little_give_the_earlier_entry(source):
+    add(source, 3, at(8.4))
+    moment = any_of(source.archive).at_time(at(8.5))
+    assert moment.index == 10
+
+
+def test_the_time_chooses_among_clusters_unless_they_ran_at_once(source, folder, tmp_path):
+    archive = source.archive
+    later = ArchivedDatabase(folder, tmp_path / "later", cluster_id=b"\xaa", time_ms=at(60))
+    later.close()
+    found = [any_of(archive).at_time(at(each)).timeline.cluster_id for each in (5, 59, 60)]
+    assert found == [source.timeline.cluster_id] * 2 + [b"\xaa"]
+    add(source, 1, at(70))
+    with pytest.raises(ArchiveError, match=r"Several clusters .* aa-1 \("):
+        any_of(archive).at_time(at(65))
+    assert Choice(archive.existing("0001")).at_time(at(65)).index == 11
+    with pytest.raises(ArchiveError, match="has no timeline bb"):
+        archive.existing("bb")
+
+
+def test_a_storage_may_add_to_a_name_but_not_replace_it(tmp_path):
+    storage = InMemoryStorage()
+    with closing(ArchivedDatabase(InStorage("memory", storage), tmp_path / "db")) as source:
+        source.base()
+        first, second = source.archive.timelines()[0].bases
+        assert first.name != second.name
+        assert any_of(source.archive).at_index(2).timeline.fetch_base(2, tmp_path / "base") == 2
+        storage.get_available_name = lambda name, max_length: "random"
+        with pytest.raises(ArchiveError, match="it has renamed"):
+            source.base()
+        del storage.get_available_name
+
+
+def test_an_empty_or_missing_folder_is_told_apart(tmp_path):
+    with pytest.raises(ArchiveError, match="no archive of default in"):
+        any_of(open_archive("default", tmp_path))
+    with pytest.raises(ArchiveError, match=r"does not exist\. Make it, or mount it"):
+        any_of(open_archive("default", tmp_path / "gone"))
+
+
+def test_a_newer_format_asks_for_an_upgrade(source, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(pieces, "FORMAT", 2)
+        add(source, 1)
+    with pytest.raises(ArchiveError, match="Upgrade this machine"):
+        any_of(source.archive).at_index(12)

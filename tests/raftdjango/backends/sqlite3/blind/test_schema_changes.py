@@ -1,0 +1,127 @@
+"""Blind statements of a connection that has not looked at the schema since it changed."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import pytest
+from django.db import connection, transaction
+
+from raftdjango.backends.sqlite3.local_transaction import STATE_SQL
+from tests.support.backend.blind_models import Stamped
+from tests.support.backend.helpers import elsewhere, entries, kinds, raw
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+@pytest.fixture
+def known() -> Iterator[Stamped]:
+    """A row written by this connection, which so knows its table; that is put back at the end."""
+    ((sql,),) = raw("SELECT sql FROM sqlite_master WHERE name = 'backend_stamped'")
+    yield Stamped.objects.create(name="known")
+    raw("DROP TABLE IF EXISTS backend_stranger")
+    raw("DROP TABLE backend_stamped")
+    raw(sql)
+
+
+def remade_with(column: str) -> None:
+    """Another connection makes the table anew, with one more column."""
+    ((sql,),) = raw("SELECT sql FROM sqlite_master WHERE name = 'backend_stamped'")
+
+    def remake() -> None:
+        raw("DROP TABLE backend_stamped")
+        raw(f"{sql.rpartition(')')[0]}, {column})")
+
+    elsewhere(remake)
+
+
+def test_a_known_schema_is_not_looked_at_again(known: Stamped, proposed: list[list[str]]) -> None:
+    statements: list[str] = []
+    proposed.clear()
+    connection.connection.set_trace_callback(statements.append)
+    try:
+        Stamped.objects.create(name="a")
+        Stamped.objects.filter(pk=known.pk).update(name="b")
+    finally:
+        connection.connection.set_trace_callback(None)
+    assert proposed == [["BlindInsert"], ["BlindUpdate"]]
+    assert set(statements) == {STATE_SQL}
+
+
+def test_another_tables_change_costs_no_round(known: Stamped, proposed: list[list[str]]) -> None:
+    elsewhere(lambda: raw("CREATE TABLE backend_stranger (id INTEGER PRIMARY KEY)"))
+    proposed.clear()
+    Stamped.objects.create(name="a")
+    assert proposed == [["BlindInsert"]]
+    Stamped.objects.filter(pk=known.pk).update(name="b")
+    assert proposed[1:] == [["BlindUpdate"]]
+    assert sorted(Stamped.objects.values_list("name", flat=True)) == ["a", "b"]
+
+
+def test_an_update_meets_a_change_as_well(known: Stamped, proposed: list[list[str]]) -> None:
+    elsewhere(lambda: raw("CREATE TABLE backend_stranger (id INTEGER PRIMARY KEY)"))
+    proposed.clear()
+    assert Stamped.objects.filter(pk=known.pk).update(name="b") == 1
+    assert proposed == [["BlindUpdate"]]
+
+
+def test_an_update_names_the_table_as_it_is_now(known: Stamped) -> None:
+    Stamped.objects.filter(pk=known.pk).update(name="b")
+    remade_with("extra TEXT")
+    Stamped.objects.create(pk=known.pk, name="a")
+    elsewhere(lambda: raw("ALTER TABLE backend_stamped DROP COLUMN extra"))
+    with entries() as found:
+        assert Stamped.objects.filter(pk=known.pk).update(name="c") == 1
+    tables = [operation.table.columns for each in found for operation in each.operations]
+    assert [columns[-1] == "extra" for columns in tables] == [False]
+
+
+def test_a_new_column_is_seen(known: Stamped, proposed: list[list[str]]) -> None:
+    remade_with("extra TEXT DEFAULT 'x'")
+    proposed.clear()
+    made = Stamped.objects.create(name="a")
+    assert proposed == [["BlindInsert"]]
+    assert raw("SELECT extra FROM backend_stamped WHERE id = %s", [made.pk]) == [("x",)]
+
+
+def test_a_default_that_is_constant_no_longer_is_seen(
+    known: Stamped, proposed: list[list[str]]
+) -> None:
+    ((sql,),) = raw("SELECT sql FROM sqlite_master WHERE name = 'backend_stamped'")
+    remade_with("extra TEXT DEFAULT 'x'")
+    Stamped.objects.create(name="a")
+    elsewhere(lambda: (raw("DROP TABLE backend_stamped"), raw(sql)))
+    remade_with("extra TEXT DEFAULT CURRENT_TIMESTAMP")
+    proposed.clear()
+    made = Stamped.objects.create(name="b")
+    assert proposed == [["Insert"]]
+    assert raw("SELECT extra > '2' FROM backend_stamped WHERE id = %s", [made.pk]) == [(1,)]
+
+
+def test_a_change_on_the_way_has_the_row_written_as_the_table_is_then(known, monkeypatch):
+    client = connection.replication.client
+    propose = client.propose
+
+    def late(*args, **kwargs):
+        monkeypatch.undo()
+        remade_with("extra TEXT DEFAULT CURRENT_TIMESTAMP")
+        return propose(*args, **kwargs)
+
+    monkeypatch.setitem(vars(client), "propose", late)
+    with entries() as found:
+        Stamped.objects.create(name="a")
+    assert [kinds(each) for each in found[-2:]] == [["BlindInsert"], ["Insert"]]
+    assert raw("SELECT name, extra > '2' FROM backend_stamped") == [("a", 1)]
+
+
+def test_a_change_that_was_rolled_back_is_forgotten(known, proposed):
+    with transaction.atomic():
+        raw("ALTER TABLE backend_stamped ADD COLUMN extra TEXT")
+        Stamped.objects.create(name="a")
+        transaction.set_rollback(True)
+    Stamped.objects.create(name="b")
+    assert proposed == [["BlindInsert"]]
+    assert Stamped.objects.count() == 2

@@ -1,0 +1,429 @@
+"""Statements outside of blocks, which are executed again after a conflict, and what a commit can raise."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+from unittest import mock
+
+import pytest
+from django.db import IntegrityError, OperationalError, connection, models, transaction
+from django.db.models import F
+from django.test import TestCase, TransactionTestCase
+from django.test.utils import isolate_apps
+
+from raftdjango.applier import LogEntry
+from raftdjango.client import Outcome
+from raftdjango.entries import Verdict, VerdictKind
+from raftdjango.exceptions import (
+    ClusterUnavailable,
+    CommitUncertain,
+    TransactionConflict,
+    TransactionTooLarge,
+)
+from raftdjango.testing import cluster
+from raftdjango.testing.injection import InjectedOutcome
+from tests.support.backend.helpers import elsewhere, entries, far_key, kinds, raw, together
+from tests.support.backend.models import Account, Booking, Tag
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+
+@contextmanager
+def before_each(method: str, action: Callable[[int], Any]) -> Iterator[list[int]]:
+    """Call `action(n)` right before the client's method is called for the n-th time."""
+    client = connection.replication.client
+    original = getattr(client, method)
+    calls: list[int] = []
+
+    def wrapped(*args: Any, **kwargs: Any) -> Any:
+        calls.append(len(calls) + 1)
+        if method == "propose":
+            client.unlock(args[0])  # The write lock is lost on the way.
+        action(len(calls))
+        return original(*args, **kwargs)
+
+    setattr(client, method, wrapped)
+    try:
+        yield calls
+    finally:
+        delattr(client, method)
+
+
+@contextmanager
+def answering(answer: Callable[[], Outcome]) -> Iterator[None]:
+    """The client answers every proposal so."""
+    client = connection.replication.client
+    client.propose = lambda *args, **kwargs: answer()
+    try:
+        yield
+    finally:
+        del client.propose
+
+
+def balance() -> int:
+    return int(Account.objects.get(name="ada").balance)
+
+
+def increment() -> int:
+    """In SQL of its own, so that it is executed here."""
+    with connection.cursor() as cursor:
+        cursor.execute("UPDATE backend_account SET balance = balance + 1 WHERE name = 'ada'")
+        return int(cursor.rowcount)
+
+
+class TestConflicts(TransactionTestCase):
+    def setUp(self) -> None:
+        Account.objects.create(name="ada", balance=0)
+
+    def test_executed_again_on_the_winners_row(self) -> None:
+        def interfere(call: int) -> None:
+            if call <= 2:
+                elsewhere(
+                    lambda: Account.objects.filter(name="ada").update(balance=F("balance") + 10)
+                )
+
+        with before_each("propose", interfere) as calls:
+            increment()
+        assert len(calls) == 3
+        assert balance() == 21
+
+    def test_a_bounded_number_of_times(self) -> None:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("raftdjango.backends.sqlite3.committer.ATTEMPTS_MAX", 3)
+
+            def interfere(call: int) -> None:
+                elsewhere(lambda: Account.objects.filter(name="ada").update(balance=100 + call))
+
+            with before_each("propose", interfere) as calls, pytest.raises(TransactionConflict):
+                increment()
+        assert len(calls) == 3
+        assert balance() == 103
+
+    def test_many_at_once_lose_nothing(self) -> None:
+        together(lambda number: [increment() for _ in range(10)], 4)
+        assert balance() == 40
+
+    def test_a_constraint_that_a_faster_one_broke_is_told_as_it_is(self) -> None:
+        """At first a conflict of its own, and an IntegrityError when it is executed again."""
+
+        def interfere(call: int) -> None:
+            if call == 1:
+                elsewhere(lambda: Account.objects.create(name="bob"))
+
+        with before_each("propose", interfere), pytest.raises(IntegrityError) as caught:
+            Account.objects.filter(name="ada").update(name=raw_function("bob"))
+        assert not isinstance(caught.value, TransactionConflict)
+        assert str(caught.value) == "UNIQUE constraint failed: backend_account.name"
+
+
+def raw_function(value: str) -> Any:
+    """An expression, so that the statement is no blind one."""
+    from django.db.models import Value
+    from django.db.models.functions import Lower
+
+    return Lower(Value(value))
+
+
+class TestDeposedLeader(TransactionTestCase):
+    """A transaction that proposes nothing asks whether the leader that granted its lock still leads."""
+
+    def setUp(self) -> None:
+        Tag.objects.create(slug="in the first term")
+
+    @contextmanager
+    def deposed(self, meanwhile: Callable[[], Any]) -> Iterator[None]:
+        """The answer brings a write of a later term."""
+
+        def arrive(call: int) -> None:
+            if call == 1:
+                patch.setattr(
+                    cluster, "LogEntry", lambda index, _, *rest: LogEntry(index, 2, *rest)
+                )
+                elsewhere(meanwhile)
+
+        with pytest.MonkeyPatch.context() as patch, before_each("refresh", arrive):
+            yield
+
+    def test_a_row_that_was_missing_is_found(self) -> None:
+        with self.deposed(lambda: Account.objects.create(name="ada")):
+            assert increment() == 1
+        assert balance() == 1
+
+    def test_a_value_that_was_taken_is_free(self) -> None:
+        Account.objects.create(name="ada")
+        with self.deposed(lambda: Account.objects.all().delete()):
+            raw("INSERT INTO backend_account VALUES (9, 'ada', lower(7))")
+        assert Account.objects.get().pk == 9
+
+    def test_a_caught_error_that_no_longer_holds_is_a_conflict(self) -> None:
+        Account.objects.create(name="ada")
+        with (
+            self.deposed(lambda: Account.objects.all().delete()),
+            pytest.raises(TransactionConflict),
+            transaction.atomic(),
+            pytest.raises(IntegrityError),
+            transaction.atomic(),
+        ):
+            Account.objects.create(name="ada")
+
+    def test_under_the_same_leader_no_row_and_a_taken_value_are_final(self) -> None:
+        with before_each("refresh", lambda call: None) as calls, entries() as found:
+            assert increment() == 0
+        assert (calls, found) == ([1], [])
+        Account.objects.create(name="ada")
+        with before_each("refresh", lambda call: None) as calls, pytest.raises(IntegrityError):
+            raw("INSERT INTO backend_account VALUES (9, 'ada', lower(7))")
+        assert calls == [1]
+
+    def test_a_block_that_proposes_does_not_ask(self) -> None:
+        with before_each("refresh", lambda call: None) as calls, transaction.atomic():
+            assert increment() == 0
+            Account.objects.create(name="ada")
+            with pytest.raises(IntegrityError), transaction.atomic():
+                Account.objects.create(name="ada")
+        assert calls == []
+
+
+class OrFail:
+    """Of a statement that says OR FAIL stock SQLite keeps the rows before the one that failed."""
+
+    insert = (
+        "INSERT OR FAIL INTO backend_account (name, balance) VALUES ('a', 1), ('b', 1), ('a', 1)"
+    )
+
+    def test_earlier_rows_are_kept(self) -> None:
+        with pytest.raises(IntegrityError, match="name"):
+            raw(self.insert)
+        assert set(Account.objects.values_list("name", flat=True)) == {"a", "b"}
+
+    def test_or_fail_keeps_earlier_updates(self) -> None:
+        Account.objects.bulk_create(Account(pk=n, name=name) for n, name in enumerate("abc", 1))
+        with pytest.raises(IntegrityError):
+            raw("UPDATE OR FAIL backend_account SET name = 'x'")
+        assert list(Account.objects.order_by("pk").values_list("name", flat=True)) == list("xbc")
+
+    def test_none_are_of_any_other_statement(self) -> None:
+        for verb in ("INSERT", "INSERT OR ABORT"):
+            with pytest.raises(IntegrityError):
+                raw(self.insert.replace("INSERT OR FAIL", verb))
+            assert not Account.objects.exists()
+
+    def test_executemany_keeps_the_executions_before_its_error(self) -> None:
+        sql = 'INSERT INTO "backend_account" ("name", "balance") VALUES (%s, %s)'
+        with pytest.raises(IntegrityError), connection.cursor() as cursor:
+            cursor.executemany(sql, [(name, 1) for name in "abac"])
+        assert set(Account.objects.values_list("name", flat=True)) == {"a", "b"}
+
+
+class TestOrFail(OrFail, TransactionTestCase):
+    def test_rows_kept_by_or_fail_are_one_entry(self) -> None:
+        with entries() as found, pytest.raises(IntegrityError):
+            raw(self.insert)
+        assert [kinds(each) for each in found] == [["Insert", "Insert"]]
+
+    def test_kept_rows_meet_a_faster_one(self) -> None:
+        def overtake(number: int) -> None:
+            if number == 1:
+                elsewhere(lambda: Account.objects.create(name="b", balance=7))
+
+        with before_each("propose", overtake), pytest.raises(IntegrityError):
+            raw(self.insert)
+        assert dict(Account.objects.values_list("name", "balance")) == {"a": 1, "b": 7}
+
+
+class TestOrFailInATestCase(OrFail, TestCase):
+    pass
+
+
+class TestVerdicts(TransactionTestCase):
+    """What a statement and a block raise for each verdict."""
+
+    def raised(self, verdict: Verdict) -> BaseException:
+        with (
+            answering(lambda: InjectedOutcome(verdict, 10**6)),
+            pytest.raises(OperationalError) as caught,
+        ):
+            with transaction.atomic():
+                Account.objects.create(name="ada")
+                Account.objects.create(name="bob")
+        assert not Account.objects.exists()
+        return caught.value
+
+    def test_a_conflict_verdict_names_table_key_and_index(self) -> None:
+        error = self.raised(Verdict(VerdictKind.CONFLICT, table="backend_account", key=(1,)))
+        assert isinstance(error, TransactionConflict)
+        assert (error.table, error.key, error.log_index) == ("backend_account", (1,), 10**6)
+
+    def test_conflict_of_schemas(self) -> None:
+        error = self.raised(Verdict(VerdictKind.CONFLICT, message="schema"))
+        assert isinstance(error, TransactionConflict)
+        assert "schema was changed" in str(error)
+
+    def test_an_expired_verdict_raises_cluster_unavailable(self) -> None:
+        error = self.raised(Verdict(VerdictKind.EXPIRED))
+        assert isinstance(error, ClusterUnavailable)
+
+    def test_an_operational_error_keeps_its_message(self) -> None:
+        error = self.raised(Verdict(VerdictKind.OPERATIONAL_ERROR, message="no such table: x"))
+        assert str(error) == "no such table: x"
+
+    def test_an_integrity_verdict_raises_integrity_error(self) -> None:
+        verdict = Verdict(VerdictKind.INTEGRITY_ERROR, message="FOREIGN KEY constraint failed")
+        with answering(lambda: Outcome(verdict, 1)), pytest.raises(IntegrityError):
+            with transaction.atomic():
+                Account.objects.create(name="ada")
+
+    def test_uncertain_outcome_passes_through(self) -> None:
+        def uncertain() -> Outcome:
+            raise CommitUncertain("?", resolver=lambda timeout_s: None)
+
+        with answering(uncertain), pytest.raises(CommitUncertain):
+            increment_or_create()
+        with answering(uncertain), pytest.raises(CommitUncertain), transaction.atomic():
+            increment_or_create()
+        Account.objects.create(name="works again")
+
+
+def increment_or_create() -> None:
+    raw("INSERT INTO backend_account VALUES (1, 'x', lower(7))")
+
+
+class TestCommit(TransactionTestCase):
+    def test_broken_foreign_key_is_an_integrity_error_at_commit(self) -> None:
+        with pytest.raises(IntegrityError) as caught, transaction.atomic():
+            Booking.objects.create(account_id=far_key())
+            Booking.objects.create(account_id=far_key())
+        assert not isinstance(caught.value, TransactionConflict)
+        assert not Booking.objects.exists()
+
+    def test_foreign_key_mended_before_the_end(self) -> None:
+        with transaction.atomic():
+            key = far_key()
+            Booking.objects.create(account_id=key)
+            Account.objects.create(pk=key, name="late")
+        assert Booking.objects.get().account.name == "late"
+
+    def test_a_tables_own_conflict_clause(self) -> None:
+        raw(
+            "CREATE TABLE own (id integer PRIMARY KEY AUTOINCREMENT, name UNIQUE ON CONFLICT REPLACE,"
+            " balance NOT NULL ON CONFLICT REPLACE DEFAULT 9)"
+        )
+        self.addCleanup(raw, "DROP TABLE own")
+        with isolate_apps("tests.support.backend"):
+
+            class Own(models.Model):
+                name, balance = models.TextField(), models.IntegerField()
+
+                class Meta:
+                    app_label, db_table = "backend", "own"
+
+            Own.objects.create(name="ada", balance=1)
+            again = Own.objects.create(name="ada", balance=2)
+            Own.objects.filter(pk=again.pk).update(balance=None)
+        assert raw("SELECT * FROM own") == [(again.pk, "ada", 9)]
+
+    def test_a_time_zone_that_no_node_has_fails_in_the_worker(self) -> None:
+        raw(
+            "CREATE INDEX nowhere ON backend_account"
+            " (django_datetime_cast_date(name, 'No/Where', 'UTC'))"
+        )
+        self.addCleanup(raw, "DROP INDEX nowhere")
+        for create in (Account.objects.create, transaction.atomic(Account.objects.create)):
+            with entries() as found, pytest.raises(OperationalError, match="function raised"):
+                create(name="2026-01-01 00:00:00")
+            assert not found
+
+    def test_the_drivers_error_is_the_cause(self) -> None:
+        Account.objects.create(name="ada")
+        for name, row in {
+            "UNIQUE": Account(name="ada"),
+            "NOTNULL": Account(name=None),
+            "FOREIGNKEY": Booking(account_id=far_key()),
+        }.items():
+            with pytest.raises(IntegrityError) as raised:
+                row.save()
+            assert raised.value.__cause__.sqlite_errorname == f"SQLITE_CONSTRAINT_{name}"
+
+    def test_each_object_of_a_bulk_create_is_prepared_once(self) -> None:
+        field = Account._meta.get_field("balance")
+        with mock.patch.object(field, "pre_save", side_effect=range(9)):
+            Account.objects.bulk_create([Account(name=name) for name in "abcde"], batch_size=2)
+        assert [each.balance for each in Account.objects.order_by("name")] == [0, 1, 2, 3, 4]
+
+    def test_an_oversized_bulk_create_is_refused_before_any_row_is_inserted(self) -> None:
+        account = Account.objects.create(name="ada")
+
+        def create(count, pk=None, **options):
+            made = [Booking(pk=pk, account=account, note="x" * 1_000) for _ in range(count)]
+            Booking.objects.bulk_create(made, batch_size=2, **options)
+
+        with mock.patch.object(connection.replication.client, "transaction_bytes_max", 10_000):
+            with pytest.raises(TransactionTooLarge, match="first 10 of 100 objects"):
+                create(100)
+            create(8)
+            create(100, far_key(), ignore_conflicts=True)
+            with transaction.atomic():
+                create(100)
+                transaction.set_rollback(True)
+            raw(
+                "CREATE TRIGGER no BEFORE INSERT ON backend_booking BEGIN SELECT RAISE(IGNORE); END"
+            )
+            self.addCleanup(raw, "DROP TRIGGER no")
+            create(100, far_key())
+        assert Booking.objects.count() == 9
+
+    def test_an_oversized_transaction_is_refused_before_sending(self) -> None:
+        client = connection.replication.client
+        client.transaction_bytes_max = 10_000
+        try:
+            with (
+                entries() as found,
+                pytest.raises(TransactionTooLarge, match="TRANSACTION_BYTES_MAX"),
+            ):
+                with transaction.atomic():
+                    for _ in range(3):
+                        Booking.objects.create(account_id=1, note="x" * 5_000)
+            assert not found
+        finally:
+            del client.transaction_bytes_max
+
+    def test_expiry_is_in_cluster_time_after_twice_the_deadline(self) -> None:
+        from raftdjango.conf import get_settings
+        from raftdjango.entries import decode_command
+
+        client = connection.replication.client
+        seen = []
+        propose = client.propose
+
+        def watch(
+            proposal_id: bytes, command: bytes, *, timeout_s: float, **kwargs: Any
+        ) -> Outcome:
+            decoded = decode_command(command)
+            seen.append((decoded.proposal_id == proposal_id, timeout_s))
+            span = decoded.expires_at_ms - client.cluster_time_ms()
+            assert 0 <= 2000 * timeout_s - span < 1000
+            return propose(proposal_id, command, timeout_s=timeout_s, **kwargs)
+
+        client.propose = watch
+        try:
+            with transaction.atomic():
+                Account.objects.create(name="ada")
+        finally:
+            del client.propose
+        assert seen == [(True, get_settings().commit_timeout_s)]
+
+    def test_a_block_that_read_first_never_goes_blind(self) -> None:
+        """It would lose updates."""
+        pk = Account.objects.create(name="ada", balance=1).pk
+
+        def add() -> None:
+            with transaction.atomic():
+                account = Account.objects.get(pk=pk)
+                account.balance += 1
+                account.save(force_update=True)
+
+        with entries() as found:
+            add()
+        assert kinds(*found) == ["Update"]

@@ -1,0 +1,103 @@
+"""`manage.py dbshell` reads this machine's database file, and cannot write to it."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from django.db import connections
+
+from tests import ROOT
+from tests.support.node.nodes import NODE_TIMEOUT_S, command, insert, make_table
+from tests.support.node.one_node import OneNode
+
+SQLITE3 = shutil.which("sqlite3")
+
+needs_program = pytest.mark.needs("sqlite3")
+
+
+@pytest.fixture
+def node() -> Iterator[OneNode]:
+    """A node whose database is where the demo's settings look for it."""
+    with OneNode() as node:
+        client = node.client()
+        version = make_table(client)
+        client.propose(
+            *command(insert(version, 1, "kept"), client=client), timeout_s=NODE_TIMEOUT_S
+        )
+        yield node
+
+
+def dbshell(folder: Path, *parameters: str, **environment: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
+        [sys.executable, "manage.py", "dbshell", "--", *parameters],
+        cwd=ROOT,
+        env={
+            **os.environ,
+            "DJANGO_SETTINGS_MODULE": "demo_site.settings",
+            "RAFTDJANGO_NODE_ID": "n1",
+            "DEMO_FOLDER": str(folder),
+            **environment,
+        },
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=False,
+    )
+
+
+@needs_program
+def test_dbshell_reads_beside_a_running_node(node: OneNode) -> None:
+    done = dbshell(node.folder, "-header", "SELECT id, text FROM note")
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.splitlines() == ["id|text", "1|kept"]
+    assert done.stderr.splitlines() == [
+        "This shell is read-only and shows this machine's database: writes go through Django "
+        "(manage.py shell).",
+        "It has only 'default'. For another database, run for instance: manage.py dbshell "
+        "--database files",
+    ]
+
+
+@needs_program
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "UPDATE note SET text = 'lost'",
+        "DROP TABLE note",
+        "PRAGMA journal_mode = DELETE",
+        "ATTACH '{file}' AS again; UPDATE again.note SET text = 'lost'",
+    ],
+)
+def test_dbshell_cannot_write(node: OneNode, sql: str) -> None:
+    done = dbshell(node.folder, sql.format(file=node.database))
+    assert done.returncode != 0
+    assert "readonly" in done.stderr
+    assert node.rows() == [(1, "kept")]
+    assert dbshell(node.folder, "PRAGMA journal_mode").stdout.strip() == "wal"
+
+
+@needs_program
+def test_dbshell_reads_what_a_stopped_node_left(node: OneNode) -> None:
+    node.kill()
+    assert dbshell(node.folder, "SELECT text FROM note").stdout.strip() == "kept"
+    node.start()
+    assert node.client().refresh(timeout_s=NODE_TIMEOUT_S)
+
+
+def test_parameters_are_passed_on() -> None:
+    client = connections["default"].client
+    args, _ = client.settings_to_cmd_args_env({"NAME": "file.db"}, ["-header", "SELECT 1"])
+    assert args == ["sqlite3", "-readonly", "file.db", "-header", "SELECT 1"]
+
+
+def test_without_the_program_django_says_so(tmp_path: Path) -> None:
+    done = dbshell(tmp_path, PATH=str(tmp_path))
+    assert done.returncode == 1
+    assert "'sqlite3' program" in done.stderr
+    assert "read-only" not in done.stderr

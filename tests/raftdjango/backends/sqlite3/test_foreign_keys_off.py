@@ -1,0 +1,206 @@
+"""Foreign keys that are deferred, or not minded at all, in and outside of blocks."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing, nullcontext
+
+import pytest
+from django.db import IntegrityError, connection, transaction
+from django.db.models import F
+from django.test import TransactionTestCase
+
+from raftdjango.backends.sqlite3.capture import packing
+from tests.support.backend.blind_support import committed
+from tests.support.backend.helpers import elsewhere, entries, only, raw
+from tests.support.backend.models import Account, Booking
+
+
+@pytest.fixture
+def orphan():
+    with connection.constraint_checks_disabled():
+        return Booking.objects.create(account_id=404)
+
+
+@committed
+@pytest.mark.parametrize("in_block", [False, True], ids=["alone", "in a block"])
+def test_an_orphan_cannot_be_given_its_missing_parent_again(orphan, in_block):
+    orphan.amount, found = 1, Booking.objects.filter(amount=0)
+    upsert = {"update_conflicts": True, "unique_fields": ["pk"], "update_fields": ["account"]}
+    for write in (
+        orphan.save,
+        lambda: orphan.save(update_fields=["account"]),
+        lambda: found.update(account=404, amount=1),
+        lambda: found.update(account=F("account")),
+        lambda: Booking.objects.bulk_update([orphan], ["account", "amount"]),
+        lambda: Booking.objects.bulk_create([orphan], **upsert),
+    ):
+        with pytest.raises(IntegrityError, match="FOREIGN KEY") as raised:
+            transaction.atomic(write)() if in_block else write()
+        assert raised.value.__cause__.sqlite_errorname == "SQLITE_CONSTRAINT_FOREIGNKEY"
+    assert found.count() == 1
+
+
+@committed
+def test_other_writes_stay_unexecuted_beside_an_orphan(orphan, proposed):
+    booking = Booking.objects.create(account=Account.objects.create(name="ada"))
+    booking.save()
+    orphan.save(update_fields=["amount"])
+    assert proposed[-2:] == [["BlindUpdate"], ["BlindUpdate"]]
+
+
+@committed
+def test_an_orphan_among_packed_rows(orphan, monkeypatch):
+    monkeypatch.setattr(packing, "UNPACKED_BYTES_MAX", 1)
+    with pytest.raises(IntegrityError, match="FOREIGN KEY"), transaction.atomic():
+        orphan.save()
+        Account.objects.create(name="x" * 10_000)
+        assert connection.replication.capture.read().packed
+
+
+@pytest.mark.django_db
+def test_in_a_test_case_an_orphan_waits_for_the_end_of_the_test(monkeypatch):
+    monkeypatch.setitem(connection.settings_dict["TEST"], "VERIFY", True)
+    orphan = Booking.objects.create(account_id=404)
+    orphan.save()
+    transaction.atomic(orphan.save)()
+    orphan.delete()
+
+
+FAMILY = [
+    "CREATE TABLE p (id INTEGER PRIMARY KEY, name TEXT COLLATE NOCASE UNIQUE)",
+    "CREATE TABLE c (id INTEGER PRIMARY KEY, n, a REFERENCES p DEFERRABLE INITIALLY DEFERRED,"
+    " b TEXT REFERENCES p (name) DEFERRABLE INITIALLY DEFERRED)",
+    "INSERT INTO p VALUES (1, 'ada')",
+    "INSERT INTO c VALUES (1, 0, 404, 'ADA'), (2, 0, 405, NULL), (3, 0, '1', 'nobody')",
+]
+KEEP = "UPDATE c SET a = a WHERE id = 1"
+
+
+@committed
+@pytest.mark.parametrize(
+    "statements",
+    [
+        [KEEP],
+        ["UPDATE c SET b = b WHERE id = 3"],
+        ["UPDATE c SET n = 1"],
+        ["UPDATE c SET b = b WHERE id < 3", "UPDATE c SET a = a WHERE id = 3"],
+        ["INSERT INTO p VALUES (2, 'bob')", KEEP],
+        [KEEP, "INSERT INTO p VALUES (404, 'late')"],
+        [KEEP, "UPDATE c SET a = 1 WHERE id = 1"],
+        [KEEP, "DELETE FROM c WHERE id = 1"],
+        ["SAVEPOINT s", KEEP, "ROLLBACK TO s", "UPDATE c SET n = 1"],
+        ["UPDATE c SET a = a, b = b WHERE id = 1", "INSERT INTO p VALUES (404, 'late')"],
+        ["UPDATE c SET a = a WHERE id = 2", "UPDATE c SET a = 1, b = 'Ada' WHERE id = 2"],
+    ],
+    ids="; ".join,
+)
+def test_a_block_among_orphans_commits_if_it_does_on_stock_sqlite(statements):
+    with closing(sqlite3.connect(":memory:", isolation_level=None)) as stock:
+        stock.executescript(";".join([*FAMILY, "PRAGMA foreign_keys = ON", "BEGIN", *statements]))
+        try:
+            stock.commit()
+        except sqlite3.IntegrityError:
+            outcome = pytest.raises(IntegrityError, match="FOREIGN KEY")
+        else:
+            outcome = nullcontext()
+    try:
+        with connection.constraint_checks_disabled(), transaction.atomic():
+            list(map(raw, FAMILY))
+        with outcome, transaction.atomic():
+            list(map(raw, statements))
+    finally:
+        with connection.constraint_checks_disabled(), transaction.atomic():
+            list(map(raw, ["DROP TABLE c", "DROP TABLE p"]))
+
+
+@committed
+def test_a_foreign_key_to_no_table_does_not_stop_writes_without_checks():
+    with connection.constraint_checks_disabled():
+        raw("CREATE TABLE c (id INTEGER PRIMARY KEY, a REFERENCES gone, b REFERENCES c (gone))")
+        try:
+            raw("UPDATE c SET a = a, b = b")
+        finally:
+            raw("DROP TABLE c")
+
+
+class TestDeferred(TransactionTestCase):
+    """`PRAGMA defer_foreign_keys` is the transaction's: one that begins again has it as well."""
+
+    def setUp(self) -> None:
+        raw("CREATE TABLE parent (id INTEGER PRIMARY KEY)")
+        raw("CREATE TABLE child (id INTEGER PRIMARY KEY, p INTEGER REFERENCES parent (id))")
+        self.addCleanup(lambda: [raw(f"DROP TABLE {name}") for name in ("child", "parent")])
+
+    def write(self) -> None:
+        raw("INSERT INTO child VALUES (1, 1)")
+        raw("INSERT INTO parent VALUES (1)")
+
+    def test_another_connection_has_written_meanwhile(self) -> None:
+        Account.objects.create(name="ada")  # so that the connection has a journal
+        with transaction.atomic():
+            raw("PRAGMA defer_foreign_keys = ON")
+            assert raw("SELECT count(*) FROM parent") == [(0,)]
+            elsewhere(lambda: Account.objects.create(name="bob"))
+            self.write()
+        assert elsewhere(lambda: raw("SELECT * FROM child")) == [(1, 1)]
+
+    def test_first_write_of_a_connection(self) -> None:
+        connection.close()
+        with transaction.atomic():
+            raw("PRAGMA defer_foreign_keys = ON")
+            self.write()
+        assert elsewhere(lambda: raw("SELECT * FROM child")) == [(1, 1)]
+
+    def test_foreign_keys_are_not_deferred_in_the_next_transaction(self) -> None:
+        with pytest.raises(IntegrityError), transaction.atomic():
+            self.write()
+
+    def test_a_view_that_is_renewed(self) -> None:
+        with transaction.atomic():
+            raw("PRAGMA defer_foreign_keys = ON")
+            raw("DELETE FROM parent WHERE id = 9")
+            elsewhere(connection.replication.transaction.yield_lock)
+            self.write()
+        assert elsewhere(lambda: raw("SELECT * FROM child")) == [(1, 1)]
+
+
+class TestOff(TransactionTestCase):
+    def tearDown(self) -> None:
+        with connection.constraint_checks_disabled():
+            raw("DELETE FROM backend_booking")
+
+    def test_foreign_keys_can_be_disabled_outside_of_blocks(self) -> None:
+        for _ in range(2):  # the second time the pragmas come from the driver's cache
+            with pytest.raises(IntegrityError):
+                Booking.objects.create(account_id=-1)
+            with connection.constraint_checks_disabled():
+                Booking.objects.create(account_id=-1)
+                Booking.objects.bulk_create([Booking(account_id=-2)])
+                Booking.objects.filter(account_id=-1).update(account_id=-3)
+        assert elsewhere(Booking.objects.count) == 4
+
+    def test_switched_off_before_the_connection_was_guarded(self) -> None:
+        connection.close()
+        options = connection.settings_dict["OPTIONS"]
+        before = options.get("init_command", "")
+        options["init_command"] = f"{before}; PRAGMA foreign_keys = OFF"
+        try:
+            Booking.objects.create(account_id=-1)
+        finally:
+            options["init_command"] = before
+            connection.close()
+        with pytest.raises(IntegrityError):
+            Booking.objects.create(account_id=-1)
+
+    def test_the_applier_does_not_act_on_unchecked_foreign_keys(self) -> None:
+        """A block's only statement, which could travel blind."""
+        ada = Account.objects.create(name="ada")
+        Booking.objects.create(account=ada)
+        with connection.constraint_checks_disabled(), entries() as found, transaction.atomic():
+            raw("DELETE FROM backend_account WHERE id = %s", [ada.pk])
+        assert type(only(found)[0]).__name__ == "Delete"
+        with connection.constraint_checks_disabled(), entries() as found, transaction.atomic():
+            Account(name="bob").save(force_insert=True)
+        assert not any(type(each).__name__.startswith("Blind") for each in only(found))
+        assert elsewhere(Booking.objects.count) == 1

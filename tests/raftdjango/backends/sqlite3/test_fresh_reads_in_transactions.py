@@ -1,0 +1,240 @@
+"""A block has one view: fresh from its beginning, or renewed where its reads allow it."""
+
+from __future__ import annotations
+
+import pytest
+from django.db import connection, transaction
+from django.test import override_settings
+
+from raftdjango.consistency import at_least, bounded, linearizable, local
+from raftdjango.exceptions import ClusterUnavailable, TransactionConflict
+from raftdjango.transaction import transaction_mode
+from tests.support.backend.consistency_support import Clock, Node, balance, clock, node
+from tests.support.backend.helpers import applied_index, elsewhere, far_key
+from tests.support.backend.models import Account, Tag
+
+__all__ = ["clock", "node"]
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+@pytest.fixture(autouse=True)
+def _deferred():
+    """A block that takes the write lock before it reads has no old view."""
+    with transaction_mode("DEFERRED"):
+        yield
+
+
+def create(name: str) -> None:
+    Tag.objects.create(slug=name)
+
+
+def slugs() -> list[str]:
+    return list(Tag.objects.order_by("slug").values_list("slug", flat=True))
+
+
+def test_a_block_asks_once_at_its_beginning(node: Node) -> None:
+    with linearizable(), transaction.atomic():
+        assert balance() == 7
+        node.behind(lambda: Account.objects.update(balance=8))
+        assert balance() == 7
+        with transaction.atomic(), local():
+            assert balance() == 7
+        assert balance() == 7
+    assert len(node.asked) == 1
+
+
+def test_a_level_entered_before_the_first_read(node: Node) -> None:
+    """As with a decorated view under ATOMIC_REQUESTS."""
+    with transaction.atomic():
+        with linearizable():
+            assert balance() == 7
+            assert balance() == 7
+        assert len(node.asked) == 1
+
+
+def test_what_was_read_before_and_is_the_same_now(node: Node) -> None:
+    create("one")
+    with transaction.atomic():
+        assert slugs() == ["one"]
+        with linearizable():
+            assert slugs() == ["one"]
+            assert balance() == 7
+        assert not connection.replication.has_write_lock
+        assert balance() == 7
+        create("two")
+    assert len(node.asked) == 1
+    assert slugs() == ["one", "two"]
+
+
+def test_what_was_read_before_and_is_different_now(node: Node) -> None:
+    with pytest.raises(TransactionConflict, match="changed meanwhile"), transaction.atomic():
+        assert balance() == 0
+        with linearizable():
+            slugs()
+    assert balance() == 7
+    assert not connection.connection.in_transaction
+
+
+def test_a_plain_select_for_update_shows_every_earlier_commit(node: Node) -> None:
+    with transaction.atomic():
+        assert Account.objects.select_for_update().get().balance == 7
+    assert node.asked == []
+
+
+def test_savepoints_are_open_as_before(node: Node) -> None:
+    with transaction.atomic():
+        slugs()
+        with pytest.raises(ZeroDivisionError), transaction.atomic():
+            with linearizable():
+                assert balance() == 7
+            create("undone")
+            1 / 0
+        create("kept")
+    assert slugs() == ["kept"]
+
+
+def test_each_level_entered_later_asks_for_its_own_moment(node: Node) -> None:
+    with transaction.atomic():
+        with linearizable():
+            assert balance() == 7
+        node.behind(lambda: create("one"))
+        slug_less = slugs()
+        assert slug_less == []
+        with pytest.raises(TransactionConflict), linearizable():
+            slugs()
+        transaction.set_rollback(True)
+    assert len(node.asked) == 2
+
+
+def test_the_default_concerns_the_beginning(node: Node) -> None:
+    with override_settings(RAFTDJANGO={"DEFAULT_CONSISTENCY": "linearizable"}):
+        with transaction.atomic():
+            assert balance() == 7
+            with local():
+                assert balance() == 7
+            assert balance() == 7
+        assert len(node.asked) == 1
+
+
+def test_a_block_begun_under_less_than_what_counts_now(node: Node) -> None:
+    """The level around it counts from the block's beginning, not from its own."""
+    with linearizable():
+        assert balance() == 7
+        node.behind(lambda: Account.objects.update(balance=8))
+        less = local()
+        less.__enter__()
+        with transaction.atomic():
+            less.__exit__(None, None, None)
+            assert balance() == 8
+
+
+def test_a_block_that_has_written_goes_on_at_a_fresher_view_too(node: Node) -> None:
+    with transaction.atomic():
+        create("mine")
+        with linearizable():
+            assert balance() == 7
+            assert slugs() == ["mine"]
+        create("too")
+    assert slugs() == ["mine", "too"]
+
+
+def test_a_block_that_began_immediate_keeps_the_lock_and_its_rows(node: Node) -> None:
+    with transaction_mode("IMMEDIATE"), transaction.atomic():
+        assert balance() == 7
+        create("mine")
+        with linearizable():
+            assert slugs() == ["mine"]
+        assert connection.replication.has_write_lock
+    assert slugs() == ["mine"]
+
+
+def test_a_block_that_has_lost_the_lock_unawares_learns_of_later_commits(node: Node) -> None:
+    with (
+        pytest.raises(TransactionConflict, match="changed meanwhile"),
+        transaction_mode("IMMEDIATE"),
+        transaction.atomic(),
+    ):
+        assert slugs() == []
+        node.client.unlock(connection.replication.transaction.lock.token)
+        node.behind(lambda: create("other"))
+        with linearizable():
+            balance()
+
+
+def test_an_empty_write_after_a_stale_read_hides_no_conflict(node: Node) -> None:
+    with pytest.raises(TransactionConflict, match="changed meanwhile"), transaction.atomic():
+        ada = Account.objects.get(name="ada")
+        assert Account.objects.filter(pk=far_key()).update(balance=1) == 0
+        ada.balance += 1
+        ada.save()
+    assert balance() == 7
+
+
+@pytest.mark.parametrize("mode", ["DEFERRED", "IMMEDIATE"])
+def test_after_an_error_the_block_goes_on_with_what_it_had(node: Node, mode: str) -> None:
+    node.down = True
+    with transaction_mode(mode), transaction.atomic():
+        assert balance() == 0
+        with linearizable(), pytest.raises(ClusterUnavailable):
+            balance()
+        elsewhere(lambda: create("other"))
+        assert (slugs(), balance()) == ([], 0)
+    assert slugs() == ["other"]
+
+
+def test_after_an_error_the_block_keeps_what_it_wrote(node: Node) -> None:
+    with transaction.atomic():
+        create("mine")
+        node.down = True
+        with linearizable(), pytest.raises(ClusterUnavailable):
+            balance()
+        assert slugs() == ["mine"]
+    assert slugs() == ["mine"]
+
+
+def test_a_block_cannot_begin_where_it_cannot_be_fresh(node: Node) -> None:
+    node.down = True
+    with pytest.raises(ClusterUnavailable), linearizable(), transaction.atomic():
+        raise AssertionError("it has begun")
+    assert connection.get_autocommit()
+    assert not connection.in_atomic_block
+    node.down = False
+    with transaction.atomic():
+        create("mine")
+
+
+def test_a_bound_inside_a_block(node: Node, clock: Clock) -> None:
+    with transaction.atomic():
+        clock.now += 4
+        with bounded(5):
+            assert balance() == 0
+        assert node.asked == []
+        clock.now += 2
+        with bounded(5):
+            with pytest.raises(TransactionConflict):
+                slugs()
+            transaction.set_rollback(True)
+    assert len(node.asked) == 1
+
+
+def test_an_index_inside_a_block(node: Node) -> None:
+    index = applied_index()
+    with transaction.atomic():
+        slugs()
+        with at_least(index, "default"):
+            slugs()
+        assert node.asked == []
+        with at_least(index + 1, "default"):
+            assert balance() == 7
+            assert balance() == 7
+    assert len(node.asked) == 1
+
+
+def test_an_index_that_is_here_but_not_in_the_view(node: Node) -> None:
+    index = applied_index()
+    node.meanwhile.clear()
+    with transaction.atomic():
+        slugs()
+        elsewhere(lambda: Account.objects.update(balance=3))
+        with at_least(index + 1, "default"):
+            assert balance() == 3

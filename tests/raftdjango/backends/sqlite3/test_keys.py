@@ -1,0 +1,238 @@
+"""Automatic keys are those that SQLite chooses, in the order of the commits."""
+
+from __future__ import annotations
+
+import django
+import pytest
+from django.db import IntegrityError, connection, transaction
+from django.test.utils import isolate_apps
+
+from raftdjango.exceptions import TransactionConflict
+from tests.support.backend.blind_models import OnlyKey, Place, Visit
+from tests.support.backend.blind_support import both_ways, committed, overtake
+from tests.support.backend.helpers import elsewhere, raw, together
+
+ONE = "INSERT INTO backend_place (name) VALUES (%s)"
+RAW = {
+    "plain": ONE,
+    "as Django's": 'INSERT INTO "backend_place" ("name") VALUES (%s)',
+    "other case": "INSERT INTO main.BACKEND_PLACE (NAME) VALUES (%s)",
+    "query": "WITH w AS (SELECT %s AS n) INSERT INTO backend_place (name) SELECT n FROM w",
+    "replace": "REPLACE INTO backend_place VALUES (NULL, %s)",
+    "computed": "INSERT INTO backend_place (rowid, name) VALUES (nullif(1, 1), %s)",
+    "upsert": f"{ONE} ON CONFLICT (name) DO UPDATE SET name = excluded.name",
+}
+
+
+def create(name):
+    return Place.objects.create(name=name).pk
+
+
+def insert(name, sql=ONE):
+    with connection.cursor() as cursor:
+        cursor.execute(sql, [name])
+        return cursor.lastrowid
+
+
+def bulk(name):
+    return Place.objects.bulk_create([Place(name=name), Place(name=f"{name} too")])[0].pk
+
+
+def by_proxy(name):
+    with isolate_apps("tests.support.backend"):
+
+        class Venue(Place):
+            class Meta:
+                app_label = "backend"
+                proxy = True
+
+    return Venue.objects.bulk_create([Venue(name=name), Venue(name=f"{name} too")])[0].pk
+
+
+def stored():
+    return dict(Place.objects.values_list("name", "pk"))
+
+
+@both_ways
+def test_keys_of_all_ways_follow_each_other_without_gaps(_database):
+    first = create("first")
+    for way in (create, insert, bulk):
+        assert way(way.__name__) == stored()[way.__name__]
+        with transaction.atomic():
+            for each in (create, bulk, insert):
+                name = f"{way.__name__} {each.__name__}"
+                assert each(name) == stored()[name]
+    assert sorted(stored().values()) == list(range(first, first + 17))
+
+
+@both_ways
+@pytest.mark.parametrize("sql", RAW.values(), ids=RAW)
+def test_the_key_of_a_deleted_row_is_not_given_again(sql, _database):
+    last = create("deleted")
+    Place.objects.all().delete()
+    assert insert("a", sql) == last + 1
+    with transaction.atomic():
+        assert insert("b", sql) == last + 2
+    assert stored() == {"a": last + 1, "b": last + 2}
+
+
+@committed
+def test_the_key_of_a_row_that_its_own_transaction_deleted_is_not_given_again():
+    with transaction.atomic():
+        key = create("gone")
+        Place.objects.all().delete()
+    assert create("next") == key + 1
+
+
+@both_ways
+def test_keys_count_on_from_a_given_one(_database):
+    last = create("last")
+    with transaction.atomic():
+        Place.objects.create(pk=last + 50, name="given")
+        assert create("next") == last + 51
+    made = Place.objects.bulk_create([Place(name="a"), Place(pk=last + 70, name="b")])
+    assert [each.pk for each in made] == [last + 71, last + 70]
+
+
+@committed
+def test_an_insert_that_fails_uses_no_key(proposed):
+    first = create("a")
+    with pytest.raises(IntegrityError, match="name"):
+        create("a")
+    assert len(proposed) == 2
+    with transaction.atomic():
+        with pytest.raises(IntegrityError), transaction.atomic():
+            create("a")
+        assert create("b") == first + 1
+
+
+@committed
+def test_at_level_1_a_single_row_is_executed(monkeypatch, proposed):
+    """A node of that level would choose another key."""
+    monkeypatch.setattr(type(connection.replication.client), "level", lambda self: 1)
+    assert create("a") + 1 == create("b")
+    assert proposed == [["Insert"], ["Insert"]]
+
+
+@committed
+@pytest.mark.parametrize("theirs", [create, insert, bulk])
+@pytest.mark.parametrize("mine", [create, bulk, by_proxy])
+def test_a_transaction_that_yields_keeps_its_keys(mine, theirs):
+    with transaction.atomic():
+        told = {"mine": mine("mine")}
+        connection.replication.transaction.yield_lock()
+        told["theirs"] = elsewhere(lambda: theirs("theirs"))
+        told["later"] = mine("later")
+    assert told.items() <= stored().items()
+    assert list(told.values()) == sorted(told.values())
+
+
+@committed
+@pytest.mark.parametrize("form", ["{} /* a view */", "/* a view */ {}"])
+def test_it_keeps_them_if_a_wrapper_adds_comments_to_its_statements(form):
+    def comment(execute, sql, *others):
+        return execute(form.format(sql), *others)
+
+    with connection.execute_wrapper(comment), transaction.atomic():
+        told = {"mine": create("mine")}
+        connection.replication.transaction.yield_lock()
+        told["theirs"] = elsewhere(lambda: create("theirs"))
+    assert stored() == told
+
+
+@committed
+def test_a_transaction_can_yield_while_a_field_prepares_its_value(monkeypatch):
+    """A `FileField` uploads its file then, which may take any time."""
+    replication = connection.replication
+
+    def pre_save(row, add):
+        monkeypatch.undo()
+        elsewhere(replication.transaction.yield_lock)
+        assert not replication.has_write_lock
+        return row.name
+
+    with transaction.atomic():
+        first = create("a")
+        monkeypatch.setattr(Place._meta.get_field("name"), "pre_save", pre_save)
+        create("b")
+    assert stored() == {"a": first, "b": first + 1}
+
+
+@committed
+@pytest.mark.parametrize("way", [create, insert])
+def test_after_a_loss_without_warning_a_taken_key_is_a_conflict(way):
+    """So it is even if the other's row is gone by then."""
+    told = []
+
+    def others():
+        told.append(way("theirs"))
+        Place.objects.all().delete()
+
+    overtake(others)
+    with pytest.raises(TransactionConflict), transaction.atomic():
+        told.append(way("mine"))
+    assert told[0] == told[1] < way("mine, again")
+
+
+@committed
+def test_keys_lie_behind_all_reserved_ones():
+    reserved = create("a") + 1000
+    connection.replication.client.cluster.connection.execute(
+        "REPLACE INTO raftdjango_key VALUES ('backend_place', ?)", [reserved]
+    )
+    assert insert("b", RAW["other case"]) == reserved
+    assert create("c") == reserved + 1
+
+
+@committed
+def test_a_counter_that_is_a_text():
+    last = create("a")
+    raw("UPDATE sqlite_sequence SET seq = %s WHERE name = 'backend_place'", [str(last + 70)])
+    assert [insert("b"), create("c")] == [last + 71, last + 72]
+
+
+@committed
+def test_threads_that_create_at_once_never_lose_a_row():
+    def work(worker):
+        keys = []
+        for number in range(10):
+            keys.append(create(f"{worker}-{number}"))
+            with transaction.atomic():
+                Place.objects.filter(pk=keys[-1]).update(name=f"{worker}+{number}")
+                Visit.objects.create(place_id=keys[-1])
+        return keys
+
+    made = [key for keys in together(work, 6) for key in keys]
+    assert sorted(stored().values()) == sorted(made)
+    assert len(made) == Visit.objects.count() == 60
+
+
+@committed
+def test_a_row_that_is_created_in_the_midst_of_another(monkeypatch):
+    inner = []
+
+    def get_db_prep_save(value, connection):
+        inner.append(OnlyKey.objects.create().pk)
+        return value
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Place._meta.get_field("name"), "get_db_prep_save", get_db_prep_save)
+        create("a")
+        with transaction.atomic():
+            create("b")
+            connection.replication.transaction.yield_lock()
+    assert Place.objects.count() == 2
+    assert sorted(OnlyKey.objects.values_list("pk", flat=True)) == inner
+
+
+@committed
+@pytest.mark.parametrize("way", [create, bulk])
+def test_a_field_keeps_its_own_placeholder_beside_the_key(monkeypatch, way):
+    field = Place._meta.get_field("name")
+    if django.VERSION >= (6, 1):
+        name, hook = "get_placeholder_sql", lambda value, *_: ("upper(%s)", [value])
+    else:
+        name, hook = "get_placeholder", lambda *_: "upper(%s)"
+    monkeypatch.setattr(field, name, hook, raising=False)
+    key = way("mine")
+    assert stored()["MINE"] == key

@@ -1,0 +1,208 @@
+"""Workers tell their raftnode who asks for the write lock, and why a transaction has lost it."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from asgiref.sync import async_to_sync
+from celery import Celery
+from django.core.management import BaseCommand, call_command
+from django.db import connection, transaction
+from django.http import HttpRequest, HttpResponse
+from django.test import AsyncClient, Client
+from django.urls import ResolverMatch, path, re_path
+from django.views import View
+
+from raftdjango.backends.sqlite3 import modes, write_lock
+from raftdjango.client import callers
+from raftdjango.exceptions import ClusterUnavailable, TransactionConflict
+from raftdjango.node.status.activity.meter import EVENTS
+from raftdjango.testing.cluster import InProcessClient
+from raftdjango.transaction import transaction_mode
+from tests.support.backend.block_support import (
+    balance,
+    beside,
+    change_elsewhere,
+    create,
+    kept_open,
+    names,
+    overtaken,
+)
+from tests.support.backend.helpers import elsewhere
+from tests.support.backend.models import Tag
+from tests.support.waiting import wait_until
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftdjango.wire.worker_pb2 import Note
+
+with_database = pytest.mark.django_db(transaction=True)
+
+
+def view(request: HttpRequest, **kwargs: Any) -> HttpResponse:
+    return HttpResponse(callers.current())
+
+
+class Page(View):
+    def get(self, request: HttpRequest, **kwargs: Any) -> HttpResponse:
+        return view(request)
+
+
+def early(get_response: Any) -> Any:
+    return view
+
+
+urlpatterns = [path("reset/<token>/", view), re_path(r"^page/(?P<token>\w+)/$", Page.as_view())]
+
+
+@pytest.mark.urls(__name__)
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize(
+    ("method", "url", "name"),
+    [
+        ("POST", "/reset/s3cret/?key=s3cret", "view POST /reset/<token>/"),
+        ("S3CRET", "/reset/s3cret/", "view OTHER /reset/<token>/"),
+        ("GET", "/page/s3cret/", f"view GET {__name__}.Page"),
+    ],
+)
+def test_a_view_is_named_without_what_the_client_sent(is_async, method, url, name):
+    async def ask() -> Any:
+        return await AsyncClient().generic(method, url)
+
+    before = callers.current()
+    response = async_to_sync(ask)() if is_async else Client().generic(method, url)
+    assert response.content.decode() == name
+    assert callers.current() == before == f"program {callers.program()}"
+
+
+def test_a_request_without_a_view_is_not_named_by_its_path(settings):
+    settings.MIDDLEWARE = [f"{__name__}.early"]
+    assert Client().get("/s3cret/").content == b"middleware outside of any view"
+
+
+def test_a_view_without_a_route_has_its_dotted_name(rf):
+    request = rf.get("/s3cret/")
+    request.resolver_match = ResolverMatch(view, (), {})
+    outer = callers.running.set(request)
+    try:
+        assert callers.current() == f"view GET {__name__}.view"
+    finally:
+        callers.running.reset(outer)
+
+
+def test_a_command_is_named_without_its_arguments():
+    class Command(BaseCommand):
+        __module__ = "shop.management.commands.set_password"
+        requires_system_checks = ()
+
+        def handle(self, *args: Any, **options: Any) -> None:
+            seen.append(callers.current())
+
+        def add_arguments(self, parser: Any) -> None:
+            parser.add_argument("password")
+
+    seen: list[str] = []
+    call_command(Command(), "s3cret")
+    assert seen == ["command set_password"]
+    assert callers.current().startswith("program")
+
+
+def mail(address: str) -> str:
+    return callers.current()
+
+
+def test_a_task_of_celery_is_named_without_its_arguments():
+    app = Celery(set_as_current=False, fixups=[])
+    task = app.task(name="shop.mail", shared=False)(mail)
+    assert task.apply(["s3cret"]).get() == "task shop.mail"
+    assert callers.current().startswith("program")
+
+
+def test_a_task_of_django_is_named_without_its_arguments():
+    with suppress(ImportError):  # Django has tasks since 6.0, and CI runs this on both.
+        from django.tasks import task
+
+        assert task(mail).enqueue("s3cret").return_value == f"task {__name__}.mail"
+    assert callers.current().startswith("program")
+
+
+class Notes(list["Note"]):
+    @property
+    def events(self) -> list[str]:
+        """The events of the test's own thread."""
+        return [EVENTS[each.event] for each in self if each.event and each.caller == "the test"]
+
+
+@pytest.fixture
+def notes(monkeypatch: pytest.MonkeyPatch) -> Iterator[Notes]:
+    create("ada")
+    noted = Notes()
+    monkeypatch.setattr(InProcessClient, "note", lambda _, note: noted.append(note))
+    outer = callers.running.set("the test")
+    yield noted
+    callers.running.reset(outer)
+
+
+@with_database
+def test_an_ordinary_transaction_notes_no_event(notes):
+    with transaction.atomic():
+        create("bob")
+    with transaction.atomic():
+        names()
+    assert notes.events == []
+
+
+@with_database
+def test_an_idle_holder(notes):
+    with transaction.atomic():
+        create("bob")
+        elsewhere(lambda: create("carl"))
+    assert notes.events[0] == "lost_idle"
+    assert sum(each.idle_ms for each in notes if each.caller == "the test") > 0
+
+
+@with_database
+def test_a_busy_holder(notes):
+    with modes.choose(modes.Mode("IMMEDIATE", 60, 0.1), None), transaction.atomic():
+        create("bob")
+        with beside(lambda: Tag.objects.create(slug="x")) as other:
+            wait_until(lambda: names() and other.done(), "the other write")
+    assert notes.events[0] == "lost_busy"
+
+
+@with_database
+def test_a_lock_that_was_lost_on_the_way(notes):
+    with overtaken(lambda: Tag.objects.create(slug="x")), transaction.atomic():
+        create("bob")
+    assert notes.events == ["lost_outage"]
+
+
+@with_database
+@pytest.mark.parametrize(
+    ("mode", "events"),
+    [
+        ("DEFERRED", ["conflict_deferred"]),
+        (None, ["lost_waiting", "conflict_no_mode"]),
+        ("IMMEDIATE", ["lost_waiting", "conflict_immediate"]),
+    ],
+)
+def test_a_conflict(notes, mode, events):
+    with modes.choose(modes.Mode(mode), None), pytest.raises(TransactionConflict):
+        with transaction.atomic():
+            change_elsewhere(balance=balance() + 1)
+            create("bob")
+    assert notes.events == events
+
+
+@with_database
+def test_a_waiter_that_gives_up(notes, monkeypatch, settings):
+    settings.RAFTDJANGO = {"LOCK_YIELD_MS": 60_000}
+    monkeypatch.setattr(write_lock, "WAIT_S", 0)
+    monkeypatch.setattr(connection.replication.transaction.lock, "timeout_s", 0.1)
+    with kept_open(names), transaction_mode("DEFERRED"), pytest.raises(ClusterUnavailable):
+        with transaction.atomic():
+            create("bob")
+    assert notes.events == ["gave_up"]

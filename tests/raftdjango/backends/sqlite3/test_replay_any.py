@@ -1,0 +1,348 @@
+"""Whatever blocks do, whenever their transactions are taken away and whatever comes between: they might as
+well have run one by one on stock SQLite, in the order of their commits.
+
+A block runs up to some statement, gives way to others (whole blocks, on connections of their own, which
+give way to yet others) and goes on.  Its answers and the rows at the end are compared with those of the
+same blocks on Django's own backend.
+"""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, nullcontext
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from django.db import IntegrityError, connection, connections, transaction
+from django.db.models import F, OuterRef, Subquery, Sum
+from hypothesis import HealthCheck, event, example, given, settings
+from hypothesis import strategies as st
+
+from raftdjango.client import Outcome
+from raftdjango.exceptions import TransactionConflict
+from raftdjango.testing.cluster import InProcessClient
+from raftdjango.transaction import transaction_mode
+from tests.support.backend.block_support import give_way, given_way_at, lose_lock
+from tests.support.backend.helpers import elsewhere, far_key
+from tests.support.backend.models import Account, Booking, Tag
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    Step = tuple[Any, ...]
+
+pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "plain"])
+BASE = far_key()
+
+keys, values = st.integers(0, 2), st.integers(0, 2)
+
+
+class Run:
+    """One block's code on one database: what it was told, and what it keeps for later."""
+
+    def __init__(self, alias: str, told: list[Any] | None = None) -> None:
+        self.alias = alias
+        self.told: list[Any] = []
+        self.acts_on = self.told if told is None else told
+        """What was told the first time: from that the code decides."""
+        self.later: list[Callable[[], Any]] = []
+        self.last: Any = None
+        """The cursor of the last raw INSERT."""
+
+    def execute(self, steps: list[Step]) -> None:
+        for name, *arguments in steps:
+            self.told.append(STEPS[name](self, *arguments))
+
+    def interrupted(self, inner: Step, skip: int) -> Any:
+        """Its transaction is taken away in the middle, if it has the write lock."""
+        with given_way_at("", skip=skip) if self.alias == "default" else nullcontext():
+            return STEPS[inner[0]](self, *inner[1:])
+
+    def ask_later(self) -> None:
+        """What the code of a block asks its cursors for at last."""
+        self.told.extend([ask() for ask in self.later])
+
+    def accounts(self) -> Any:
+        return Account.objects.using(self.alias)
+
+    def account(self, key: int) -> Any:
+        return self.accounts().filter(name=str(key))
+
+    def raw(self, sql: str, *parameters: Any, many: bool = False) -> Any:
+        cursor = connections[self.alias].cursor()
+        (cursor.executemany if many else cursor.execute)(sql, parameters)
+        return cursor
+
+    def attempt(self, do: Callable[[], Any]) -> Any:
+        """Do it in a savepoint, and go on if it fails."""
+        try:
+            with transaction.atomic(using=self.alias):
+                return do()
+        except IntegrityError as error:
+            return str(error)
+
+    # -- reads ----------------------------------------------------------------------------------
+
+    def get(self, key: int) -> Any:
+        return list(self.account(key).values_list("name", "balance"))
+
+    def where(self, value: int) -> Any:
+        return list(self.accounts().filter(balance=value).order_by("name").values_list("name"))
+
+    def count(self, value: int) -> Any:
+        return self.accounts().filter(balance__gte=value).count()
+
+    def iterate(self) -> Any:
+        return [a.balance for a in self.accounts().order_by("name").iterator()]
+
+    def sum(self) -> Any:
+        return Booking.objects.using(self.alias).aggregate(sum=Sum("amount"))["sum"]
+
+    def lock(self, key: int) -> Any:
+        return [a.balance for a in self.account(key).select_for_update()]
+
+    def half(self) -> Any:
+        cursor = self.raw("SELECT name, balance FROM backend_account ORDER BY name")
+        first = cursor.fetchone()
+        if self.alias == "plain":
+            rest = cursor.fetchall()  # It would see rows that are written meanwhile.
+            self.later.append(lambda: rest)
+        else:
+            self.later.append(cursor.fetchall)
+        return first
+
+    # -- writes ---------------------------------------------------------------------------------
+
+    def set(self, key: int, value: int) -> Any:
+        return self.account(key).update(balance=value)
+
+    def bump(self, key: int) -> Any:
+        return self.account(key).update(balance=F("balance") + 1)
+
+    def save(self, key: int) -> Any:
+        """Read, compute in Python, write by key."""
+        for account in self.account(key):
+            account.balance += 1
+            account.save()
+
+    def set_where(self, value: int, new: int, asks: bool) -> Any:
+        cursor = self.raw("UPDATE backend_account SET balance = %s WHERE balance = %s", new, value)
+        if asks:
+            self.later.append(lambda: cursor.rowcount)
+
+    def sum_up(self) -> Any:
+        """Write what is in another table."""
+        sums = Booking.objects.using(self.alias).filter(account=OuterRef("pk")).values("account")
+        sums = sums.annotate(sum=Sum("amount")).values("sum")
+        self.accounts().filter(booking__isnull=False).update(balance=Subquery(sums))
+
+    def book(self, key: int, amount: int) -> Any:
+        for account in self.account(key):
+            Booking.objects.using(self.alias).create(account=account, amount=amount)
+
+    def book_where(self, value: int) -> Any:
+        sql = (
+            "INSERT INTO backend_booking (account_id, amount, note)"
+            " SELECT id, balance + 1, '' FROM backend_account WHERE balance = %s"
+        )
+        return self.raw(sql, value).rowcount
+
+    def drop(self, key: int) -> Any:
+        return self.account(key).delete()[0]
+
+    def add(self, key: int, value: int) -> Any:
+        made = self.attempt(lambda: self.accounts().create(name=str(key), balance=value))
+        return made if isinstance(made, str) else "made"
+
+    def get_or_add(self, key: int, value: int) -> Any:
+        found, made = self.accounts().get_or_create(name=str(key), defaults={"balance": value})
+        return found.balance, made
+
+    def update_or_add(self, key: int, value: int) -> Any:
+        return self.accounts().update_or_create(name=str(key), defaults={"balance": value})[1]
+
+    def add_raw(self, key: int, value: int) -> Any:
+        """SQLite chooses the key."""
+
+        def do() -> None:
+            sql = "INSERT INTO backend_account (name, balance) VALUES (%s, %s)"
+            self.last = self.raw(sql, str(key), value)
+
+        return self.attempt(do)
+
+    def book_last(self) -> Any:
+        """For the account that was added so."""
+        if self.last is not None:
+            pk = self.last.lastrowid
+            found = self.accounts().filter(pk=pk).values_list("name")
+            if found:
+                Booking.objects.using(self.alias).create(account_id=pk, amount=1)
+            return list(found)
+        return None
+
+    def upsert(self, key: int, value: int) -> Any:
+        sql = (
+            "INSERT INTO backend_account (name, balance) VALUES (%s, %s)"
+            " ON CONFLICT (name) DO UPDATE SET balance = balance + 1 RETURNING balance"
+        )
+        return self.raw(sql, str(key), value).fetchall()
+
+    def add_several(self, how: str, value: int) -> Any:
+        """Of which some may be there; the parameters are changed afterwards."""
+        rows = [["0", value], ["2", value], ["1", value]]
+        sql = f"INSERT {how} INTO backend_account (name, balance) VALUES (%s, %s)"
+        told = self.attempt(lambda: self.raw(sql, *rows, many=True).rowcount)
+        for row in rows:
+            row[0] = "changed"
+        return told
+
+    def write_what_was_seen(self, key: int) -> Any:
+        seen = self.acts_on[: len(self.told)]
+        return self.account(key).update(balance=len(repr(seen)) % 7)
+
+    def undo(self, inner: Step) -> Any:
+        with transaction.atomic(using=self.alias):
+            told = STEPS[inner[0]](self, *inner[1:])
+            transaction.set_rollback(True, using=self.alias)
+        return told
+
+
+STEPS: dict[str, Callable[..., Any]] = {
+    name: function
+    for name, function in vars(Run).items()
+    if callable(function) and not name.startswith("_")
+}
+reading = st.one_of(
+    *(st.tuples(st.just(name), keys) for name in ("get", "where", "count", "lock")),
+    *(st.tuples(st.just(name)) for name in ("iterate", "sum", "half")),
+)
+writing = st.one_of(
+    *(st.tuples(st.just(name), keys) for name in ("bump", "save", "drop", "book_where")),
+    *(
+        st.tuples(st.just(name), keys, values)
+        for name in ("set", "book", "add", "get_or_add", "update_or_add", "add_raw", "upsert")
+    ),
+    st.tuples(st.just("sum_up")),
+    st.tuples(st.just("book_last")),
+    st.tuples(st.just("write_what_was_seen"), keys),
+    st.tuples(st.just("add_several"), st.sampled_from(["", "OR IGNORE", "OR REPLACE"]), values),
+    st.tuples(st.just("set_where"), values, values, st.booleans()),
+)
+steps = reading | writing | st.tuples(st.just("undo"), writing)
+interrupted = st.tuples(st.just("interrupted"), steps, st.integers(0, 12))
+AWAY = ("away",)
+ORDINARY = "IMMEDIATE", True
+
+
+def blocks(others: Any) -> Any:
+    """Steps, and between them others; and others that come before the commit."""
+    between = st.just(AWAY) | interrupted | st.tuples(st.just("others"), others)
+    return st.tuples(
+        st.lists(steps | between, min_size=2, max_size=6), st.lists(others, max_size=1)
+    )
+
+
+innermost = st.tuples(st.lists(steps, min_size=1, max_size=2), st.just([]))
+plans = blocks(innermost | blocks(innermost))
+
+
+class Others:
+    """Runs blocks, each on its thread's connection, and keeps those that were committed, in order."""
+
+    def __init__(self, mode: str, warned: bool) -> None:
+        self.mode, self.warned = mode, warned
+        self.done: list[tuple[list[Step], list[Any], str]] = []
+        self.committed = self.lost = 0
+
+    def run(self, block: tuple[list[Step], list[Any]]) -> None:
+        """Run a block; it may be lost, but not without others to lose to."""
+        plan, late = block
+        before = self.committed
+        run, failure = Run("default"), ""
+        with self.coming_before_the_commit(late):
+            try:
+                with transaction_mode(self.mode), transaction.atomic():
+                    for step in plan:
+                        if step[0] in {"away", "others"}:
+                            self.give_way(step)
+                        else:
+                            run.execute([step])
+                    # A row that no step reads; so that there is an entry, whatever was read.
+                    Tag.objects.create(slug=str(far_key()))
+                    run.ask_later()
+            except TransactionConflict:
+                assert self.committed > before
+                self.lost += 1
+                return
+            except IntegrityError as error:
+                failure = str(error)  # Rows were replaced that others refer to.
+        steps = [step for step in plan if step[0] not in {"away", "others"}]
+        self.done.append((steps, run.told, failure))
+        if not failure:
+            self.committed += 1
+
+    def give_way(self, step: Step) -> None:
+        if not self.warned:
+            lose_lock()
+        give_way()
+        lose_lock()  # Those that come between cannot wait for its rows.
+        for other in step[1:]:
+            elsewhere(partial(self.run, other))
+
+    def coming_before_the_commit(self, late: list[Any]) -> ExitStack:
+        connection.ensure_connection()
+        client = connection.replication.client
+        late = list(late)
+
+        def propose(proposal_id: bytes, command: bytes, **how: Any) -> Outcome:
+            # A lease of keys has another id.
+            while late and proposal_id == connection.replication.transaction.lock.token:
+                lose_lock()
+                elsewhere(lambda: self.run(late.pop()))
+            return InProcessClient.propose(client, proposal_id, command, **how)
+
+        client.propose = propose
+        stack = ExitStack()
+        stack.callback(lambda: client.__dict__.pop("propose", None))
+        return stack
+
+
+def contents(alias: str) -> list[Any]:
+    accounts, bookings = Account.objects.using(alias), Booking.objects.using(alias)
+    return [
+        sorted(accounts.values_list("name", "balance")),
+        sorted(bookings.values_list("account__name", "amount")),
+    ]
+
+
+def begin_anew(alias: str) -> None:
+    for model in (Booking, Account):
+        model.objects.using(alias).all().delete()
+    Account.objects.using(alias).bulk_create(Account(name=str(n), balance=n) for n in range(2))
+
+
+def after(*others: Step) -> Step:
+    """Others come between."""
+    return "others", (list(others), [])
+
+
+@settings(max_examples=100, suppress_health_check=[HealthCheck.too_slow])
+@given(plans, st.sampled_from(["IMMEDIATE", "DEFERRED"]), st.booleans())
+@example(([("book", 1, 1), ("sum_up",), ("get", 1), after(("book", 1, 2))], []), *ORDINARY)
+@example(([("set_where", 0, 2, True), after(("set", 1, 0)), ("bump", 0)], []), *ORDINARY)
+@example(([("add_raw", 2, 0), after(("drop", 1), ("add", 1, 1)), ("book_last",)], []), *ORDINARY)
+@example(([("add_several", "OR IGNORE", 1), AWAY], []), *ORDINARY)
+def test_replayed_blocks_equal_a_serial_run(plan, mode, warned):
+    for alias in ("default", "plain"):
+        begin_anew(alias)
+    others = Others(mode, warned)
+    others.run(plan)
+    event(f"{others.committed} committed, {others.lost} lost")
+    for steps, told, failure in others.done:
+        run = Run("plain", told)
+        with pytest.raises(IntegrityError, match=failure) if failure else nullcontext():
+            with transaction.atomic(using="plain"):
+                run.execute(steps)
+                run.ask_later()
+        assert run.told == told
+    assert contents("default") == contents("plain")

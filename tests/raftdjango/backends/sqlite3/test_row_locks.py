@@ -1,0 +1,338 @@
+"""Rows that `select_for_update()` has locked: others wait for them, pass over them, or are told at once."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from django.db import DatabaseError, IntegrityError, connection, transaction
+from django.db.models import F
+
+from raftdjango.backends.sqlite3 import row_locks
+from raftdjango.exceptions import TransactionConflict
+from raftdjango.transaction import transaction_mode
+from tests.support.backend.block_support import (
+    balance,
+    beside,
+    create,
+    give_way,
+    has_lock,
+    keeper,
+    kept_open,
+    lose_lock,
+    meanwhile,
+    names,
+    overtaken,
+)
+from tests.support.backend.helpers import elsewhere, entries, raw, together
+from tests.support.backend.models import Account, Booking, Tag
+from tests.support.waiting import wait_until
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+pytestmark = pytest.mark.django_db(transaction=True)
+ROUNDS = 6
+
+
+@pytest.fixture(autouse=True)
+def _two_accounts(settings: Any) -> Iterator[None]:
+    settings.RAFTDJANGO = {"LOCK_YIELD_MS": 60_000}  # The machine may be busy.
+    create("ada")
+    create("bob")
+    yield
+    assert (keeper().holder, len(keeper().rows)) == (None, 0), "a lock was left"
+
+
+def locked(name: str, **options: bool) -> Account:
+    return Account.objects.select_for_update(**options).get(name=name)
+
+
+def add_one(account: Account) -> None:
+    account.balance += 1
+    account.save()
+
+
+def kept(name: str) -> Any:
+    """Another block has the row, and not the write lock, until it is told to add one to it."""
+    return kept_open(lambda: locked(name, nowait=True), add_one)
+
+
+def queue() -> Any:
+    return Account.objects.filter(balance=0).order_by("name").select_for_update(skip_locked=True)
+
+
+def test_only_the_plain_form_takes_the_write_lock():
+    for options in ({}, {"nowait": True}, {"skip_locked": True}):
+        with transaction.atomic():
+            locked("ada", **options)
+            assert (has_lock(), len(keeper().rows)) == (not options, 1)
+
+
+def test_outside_of_a_transaction_nothing_is_locked():
+    with kept("ada"):
+        assert locked("ada", nowait=True).balance == 0
+
+
+def test_a_block_that_only_reads_gives_its_rows_back_without_an_entry():
+    for end in (names, lambda: 1 / 0):
+        with entries() as found, suppress(ZeroDivisionError), transaction.atomic():
+            locked("ada")
+            end()
+        assert (found, len(keeper().rows)) == ([], 0)
+
+
+def test_a_block_waits_for_the_row_without_the_write_lock_and_reads_what_was_made_of_it():
+    @transaction.atomic
+    def block() -> int:
+        key = create("carl").pk
+        add_one(locked("ada"))
+        return key
+
+    with kept("ada") as go_on, beside(block) as waiter:
+        wait_until(lambda: keeper().rows.rows_asked, "a waiter for rows")
+        create("dora")
+        go_on()
+    assert (balance(), Account.objects.get(name="carl").pk) == (2, waiter.result())
+
+
+def test_a_writer_of_a_locked_row_waits_and_keeps_its_keys():
+    @transaction.atomic
+    def block() -> int:
+        locked("bob")
+        key = create("carl").pk
+        Account.objects.filter(name="ada").update(balance=F("balance") + 10)
+        return key
+
+    with kept("ada") as go_on, beside(block) as writer:
+        wait_until(lambda: keeper().rows.rows_asked, "a waiter for rows")
+        create("dora")
+        assert names() == ["ada", "bob", "dora"]
+        go_on()
+    assert (balance(), Account.objects.get(name="carl").pk) == (11, writer.result())
+
+
+def test_a_writer_that_has_read_a_locked_row_loses_no_update():
+    def block() -> None:
+        with suppress(TransactionConflict), transaction.atomic():
+            transaction.on_commit(lambda: made.append(1))
+            add_one(Account.objects.get(name="ada"))
+
+    made: list[int] = []
+    with kept("ada") as go_on, beside(block):
+        wait_until(lambda: keeper().rows.rows_asked, "a waiter for rows")
+        go_on()
+    assert balance() == 1 + len(made)
+
+
+WRITES: dict[str, Callable[[int], Any]] = {
+    "by key": lambda key: Account.objects.filter(pk=key).update(balance=F("balance") + 10),
+    "by name": lambda _: Account.objects.filter(name="ada").update(balance=F("balance") + 10),
+    "raw": lambda key: raw(
+        "UPDATE backend_account SET balance = abs(balance + 10) WHERE id = %s", [key]
+    ),
+}
+
+
+@pytest.mark.parametrize("name", WRITES)
+def test_a_single_write_waits_as_well(name):
+    key = Account.objects.get(name="ada").pk
+    with kept("ada") as go_on, beside(lambda: WRITES[name](key)):
+        wait_until(lambda: keeper().rows.rows_asked, "a waiter for rows")
+        go_on()
+    assert balance() == 11
+
+
+def test_writers_of_other_rows_do_not_wait():
+    with kept("ada"):
+        with transaction.atomic():
+            add_one(locked("bob"))
+        Account.objects.filter(name="bob").update(balance=F("balance") + 1)
+        assert len(keeper().rows) == 1
+    assert balance("bob") == 2
+
+
+def test_nowait_says_so_at_once_and_the_block_may_go_on():
+    with kept("ada"), transaction.atomic():
+        with pytest.raises(DatabaseError, match="is taken by another transaction"):
+            locked("ada", nowait=True)
+        add_one(locked("bob", nowait=True))
+    assert (balance(), balance("bob")) == (1, 1)
+
+
+def test_skip_locked_passes_over():
+    with kept("ada"):
+        with transaction.atomic():
+            assert [account.name for account in queue()[:1]] == ["bob"]
+            assert [account.name for account in queue()] == ["bob"]
+        with transaction.atomic():
+            assert queue().filter(name="ada").first() is None
+
+
+def test_a_worker_that_has_found_no_job_goes_on_reading_when_one_arrives():
+    Account.objects.update(balance=1)
+    with transaction.atomic():
+        assert not queue()
+        elsewhere(lambda: create("carl"))
+        assert names() == ["ada", "bob"]
+
+
+def test_a_worker_whose_jobs_are_always_done_already_takes_the_write_lock(monkeypatch):
+    """As on a slow machine, where others do each job before this one has seen it locked."""
+    for number in range(10):
+        create(f"job {number}")
+    lock = connection.replication.transaction.lock
+    take_rows = lock.take_rows
+
+    def come_too_late(*arguments, **options):
+        if lock.hold is None:
+            elsewhere(lambda: add_one(Account.objects.filter(balance=0).order_by("name")[0]))
+        return take_rows(*arguments, **options)
+
+    monkeypatch.setattr(row_locks, "TRIES_S", 0, raising=False)
+    monkeypatch.setattr(lock, "take_rows", come_too_late)
+    with transaction.atomic():
+        job = queue().first()
+        assert job.name == "job 1"
+        add_one(job)
+
+
+TAKES: dict[str, Callable[[], list[Account]]] = {
+    "the first": lambda: [queue().first()],
+    "a full batch": lambda: list(queue()[:2]),
+    "a batch that is not full": lambda: list(queue()[:10]),
+    "all": lambda: list(queue()),
+    "the second": lambda: list(queue()[1:2]),
+}
+
+
+@pytest.mark.parametrize("name", TAKES)
+def test_a_newer_job_that_sorts_first_is_no_conflict(name):
+    with transaction.atomic():
+        jobs = TAKES[name]()
+        elsewhere(lambda: create("abe"))
+        for job in jobs:
+            add_one(job)
+        Tag.objects.create(slug="done")
+    assert set(Account.objects.filter(balance=1)) == set(jobs)
+
+
+def test_that_there_is_no_job_has_to_hold():
+    """Or both of two blocks would add the job that is missing."""
+    with pytest.raises(TransactionConflict), transaction.atomic():
+        assert not queue().filter(name__lt="ad").exists()
+        elsewhere(lambda: create("abe"))
+        create("abel")
+
+
+def test_queue_workers_run_side_by_side_and_do_each_job_once():
+    Account.objects.bulk_create(Account(name=str(n)) for n in range(3 * ROUNDS - 2))
+    all_have_one = threading.Barrier(3)
+
+    def work(_: int) -> None:
+        for _ in range(ROUNDS):
+            with transaction.atomic():
+                job = queue().first()
+                all_have_one.wait(60)
+                Booking.objects.create(account=job)
+                add_one(job)
+            all_have_one.wait(60)
+
+    together(work, 3)
+    assert set(Account.objects.values_list("balance", flat=True)) == {1}
+    assert Booking.objects.count() == 3 * ROUNDS
+
+
+def test_a_deadlock_ends_and_loses_no_update():
+    both_have_one = threading.Barrier(2)
+
+    def work(number: int) -> bool:
+        with suppress(TransactionConflict):
+            with transaction.atomic():
+                first = locked(("ada", "bob")[number], nowait=True)
+                both_have_one.wait(60)
+                add_one(locked(("bob", "ada")[number]))
+                add_one(first)
+            return True
+        return False
+
+    made = sum(together(work, 2))
+    assert balance() == balance("bob") == made >= 1
+
+
+def test_a_holder_that_yields_keeps_its_rows():
+    with transaction.atomic():
+        ada = locked("ada")
+        assert meanwhile(transaction.atomic(lambda: queue().first().name)) == "bob"
+        add_one(ada)
+    assert balance() == 1
+
+
+def test_safety_does_not_rest_on_the_locks():
+    def change() -> None:
+        Account.objects.filter(name="ada").update(balance=F("balance") + 5)
+
+    with pytest.raises(TransactionConflict) as caught, transaction.atomic():
+        ada = locked("ada")
+        lose_lock()
+        elsewhere(change)
+        Booking.objects.create(account=ada)
+    assert (caught.value.model, caught.value.key) == ("backend.Account", (ada.pk,))
+    for options in ({}, {"skip_locked": True}):
+        with overtaken(change), pytest.raises(TransactionConflict), transaction.atomic():
+            Booking.objects.create(account=locked("ada", **options))
+    assert not Booking.objects.exists()
+
+
+def test_a_row_is_locked_as_it_is_now_and_not_as_the_snapshot_has_it():
+    for n, options in enumerate(({}, {"nowait": True}, {"skip_locked": True})):
+        with transaction.atomic():
+            Tag.objects.exists()
+            give_way()
+            elsewhere(lambda: add_one(Account.objects.get(name="ada")))
+            assert locked("ada", **options).balance == n + 1
+
+
+@pytest.mark.parametrize("mode", ["IMMEDIATE", "DEFERRED"])
+def test_ordinary_code_loses_nothing_and_one_of_many_creates(mode):
+    def caught(name: str) -> bool:
+        with suppress(IntegrityError), transaction.atomic():
+            return bool(Tag.objects.create(slug=name))
+        return False
+
+    def block(name: str) -> list[bool]:
+        add_one(locked("ada"))
+        Account.objects.filter(name="bob").update(balance=F("balance") + 1)
+        return [
+            Account.objects.get_or_create(name=name)[1],
+            Account.objects.update_or_create(name=f"{name}!", defaults={"balance": 7})[1],
+            caught(name),
+        ]
+
+    @transaction_mode(mode, timeout=60)
+    def work(_: int) -> list[bool]:
+        return [made for n in range(ROUNDS) for made in transaction.atomic(block)(str(n))]
+
+    assert {sum(each) for each in zip(*together(work, 4), strict=True)} == {1}
+    assert balance() == balance("bob") == 4 * ROUNDS
+
+
+@pytest.mark.parametrize("deletes", [False, True])
+def test_a_writer_of_a_locked_row_is_told_its_count_after_the_wait(deletes):
+    @transaction.atomic
+    def block() -> int:
+        waiting = Account.objects.filter(name="ada", balance=0)
+        return waiting._raw_delete("default") if deletes else waiting.update(name="eve")
+
+    with kept("ada") as go_on, beside(block) as writer:
+        wait_until(lambda: keeper().rows.rows_asked, "a waiter for rows")
+        go_on()
+    assert (writer.result(), names(), balance()) == (0, ["ada", "bob"], 1)
+
+
+def test_many_new_rows_do_not_wait_for_a_locked_one():
+    with kept("ada"):
+        Account.objects.bulk_create(Account(name=f"new {number}") for number in range(600))
+        assert len(keeper().rows) == 1

@@ -1,0 +1,147 @@
+"""One thread has blocks of several databases, as `ATOMIC_REQUESTS` makes them.  No two threads deadlock."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from unittest import mock
+
+import pytest
+from django.db import connections, transaction
+from django.db.models import F
+
+from raftdjango.transaction import transaction_mode
+from tests.support.backend.block_support import keeper
+from tests.support.backend.helpers import elsewhere, together
+from tests.support.backend.models import Account
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other", "plain"])
+ORDERS = [("default", "other"), ("other", "default")]
+
+
+def holders() -> list[str]:
+    return [alias for alias in ORDERS[0] if connections[alias].replication.has_write_lock]
+
+
+@pytest.mark.parametrize("order", ORDERS)
+def test_a_thread_that_need_not_wait_has_both_locks(order):
+    with transaction_mode("IMMEDIATE"), transaction.atomic(order[0]):
+        with transaction.atomic(order[1]), transaction.atomic("plain"):
+            assert holders() == ["default", "other"]
+        assert holders() == [order[0]]
+
+
+def test_threads_that_lock_in_opposite_orders_both_commit_and_keep_their_keys():
+    both_have_one = threading.Barrier(2)
+
+    @transaction_mode("DEFERRED", timeout=600)
+    def work(number: int) -> list[Account]:
+        first, second = ORDERS[number]
+        with transaction.atomic(first):
+            made = [Account.objects.using(first).create(name=str(number))]
+            both_have_one.wait(60)
+            with transaction.atomic(second):
+                return [*made, Account.objects.using(second).create(name=str(number))]
+
+    for order, made in zip(ORDERS, together(work, 2), strict=True):
+        for alias, account in zip(order, made, strict=True):
+            assert Account.objects.using(alias).get(pk=account.pk).name == account.name
+
+
+def test_a_single_statement_against_the_order_yields_as_well():
+    keys = {alias: Account.objects.using(alias).create(name="ada").pk for alias in ORDERS[0]}
+    both_have_one = threading.Barrier(2)
+
+    def add(alias: str) -> None:
+        Account.objects.using(alias).filter(pk=keys[alias]).update(balance=F("balance") + 1)
+
+    @transaction_mode("DEFERRED", timeout=600)
+    def work(number: int) -> None:
+        first, second = ORDERS[number]
+        with transaction.atomic(first):
+            add(first)
+            both_have_one.wait(60)
+            add(second)
+
+    together(work, 2)
+    assert [Account.objects.using(alias).get().balance for alias in keys] == [2, 2]
+
+
+@pytest.fixture
+def patient_writers():
+    """Only a deadlock can make a holder that has written yield."""
+    with ExitStack() as stack:
+        for alias in ORDERS[0]:
+            connections[alias].close()
+            stack.callback(connections[alias].close)
+            stack.enter_context(
+                mock.patch.dict(connections[alias].settings_dict["OPTIONS"], timeout=600)
+            )
+        yield
+
+
+@contextmanager
+def writing(alias: str) -> Iterator[Account]:
+    with transaction.atomic(alias):
+        yield Account.objects.using(alias).create(name=f"of {threading.get_ident()}")
+
+
+def test_a_writer_keeps_its_lock_while_it_waits_for_an_earlier_database(patient_writers):
+    has_default = threading.Event()
+
+    def hold_default() -> None:
+        with writing("default"):
+            has_default.set()
+            wait_until(lambda: len(keeper()) > 1, "the other to wait")
+            # This one waits for the writer, but has no lock and so closes no deadlock.
+            threads.submit(elsewhere, lambda: Account.objects.using("other").create(name="third"))
+            wait_until(lambda: hold.is_wanted, "the watchdog to notice it")
+            noticed_s = hold.watched_s
+            wait_until(lambda: hold.is_over or hold.watched_s > noticed_s, "its next check")
+
+    with ThreadPoolExecutor() as threads, writing("other"):
+        hold = connections["other"].replication.transaction.lock.hold
+        first = threads.submit(elsewhere, hold_default)
+        has_default.wait(60)
+        with writing("default"):
+            assert holders() == ["default", "other"]
+    first.result()
+
+
+def test_writers_in_a_deadlock_both_commit(patient_writers):
+    both_have_one = threading.Barrier(2)
+
+    def work(first: str, second: str) -> None:
+        with writing(first):
+            both_have_one.wait(60)
+            with writing(second):
+                pass
+
+    with ThreadPoolExecutor() as threads:
+        other = threads.submit(elsewhere, lambda: work(*ORDERS[0]))
+        work(*ORDERS[1])
+        other.result()
+    assert [Account.objects.using(alias).count() for alias in ORDERS[0]] == [2, 2]
+
+
+@pytest.mark.parametrize("order", ORDERS)
+@pytest.mark.parametrize("both_read", [False, True], ids=["one reads", "both read"])
+def test_no_writer_yields_because_a_query_waits(patient_writers, order, both_read):
+    """On SQLite a query waits for nobody, so there is no deadlock."""
+    both_have_one = threading.Barrier(2)
+
+    def work(first: str, second: str, *, reads: bool) -> None:
+        with writing(first):
+            hold = connections[first].replication.transaction.lock.hold
+            both_have_one.wait(60)
+            with transaction.atomic(second) if reads else writing(second):
+                Account.objects.using(second).count()
+            assert connections[first].replication.transaction.lock.hold is hold
+
+    with ThreadPoolExecutor() as threads:
+        other = threads.submit(elsewhere, lambda: work(*reversed(order), reads=both_read))
+        work(*order, reads=True)
+        other.result()

@@ -1,0 +1,117 @@
+"""A signal handler raises wherever Python runs it: a block is committed once, whole, or not at all."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import suppress
+from itertools import count
+
+from django.db import connection, transaction
+from django.db.models import F
+from django.test import TransactionTestCase
+
+from tests.support.backend.block_support import give_way, keeper
+from tests.support.backend.helpers import elsewhere
+from tests.support.backend.models import Account
+
+
+class Interrupted(Exception):
+    pass
+
+
+def fail() -> None:
+    raise Interrupted
+
+
+def interrupt(files: tuple[str, ...], calls: int, handler=fail) -> list[str]:
+    """Call the handler when so many functions of these files have begun or returned; the one at which that was."""
+    met: list[str] = []
+    numbers = count()
+
+    def watch(frame, event, _):
+        is_ours = "raftdjango" in (path := frame.f_code.co_filename) and path.endswith(files)
+        if is_ours and event in {"call", "return"} and next(numbers) == calls:
+            met.append(frame.f_code.co_name)
+            handler()
+
+    sys.setprofile(watch)
+    return met
+
+
+class TestSignals(TransactionTestCase):
+    FILES = "transaction.py", "keys.py", "replication.py", "write_lock.py", "django_state.py"
+
+    def setUp(self) -> None:
+        self.key = Account.objects.create(name="ada").pk
+
+    def add(self) -> None:
+        Account.objects.filter(pk=self.key).update(balance=F("balance") + 1)
+
+    def outcomes(self, work, files=FILES, handler=fail) -> set[int]:
+        """What `work(arm)` has added, interrupted at each point behind `arm()` in turn."""
+        found = set()
+
+        def attempt(calls: int) -> bool:
+            before, armed = Account.objects.get().balance, []
+            try:
+                with suppress(Interrupted, ValueError):
+                    work(lambda: armed.append(interrupt(files, calls, handler)))
+            finally:
+                sys.setprofile(None)
+            assert not connection.connection.in_transaction, armed
+            assert keeper().holder is None, armed
+            connection.close()
+            found.add(Account.objects.get().balance - before)
+            return bool(armed[0])
+
+        for calls in count():
+            if not elsewhere(lambda: attempt(calls)):  # noqa: B023 - called at once
+                return found
+        raise AssertionError
+
+    def test_in_a_commit(self) -> None:
+        def work(arm) -> None:
+            with transaction.atomic():
+                self.add()
+                arm()
+
+        assert self.outcomes(work) == {0, 1}
+
+    def test_in_a_second_commit_by_hand(self) -> None:
+        def work(arm) -> None:
+            transaction.set_autocommit(False)
+            self.add()
+            arm()
+            with suppress(Interrupted):
+                transaction.commit()
+            sys.setprofile(None)
+            transaction.set_autocommit(True)
+
+        assert self.outcomes(work) <= {0, 1}
+
+    def test_a_handler_that_only_reads_loses_no_block(self) -> None:
+        def work(arm) -> None:
+            with transaction.atomic():
+                self.add()
+                give_way()
+                arm()
+
+        assert self.outcomes(work, ("transaction.py",), Account.objects.count) == {1}
+
+    def test_in_a_rollback(self) -> None:
+        def work(arm) -> None:
+            with transaction.atomic():
+                self.add()
+                arm()
+                raise ValueError
+
+        assert self.outcomes(work) == {0}
+
+    def test_while_the_write_lock_is_taken(self) -> None:
+        def work(arm) -> None:
+            arm()
+            connection.replication.transaction.begin("IMMEDIATE")
+            sys.setprofile(None)
+            connection.replication.transaction.roll_back()
+
+        assert self.outcomes(work, files=("write_lock.py",)) == {0}

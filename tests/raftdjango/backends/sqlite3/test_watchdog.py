@@ -1,0 +1,241 @@
+"""A block has to yield the write lock in the middle of something, and goes on."""
+
+from __future__ import annotations
+
+import random
+import threading
+from contextlib import closing, suppress
+from itertools import count
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from django.db import IntegrityError, connection, transaction
+from django.db.models import F
+from django.test import TransactionTestCase
+from django.test.utils import CaptureQueriesContext
+
+from raftdjango.exceptions import TransactionConflict
+from tests.support.backend.block_support import beside, change_elsewhere, given_way_at, meanwhile
+from tests.support.backend.helpers import elsewhere, far_key, raw
+from tests.support.backend.models import Account, Tag
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+JOURNAL_IS_READ = "FROM temp.raftdjango_journal"
+CATALOGUE_IS_READ = "FROM main.sqlite_master WHERE name"
+
+
+def forget_tables() -> None:
+    connection.replication.capture._forget_specs()
+
+
+class TestTakenAway(TransactionTestCase):
+    """In the middle of whatever a block does: it goes on as if nothing had happened."""
+
+    def setUp(self) -> None:
+        Account.objects.create(name="ada", balance=1)
+
+    def goes_on(self, part: str, action: Callable[[], Any]) -> Any:
+        """A block whose transaction is taken away while `action` executes a statement with `part` in it."""
+        before = Account.objects.get(name="ada").balance
+        with transaction.atomic():
+            Account.objects.filter(name="ada").update(balance=F("balance") + 1)
+            with given_way_at(part) as met:
+                result = action()
+            assert met
+            assert Account.objects.get(name="ada").balance >= before + 1
+            Account.objects.filter(name="ada").update(balance=F("balance") + 1)
+        assert Account.objects.get(name="ada").balance == before + 2
+        assert elsewhere(lambda: Account.objects.get(name="ada").balance) == before + 2
+        return result
+
+    def test_a_block_survives_an_interrupted_statement(self) -> None:
+        assert self.goes_on("UPDATE", lambda: Account.objects.update(name="ada")) == 1
+
+    def test_a_block_survives_an_interrupted_read(self) -> None:
+        assert self.goes_on("count", lambda: Account.objects.count()) == 1
+
+    def test_a_block_that_wrote_to_a_full_text_index_survives_an_interrupted_read(self) -> None:
+        raw("CREATE VIRTUAL TABLE found USING fts5 (name)")
+        self.addCleanup(raw, "DROP TABLE found")
+
+        def index_and_count() -> int:
+            raw("INSERT INTO found VALUES ('ada')")
+            return Account.objects.count()
+
+        assert self.goes_on("COUNT", index_and_count) == 1
+        assert raw("SELECT name FROM found WHERE found MATCH 'ada'") == [("ada",)]
+
+    def test_a_block_with_a_half_read_query_survives_an_interrupted_read(self) -> None:
+        def count_beside_it() -> int:
+            with closing(connection.connection.execute("VALUES (1), (2), (3)")):
+                return Account.objects.count()
+
+        assert self.goes_on("COUNT", count_beside_it) == 1
+
+    def test_statement_that_is_logged(self) -> None:
+        with CaptureQueriesContext(connection) as queries:
+            self.goes_on("UPDATE", lambda: Account.objects.filter(name="ada").update(name="ada"))
+        assert sum("UPDATE" in query["sql"] for query in queries) == 3, "each is logged once"
+
+    def test_what_is_logged_is_not_quoted_on_this_connection(self) -> None:
+        with given_way_at("QUOTE") as met, CaptureQueriesContext(connection) as queries:
+            Account.objects.filter(name="o'hara").update(balance=5)
+        assert not met
+        assert "'o''hara'" in queries[0]["sql"]
+
+    def test_a_block_survives_an_interrupted_iterator(self) -> None:
+        assert len(self.goes_on("SELECT", lambda: list(Account.objects.iterator()))) == 1
+
+    def test_a_block_survives_an_interrupted_savepoint(self) -> None:
+        def undone() -> None:
+            savepoint = connection.savepoint()
+            Account.objects.create(name="bob")
+            transaction.savepoint_rollback(savepoint)
+
+        self.goes_on("SAVEPOINT", undone)
+        assert Account.objects.count() == 1
+
+    def test_rows_read_for_update(self) -> None:
+        assert (
+            len(self.goes_on('SELECT "backend', lambda: list(Account.objects.select_for_update())))
+            == 1
+        )
+
+    def test_tables_looked_up(self) -> None:
+        def for_update() -> None:
+            forget_tables()
+            list(Account.objects.select_for_update().all())
+
+        self.goes_on(CATALOGUE_IS_READ, for_update)
+
+    def test_triggers_put_in_place(self) -> None:
+        connection.close()
+        self.goes_on("CREATE TEMP TRIGGER", lambda: Tag.objects.create(slug="x"))
+        assert Tag.objects.count() == 1
+
+    def test_a_write_that_found_no_row(self) -> None:
+        with transaction.atomic(), given_way_at(JOURNAL_IS_READ):
+            assert Account.objects.filter(pk=999).update(balance=7) == 0
+            Account.objects.create(name="bob")
+        assert Account.objects.filter(name="bob").exists()
+
+    def test_a_block_survives_an_interrupted_commit(self) -> None:
+        with given_way_at(JOURNAL_IS_READ) as met, transaction.atomic():
+            Account.objects.create(name="bob")
+            Account.objects.create(name="carl")
+        assert met
+        assert Account.objects.count() == 3
+
+    def test_a_block_survives_an_interrupted_schema_statement(self) -> None:
+        for part in ("DROP TRIGGER", "CREATE TABLE", "INSERT INTO temp.raftdjango_journal"):
+            self.goes_on(part, lambda: raw("CREATE TABLE fresh (id INTEGER PRIMARY KEY)"))
+            assert "fresh" in connection.introspection.table_names()
+            raw("DROP TABLE fresh")
+
+    def test_again_and_again(self) -> None:
+        """At every statement of a block, reruns included, and each time with something to undo."""
+        with transaction.atomic():
+            for number in range(5):
+                with given_way_at("INSERT INTO") as met:
+                    Account.objects.create(name=f"new{number}")
+                assert met
+                with given_way_at("SELECT") as met:
+                    assert Account.objects.count() == number + 2
+                assert met
+        assert Account.objects.count() == 6
+
+    def test_what_others_did_meanwhile_is_seen_then(self) -> None:
+        with transaction.atomic():
+            Account.objects.create(name="bob")
+            meanwhile(lambda: Account.objects.create(name="carl"))
+            assert Account.objects.count() == 3
+
+    def test_what_was_read_and_is_different_now_loses(self) -> None:
+        with pytest.raises(TransactionConflict) as caught, transaction.atomic():
+            assert Account.objects.get(name="ada").balance == 1
+            Account.objects.create(name="bob")
+            change_elsewhere(balance=7)
+            Account.objects.create(name="carl")
+        assert caught.value.model == "backend.Account"
+        assert list(Account.objects.values_list("name", "balance")) == [("ada", 7)]
+
+    def test_autocommit_starts_over(self) -> None:
+        with given_way_at(JOURNAL_IS_READ) as met:
+            raw("UPDATE backend_account SET balance = balance + 1 WHERE name = 'ada'")
+        assert met
+        assert Account.objects.get().balance == 2
+        Account.objects.update(balance=1)
+
+    def test_autocommit_starts_over_before_it_has_written(self) -> None:
+        forget_tables()
+        with given_way_at(CATALOGUE_IS_READ) as met:
+            raw("INSERT INTO backend_account (name, balance) VALUES ('bob', lower(0))")
+        assert met
+        Account.objects.filter(name="bob").delete()
+
+
+class TestEveryInstant(TransactionTestCase):
+    def test_a_block_yields_at_each_of_its_own_and_the_backends_statements(self) -> None:
+        for skip in count():
+            connection.close()
+            connection.ensure_connection()
+            with given_way_at("", skip=skip) as met, transaction.atomic():
+                before = Account.objects.count()
+                account = Account.objects.create(name=str(skip))
+                with suppress(IntegrityError), transaction.atomic():
+                    Account.objects.create(name=str(skip))
+                Account.objects.select_for_update().get(pk=account.pk).tags.create(slug=str(skip))
+            assert (before, Tag.objects.get(accounts=account).slug) == (skip, str(skip)), met
+            if not met:
+                break
+
+    def test_a_block_that_swallows_errors_saves_all_while_it_is_made_to_yield_at_random(
+        self,
+    ) -> None:
+        connection.ensure_connection()
+        own, is_over = connection.replication.transaction, threading.Event()
+
+        def disturb() -> None:
+            while not is_over.wait(random.uniform(0, 0.03)):
+                own.yield_lock()
+                Tag.objects.create(slug=str(far_key()))
+
+        told = {}
+        with beside(disturb):
+            try:
+                for name in map(str, range(30)):
+                    with transaction.atomic():
+                        told[name] = Account.objects.create(name=name).pk
+                        for _ in range(5):
+                            with suppress(Exception), transaction.atomic():
+                                account = Account.objects.select_for_update().get(name=name)
+                                account.balance += 1
+                                account.save()
+            finally:
+                is_over.set()
+        assert dict(Account.objects.filter(balance=5).values_list("name", "pk")) == told
+
+
+class TestForeignKeysOff(TransactionTestCase):
+    """Then nothing keeps a journal's row from being committed to the connection's own memory."""
+
+    def test_statement_is_not_noted_outside_of_the_transaction(self) -> None:
+        replication = connection.replication
+        original = replication.capture.schema_changed
+
+        def taken_away() -> None:
+            original()
+            del replication.capture.schema_changed
+            elsewhere(replication.transaction.yield_lock)
+
+        connection.disable_constraint_checking()
+        try:
+            with transaction.atomic():
+                raw("UPDATE backend_account SET balance = 1")
+                replication.capture.schema_changed = taken_away
+                raw("REINDEX backend_account")
+            assert replication.capture.length() == 0
+        finally:
+            connection.enable_constraint_checking()

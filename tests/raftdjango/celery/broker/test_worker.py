@@ -1,0 +1,139 @@
+"""Celery's own consumer and pool of threads in one process, with tasks and messages that go wrong."""
+
+from __future__ import annotations
+
+import json
+import sys
+from contextlib import suppress
+from types import SimpleNamespace
+from unittest.mock import patch
+
+import pytest
+from billiard.einfo import ExceptionInfo
+from celery import Celery, chord
+from celery.concurrency.thread import TaskPool
+from celery.exceptions import WorkerLostError
+from celery.worker import state
+from celery.worker.consumer import Consumer
+
+from raftdjango.celery.broker.worker import Step, ThisProcess
+from raftdjango.celery.models import QueuedTask
+from tests.raftdjango.celery.broker.test_transport import app, echo, queued
+from tests.support.waiting import wait_until
+
+__all__ = ["app"]
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+def work(app: Celery, run=lambda request, pool: request.execute_using_pool(pool)) -> dict[str, str]:
+    """Run a worker with one thread until the queue is empty. Return what was put aside, and why."""
+
+    def is_done() -> bool:
+        with suppress(TimeoutError):
+            connection.drain_events(timeout=0)
+        consumer.perform_pending_operations()
+        return not QueuedTask.objects.exclude(state=QueuedTask.State.ASIDE).exists()
+
+    pool = TaskPool(1, app=app)
+    consumer = Consumer(
+        lambda request: run(request, pool),
+        app=app,
+        pool=pool,
+        timer=SimpleNamespace(call_at=None),
+        controller=SimpleNamespace(state=state, use_eventloop=False),
+    )
+    with patch.object(ThisProcess, "step"), app.connection() as connection:
+        step = Step(consumer)
+        consumer.update_strategies()
+        consumer.task_consumer = app.amqp.TaskConsumer(
+            connection,
+            on_message=consumer.create_task_handler(),
+            on_decode_error=consumer.on_decode_error,
+        )
+        step.start(consumer)
+        consumer.task_consumer.consume()
+        try:
+            wait_until(is_done, "an empty queue")
+        finally:
+            pool.stop()
+    return dict(QueuedTask.objects.values_list("task_id", "error"))
+
+
+@pytest.fixture(autouse=True)
+def acks_late(app: Celery):
+    app.conf.update(task_acks_late=True, task_reject_on_worker_lost=True)
+    with patch("celery._state.default_app", app):  # That is the current one in a thread.
+        yield
+    state.reset_state()
+
+
+@pytest.mark.parametrize(
+    ("part", "change"),
+    [
+        (None, {"body": "ew=="}),
+        ("headers", {"compression": "application/x-unknown"}),
+        ("headers", {"own": {"__type__": "known only to the sender", "__value__": 1}}),
+    ],
+    ids=["body", "compression", "header"],
+)
+def test_a_message_that_cannot_be_read_is_put_aside(app: Celery, part, change) -> None:
+    echo(app, "unreadable").delay()
+    message = json.loads(QueuedTask.objects.get().payload)
+    message.get(part, message).update(change)
+    QueuedTask.objects.update(payload=json.dumps(message))
+    echo(app, "next").delay()
+    assert list(work(app)) == ["unreadable"]
+
+
+def test_pickle_compression_and_expiry(app: Celery) -> None:
+    @app.task(shared=False)
+    def task(value: object) -> None:
+        seen.append(value)
+
+    app.conf.accept_content = ["pickle", "json"]
+    seen: list[object] = []
+    task.apply_async([{b"\xff"}], serializer="pickle", compression="zlib")
+    task.apply_async(["too late"], expires=-1)
+    assert (work(app), seen) == ({}, [{b"\xff"}])
+
+
+def test_a_thread_that_crashes_frees_its_place(app: Celery) -> None:
+    @app.task(shared=False)
+    def leave() -> None:
+        sys.exit()
+
+    leave.apply_async(task_id="exit")
+    echo(app, "next").delay()
+    assert list(work(app)) == ["exit"]
+
+
+def test_a_failure_that_is_not_acknowledged_is_put_aside_with_a_short_reason(app: Celery) -> None:
+    @app.task(shared=False, acks_on_failure_or_timeout=False)
+    def fail() -> None:
+        raise ValueError("x" * 100_000)
+
+    fail.apply_async(task_id="fail")
+    reason = work(app)["fail"]
+    assert "ValueError" in reason
+    assert len(reason) < 2000
+
+
+def test_a_chord_calls_back_though_a_process_dies_after_storing_its_result(app: Celery) -> None:
+    def run(request, pool) -> None:
+        ran.append(request.id)
+        if len(ran) > 1:
+            request.execute_using_pool(pool)
+            return
+        app.backend.store_result(request.id, 1, "SUCCESS")
+        try:
+            raise WorkerLostError
+        except WorkerLostError:
+            request.on_failure(ExceptionInfo())
+
+    ran: list[str] = []
+    app.conf.result_backend = "raftdjango.celery.results.ResultBackend"
+    chord([echo(app, "part")], echo(app, "callback")).delay()
+    assert queued() == ["part"]
+    work(app, run)
+    assert ran == ["part", "part", "callback"]

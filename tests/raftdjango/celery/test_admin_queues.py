@@ -1,0 +1,139 @@
+"""The admin's page of the broker's queues, and their metrics."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from celery import current_app
+from django.contrib.auth.models import Permission, User
+from django.db import connections
+from django.test import Client
+from django.test.utils import CaptureQueriesContext
+from django.utils import timezone
+
+from raftdjango.api.metrics import of_queues
+from raftdjango.celery.models import QueuedTask
+from raftdjango.ops.queues import Queue, count_queues, queues_by_group
+from tests.support.harness.prometheus import samples
+
+pytestmark = pytest.mark.django_db(databases=["default", "other"])
+
+State = QueuedTask.State
+PAGE = "/admin/raftdjango_celery/queuedtask/"
+ROWS = QueuedTask.objects.using("other")
+
+
+@pytest.fixture(autouse=True)
+def broker(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CELERY_BROKER_WRITE_URL", "raftdjango://other")
+    assert current_app.conf.broker_write_url == "raftdjango://other"
+
+
+class AllInDefault:
+    def db_for_write(self, model: Any, **hints: Any) -> str:
+        return "default"
+
+
+def add(state: int, queue: str = "mail", hours: int = 0, **fields: Any) -> QueuedTask:
+    """Add a task that has been due for so many hours."""
+    due_at = timezone.now() - timedelta(hours=hours)
+    return ROWS.create(state=state, queue=queue, due_at=due_at, **{"task": "shop.send", **fields})
+
+
+def staff(*permissions: str) -> Client:
+    user = User.objects.create_user(f"may {permissions}", is_staff=True)
+    names = [f"{each}_queuedtask" for each in permissions]
+    user.user_permissions.set(Permission.objects.filter(codename__in=names))
+    client = Client()
+    client.force_login(user)
+    return client
+
+
+def test_each_queue_has_its_depth_and_its_oldest_task() -> None:
+    for state in (State.READY, State.RUNNING, State.STARTING):
+        add(state, hours=1)
+    prefetched = add(State.TAKEN, hours=2)
+    add(State.ASIDE, hours=9)
+    add(State.SCHEDULED, hours=-1)
+    overdue = add(State.SCHEDULED, "no worker", hours=3)
+    add(State.READY, "results of rpc", expires_ms=1)
+    assert count_queues("other") == [
+        Queue("mail", depth=2, oldest=prefetched.due_at, scheduled=1, running=2, aside=1),
+        Queue("no worker", depth=1, oldest=overdue.due_at),
+    ]
+    page = staff("view").get(PAGE).text
+    assert "<td>3\xa0hours</td>" in page
+    assert "results of rpc" not in page
+
+
+def test_the_metrics_have_depth_and_age() -> None:
+    add(State.READY, 'a "queue"', hours=1)
+    add(State.ASIDE, 'a "queue"')
+    found = samples(of_queues(queues_by_group(["default", "other"])))
+    labels = r'{group="other",queue="a \"queue\""}'
+    assert 3600 <= found.pop(f"raftdjango_queue_age_seconds{labels}") < 7200
+    assert found == {f"raftdjango_queue_depth{labels}": 1, f"raftdjango_queue_aside{labels}": 1}
+    assert queues_by_group(["default"]) == {"default": []}
+
+
+def test_a_database_without_the_table_has_no_metrics() -> None:
+    with connections["other"].cursor() as cursor:
+        cursor.execute(f"DROP TABLE {QueuedTask._meta.db_table}")
+    assert queues_by_group(["default", "other"]) == {"default": []}
+
+
+def test_text_stays_text() -> None:
+    text = '"><script>&x=1'
+    row = add(State.ASIDE, text, task=text, task_id=text, error=text, payload=text)
+    add(State.ASIDE, error="of another queue")
+    client = staff("view", "delete")
+    link = "?queue=%22%3E%3Cscript%3E%26x%3D1"
+    assert f'href="{link}"' in client.get(PAGE).text
+    for path in (link, f"{row.pk}/change/", f"{row.pk}/delete/"):
+        page = client.get(PAGE + path).text
+        assert "&lt;script&gt;" in page
+        assert "<script>&" not in page
+        assert "of another queue" not in page
+
+
+def test_send_again_needs_the_permission_to_delete() -> None:
+    chosen, _ = (add(State.ASIDE, error=error, deaths=4) for error in ("it died", "unknown"))
+    running = add(State.RUNNING)
+    form = {"action": "send_again", "_selected_action": [chosen.pk, running.pk]}
+    assert staff().get(PAGE).status_code == 403
+    assert "it died" in staff("view").post(PAGE, form, follow=True).text
+    page = staff("view", "delete").post(PAGE, form, follow=True).text
+    assert "1 task is back in its queue." in page
+    assert "it died" not in page
+    states = ROWS.order_by("pk").values_list("state", "deaths")
+    assert list(states) == [(State.READY, 0), (State.ASIDE, 4), (State.RUNNING, 0)]
+
+
+def test_deleting_follows_the_broker_and_no_router(settings: Any) -> None:
+    row = add(State.ASIDE)
+    QueuedTask.objects.create(pk=row.pk, state=State.ASIDE, due_at=row.due_at)
+    settings.DATABASE_ROUTERS = [AllInDefault()]
+    staff("view", "delete").post(f"{PAGE}{row.pk}/delete/", {"post": "yes"})
+    assert (ROWS.count(), QueuedTask.objects.count()) == (0, 1)
+
+
+def test_the_menu_has_the_page_only_with_this_broker(monkeypatch: pytest.MonkeyPatch) -> None:
+    client = staff("view")
+    assert PAGE in client.get("/admin/").text
+    monkeypatch.setenv("CELERY_BROKER_WRITE_URL", "memory://")
+    assert PAGE not in client.get("/admin/").text
+
+
+def test_the_page_reads_indexes_and_sorts_no_queue() -> None:
+    ROWS.bulk_create(QueuedTask(state=State.ASIDE, due_at=timezone.now()) for _ in range(101))
+    client = staff("view")
+    with CaptureQueriesContext(connections["other"]) as captured:
+        assert "/change/" in client.get(PAGE).text
+    with connections["other"].cursor() as cursor:
+        for sql in [query["sql"] for query in captured]:
+            plan = str(cursor.execute(f"EXPLAIN QUERY PLAN {sql}").fetchall())
+            assert "SEARCH" in plan, sql
+            assert "COVERING INDEX" in plan or "COUNT" not in sql, sql
+            assert "FOR ORDER BY" not in plan, sql

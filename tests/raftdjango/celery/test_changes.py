@@ -1,0 +1,243 @@
+"""Tests in one process of when the tasks of `on_change` are subscribed and sent."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+from amqp.exceptions import MessageNacked
+from celery import current_app, shared_task
+from celery.signals import task_unknown
+from django.core.management.sql import emit_post_migrate_signal
+from django.db import connection
+from django.test import TestCase, TransactionTestCase
+from kombu.exceptions import OperationalError
+
+from raftdjango.celery import changes, on_change
+from raftdjango.celery.models import Message
+from raftdjango.celery.outbox import Delivery, deliver
+from raftdjango.celery.subscribing import Upkeep, subscribe_after_migrate
+from raftdjango.consistency import last_write
+from raftdjango.events.sources import Source
+from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.system_tables.schema import AppliedState
+from raftdjango.testing.cluster import InProcessClient
+from tests.raftdjango.celery.test_outbox import Sent
+from tests.support.backend import watched
+from tests.support.backend.models import Account, Tag
+
+LOGGER = "raftdjango.celery"
+
+
+@shared_task
+def changed(action: str, pk: Any, index: int, model: str) -> None:
+    pass
+
+
+@shared_task
+def takes_nothing() -> None:
+    pass
+
+
+class Listening:
+    def listen(self: Any, *models: Any, **options: Any) -> None:
+        """Declare the task `changed` for this test, and collect its arguments in `got`."""
+        self.addCleanup(changes.declared.clear)
+        self.sent, self.got = Sent(self), []
+        self.sent.before = lambda message: self.got.append(message.body[1])
+        on_change(*models, **options)(changed)
+        subscribe_after_migrate(options.get("using", "default"))
+
+    @property
+    def keys(self: Any) -> list[Any]:
+        return [each["pk"] for each in self.got]
+
+
+class TestInTestCase(Listening, TestCase):
+    def test_deliver_sends_the_changes(self) -> None:
+        self.enterContext(patch.dict(connection.settings_dict["TEST"], VERIFY=False))
+        self.listen(Tag)
+        Tag.objects.create(slug="a")
+        expected = {
+            "action": "insert",
+            "pk": "a",
+            "index": last_write("default"),
+            "model": "backend.Tag",
+        }
+        assert (deliver("default"), deliver("default")) == (1, 0)
+        assert self.got == [expected]
+
+
+class TestOnChange(Listening, TransactionTestCase):
+    databases = frozenset({"default", "other", "plain"})  # type: ignore[assignment]
+
+    def tearDown(self) -> None:
+        watched.end_subscriptions()
+        watched.end_subscriptions("other")
+
+    def test_migrate_begins_the_subscription(self) -> None:
+        self.listen(Account)
+        on_change(Tag)(changed)
+        Tag.objects.create(slug="before")
+        emit_post_migrate_signal(0, False, "default")
+        Tag.objects.create(slug="after")
+        deliver("default")
+        assert self.keys == ["after"]
+
+    def test_the_models_of_a_task_come_in_log_order_and_in_batches(self) -> None:
+        self.enterContext(patch("raftdjango.celery.outbox.BATCH", 2))
+        self.listen(Account, Tag, Tag)
+        Tag.objects.bulk_create(map(Tag, "abc"))
+        Account.objects.create(pk=1)
+        Tag.objects.create(slug="d")
+        assert [deliver("default") for _ in range(4)] == [2, 2, 1, 0]
+        assert self.keys == ["a", "b", "c", 1, "d"]
+
+    def test_another_database(self) -> None:
+        self.listen(Tag, using="other")
+        Tag.objects.create(slug="here")
+        Tag.objects.using("other").create(slug="there")
+        assert (deliver("default"), deliver("other"), self.keys) == (0, 1, ["there"])
+
+    def test_a_broker_that_is_away_loses_nothing(self) -> None:
+        self.listen(Tag)
+        Tag.objects.create(slug="a")
+        self.sent.away = True
+        with pytest.raises(OperationalError):
+            deliver("default")
+        self.sent.away = False
+        assert (deliver("default"), self.keys) == (1, ["a"])
+
+    def test_a_task_that_is_sent_again_has_the_same_id(self) -> None:
+        self.listen(Tag)
+        Tag.objects.bulk_create(map(Tag, "ab"))
+        with (
+            patch.object(InProcessClient, "propose", side_effect=ClusterUnavailable),
+            pytest.raises(ClusterUnavailable),
+        ):
+            deliver("default")
+        deliver("default")
+        first, second, *again = self.sent.ids
+        assert again == [first, second]
+        assert first != second
+
+    def test_no_change_passes_one_that_is_refused(self) -> None:
+        self.listen(Tag)
+        Tag.objects.bulk_create(map(Tag, "abc"))
+        delivery, take = Delivery("default", current_app, changes_of=["default"]), self.sent.before
+
+        def refuse_b(message: Any) -> None:
+            if message.body[1]["pk"] == "b":
+                raise MessageNacked
+            take(message)
+
+        self.sent.before = refuse_b
+        with self.assertLogs(LOGGER) as logs:
+            delivery.publish(delivery.next_batch())
+        assert "backend.Tag 'b' could not be sent" in logs.output[0]
+        assert (delivery.record(), self.keys, delivery.next_batch()) == (1, ["a"], [])
+        with patch("raftdjango.celery.outbox.POSTPONED_S", 0), self.assertLogs(LOGGER):
+            assert deliver("default") == 0  # The pause ends in the middle of the batch.
+        self.sent.before = take
+        deliver("default")
+        assert self.keys == ["a", "b", "c"]
+
+    def test_a_task_with_wrong_arguments_holds_up_no_other(self) -> None:
+        on_change(Tag)(takes_nothing)
+        self.listen(Tag)
+        Tag.objects.create(slug="a")
+        with self.assertLogs(LOGGER) as logs:
+            assert deliver("default") == 1
+        assert "unexpected keyword argument" in logs.output[0]
+
+    def test_changes_wait_for_a_scheduler_that_knows_their_task(self) -> None:
+        self.listen(Tag)
+        Tag.objects.create(slug="a")
+        changes.declared.clear()
+        subscribe_after_migrate("default")
+        with self.assertLogs(LOGGER) as logs:
+            Upkeep("default").run()
+        assert f"wait for the task {changed.name}" in logs.output[0]
+        assert deliver("default") == 0
+        on_change(Tag)(changed)
+        assert deliver("default") == 1
+
+    def test_a_task_that_a_worker_does_not_know_comes_again(self) -> None:
+        self.listen(Tag)
+        Tag.objects.create(slug="a")
+        deliver("default")
+        for headers in (self.sent.messages[0]["headers"], {"of": "another kind of task"}):
+            message = SimpleNamespace(
+                headers=headers,
+                decode=lambda: ((), self.got[0], {}),
+                delivery_info={"exchange": "", "routing_key": "celery"},
+            )
+            task_unknown.send(None, message=message, name=changed.name, id=self.sent.ids[0])
+        assert (Message.objects.count(), deliver("default")) == (1, 0)
+        Upkeep("default").run()
+        assert deliver("default") == 1
+        assert (self.got[1], self.sent.ids[1]) == (self.got[0], self.sent.ids[0])
+
+    def test_a_task_that_no_outbox_takes_goes_back_to_the_broker(self) -> None:
+        self.listen(Tag)
+        Tag.objects.create(slug="a")
+        deliver("default")
+        message = SimpleNamespace(
+            headers={changes.HEADER: True},
+            decode=lambda: ((), self.got[0], {}),
+            delivery_info={"exchange": "", "routing_key": "celery"},
+        )
+        with (
+            patch.object(Message, "save", side_effect=ClusterUnavailable("No majority.")),
+            patch("raftdjango.celery.subscribing.RETURN_PAUSE_S", 0),
+            self.assertLogs(LOGGER),
+        ):
+            task_unknown.send(None, message=message, name=changed.name, id=self.sent.ids[0])
+        assert (self.got[1], self.sent.ids[1]) == (self.got[0], self.sent.ids[0])
+
+    def test_a_task_that_was_away_for_too_long_gets_a_reset(self) -> None:
+        self.enterContext(patch("raftdjango.applier.state_machine.PRUNE_EVERY", 1))
+        with patch("raftdjango.applier.subscriptions.LEASE_MS", -1):
+            self.listen(Tag)
+        Tag.objects.create(slug="missed")
+        with self.assertLogs(LOGGER) as logs:
+            Upkeep("default").run()
+        assert "has missed the changes of backend.Tag" in logs.output[0]
+        deliver("default")
+        assert [(each["action"], each["pk"]) for each in self.got] == [("reset", None)]
+
+    def test_schedulers_renew_old_subscriptions_only(self) -> None:
+        with patch("raftdjango.applier.subscriptions.LEASE_MS", 60_000):
+            self.listen(Tag)
+        indexes = [Source(Tag).state().applied_index]
+        for _ in range(2):
+            assert Upkeep("default").run()
+            indexes.append(Source(Tag).state().applied_index)
+        assert indexes[0] < indexes[1] == indexes[2]
+
+    def test_a_task_that_cannot_be_subscribed_is_named_once(self) -> None:
+        self.addCleanup(changes.declared.clear)
+        on_change(Tag, using="plain")(changed)
+        on_change(Tag)(changed)
+        upkeep = Upkeep("default")
+        with (
+            patch.object(Source, "state", return_value=AppliedState(level=8)),
+            self.assertLogs(LOGGER) as logs,
+        ):
+            assert not upkeep.run()
+            assert not upkeep.run()
+        plain, early = logs.output
+        assert "which is not replicated" in plain
+        assert "until all nodes run this release" in early
+        assert Source(Tag).subscription(changed.name) is None
+
+
+def test_the_decorator_says_what_it_needs() -> None:
+    with pytest.raises(TypeError, match="needs a model"):
+        on_change()
+    with pytest.raises(TypeError, match="has no table"):
+        on_change(changed)
+    with pytest.raises(TypeError, match="above @shared_task"):
+        on_change(Tag)(print)

@@ -1,0 +1,502 @@
+"""Tests in one process of when the outbox and the scheduler write, and how they handle errors."""
+
+from __future__ import annotations
+
+import itertools
+import threading
+import time
+from collections.abc import Callable
+from datetime import datetime, timedelta
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+from amqp.exceptions import MessageNacked
+from celery import Celery, chain, current_app, group, shared_task
+from celery.schedules import crontab
+from celery.signals import after_task_publish
+from django.contrib.auth.models import User
+from django.core.exceptions import ImproperlyConfigured
+from django.db import transaction
+from django.test import TransactionTestCase
+from django.utils import timezone
+from django_celery_beat.models import (
+    ClockedSchedule,
+    CrontabSchedule,
+    IntervalSchedule,
+    PeriodicTask,
+)
+from kombu.exceptions import OperationalError
+
+from raftdjango.celery import Scheduler, send
+from raftdjango.celery.models import Message
+from raftdjango.celery.outbox import Delivery, deliver
+from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.models import LockPlace
+from tests.support.waiting import wait_until
+
+
+@shared_task
+def greet(name: str) -> str:
+    return name
+
+
+class Sent:
+    """Collects what would go to the broker."""
+
+    def __init__(self, case: TransactionTestCase) -> None:
+        self.messages: list[dict[str, Any]] = []
+        self.away = False
+        self.before: Callable[[Any], object] = lambda message: None
+        """What the broker does before it takes a message: it may block or raise."""
+        patching = patch.object(current_app.amqp, "send_task_message", self._send)
+        patching.start()
+        case.addCleanup(patching.stop)
+        case.enterContext(patch.object(Delivery, "_check_broker"))
+        # A tick waits for its batch, however slow the machine is.
+        case.enterContext(patch("raftdjango.celery.scheduler.BROKER_WAIT_S", 60))
+
+    def _send(self, producer: Any, name: str, message: Any, **options: Any) -> None:
+        if self.away:
+            raise OperationalError("nobody answers")
+        self.before(message)
+        headers = message.headers | (options.get("headers") or {})
+        self.messages.append({"name": name, "headers": headers})
+        after_task_publish.send(sender=name)
+
+    @property
+    def ids(self) -> list[str]:
+        return [message["headers"]["id"] for message in self.messages]
+
+
+class TestOutbox(TransactionTestCase):
+    def setUp(self) -> None:
+        self.sent = Sent(self)
+
+    def test_an_outbox_task_commits_with_the_block(self) -> None:
+        with pytest.raises(ZeroDivisionError), transaction.atomic():
+            send(greet.s("ada"))
+            raise ZeroDivisionError
+        assert deliver("default") == 0
+        with transaction.atomic():
+            result = send(greet.s("ada"))
+        assert deliver("default") == 1
+        assert self.sent.ids == [result.id]
+        assert deliver("default") == 0
+
+    def test_a_broker_that_is_away(self) -> None:
+        result = send(greet.s("ada"))
+        self.sent.away = True
+        with pytest.raises(OperationalError):
+            deliver("default")
+        self.sent.away = False
+        assert deliver("default") == 1
+        assert self.sent.ids == [result.id]
+
+    def test_a_task_that_cannot_be_sent_does_not_stop_others(self) -> None:
+        send(greet.s("ada", "one too many"))
+        send(greet.s("bob"))
+        assert deliver("default") == 1
+        assert "takes 1 positional argument" in Message.objects.get().error
+        assert deliver("default") == 0
+
+    def refuse(self, name: str) -> None:
+        def full_queue(message: Any) -> None:
+            if message.body[0][0] == name:
+                raise MessageNacked
+
+        self.sent.before = full_queue
+
+    def test_a_refused_task_is_tried_again_and_holds_up_no_others(self) -> None:
+        self.enterContext(patch("raftdjango.celery.outbox.BATCH", 2))
+        self.enterContext(patch("raftdjango.celery.outbox.POSTPONED_S", 0))
+        *refused, other = (send(greet.s(name)).id for name in ("ada", "ada", "ada", "bob"))
+        delivery = Delivery("default", current_app)
+
+        def two_batches() -> None:
+            for _ in range(2):
+                delivery.publish(delivery.next_batch())
+                delivery.record()
+
+        self.refuse("ada")
+        two_batches()
+        assert self.sent.ids == [other]
+        self.refuse("nobody")
+        two_batches()
+        assert self.sent.ids == [other, *refused]
+        assert not Message.objects.exists()
+
+    def test_half_a_group_is_not_sent_over_and_over(self) -> None:
+        send(group(greet.s("ada"), greet.s("bob")))
+        self.refuse("bob")
+        for _ in range(2):
+            deliver("default")
+        assert len(self.sent.ids) == 1
+        assert "MessageNacked" in Message.objects.get().error
+
+    def test_times_count_from_the_commit(self) -> None:
+        before = timezone.now() - timedelta(hours=1)
+        with patch.object(Celery, "now", lambda app: before):
+            send(greet.s("ada").set(countdown=60, expires=300))
+        deliver("default")
+        headers = self.sent.messages[0]["headers"]
+        for name, seconds in (("eta", 60), ("expires", 300)):
+            assert datetime.fromisoformat(headers[name]) == before + timedelta(seconds=seconds)
+
+    def test_a_chain_keeps_its_ids(self) -> None:
+        result = send(chain(greet.s("ada"), greet.si("bob")))
+        deliver("default")
+        assert self.sent.ids == [result.parent.id]
+        assert self.sent.messages[0]["headers"]["root_id"] == result.parent.id
+
+
+class SchedulerCase(TransactionTestCase):
+    def setUp(self) -> None:
+        self.sent = Sent(self)
+        # Otherwise Celery adds a task of its own, which a test near 04:00 would find due.
+        self.enterContext(patch.dict(current_app.conf.changes, result_expires=None))
+
+    def scheduler(self) -> Scheduler:
+        scheduler = Scheduler(app=current_app)
+        self.addCleanup(scheduler.close)
+        return scheduler
+
+    def task(self, **fields: Any) -> PeriodicTask:
+        fields = fields or {"interval": IntervalSchedule.objects.create(every=60, period="seconds")}
+        return PeriodicTask.objects.create(name="greet", task=greet.name, args='["ada"]', **fields)
+
+    def later(self, seconds: float) -> Any:
+        moment = timezone.now() + timedelta(seconds=seconds)
+        return patch("raftdjango.celery.scheduler.timezone.now", lambda: moment)
+
+
+class TestScheduler(SchedulerCase):
+    def test_a_signal_during_a_write_gives_the_lock_back_after_it(self) -> None:
+        scheduler = self.scheduler()
+
+        def interrupted() -> None:
+            with transaction.atomic():
+                assert LockPlace.objects.exists()
+                scheduler.close()
+                raise SystemExit
+
+        with patch.object(scheduler, "_write_due", interrupted), pytest.raises(SystemExit):
+            scheduler.tick()
+        assert not LockPlace.objects.exists()
+
+    def test_rabbitmq_has_to_confirm_what_leaves_the_outbox(self) -> None:
+        for url, options in (("amqp://", {"confirm_publish": True}), ("memory://", {})):
+            app = Celery(set_as_current=False)
+            config = {"CELERY_BROKER_URL": url, "CELERY_BROKER_TRANSPORT_OPTIONS": {}}
+            app.config_from_object(config, namespace="CELERY")
+            Scheduler(app=app).close()
+            assert app.pool.connection.transport_options == options
+
+    def test_one_is_active_and_the_other_follows_without_gap(self) -> None:
+        self.task()
+        first, second = self.scheduler(), self.scheduler()
+        first.tick()
+        second.tick()
+        with self.later(61):
+            first.tick()
+            second.tick()
+        assert len(self.sent.ids) == 1
+        first.close()
+        with self.later(182):
+            second.tick()
+        assert len(self.sent.ids) == 3
+        headers = [message["headers"] for message in self.sent.messages]
+        due = [datetime.fromisoformat(each["due"]) for each in headers]
+        assert [b - a for a, b in itertools.pairwise(due)] == [timedelta(seconds=60)] * 2
+        tokens = [each["fencing_token"] for each in headers]
+        assert tokens[0] < tokens[1] == tokens[2]
+        assert headers[0]["periodic_task_name"] == "greet"
+
+    def test_a_scheduler_stopped_while_it_becomes_active_leaves_its_place(self) -> None:
+        with (
+            patch.object(Scheduler, "all_as_schedule", side_effect=SystemExit),
+            self.assertRaises(SystemExit),
+        ):
+            self.scheduler().tick()
+        assert not LockPlace.objects.exists()
+
+    def test_a_scheduler_that_lost_the_lock_sends_nothing(self) -> None:
+        self.task()
+        stale, successor = self.scheduler(), self.scheduler()
+        stale.tick()
+        LockPlace.objects.all().delete()  # As the successor does when the lease is over.
+        successor.tick()
+        with self.later(61):
+            stale.tick()
+            assert not self.sent.ids
+            successor.tick()
+        assert len(self.sent.ids) == 1
+
+    def test_a_due_time_waits_for_the_broker(self) -> None:
+        self.task()
+        scheduler = self.scheduler()
+        scheduler.tick()
+        self.sent.away = True
+        with self.later(61):
+            scheduler.tick()
+        assert Message.objects.count() == 1
+        self.sent.away = False
+        scheduler.tick()
+        assert len(self.sent.ids) == 1
+
+    def test_without_a_majority_the_scheduler_goes_on_later(self) -> None:
+        self.task()
+        scheduler = self.scheduler()
+        scheduler.tick()
+        with self.later(61):
+            with patch.object(Message.objects, "bulk_create", side_effect=ClusterUnavailable("no")):
+                scheduler.tick()
+            assert not self.sent.ids
+            scheduler.tick()
+        assert len(self.sent.ids) == 1
+
+    def test_one_off_runs_once(self) -> None:
+        moment = timezone.now() - timedelta(seconds=5)
+        task = self.task(clocked=ClockedSchedule.objects.create(clocked_time=moment), one_off=True)
+        scheduler = self.scheduler()
+        with self.later(2):
+            for _ in range(3):
+                scheduler.tick()
+        assert len(self.sent.ids) == 1
+        task.refresh_from_db()
+        assert not task.enabled
+
+    def test_an_edit_is_noticed(self) -> None:
+        task = self.task()
+        scheduler = self.scheduler()
+        scheduler.tick()
+        task.enabled = False
+        task.save()
+        with self.later(61):
+            scheduler.tick()
+            scheduler.tick()
+        assert not self.sent.ids
+
+    def test_an_edit_that_comes_between(self) -> None:
+        task = self.task()
+        scheduler = self.scheduler()
+        scheduler.tick()
+        task.interval = IntervalSchedule.objects.create(every=9, period="hours")
+        task.save()
+        with self.later(61):
+            with patch.object(scheduler, "schedule_changed", lambda: False):
+                scheduler.tick()
+            scheduler.tick()
+        assert not self.sent.ids
+
+    def test_a_task_that_is_switched_off_meanwhile(self) -> None:
+        """By the admin's action, which changes nothing else."""
+        task = self.task()
+        scheduler = self.scheduler()
+        scheduler.tick()
+        PeriodicTask.objects.update(enabled=False, last_run_at=None)
+        with self.later(61):
+            scheduler.tick()
+        assert not self.sent.ids
+        task.refresh_from_db()
+        assert not task.enabled
+
+    def test_the_scheduler_sends_no_longer_than_its_lease(self) -> None:
+        send(greet.s("ada"))
+        assert deliver("default", until=time.monotonic() - 1) == 0
+        assert Message.objects.exists()
+
+    def test_the_scheduler_needs_time_zones(self) -> None:
+        with self.settings(USE_TZ=False), pytest.raises(ImproperlyConfigured, match="USE_TZ"):
+            self.scheduler()
+
+    def test_entries_of_code(self) -> None:
+        entry = {"task": greet.name, "schedule": crontab(), "args": ["bob"]}
+        with patch.dict(current_app.conf.beat_schedule, {"each minute": entry}):
+            self.scheduler().tick()
+        assert PeriodicTask.objects.get(name="each minute").args == '["bob"]'
+
+    def test_seconds_to_expire_count_from_the_due_time(self) -> None:
+        interval = IntervalSchedule.objects.create(every=60, period="seconds")
+        self.task(interval=interval, expire_seconds=70)
+        scheduler = self.scheduler()
+        scheduler.tick()
+        with self.later(181):
+            scheduler.tick()
+        expires, due = (
+            [datetime.fromisoformat(message["headers"][name]) for message in self.sent.messages]
+            for name in ("expires", "due")
+        )
+        assert expires == [moment + timedelta(seconds=70) for moment in due]
+        assert len(due) == 2
+
+    def test_celerys_deadline_for_crontabs(self) -> None:
+        entry = {"task": greet.name, "schedule": crontab(minute="*/5"), "args": ["bob"]}
+        with patch.dict(current_app.conf.beat_schedule, {"each": entry}):
+            scheduler = self.scheduler()
+            scheduler.tick()
+        moment = timezone.now().replace(minute=59, second=0) + timedelta(days=1)
+        with patch("raftdjango.celery.scheduler.timezone.now", lambda: moment):
+            current_app.conf.beat_cron_starting_deadline = 30
+            self.addCleanup(setattr, current_app.conf, "beat_cron_starting_deadline", None)
+            scheduler.tick()
+        assert not self.sent.ids
+        assert PeriodicTask.objects.get(name="each").last_run_at > moment - timedelta(minutes=5)
+
+    def test_a_wrong_row_stops_no_other_task(self) -> None:
+        interval = self.task().interval
+        for field, value in (("args", "5"), ("kwargs", "[1]"), ("headers", "[]"), ("args", "{")):
+            PeriodicTask.objects.create(
+                name=f"{field} {value}", task=greet.name, interval=interval, **{field: value}
+            )
+        scheduler = self.scheduler()
+        with self.later(61):
+            scheduler.tick()
+        assert [each["headers"]["periodic_task_name"] for each in self.sent.messages] == ["greet"]
+
+
+class TestBrokerTrouble(SchedulerCase):
+    def test_due_times_wait_in_the_outbox_while_the_broker_blocks(self) -> None:
+        self.enterContext(patch("raftdjango.celery.scheduler.BROKER_WAIT_S", 0))
+        self.enterContext(patch("raftdjango.celery.scheduler.RENEW_S", 0.05))
+        self.enterContext(patch("raftdjango.celery.sender.BLOCKED_S", 0))
+        log = self.enterContext(self.assertLogs("raftdjango.celery", "WARNING"))
+        blocked, unblocked = threading.Event(), threading.Event()
+        self.addCleanup(unblocked.set)
+        self.sent.before = lambda message: (blocked.set(), unblocked.wait())
+        self.task()
+        scheduler = self.scheduler()
+        first, cancelled = (send(greet.s(name)).id for name in ("ada", "bob"))
+
+        def tick_until(condition: Callable[[], object], what: str) -> None:
+            wait_until(lambda: (scheduler.tick(), condition())[1], what)
+
+        tick_until(lambda: blocked.is_set() and log.output, "a warning")
+        assert "has not answered" in log.output[0]
+        Message.objects.filter(task_id=cancelled).delete()
+        renewed = LockPlace.objects.get().renewed_ms
+        with self.later(121):
+            tick_until(lambda: LockPlace.objects.get().renewed_ms > renewed, "a renewal")
+        assert Message.objects.count() == 3
+        unblocked.set()
+        tick_until(lambda: not Message.objects.exists(), "an empty outbox")
+        assert self.sent.ids[0] == first
+        assert len(self.sent.ids) == len(set(self.sent.ids) - {cancelled}) == 3
+
+    def test_a_scheduler_that_cannot_reach_the_broker_makes_way(self) -> None:
+        self.enterContext(patch("raftdjango.celery.scheduler.HAND_OVER_S", 1e-9))
+        cut_off, other = self.scheduler(), self.scheduler()
+        cut_off.tick()
+        result = send(greet.s("ada"))
+        self.sent.away = True
+        cut_off.tick()
+        self.sent.away = False
+        other.tick()
+        assert self.sent.ids == [result.id]
+
+    def test_a_sent_task_is_not_sent_again_if_its_row_cannot_be_deleted_at_once(self) -> None:
+        scheduler = self.scheduler()
+        scheduler.tick()
+        result = send(greet.s("ada"))
+        with patch("django.db.models.QuerySet.delete", side_effect=ClusterUnavailable("no")):
+            scheduler.tick()
+        scheduler.tick()
+        assert self.sent.ids == [result.id]
+        assert not Message.objects.exists()
+
+
+class TestPauses(SchedulerCase):
+    """A task for each minute, last edited a year ago, is disabled and enabled again."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.begin = timezone.now().replace(second=0, microsecond=0)
+        self.enterContext(patch("django.utils.timezone.now", lambda: self.now))
+        self.enterContext(patch("django_celery_beat.models.now", lambda: self.now))
+        self.now = self.begin - timedelta(days=365)
+        self.row = self.task(crontab=CrontabSchedule.objects.create())
+        self.at(0.5)
+        self.client.force_login(User.objects.create_superuser("root"))
+
+    def at(self, minutes: float, scheduler: Scheduler | None = None) -> None:
+        self.now = self.begin + timedelta(minutes=minutes)
+        if scheduler is not None:
+            scheduler.tick()
+
+    def act(self, action: str) -> None:
+        if action.endswith("_tasks"):
+            form = {"action": action, "_selected_action": self.row.pk}
+            page = self.client.post("/admin/django_celery_beat/periodictask/", form)
+            assert page.status_code == 302
+        else:
+            self.row.refresh_from_db()
+            self.row.enabled = not self.row.enabled
+            self.row.save(update_fields=["enabled"] if action == "save one field" else None)
+
+    def has_run(self) -> None:
+        PeriodicTask.objects.update(last_run_at=self.begin, total_run_count=7)
+
+    def minutes_sent(self) -> list[float]:
+        due = (datetime.fromisoformat(each["headers"]["due"]) for each in self.sent.messages)
+        return [(moment - self.begin) / timedelta(minutes=1) for moment in due]
+
+    def test_nothing_is_sent_for_the_pause(self) -> None:
+        self.has_run()
+        scheduler, expected = self.scheduler(), []
+        ways = [("disable_tasks", "enable_tasks")]
+        ways += [(way, way) for way in ("toggle_tasks", "save", "save one field")]
+        for number, (off, on) in enumerate(ways * 2):
+            begin = 10 * number
+            self.at(begin + 1.1, scheduler)
+            self.at(begin + 1.2)
+            self.act(off)
+            self.at(begin + 1.3, scheduler)
+            if is_away := number >= len(ways):
+                scheduler.close()
+            self.at(begin + 8.5)
+            self.act(on)
+            scheduler = self.scheduler() if is_away else scheduler
+            self.at(begin + 10.1, scheduler)
+            expected += [begin + 1, begin + 9, begin + 10]
+            assert self.minutes_sent() == expected, on
+
+    def test_a_pause_between_two_ticks(self) -> None:
+        self.has_run()
+        scheduler = self.scheduler()
+        self.at(3.1, scheduler)
+        self.at(3.2)
+        self.act("disable_tasks")
+        self.act("enable_tasks")
+        self.at(4.1, scheduler)
+        assert self.minutes_sent() == [1, 2, 3, 4]
+
+    def test_a_pause_that_no_scheduler_has_seen(self) -> None:
+        self.has_run()
+        self.act("disable_tasks")
+        self.at(5.5)
+        self.act("enable_tasks")
+        self.at(7.1, self.scheduler())
+        assert self.minutes_sent() == [6, 7]
+
+    def test_a_task_that_has_never_run(self) -> None:
+        scheduler = self.scheduler()
+        for number, start_time in enumerate([None, self.now - timedelta(days=9)]):
+            PeriodicTask.objects.update(total_run_count=0, start_time=start_time)
+            self.act("disable_tasks")
+            scheduler.tick()
+            self.at(10 * number + 5.5)
+            self.act("enable_tasks")
+            scheduler.tick()
+            scheduler.close()
+            scheduler = self.scheduler()
+            self.at(10 * number + 6.1, scheduler)
+        assert self.minutes_sent() == [6, 16]
+
+    def test_a_one_off_task_runs_once_more(self) -> None:
+        PeriodicTask.objects.update(one_off=True, date_changed=self.now)
+        scheduler = self.scheduler()
+        self.at(2.5, scheduler)
+        self.act("enable_tasks")
+        self.at(4.5, scheduler)
+        self.at(6.5, scheduler)
+        assert self.minutes_sent() == [1, 3]

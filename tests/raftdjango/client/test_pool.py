@@ -1,0 +1,98 @@
+"""The pool keeps a connection for the next client only if no state carries over with it."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftdjango.client import pool, proposal_ids
+from raftdjango.entries import LEVEL, VerdictKind
+from raftdjango.exceptions import ClusterUnavailable
+from tests.support.node.nodes import NODE_TIMEOUT_S, command, insert, lock, make_table
+from tests.support.waiting import wait_until
+
+
+@pytest.fixture(autouse=True)
+def empty_pool():
+    yield
+    pool.close_all()
+
+
+def used(node):
+    """Return a client that has made a request."""
+    client = node.client(pooled=True)
+    client.refresh(timeout_s=NODE_TIMEOUT_S)
+    return client
+
+
+def left(node):
+    """Return the connection that a closed client has left in the pool."""
+    client = used(node)
+    stream = client._stream
+    client.close()
+    return stream
+
+
+def wait_for_connections(node, count):
+    """Wait until the node has so many connections, besides the one that asks for its status."""
+    wait_until(lambda: node.status()["queues"]["connections"] == count + 1, f"{count} connections")
+
+
+def test_the_next_client_goes_on_with_connection_level_and_time(node):
+    first = node.client(pooled=True)
+    version = make_table(first)
+    stream, time_ms = first._stream, first.cluster_time_ms()
+    first.close()
+    second = node.client(pooled=True)
+    assert second.level() == LEVEL
+    assert second.cluster_time_ms() >= time_ms
+    outcome = second.propose(
+        *command(insert(version, 1, "a"), client=second), timeout_s=NODE_TIMEOUT_S
+    )
+    assert (outcome.verdict.kind, second._stream) == (VerdictKind.APPLIED, stream)
+    first.refresh(timeout_s=NODE_TIMEOUT_S)
+    assert first._stream is not stream, "two clients never share one"
+    first.close()
+    second.close()
+
+
+@pytest.mark.parametrize("keys", [(1,), ()], ids=["rows", "write lock"])
+def test_closing_ends_locks(node, keys):
+    client, token = node.client(pooled=True), proposal_ids.next()
+    assert lock(client, token, *keys).granted
+    client.close()
+    wait_until(lambda: node.status()["turns"]["waiting"] == 0, "the end of the locks")
+    assert node.status()["turns"]["timed_out"] == 0
+
+
+def test_the_connection_to_a_node_that_has_ended_leaves_no_doubt(node):
+    left(node)
+    node.kill()
+    with pytest.raises(ClusterUnavailable):
+        node.client(pooled=True).propose(b"id", b"command", timeout_s=0.1)
+
+
+def test_a_client_of_another_file_is_still_refused(node):
+    left(node)
+    with pytest.raises(ClusterUnavailable, match="uses database file"):
+        node.client(pooled=True, database=node.folder / "other.db").refresh(
+            timeout_s=NODE_TIMEOUT_S
+        )
+
+
+@pytest.mark.parametrize("why", ["forked", "old"])
+def test_a_connection_of_the_parent_or_of_long_ago_is_closed(node, monkeypatch, why):
+    stream = left(node)
+    if why == "forked":
+        stream._pid = -1  # as a child sees it
+    else:
+        monkeypatch.setattr(pool, "IDLE_S_MAX", 0)
+    client = used(node)
+    assert client._stream is not stream
+    wait_for_connections(node, 1)
+    client.close()
+
+
+def test_only_so_many_are_kept(node):
+    for client in [used(node) for _ in range(pool.STREAMS_MAX + 3)]:
+        client.close()
+    wait_for_connections(node, pool.STREAMS_MAX)

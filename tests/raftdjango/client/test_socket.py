@@ -1,0 +1,212 @@
+"""What a worker's client knows of a request when the client or its node goes away."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from functools import partial
+from unittest import mock
+
+import pytest
+
+from raftcore.messages import AppendEntries
+from raftdjango.client import pool
+from raftdjango.client.socket import SocketClient, UnknownOutcome
+from raftdjango.entries import Barrier, VerdictKind, decode_command
+from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
+from raftdjango.node.raft import group_commit
+from raftdjango.node.workers import frames
+from raftdjango.wire import worker_pb2
+from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, command, insert
+from tests.support.waiting import wait_until
+
+
+def commit_nothing(cluster) -> str:
+    """Keep the leader's entries from its followers, which still hear it. Return its name."""
+    cluster.network.lose(lambda sender, to, item: type(item) is AppendEntries and item.entries)
+    return cluster.leader()
+
+
+def test_without_a_raftnode_the_error_names_the_command(node):
+    node.kill()
+    shutil.rmtree(node.settings.data_dir)
+    client, path = node.client(), node.socket_path
+    with pytest.raises(ClusterUnavailable, match=f"{path}; start it with: manage.py raftnode"):
+        client.refresh(timeout_s=0.1)
+    with pytest.raises(ClusterUnavailable, match="no raftnode answers"):
+        client.propose(b"id", b"command", timeout_s=0.1)
+
+
+def test_a_client_outlives_its_node(cluster):
+    client = cluster.client("n1")
+    proposal = command(insert(cluster.version, 1, "waited"), client=client)
+    cluster.kill("n1")
+    asking = cluster.begin(client.propose, *proposal, timeout_s=NODE_TIMEOUT_S)
+    cluster.pass_time(0.5)
+    cluster.start("n1")
+    assert asking.result().verdict.kind is VerdictKind.APPLIED
+    assert cluster.rows("n1") == [(1, "waited")]
+
+
+def test_a_restarted_node_leaves_an_idle_client_no_doubt(node):
+    """The broken connection is noticed before anything is sent over it."""
+    client = node.client()
+    client.refresh(timeout_s=NODE_TIMEOUT_S)
+    node.kill()
+    with pytest.raises(ClusterUnavailable):
+        client.propose(b"id", b"command", timeout_s=0.1)
+
+
+def test_a_node_that_dies_with_the_proposal_leaves_doubt(cluster):
+    client = cluster.client(leader := commit_nothing(cluster))
+    asking = cluster.begin(client.propose, *command(Barrier(), client=client), timeout_s=1.0)
+    wait_until(lambda: cluster.status(leader)["queues"]["proposals"], "the proposal")
+    cluster.kill(leader)
+    with pytest.raises(CommitUncertain, match="no raftnode answers"):
+        asking.result()
+
+
+def test_a_successor_that_refuses_the_greeting_does_not_end_the_doubt(cluster):
+    leader, client = cluster.leader(), cluster.client(cluster.leader())
+    proposal = command(insert(cluster.version, 1, "made"), client=client)
+    cluster.network.lose(lambda sender, to, item: to == leader)
+    asking = cluster.begin(client.propose, *proposal, timeout_s=NODE_TIMEOUT_S)
+    cluster.pass_time(0.1)
+    cluster.kill(leader)
+    cluster.network.mend()
+    # The next raftnode has another file than the worker, and so refuses it.
+    moved = cluster.database(leader).with_name("moved.sqlite3")
+    for end in ("", "-wal"):
+        shutil.copy(f"{cluster.database(leader)}{end}", f"{moved}{end}")
+    cluster[leader].databases[GROUP] = moved
+    cluster.start(leader)
+    with pytest.raises(CommitUncertain, match="the worker uses database file"):
+        asking.result()
+    cluster.settle()
+    assert cluster.rows(leader) == [(1, "made")]
+
+
+def test_doubt_is_told_without_what_only_one_node_knows(cluster):
+    """A node that has taken the proposal is gone, and its successor says that it wrote nothing."""
+    refusal = worker_pb2.Refusal(
+        reason=worker_pb2.Refusal.UNAVAILABLE, message="Nothing was written: no leader is known."
+    )
+    with pytest.raises(UnknownOutcome, match=r"^no leader is known\.$"):
+        cluster.client("n1")._handle_refusal(refusal, maybe_taken=True)
+    with pytest.raises(ClusterUnavailable, match="Nothing was written"):
+        cluster.client("n1")._handle_refusal(refusal, maybe_taken=False)
+
+
+def test_a_verdict_of_expiry_proves_nothing_once_outcomes_are_pruned(cluster):
+    client = cluster.client("n1")
+    client.refresh(timeout_s=NODE_TIMEOUT_S)
+    late = command(Barrier(), client=client, expires_in_ms=1 - client.cluster_time_ms())
+    with pytest.raises(ClusterUnavailable, match="only after its deadline"):
+        client.propose(*late, timeout_s=NODE_TIMEOUT_S)
+    with (
+        mock.patch("raftdjango.client.socket.OUTCOME_GRACE_MS", 0),
+        pytest.raises(CommitUncertain, match="no longer remembers"),
+    ):
+        client.propose(*late, timeout_s=NODE_TIMEOUT_S)
+
+
+def test_a_stopping_node_takes_nothing_and_its_successor_does(cluster):
+    client = cluster.client("n1")
+    proposal = command(insert(cluster.version, 1, "later"), client=client)
+    cluster.stop("n1")
+    cluster.start("n1")
+    assert client.propose(*proposal, timeout_s=NODE_TIMEOUT_S).verdict.kind is VerdictKind.APPLIED
+
+
+def test_a_stopping_node_leaves_no_doubt_about_what_waits_for_a_batch(cluster, monkeypatch):
+    monkeypatch.setattr(group_commit, "WAIT_PER_WRITER_S", 600)
+    monkeypatch.setattr(group_commit, "WAIT_S_MAX", 600)
+    leader, calls = commit_nothing(cluster), []
+    for key, timeout_s in ((1, 3), (2, 0.05)):
+        client = cluster.client(leader)
+        proposal = command(insert(cluster.version, key, "never"), client=client)
+        calls.append(cluster.begin(client.propose, *proposal, timeout_s=timeout_s))
+        cluster.pass_time(0.1)
+    assert cluster.status(leader)["queues"]["proposals"] == 1, "the second waits for the first"
+    cluster.stop(leader)
+    with pytest.raises(ClusterUnavailable, match="is being stopped"):
+        calls[1].result()
+
+
+def test_a_proposal_that_the_node_fails_to_check_is_sent_again(cluster):
+    client = cluster.client("n1")
+    proposal = command(insert(cluster.version, 1, "once"), client=client)
+    with mock.patch.object(frames, "_find_fault", side_effect=[MemoryError, ""]):
+        assert client.propose(*proposal, timeout_s=5).verdict.kind is VerdictKind.APPLIED
+    assert cluster.rows("n1") == [(1, "once")]
+
+
+def test_a_forked_child_makes_a_connection_of_its_own(node):
+    client = node.client()
+    client.refresh(timeout_s=NODE_TIMEOUT_S)
+    parents = client._stream
+    client._stream._pid = -1  # as a child sees it
+    client.refresh(timeout_s=NODE_TIMEOUT_S)
+    assert client._stream is not parents
+
+
+def test_an_interrupted_call_does_not_leave_its_answer_to_the_next(node, monkeypatch):
+    client = node.client()
+    client.refresh(timeout_s=NODE_TIMEOUT_S)
+
+    def interrupt(*arguments: object) -> None:
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(client._stream, "_receive", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            client.refresh(timeout_s=NODE_TIMEOUT_S)
+    assert client._stream is None
+    assert client.status(timeout_s=NODE_TIMEOUT_S)["node"] == "n1"
+
+
+def test_cluster_time_goes_on_without_asking(cluster):
+    client = cluster.client("n1")
+    first = client.cluster_time_ms()
+    cluster.kill("n1")
+    cluster.pass_time(5)
+    assert client.cluster_time_ms() - first == pytest.approx(5000, abs=1)
+
+
+@pytest.mark.parametrize("pooled", [False, True])
+def test_the_time_of_a_node_that_has_not_heard_a_leader_yet_is_not_counted_on(cluster, pooled):
+    """That time misses the node's downtime, so a lease based on it would expire at once."""
+    leader, name = cluster.leader(), cluster.followers()[0]
+    settings, database = cluster.settings(name), cluster.database(name)
+    make = partial(SocketClient, GROUP, settings=settings, database=database, pooled=pooled)
+    cluster.stop(name)
+    cluster.pass_time(10)
+    cluster.network.isolate(name)
+    cluster.start(name)
+    client = make()
+    client.status(timeout_s=NODE_TIMEOUT_S)
+    client.close()
+    cluster.network.mend()
+    leaders_ms = cluster.client(leader).cluster_time_ms()
+    client = make() if pooled else client
+    try:
+        assert client.cluster_time_ms() > leaders_ms - 500
+    finally:
+        client.close()
+        pool.close_all()
+
+
+def test_status_is_json_over_the_channel(cluster):
+    status = cluster.client("n2").status(timeout_s=NODE_TIMEOUT_S)
+    assert json.loads(json.dumps(status)) == status
+    assert status["queues"]["connections"] == 1
+
+
+def test_an_expired_proposal_was_not_written(cluster):
+    client = cluster.client("n1")
+    proposal = command(Barrier(), client=client, expires_in_ms=0)
+    # The leader stamps the entry, and its clock may be slower than that of n1.
+    leader, deadline = cluster.client(cluster.leader()), decode_command(proposal[1]).expires_at_ms
+    wait_until(lambda: leader.cluster_time_ms() > deadline + 10, "the deadline")
+    with pytest.raises(ClusterUnavailable, match="after its deadline"):
+        client.propose(*proposal, timeout_s=NODE_TIMEOUT_S)

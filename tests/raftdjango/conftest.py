@@ -1,0 +1,18 @@
+"""Fixtures for all tests of `raftdjango`."""
+
+from __future__ import annotations
+
+import pytest
+from django.db import connection
+
+from tests.support.backend.blind_support import proposed, sent
+from tests.support.backend.serial_support import accounts
+
+__all__ = ["accounts", "proposed", "sent"]
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup() -> None:
+    """Each test gets a new connection: which way a write takes depends on what an old one has met."""
+    if not connection.in_atomic_block:
+        connection.close()

@@ -1,0 +1,253 @@
+"""`watch()` yields every committed change of a model's rows, also in a project's tests."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Iterable
+from datetime import date
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management import call_command
+from django.db import connection, connections, models, transaction
+from django.db.models import F
+from django.db.transaction import TransactionManagementError
+from django.test import TestCase, TransactionTestCase
+
+from raftdjango.consistency import last_write
+from raftdjango.events import Change, awatch, watch
+from raftdjango.events.poller import poller
+from raftdjango.exceptions import ChangesLost, ClusterUnavailable
+from raftdjango.testing.cluster import InProcessClient
+from raftdjango.transaction import transaction_mode
+from tests.support.backend import watched
+from tests.support.backend.models import Account, Booking, Tag
+from tests.support.waiting import TIMEOUT_S, wait_until
+
+
+def told(changes: Iterable[Change]) -> list[tuple[str, Any]]:
+    return [(change.action, change.pk) for change in changes]
+
+
+def execute(*statements: str) -> None:
+    with connection.cursor() as cursor:
+        for statement in statements:
+            cursor.execute(statement)
+
+
+class InEveryMode:
+    """What holds in a `TestCase` as it does in production."""
+
+    def test_every_kind_of_write(self) -> None:
+        accounts, bookings = watch(Account, timeout=0), watch(Booking, timeout=0)
+        ada = Account.objects.create(name="ada").pk
+        assert list(accounts) == [Change("insert", ada, last_write("default"))]
+        bob, cy = (a.pk for a in Account.objects.bulk_create(Account(name=n) for n in ("b", "c")))
+        Account.objects.exclude(name="b").update(balance=F("balance") + 1)
+        execute("UPDATE backend_account SET balance = 7 WHERE name = 'b'")
+        booking = Booking.objects.create(account_id=cy).pk
+        Account.objects.filter(pk=cy).delete()
+        assert told(accounts) == [
+            *(("insert", bob), ("insert", cy)),
+            *(("update", ada), ("update", cy), ("update", bob), ("delete", cy)),
+        ]
+        assert told(bookings) == [("insert", booking), ("delete", booking)]
+
+    def test_only_what_commits_and_differs(self) -> None:
+        tags, account = watch(Tag, timeout=0), Account.objects.create(name="ada")
+        accounts = watch(Account, timeout=0)
+        with transaction.atomic():
+            Tag.objects.create(slug="kept")
+            with pytest.raises(ZeroDivisionError), transaction.atomic():
+                Tag.objects.create(slug="undone")
+                raise ZeroDivisionError
+            account.save()
+        account.save()
+        assert (told(tags), told(accounts)) == ([("insert", "kept")], [])
+
+    def test_a_changed_key_and_a_replace(self) -> None:
+        Account.objects.create(pk=1, name="ada")
+        accounts = watch(Account, timeout=0)
+        Account.objects.filter(pk=1).update(id=2)
+        execute("REPLACE INTO backend_account VALUES (3, 'ada', 0)")
+        assert told(accounts) == [("delete", 1), ("insert", 2), ("delete", 2), ("insert", 3)]
+
+    def test_triggers_also_with_a_replace(self) -> None:
+        execute(
+            "CREATE TRIGGER tagging AFTER INSERT ON backend_account"
+            " BEGIN INSERT INTO backend_tag VALUES ('t' || NEW.id); END"
+        )
+        try:
+            accounts, tags = watch(Account, timeout=0), watch(Tag, timeout=0)
+            Account.objects.create(pk=1, name="ada")
+            execute("REPLACE INTO backend_account VALUES (2, 'ada', 0)")
+            assert told(accounts) == [("insert", 1), ("delete", 1), ("insert", 2)]
+            assert told(tags) == [("insert", "t1"), ("insert", "t2")]
+        finally:
+            execute("DROP TRIGGER tagging")
+
+    def test_going_on_after_an_index(self) -> None:
+        tags = watch(Tag, timeout=0)
+        Tag.objects.create(slug="a")
+        Tag.objects.bulk_create([Tag("b"), Tag("c")])
+        assert [next(tags).pk, next(tags).pk] == ["a", "b"]
+        # Half of a transaction was yielded, so all of it comes again.
+        assert [each.pk for each in watch(Tag, after=tags.index, timeout=0)] == ["b", "c"]
+        assert (next(tags).pk, tags.index) == ("c", last_write("default"))
+
+    def test_a_transaction_can_take_the_index_but_not_wait(self) -> None:
+        with transaction.atomic():
+            tags = watch(Tag, timeout=0)
+            with pytest.raises(TransactionManagementError, match="outside of atomic"):
+                next(tags)
+        Tag.objects.create(slug="a")
+        assert told(tags) == [("insert", "a")]
+
+    async def test_async(self) -> None:
+        tags = await awatch(Tag, timeout=TIMEOUT_S)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(anext(tags), 0.05)
+        first, _ = await asyncio.gather(anext(tags), Tag.objects.acreate(slug="a"))
+        await Tag.objects.acreate(slug="b")
+        rest = [each async for each in await awatch(Tag, after=tags.index, timeout=0)]
+        assert told([first, *rest]) == [("insert", "a"), ("insert", "b")]
+
+
+class TestInTestCase(InEveryMode, TestCase):
+    def setUp(self) -> None:
+        # Projects do not verify, so their rows stay as SQLite writes them until one is watched.
+        self.enterContext(patch.dict(connection.settings_dict["TEST"], VERIFY=False))
+
+    def test_watching_makes_no_query(self) -> None:
+        with self.assertNumQueries(0):
+            assert told(watch(Tag, timeout=0)) == []
+
+
+class TestAsInProduction(InEveryMode, TransactionTestCase):
+    databases = frozenset({"default", "other", "plain"})  # type: ignore[assignment]
+
+    @classmethod
+    def tearDownClass(cls) -> None:
+        watched.end_subscriptions()
+        watched.end_subscriptions("other")
+        super().tearDownClass()
+
+    def test_before_the_first_watch_nothing_is_known(self) -> None:
+        Tag.objects.create(slug="a")
+        index = last_write("default")
+        Account.objects.create(name="of another table")
+        with pytest.raises(ChangesLost, match="from the first watch"):
+            next(watch(Tag, after=index - 1, timeout=0))
+        assert told(watch(Tag, after=index, timeout=0)) == []
+
+    def test_keys_are_as_the_model_has_them(self) -> None:
+        with watched.tables():
+            tickets, seats = watch(watched.Ticket, timeout=0), watch(watched.Seat, timeout=0)
+            seat = watched.Seat.objects.create(
+                ticket=watched.Ticket.objects.create(), day=date(2026, 1, 2)
+            )
+            execute("INSERT INTO backend_ticket VALUES ('no uuid')")
+            assert told(tickets) == [("insert", seat.ticket_id), ("insert", "no uuid")]
+            assert told(seats) == [("insert", (seat.ticket_id, date(2026, 1, 2)))]
+
+    def test_inherited_fields_and_proxies(self) -> None:
+        with watched.tables():
+            watched.Venue.objects.create(name="no bakery")
+            bakeries = watch(watched.OldBakery, timeout=0)
+            key = watched.Bakery.objects.create(name="a", label="b").pk
+            watched.Venue.objects.update(name="c")
+            watched.Brand.objects.update(label="d")
+            with transaction.atomic():
+                watched.Bakery.objects.update(name="e", ovens=2)
+            watched.Venue.objects.all().delete()
+            actions = ["insert", "update", "update", "update", "delete"]
+            assert told(bakeries) == [(action, key) for action in actions]
+
+    def test_a_migration_gives_a_reset(self) -> None:
+        with watched.tables():
+            venues, old = watch(watched.Venue, timeout=0), watched.Venue._meta.get_field("name")
+            watched.Venue.objects.create(pk=1)
+            new: Any = models.CharField(max_length=9, null=True)
+            new.set_attributes_from_name("name")
+            with connection.schema_editor() as editor:
+                editor.alter_field(watched.Venue, old, new)
+            watched.Venue.objects.create(pk=2)
+            assert told(venues) == [("insert", 1), ("reset", None), ("insert", 2)]
+
+    def test_flush_deletes(self) -> None:
+        Tag.objects.create(slug="a")
+        tags = watch(Tag, timeout=0)
+        call_command("flush", interactive=False)
+        assert told(tags) == [("delete", "a")]
+
+    def test_each_database_has_its_changes(self) -> None:
+        here, there = watch(Tag, timeout=0), watch(Tag, timeout=0, using="other")
+        Tag.objects.using("other").create(slug="a")
+        assert (told(here), told(there)) == ([], [("insert", "a")])
+
+    def test_a_change_wakes_all_who_wait(self) -> None:
+        self.enterContext(patch("raftdjango.events.watching.LOOK_S", 10 * TIMEOUT_S))
+        index, got = watch(Tag).index, []
+
+        def wait() -> None:
+            got.append(next(watch(Tag, after=index)).pk)
+            connections.close_all()
+
+        for _ in range(3):
+            threading.Thread(target=wait, daemon=True).start()
+        wait_until(lambda: len(poller._waiting) == 3, "three watchers")
+        Tag.objects.create(slug="a")
+        wait_until(lambda: got == ["a"] * 3, "the change")
+
+    def test_a_slow_watcher_is_let_go(self) -> None:
+        self.enterContext(patch("raftdjango.applier.state_machine.PRUNE_EVERY", 1))
+        slow, quick = watch(Tag, timeout=0), watch(Tag, timeout=0)
+        Tag.objects.create(slug="a")
+        assert told(quick) == [("insert", "a")]
+        with patch("raftdjango.applier.subscriptions.KEPT_MS", 0):
+            Account.objects.create(name="ten minutes later")
+        Tag.objects.create(slug="b")
+        assert told(quick) == [("insert", "b")]
+        with pytest.raises(ChangesLost, match="kept for 10 minutes"):
+            next(slow)
+
+    def test_a_subscription_is_renewed_and_needs_no_majority_for_reading(self) -> None:
+        tags = watch(Tag, timeout=0)
+        Tag.objects.create(slug="a")
+        self.enterContext(patch("raftdjango.events.sources.RENEW_MS", -1))
+        self.enterContext(patch("raftdjango.events.watching.RENEWAL_PAUSE_S", 0))
+        with patch.object(InProcessClient, "propose", side_effect=ClusterUnavailable):
+            assert told(tags) == [("insert", "a")]
+        assert watch(Tag).index == last_write("default") + 1
+
+    def test_the_first_watch_in_a_transaction_that_has_written(self) -> None:
+        with transaction_mode("IMMEDIATE"), transaction.atomic():
+            Tag.objects.create(slug="a")
+            tags = watch(Tag, timeout=0)
+            Tag.objects.create(slug="b")
+        assert told(tags) == [("insert", "a"), ("insert", "b")]
+
+    def test_refusals(self) -> None:
+        for model in (Tag(), "backend.Tag", watched.Base, models.Model):
+            with pytest.raises(TypeError, match="has no table"):
+                watch(model)  # type: ignore[arg-type]
+        for options in ({"after": "7"}, {"after": -1}, {"after": 2**64}, {"timeout": -1}):
+            with pytest.raises(ValueError, match="is no"):
+                watch(Tag, **options)  # type: ignore[arg-type]
+        with pytest.raises(ImproperlyConfigured, match="not replicated"):
+            watch(Tag, using="plain")
+        with pytest.raises(ChangesLost, match="an index of another"):
+            watch(Tag, after=10**9)
+        execute("CREATE VIEW backend_venue AS SELECT 1 AS id")
+        self.addCleanup(execute, "DROP VIEW backend_venue")
+        with pytest.raises(ImproperlyConfigured, match="not an ordinary table"):
+            watch(watched.Venue)
+
+    def test_nodes_of_an_earlier_release_get_no_subscription(self) -> None:
+        self.enterContext(patch("raftdjango.backends.sqlite3.proposer.LEVEL_WAIT_S", 0))
+        self.enterContext(patch.object(InProcessClient, "level", return_value=8))
+        with pytest.raises(ClusterUnavailable, match="earlier release"):
+            watch(Tag)

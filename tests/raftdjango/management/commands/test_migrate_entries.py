@@ -1,0 +1,214 @@
+"""What `migrate` puts into which entry: a migration with its record, and large updates as SQL."""
+
+from __future__ import annotations
+
+import importlib
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from io import StringIO
+from unittest import mock
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.db import IntegrityError, connection, migrations, models
+from django.db.models import F
+from django.test import TransactionTestCase
+
+from raftdjango.backends.sqlite3 import backfills
+from raftdjango.entries import Statement, WriteSet
+from tests.support.backend.helpers import raw
+from tests.support.backend.models import Account, Booking
+
+MIGRATION = importlib.import_module("django.contrib.sessions.migrations.0001_initial").Migration
+CREATE = MIGRATION.operations[0]
+"""It creates `django_session`, with an index that is deferred SQL."""
+REBUILD = migrations.AlterField("Session", "session_data", models.TextField(null=True))
+NOTHING = migrations.RunPython(migrations.RunPython.noop, migrations.RunPython.noop)
+RECORDED = "SELECT count(*) FROM django_migrations WHERE app = 'sessions'"
+
+
+class MigrationTestCase(TransactionTestCase):
+    def setUp(self) -> None:
+        call_command("migrate", "sessions", "zero", verbosity=0)
+
+    def tearDown(self) -> None:
+        raw("DELETE FROM django_migrations WHERE app = 'sessions'")
+        raw("DROP TABLE IF EXISTS django_session")
+        call_command("migrate", "sessions", verbosity=0)
+
+    @contextmanager
+    def migration(self, *operations: object, **attributes: object) -> Iterator[None]:
+        with mock.patch.multiple(MIGRATION, operations=list(operations), **attributes):
+            yield
+
+    def migrate(self, *arguments: str) -> list[list[str]]:
+        """Return the entries: the SQL of each statement, and the table of each row."""
+        proposer = connection.replication.proposer
+        with mock.patch.object(proposer, "propose", wraps=proposer.propose) as propose:
+            call_command("migrate", "sessions", *arguments, verbosity=0)
+        return [
+            [
+                each.sql if isinstance(each, Statement) else each.table.name
+                for each in body.operations
+            ]
+            for (body, *_), _ in propose.call_args_list
+            if isinstance(body, WriteSet)
+        ]
+
+
+class TestRecord(MigrationTestCase):
+    def test_it_is_in_the_entry_of_the_migration_in_both_directions(self) -> None:
+        (forwards,), (backwards,) = self.migrate(), self.migrate("zero")
+        assert "CREATE INDEX" in forwards[-2]
+        assert "DROP TABLE" in backwards[-2]
+        assert forwards[-1] == backwards[-1] == "django_migrations"
+
+    def test_changes_of_models_alone_are_atomic_whatever_the_migration_says(self) -> None:
+        with self.migration(CREATE, REBUILD, atomic=False):
+            assert len(self.migrate()) == len(self.migrate("zero")) == 1
+
+    def test_beside_own_code_a_rebuild_is_one_step_and_the_record_is_the_last(self) -> None:
+        with self.migration(CREATE, REBUILD, NOTHING, atomic=False):
+            _, rebuild, record = self.migrate()
+        verbs = [sql.split()[0] for sql in rebuild]
+        assert verbs == ["CREATE", "INSERT", "DROP", "ALTER", "CREATE"]
+        assert record == ["django_migrations"]
+
+    def test_all_rows_of_a_squashed_migration_are_in_one_entry(self) -> None:
+        replaces = [("sessions", "0001_old"), ("sessions", "0002_old")]
+        for atomic, options in ((True, ()), (False, ()), (False, ("--fake",))):
+            with self.migration(CREATE, NOTHING, atomic=atomic, replaces=replaces):
+                for target in ((), ("zero",)):
+                    rows = [
+                        each.count("django_migrations") for each in self.migrate(*target, *options)
+                    ]
+                    assert next(filter(None, rows)) >= len(replaces)
+                    assert raw(RECORDED) == [(0 if target else 3,)]
+
+    def test_a_broken_foreign_key_leaves_nothing_and_the_checks_come_back(self) -> None:
+        orphan = migrations.RunPython(lambda *_: Booking.objects.create(account_id=7, amount=1))
+        with self.migration(CREATE, orphan), pytest.raises(IntegrityError, match="foreign key"):
+            self.migrate()
+        assert raw(RECORDED) == [(0,)]
+        assert "django_session" not in connection.introspection.table_names()
+        assert raw("PRAGMA foreign_keys") == [(1,)]
+        assert raw("PRAGMA temp_store") == [(2,)]
+
+
+class TestBackfills(MigrationTestCase):
+    def setUp(self) -> None:
+        super().setUp()
+        self.enterContext(mock.patch.object(backfills, "ROWS_MIN", 3))
+        account = Account.objects.create(name="a")
+        Booking.objects.bulk_create(Booking(account=account, amount=n) for n in range(5))
+
+    def are_statements(self, *operations: object) -> list[bool]:
+        """Run the operations, and return for each part of their entry whether it is SQL."""
+        with self.migration(*operations):
+            (entry,) = self.migrate()
+        return [" " in each for each in entry[:-1]]
+
+    def test_many_rows_travel_as_sql_and_few_as_rows(self) -> None:
+        def change(*_: object) -> None:
+            assert Booking.objects.filter(amount__gt=1).update(amount=F("amount") + 10) == 3
+            assert Booking.objects.filter(amount__gt=12).update(amount=F("amount") + 10) == 2
+
+        delete = migrations.RunSQL("delete from backend_booking where amount % 100 in (0, 12, 23);")
+        assert self.are_statements(migrations.RunPython(change), delete) == [
+            True,
+            False,
+            False,
+            True,
+        ]
+        assert sorted(Booking.objects.values_list("amount", flat=True)) == [1, 24]
+
+    def test_what_depends_on_more_than_the_row_travels_as_rows(self) -> None:
+        connection.connection.create_function("own", 1, abs)
+        self.addCleanup(connection.close)
+        changes = (
+            "amount = amount + (SELECT max(amount) FROM backend_booking)",
+            "amount = random() % 1000 + 5000",
+            "amount = rowid",
+            "amount = own(amount) + 1",
+            "amount = amount + length(sqlite_version())",
+            "amount = amount + 1 RETURNING id",
+            "amount = 0, id = id + 100",
+            "(amount, id) = (1, id + 100)",
+        )
+        updates = [migrations.RunSQL(f"UPDATE backend_booking SET {each}") for each in changes]
+        assert self.are_statements(*updates) == [False] * 5 * len(changes)
+
+    def test_the_time_and_columns_named_like_functions_do_not_matter(self) -> None:
+        raw("CREATE TABLE visit (id INTEGER PRIMARY KEY, date TEXT, sign TEXT)")
+        self.addCleanup(raw, "DROP TABLE visit")
+        raw("INSERT INTO visit (sign) VALUES ('a'), ('b'), ('c')")
+        changes = (
+            "date = sign",
+            "sign = reverse(sign)",
+            "sign = sign REGEXP 'a'",
+            "date = STRFTIME('%Y-%m-%d %H:%M:%f', 'NOW')",
+        )
+        updates = [migrations.RunSQL(f"UPDATE visit SET {each}") for each in changes]
+        assert self.are_statements(*updates) == [True, *[False] * 6, True]
+        assert raw("SELECT count(DISTINCT date) FROM visit WHERE date > '2000'") == [(1,)]
+
+    def test_a_table_with_a_trigger_travels_as_rows(self) -> None:
+        raw(
+            "CREATE TRIGGER total AFTER UPDATE ON backend_booking "
+            "BEGIN UPDATE backend_account SET balance = balance + 1; END"
+        )
+        self.addCleanup(raw, "DROP TRIGGER total")
+        assert not any(
+            self.are_statements(migrations.RunSQL("UPDATE backend_booking SET amount = 9"))
+        )
+        assert Account.objects.get().balance == 5
+
+
+class TestFullDisk(MigrationTestCase):
+    def test_an_insert_does_not_follow_a_trial_that_has_ended_the_transaction(self) -> None:
+        resource = pytest.importorskip("resource")
+        limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+        self.addCleanup(resource.setrlimit, resource.RLIMIT_FSIZE, limits)
+
+        def fill_disk_during_trial(sql: str) -> None:
+            size = 100_000 if "raftdjango_source" in sql else limits[0]
+            resource.setrlimit(resource.RLIMIT_FSIZE, (size, limits[1]))
+
+        Account.objects.bulk_create(Account(name=str(n)) for n in range(60))
+        insert = migrations.RunSQL(
+            "INSERT INTO backend_booking (account_id, amount, note) SELECT n, 0, substr(long, 1, 9)"
+            " FROM (SELECT DISTINCT id + 0 AS n, hex(zeroblob(50000)) AS long FROM backend_account)"
+        )
+        connection.connection.set_trace_callback(fill_disk_during_trial)
+        self.addCleanup(connection.close)
+        said = StringIO()
+        with self.migration(insert), pytest.raises(CommandError, match=r"rolled back.*disk"):
+            call_command("migrate", "sessions", verbosity=0, stderr=said)
+        assert "trying again" not in said.getvalue()
+        assert raw(RECORDED) == [(0,)]
+        assert not Booking.objects.exists()
+
+
+class TestFork(MigrationTestCase):
+    def test_a_child_does_not_undo_the_pages_that_a_migration_has_spilled(self) -> None:
+        def fork_and_count(*_: object) -> None:
+            if not (child := os.fork()):
+                os._exit(0)
+            os.waitpid(child, 0)
+            assert raw("SELECT sum(length(filling)) FROM large") == [(20_000_000,)]
+            assert raw("PRAGMA quick_check") == [("ok",)]
+            raise ZeroDivisionError  # The rows need not be committed.
+
+        fill = migrations.RunSQL(
+            "CREATE TABLE large (id INTEGER PRIMARY KEY, filling BLOB); "
+            "INSERT INTO large (id) WITH RECURSIVE n(i) AS "
+            "(SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 20) SELECT i FROM n; "
+            "UPDATE large SET filling = zeroblob(1000000)"
+        )
+        with (
+            mock.patch.object(backfills, "ROWS_MIN", 3),
+            self.migration(fill, migrations.RunPython(fork_and_count)),
+            pytest.raises(ZeroDivisionError),
+        ):
+            self.migrate()

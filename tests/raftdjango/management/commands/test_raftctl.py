@@ -1,0 +1,365 @@
+"""`raftctl status`: what it prints, and the codes it ends with."""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import socket
+import subprocess
+import sys
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+from unittest import mock
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.test import override_settings
+
+from raftdjango.client.socket import SocketClient
+from raftdjango.conf import get_settings
+from raftdjango.management.commands.raftctl import Command
+from raftdjango.node.data_dir import DataDirLock
+from raftdjango.node.problems import Kind
+from raftdjango.ops import overview, reject, verify
+from raftdjango.ops.status import ago
+from raftdjango.ops.verbs.formatting import format_table
+from tests import ROOT
+from tests.support.fake_status import (
+    CLOSED_STATUS,
+    FOLLOWER_STATUS,
+    LEADER_STATUS,
+    FakeClient,
+    not_ready,
+    raftnode_says,
+    with_health,
+)
+
+pytestmark = pytest.mark.filterwarnings("ignore:Overriding setting DATABASES")
+
+
+def raftctl(*arguments: str) -> str:
+    """Run the command, and return its output."""
+    out = io.StringIO()
+    call_command("raftctl", *arguments, stdout=out, no_color=True)
+    return out.getvalue()
+
+
+def test_json_is_what_the_node_says() -> None:
+    status = with_health(LEADER_STATUS)
+    with raftnode_says(status):
+        assert json.loads(raftctl("status", "--json")) == status
+
+
+def test_check_fails_unless_all_databases_are_healthy() -> None:
+    rows = [{**row, "lag": 0, "last_contact_ms": 9} for row in LEADER_STATUS["members"]]
+    healthy = {**LEADER_STATUS, "members": rows}
+    with raftnode_says(healthy), raftnode_says(healthy, "other"):
+        first = raftctl("status", "--check").splitlines()[0]
+    assert first == "Healthy: survives the loss of 1 more machine."
+    with raftnode_says(healthy), raftnode_says(LEADER_STATUS, "other"):
+        raftctl("status", "--check", "--database", "default")
+        raftctl("status", "--database", "other")
+        with pytest.raises(
+            CommandError, match=r"Degraded: n3 is down.* In database other"
+        ) as caught:
+            raftctl("status", "--check", "--json")
+    assert caught.value.returncode == 1
+
+
+def test_table_shows_all_facts() -> None:
+    with raftnode_says(LEADER_STATUS):
+        down, behind, manual, _, *lines = raftctl("status", "--database=default").splitlines()
+    assert down == (
+        "Degraded: n3 is down. Start its raftnode. If the machine is gone for good: manage.py "
+        "raftctl replace n3."
+    )
+    assert behind.startswith("n2 is behind.")
+    assert manual == "In the manual: docs/troubleshooting.md#down, docs/troubleshooting.md#behind"
+    assert lines[0] == "cluster 5f0c7d1e9a, group default"
+    assert lines[1] == "asked n1, leader in term 7; leader: n1"
+    assert lines[2] == "commit index 123,456, applied index 123,450"
+    assert lines[3] == (
+        "log 3.0 MB from entry 100,001 on, 32.0 MB on disk with the space reserved for more"
+    )
+    first, second, third = (line.split() for line in lines[-3:])
+    assert first[:4] == ["*", "n1", "http://127.0.0.1:7001", "leader"]
+    assert first[-2:] == ["in", "step"]
+    assert second[2:5] == ["follower", "120,000", "3,456"]
+    assert second[-1] == "behind"
+    assert "65 seconds ago" in " ".join(third)
+    assert third[-1] == "down"
+
+
+def test_a_member_that_holds_up_the_log_is_named() -> None:
+    with raftnode_says(LEADER_STATUS | {"log_held_up_by": ["n3"]}):
+        text = raftctl("status")
+    assert "The log is long, since part of it is kept for n3" in text
+    assert "docs/troubleshooting.md#log\n" in text
+
+
+def test_each_problem_in_the_json_names_its_entry_of_the_manual() -> None:
+    with raftnode_says(LEADER_STATUS):
+        down, behind = json.loads(raftctl("status", "--json"))["health"]["problems"]
+    assert down["manual"] == "docs/troubleshooting.md#down"
+    assert behind["manual"] == "docs/troubleshooting.md#behind"
+
+
+def test_little_free_space_is_shown() -> None:
+    with raftnode_says(LEADER_STATUS | {"disk_low": "the disk is nearly full: 9 MiB are free"}):
+        assert "n1: the disk is nearly full: 9 MiB are free" in raftctl("status")
+
+
+def test_a_follower_of_an_earlier_release_does_not_pretend_to_know() -> None:
+    with raftnode_says(FOLLOWER_STATUS):
+        lines = raftctl("status", "--database=default").splitlines()
+    assert lines[0].startswith("Degraded: ")
+    assert "asked n2, follower in term 7; leader: n1" in lines
+    assert lines[-1].split()[3:] == ["-", "-", "-", "not", "heard"]
+
+
+def test_no_leader_is_said() -> None:
+    with raftnode_says({**LEADER_STATUS, "leader": None, "role": "candidate"}):
+        assert "leader: none at the moment: writes wait" in raftctl("status", "--database=default")
+
+
+def test_node_that_is_not_ready_says_why() -> None:
+    with raftnode_says(
+        LEADER_STATUS | not_ready(Kind.STOPPED_APPLYING, "stopped applying: disk full")
+    ):
+        assert "n1 is not ready: stopped applying: disk full" in raftctl("status")
+
+
+def test_unreachable_ends_with_2_and_the_next_command() -> None:
+    with raftnode_says(None), pytest.raises(CommandError) as caught:
+        raftctl("status", "--timeout", "0.1")
+    assert caught.value.returncode == 2
+    assert "/x/node.sock" in str(caught.value)
+    assert "manage.py raftnode" in str(caught.value)
+    assert "Nothing was written" not in str(caught.value)
+
+
+def test_without_its_raftnode_a_machine_shows_what_another_member_says(tmp_path: Path) -> None:
+    settings = {"DATA_DIR": tmp_path, "NODES": {"n1": "http://n1"}, "NODE_ID": "n1"}
+    (tmp_path / "default").mkdir()
+    (tmp_path / "default" / "identity.json").touch()
+    theirs = mock.patch.object(
+        overview, "ask_other_members", return_value=with_health(LEADER_STATUS)
+    )
+    for options, beginning in (([], "Degraded: n3 is down."), (["--json"], "")):
+        out = io.StringIO()
+        with override_settings(RAFTDJANGO=settings), raftnode_says(None), theirs:
+            with pytest.raises(CommandError, match="gives no status") as caught:
+                call_command(
+                    "raftctl", "status", "--database=default", *options, stdout=out, no_color=True
+                )
+        assert (caught.value.returncode, out.getvalue()[:21]) == (2, beginning)
+
+
+def test_only_a_raftnode_that_has_ended_is_not_waited_for() -> None:
+    ended = subprocess.Popen(["true"])
+    ended.wait()
+    with TemporaryDirectory() as folder, socket.socket(socket.AF_UNIX) as listener:
+        settings = {"DATA_DIR": folder, "NODES": {"n1": "http://n1"}, "NODE_ID": "n1"}
+        with override_settings(RAFTDJANGO=settings):
+            lock, path = Path(folder, "lock"), get_settings().socket_path("default")
+            path.parent.mkdir()
+            listener.bind(str(path))  # Nobody listens, as after a kill.
+            lock.write_text(f"{os.getpid()}\n")
+            assert overview.local_timeout_s("default") == overview.TIMEOUT_S
+            lock.write_text(f"{ended.pid}\n")
+            assert overview.local_timeout_s("default") == overview.ONE_TRY_S
+            listener.listen()  # It runs in another container.
+            assert overview.local_timeout_s("default") == overview.TIMEOUT_S
+
+
+def test_a_raftnode_that_had_to_end_left_the_reason(tmp_path: Path) -> None:
+    lock = DataDirLock(tmp_path)
+    lock.acquire()
+    lock.release("Node 'n3' was removed from the cluster.")
+    settings = {"DATA_DIR": tmp_path, "NODES": {"n1": "http://n1"}, "NODE_ID": "n1"}
+    with override_settings(RAFTDJANGO=settings), raftnode_says(None):
+        with pytest.raises(CommandError, match=r"had to end: Node 'n3' was removed"):
+            raftctl("status", "--timeout", "0.1")
+        lock.acquire()  # The next one has started.
+        with pytest.raises(CommandError) as caught:
+            raftctl("status", "--timeout", "0.1")
+    assert "had to end" not in str(caught.value)
+    lock.release()
+
+
+def test_the_advice_to_start_the_raftnode_is_given_once(tmp_path: Path) -> None:
+    def complaint() -> str:
+        client = SocketClient("default", database=tmp_path / "db")
+        with mock.patch("raftdjango.ops.status.node_client", return_value=client):
+            with pytest.raises(CommandError, match="gives no status") as caught:
+                raftctl("status", "--timeout", "0.1")
+        assert "Nothing was written" not in str(caught.value)
+        return str(caught.value)
+
+    with TemporaryDirectory() as folder, socket.socket(socket.AF_UNIX) as hanging:
+        settings = {"DATA_DIR": folder, "NODES": {"n1": "http://n1"}, "NODE_ID": "n1"}
+        with override_settings(RAFTDJANGO=settings):
+            assert complaint().endswith("node.sock; start it with: manage.py raftnode.")
+            path = get_settings().socket_path("default")
+            path.parent.mkdir()
+            hanging.bind(str(path))
+            hanging.listen()
+            assert complaint().endswith("time. Is it running? Start it with: manage.py raftnode.")
+
+
+def test_the_members_are_shown_once_the_database_is_open() -> None:
+    statuses = [CLOSED_STATUS, with_health(LEADER_STATUS)]
+    with raftnode_says(None), mock.patch.object(FakeClient, "status", side_effect=statuses):
+        assert "n3" in raftctl("members", "--timeout", "600")
+
+
+def test_a_comparison_of_no_members_is_no_success() -> None:
+    with raftnode_says(CLOSED_STATUS), mock.patch.object(verify, "begin_verify", return_value=9):
+        with pytest.raises(CommandError, match="it reopens its database"):
+            raftctl("verify", "--timeout", "0.1")
+
+
+def test_a_rejection_is_awaited_while_the_database_is_closed() -> None:
+    entry = {"index": 9, "tables": [], "error": "", "restarted": [], "members": {"n1": "failed"}}
+    stuck = with_health(LEADER_STATUS) | {"level": 8, "stuck_entry": entry}
+    statuses = [stuck, CLOSED_STATUS, stuck | {"rejected_entries": [9]}]
+    with (
+        raftnode_says(None),
+        mock.patch.object(FakeClient, "status", side_effect=statuses),
+        mock.patch.multiple(reject, Caller=mock.DEFAULT, note=mock.DEFAULT),
+    ):
+        assert "Entry 9 is rejected" in raftctl("reject", "--yes")
+
+
+def test_the_resync_that_reject_advises_is_of_the_same_database() -> None:
+    entry = {"index": 9, "members": {"n1": "failed", "n2": "applied"}}
+    with (
+        mock.patch.object(reject, "wait_for_leader", return_value={"stuck_entry": entry}),
+        pytest.raises(CommandError, match=r"raftctl resync --database other\.$"),
+    ):
+        raftctl("reject", "--database=other")
+
+
+def test_members_says_that_it_shows_one_database(capsys: Any) -> None:
+    with raftnode_says(LEADER_STATUS):
+        raftctl("members")
+    assert "For all: manage.py raftctl status" in capsys.readouterr().err
+
+
+def test_interrupted_it_says_what_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(
+        "raftdjango.ops.status.node_client", mock.Mock(side_effect=KeyboardInterrupt)
+    )
+    with pytest.raises(CommandError, match="Nothing was changed") as caught:
+        raftctl("verify")
+    assert caught.value.returncode == 1
+    with pytest.raises(CommandError, match="may still be done"):
+        raftctl("remove", "n3")
+
+
+@pytest.mark.parametrize("seconds", ["0", "-1", "nan", "inf", "soon"])
+def test_a_timeout_is_a_time(seconds: str) -> None:
+    with pytest.raises(CommandError, match="--timeout"):
+        raftctl("status", f"--timeout={seconds}")
+
+
+@pytest.mark.parametrize("alias", ["plain", "nowhere"])
+def test_alias_that_is_not_replicated_ends_with_2(alias: str) -> None:
+    with pytest.raises(CommandError, match=r"default, other") as caught:
+        raftctl("status", "--database", alias)
+    assert caught.value.returncode == 2
+
+
+def test_other_alias_is_asked() -> None:
+    with raftnode_says({**LEADER_STATUS, "node": "n3"}, alias="other"):
+        assert "group other" in raftctl("status", "--database", "other")
+
+
+def test_no_replicated_database(settings: Any) -> None:
+    settings.DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3"}}
+    with pytest.raises(CommandError, match="ENGINE") as caught:
+        raftctl("status")
+    assert caught.value.returncode == 2
+
+
+@pytest.mark.parametrize("first", [True, False])
+def test_the_options_of_all_commands_stand_before_the_verb_or_after_it(
+    first: bool, tmp_path: Path
+) -> None:
+    options = ["--settings", "demo_site.settings", "--pythonpath", ".", "-v", "2", "--traceback"]
+    options += ["--no-color", "--skip-checks"]
+    environment = {**os.environ, "DEMO_FOLDER": str(tmp_path), "DEMO_ENGINE": ""}
+    environment.pop("DJANGO_SETTINGS_MODULE", None)
+    verb = ["status", "--timeout", "0.1"]
+    done = subprocess.run(
+        [
+            sys.executable,
+            "-m",
+            "django",
+            "raftctl",
+            *((options + verb) if first else (verb + options)),
+        ],
+        env=environment,
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=False,
+    )
+    assert "unrecognized" not in done.stderr
+    assert done.stderr.startswith("Traceback"), "as --traceback asks for"
+    assert "manage.py raftnode" in done.stderr
+
+
+@pytest.mark.parametrize("arguments", [["--verbosity", "0", "status"], ["status", "-v", "0"]])
+def test_an_option_before_the_verb_is_not_forgotten(arguments: list[str]) -> None:
+    parser = Command().create_parser("manage.py", "raftctl")
+    assert parser.parse_args(arguments).verbosity == 0
+    assert Command().create_parser("manage.py", "raftctl").parse_args(["status"]).verbosity == 1
+
+
+@pytest.mark.parametrize(
+    "arguments", [[], ["dance"], ["status", "--database", "plain"], ["status", "--timeout", "0.1"]]
+)
+def test_shell_sees_exit_code_2(arguments: list[str], tmp_path: Path) -> None:
+    """Wrong usage and a missing raftnode both exit with 2 and print no traceback."""
+    environment = {**os.environ, "DJANGO_SETTINGS_MODULE": "demo_site.settings"}
+    done = subprocess.run(
+        [sys.executable, "manage.py", "raftctl", *arguments],
+        env={**environment, "DEMO_FOLDER": str(tmp_path), "DEMO_ENGINE": ""},
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=False,
+    )
+    assert done.returncode == 2, done.stderr
+    assert done.stdout == ""
+    assert done.stderr
+    assert "Traceback" not in done.stderr
+
+
+def test_columns_line_up() -> None:
+    text = format_table(["node", "lag"], [["n1", "5"], ["a-long-name", "12,345"]], right={"lag"})
+    assert text.splitlines() == [
+        "node            lag",
+        "n1                5",
+        "a-long-name  12,345",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("milliseconds", "words"),
+    [
+        (None, ""),
+        (0, "0 ms ago"),
+        (999, "999 ms ago"),
+        (1000, "1 second ago"),
+        (119_999, "119 seconds ago"),
+        (120_000, "2 minutes ago"),
+    ],
+)
+def test_ages_are_shown_in_words(milliseconds: int | None, words: str) -> None:
+    assert ago(milliseconds) == words

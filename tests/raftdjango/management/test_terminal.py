@@ -1,0 +1,48 @@
+"""`raftctl` shows a person how far a step is and what is left, and shows that to nobody else."""
+
+from __future__ import annotations
+
+import io
+import time
+from types import SimpleNamespace
+
+import pytest
+from django.core.management.base import BaseCommand
+
+from raftdjango.files.progress import no_progress
+from raftdjango.management import terminal as module
+from tests.support.waiting import wait_until
+
+
+def make_terminal(*, is_tty: bool = True, wants_json: bool = False):
+    (stderr := io.StringIO()).isatty = lambda: is_tty
+    command = BaseCommand(stdout=io.StringIO(), stderr=stderr, no_color=True)
+    return module.Terminal(command, wants_json=wants_json, has_agreed=True), stderr
+
+
+def test_the_line_has_what_is_left_and_moves_while_nothing_is_reported(monkeypatch):
+    def await_line(text: str) -> None:
+        wait_until(lambda: stderr.getvalue().rpartition("\r")[2].rstrip() == text, text)
+
+    clock = SimpleNamespace(monotonic=lambda: now_s, sleep=lambda _: time.sleep(0.001))
+    monkeypatch.setattr(module, "time", clock)
+    (terminal, stderr), now_s = make_terminal(), 100
+    copying = terminal.step("Copying")
+    now_s = 200  # A step may be declared long before it begins.
+    copying(10, 100)
+    await_line("Copying: 10 %")
+    now_s = 230
+    copying(40, 100)
+    await_line("Copying: 40 %, 1:00 left")
+    copying(100, 100)
+    now_s = 325
+    await_line("Copying: 2:05 so far")
+    terminal.begin("Replacing")
+    await_line("Replacing: 0:00 so far")
+    terminal.say("Done.")
+    assert stderr.getvalue().endswith("\r" + " " * len("Replacing: 0:00 so far") + "\r")
+
+
+@pytest.mark.parametrize("options", [{"is_tty": False}, {"wants_json": True}])
+def test_cron_and_programs_get_no_progress(options):
+    assert make_terminal(**options)[0].step("Copying") is no_progress

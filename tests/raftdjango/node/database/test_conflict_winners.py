@@ -1,0 +1,24 @@
+"""After a conflict, the worker's own node tells it which entry caused the conflict."""
+
+from __future__ import annotations
+
+from raftdjango.entries import Update, VerdictKind, WriteSet, row_digest
+from tests.support.node.nodes import NODE_TIMEOUT_S, NOTES, command, insert
+
+
+def test_the_entry_that_won_is_named_on_every_node(cluster) -> None:
+    first, version = cluster.client("n1"), cluster.version
+    first.propose(*command(insert(version, 1, "a"), client=first), timeout_s=NODE_TIMEOUT_S)
+
+    def change(text: str) -> WriteSet:
+        return WriteSet(version, (Update(NOTES, (1,), row_digest((1, "a")), ((1, text),)),))
+
+    won = first.propose(*command(change("b"), client=first), timeout_s=NODE_TIMEOUT_S)
+    assert won.verdict.kind is VerdictKind.APPLIED
+    other = insert(version, 2, "something else later")
+    first.propose(*command(other, client=first), timeout_s=NODE_TIMEOUT_S)
+    for name in cluster.names:
+        client = cluster.client(name)
+        lost = client.propose(*command(change("c"), client=client), timeout_s=NODE_TIMEOUT_S)
+        assert lost.verdict.kind is VerdictKind.CONFLICT
+        assert lost.winner_index == won.log_index, name

@@ -1,0 +1,249 @@
+"""The HTTP server by itself: the order of responses, its limits, timeouts and connections."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import socket
+import threading
+from typing import Any
+
+import pytest
+import uvloop
+
+from raftdjango.node.link.batches import encode_batch
+from raftdjango.node.link.http import server as http_server
+from raftdjango.node.link.http.wire import BODY_BYTES_MAX
+from raftdjango.node.link.sockets import streams_of
+from tests.support.peers.callers import HEARTBEAT
+from tests.support.peers.connections import GONE, LIVE, READY, Client, signed, with_node
+from tests.support.peers.nodes import Node
+from tests.support.waiting import TIMEOUT_S, await_until
+
+
+class TestRequests:
+    def test_pipelined_ones_are_answered_in_order(self) -> None:
+        async def scenario(node: Node) -> None:
+            client = await Client.to(node)
+            client.writer.write((READY + LIVE + GONE) * 3 + LIVE[:30])
+            statuses = [(await client.answer())[0] for _ in range(9)]
+            assert statuses == [503, 200, 404] * 3
+            assert (await client.ask(LIVE[30:]))[0] == 200
+
+        with_node(scenario)
+
+    def test_in_chunks_with_a_trailer(self) -> None:
+        async def scenario(node: Node) -> None:
+            client = await Client.to(node)
+            body = encode_batch([HEARTBEAT])
+            head = signed(node, body, **{"Content-Length": "", "Transfer-Encoding": "chunked"})
+            pieces = b"".join(b"1\r\n%c\r\n" % byte for byte in body)
+            data = head + pieces + b"0\r\nContent-Type: text/plain\r\n\r\n"
+            assert (await client.ask(data))[0] == 200
+            assert node.group.items == [HEARTBEAT]
+
+        with_node(scenario)
+
+    def test_head_has_no_body(self) -> None:
+        async def scenario(node: Node) -> None:
+            client = await Client.to(node)
+            client.writer.write(b"HEAD" + LIVE[3:])
+            status, headers = await client.head()
+            assert status == 200
+            assert int(headers["content-length"]) > 0
+            assert json.loads((await client.ask(LIVE))[2]) == {"status": "ok"}
+
+        with_node(scenario)
+
+    def test_a_body_that_waits_to_be_asked_for(self) -> None:
+        async def scenario(node: Node) -> None:
+            client = await Client.to(node)
+            body = encode_batch([HEARTBEAT])
+            client.writer.write(signed(node, body, Expect="100-continue"))
+            assert (await client.head())[0] == 100
+            assert (await client.ask(body))[0] == 200
+
+        with_node(scenario)
+
+    def test_an_underscore_is_no_hyphen(self) -> None:
+        async def scenario(node: Node) -> None:
+            client = await Client.to(node)
+            body = encode_batch([HEARTBEAT])
+            given = signed(node, body, Content_Type="text/plain", Content_Length="x")
+            assert (await client.ask(given + body))[0] == 200
+
+        with_node(scenario)
+
+    def test_the_last_answer_says_so(self) -> None:
+        async def scenario(node: Node) -> None:
+            client = await Client.to(node)
+            closing = LIVE.replace(b"Host: x", b"Host: x\r\nConnection: close")
+            assert (await client.ask(LIVE + closing))[0] == 200
+            assert (await client.answer())[1]["connection"] == "close"
+            assert await client.ended()
+            client = await Client.to(node)
+            client.writer.write(READY + b"nonsense\r\n\r\n" + LIVE)
+            assert (await client.answer())[0] == 503
+            status, headers, body = await client.answer()
+            assert (status, headers["connection"]) == (400, "close")
+            assert json.loads(body)["code"] == "malformed"
+            assert await client.ended()
+
+        with_node(scenario)
+
+
+class TestBounds:
+    def test_a_large_body_and_a_request_right_behind_it(self) -> None:
+        async def scenario(node: Node) -> None:
+            client = await Client.to(node)
+            body = bytes(BODY_BYTES_MAX)
+            client.writer.write(signed(node, body) + body + LIVE)
+            assert (await client.answer())[0] == 400
+            assert (await client.answer())[0] == 200
+
+        with_node(scenario)
+
+    def test_a_refused_client_may_finish_its_sentence(self) -> None:
+        async def scenario(node: Node) -> None:
+            client = await Client.to(node)
+            body = bytes(BODY_BYTES_MAX + 1)
+            client.writer.write(signed(node, b"", **{"Content-Length": str(len(body))}) + body)
+            await client.writer.drain()
+            assert (await client.answer())[0] == 413
+            assert await client.ended()
+
+        with_node(scenario)
+
+    def test_a_connection_too_many(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(http_server, "CONNECTIONS_MAX", 2)
+
+        async def scenario(node: Node) -> None:
+            clients = [await Client.to(node) for _ in range(2)]
+            for client in clients:
+                assert (await client.ask(LIVE))[0] == 200
+            status, _, body = await (await Client.to(node)).ask(LIVE)
+            assert (status, json.loads(body)["code"]) == (503, "busy")
+            clients[0].writer.close()
+            await await_until(lambda: len(node.server.connections) < 3, "a connection to close")
+            assert (await clients[1].ask(LIVE))[0] == 200
+
+        with_node(scenario)
+
+
+class TestPatience:
+    @pytest.mark.parametrize("begun", [b"", b"GET /"])
+    def test_with_a_request(self, begun: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+        def status() -> dict[str, bool]:
+            # The first request is here by now, so only the wait for the second one is short.
+            monkeypatch.setattr(http_server, "IDLE_S", 0.05)
+            return {"ready": True}
+
+        async def scenario(node: Node) -> None:
+            node.group.status = status
+            client = await Client.to(node)
+            assert (await client.ask(READY + begun))[0] == 200
+            assert await client.ended()
+
+        with_node(scenario)
+
+    def test_with_a_body(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(http_server, "BODY_S", 0.05)
+
+        async def scenario(node: Node) -> None:
+            client = await Client.to(node)
+            body = encode_batch([HEARTBEAT])
+            status, _, said = await client.ask(signed(node, body) + body[:-1])
+            assert (status, json.loads(said)["code"]) == (408, "timeout")
+            assert not node.group.items
+
+        with_node(scenario)
+
+    def test_with_a_client_that_does_not_read(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(http_server, "DRAIN_S", 0.05)
+
+        async def scenario(node: Node) -> None:
+            client = await Client.to(node)
+            client.writer.transport.pause_reading()
+            node.group.facts = {"ready": True, "disk_low": "x" * 20_000_000}
+            await await_until(lambda: node.server.connections, "the connection")
+            client.writer.write(READY)
+            await await_until(lambda: not node.server.connections, "a connection to close")
+
+        with_node(scenario)
+
+
+class TestEnds:
+    def test_what_is_under_way_is_finished_and_the_rest_closed(
+        self, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr(http_server, "STOP_S", TIMEOUT_S)
+        entered, go_on = threading.Event(), threading.Event()
+        view = http_server.HttpServer._view
+
+        def slow(self: Any, *arguments: Any) -> Any:
+            entered.set()
+            go_on.wait(TIMEOUT_S)
+            return view(self, *arguments)
+
+        async def scenario(node: Node) -> None:
+            idle, busy = await Client.to(node), await Client.to(node)
+            assert (await idle.ask(GONE))[0] == 404
+            monkeypatch.setattr(http_server.HttpServer, "_view", slow)
+            busy.writer.write(GONE)
+            await asyncio.to_thread(entered.wait, TIMEOUT_S)
+            stopping = asyncio.ensure_future(node.server.stop())
+            assert await idle.ended()
+            go_on.set()
+            assert (await busy.answer())[0] == 404
+            assert await busy.ended()
+            await stopping
+            assert not node.server.connections
+            with pytest.raises(ConnectionError):
+                await Client.to(node)
+
+        with_node(scenario)
+
+    def test_a_stop_does_not_wait_for_ever(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(http_server, "STOP_S", 0.05)
+
+        async def scenario(node: Node) -> None:
+            client = await Client.to(node)
+            client.writer.write(signed(node, b"", **{"Content-Length": "9"}) + b"x")
+            await await_until(lambda: any(node.server.connections.values()), "a busy connection")
+            await node.server.stop()
+            assert await client.ended()
+
+        with_node(scenario)
+
+
+def test_on_the_loop_that_nodes_use() -> None:
+    async def scenario(node: Node) -> None:
+        client = await Client.to(node)
+        body = encode_batch([HEARTBEAT])
+        assert (await client.ask(signed(node, body) + body))[0] == 200
+        assert (await client.ask(READY))[0] == 503
+        assert (await client.ask(b"nonsense\r\n\r\n"))[0] == 400
+        assert await client.ended()
+
+    with_node(scenario, loop_factory=uvloop.new_event_loop)
+
+
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
+def test_a_connection_that_is_cancelled_while_it_opens_is_closed_once(run) -> None:
+    async def scenario(connection: socket.socket) -> None:
+        opening = asyncio.create_task(streams_of(connection))
+        await asyncio.sleep(0)
+        opening.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await opening
+        with socket.socket() as successor:  # It gets the lowest free descriptor.
+            connection.close()
+            await asyncio.sleep(0)
+            assert successor.getsockopt(socket.SOL_SOCKET, socket.SO_TYPE) == socket.SOCK_STREAM
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        connection = socket.create_connection(listener.getsockname())
+        connection.setblocking(False)
+        with listener.accept()[0] as other_end:
+            run(scenario(connection))
+            assert other_end.recv(1) == b""

@@ -1,0 +1,145 @@
+"""Calls and their answers travel as release 0.3 sends and expects them."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from raftdjango.node.link.batches import encode_batch
+from raftdjango.node.link.calls import (
+    CALLS,
+    CompareClusters,
+    Declined,
+    GetActivity,
+    GetChunk,
+    GetCopy,
+    GetDigests,
+    GetStatus,
+    JoinCluster,
+    RejectEntry,
+    Resync,
+    Upload,
+    answer_call,
+    decode_call,
+)
+from raftdjango.node.link.client import CallFailed
+from raftdjango.node.link.remote import NO_ANSWER, read_answer
+from raftdjango.node.link.signing import PeerIdentity
+from raftdjango.wire.peer_pb2 import Batch, ClusterFacts, CopyPart, Join, StuckEntry
+from tests.support.peers.callers import HEARTBEAT
+
+
+def copy(**fields):
+    return Batch(copy=CopyPart(**fields))
+
+
+def received(batch):
+    """Return a batch as the other node parses it, since an empty field may get lost on the way."""
+    return Batch.FromString(batch.SerializeToString())
+
+
+def answered(call, handler):
+    return received(asyncio.run(answer_call({type(call): handler}, call, PeerIdentity("n1"))))
+
+
+def name_of(value):
+    return type(value).__name__
+
+
+STUCK = StuckEntry(index=9, lost=["n3"], restarted=["n2"])
+JOIN = Join(url="http://n4:7001", level=8, versions={"raftdjango": "0.1.0"})
+FACTS = ClusterFacts(id=b"c" * 16, names=["n1"])
+FILE = {"until_ms": 77, "name": b"n1", "digest": b"sum", "size": 5}
+HEAD = CopyPart(name=b"id", size=5, digest=b"sum", meta=b"meta")
+
+REQUESTS_OF_0_3 = [
+    ("copy", copy(index_min=7), GetCopy(7)),
+    ("copy", copy(index_min=0), GetCopy(0)),
+    ("copy", copy(name=b"id", offset=0), GetChunk(b"id", 0)),
+    ("copy", copy(name=b"id", offset=3), GetChunk(b"id", 3)),
+    ("copy", copy(**FILE, offset=0, data=b"abc"), Upload(77, b"n1", b"sum", 5, 0, b"abc")),
+    ("copy", copy(**FILE, offset=3, data=b"de"), Upload(77, b"n1", b"sum", 5, 3, b"de")),
+    ("copy", copy(compared=9), GetDigests(9)),
+    ("copy", copy(resync=True), Resync()),
+    ("copy", copy(reject=STUCK), RejectEntry(STUCK)),
+    ("copy", copy(reject=StuckEntry()), RejectEntry(StuckEntry())),
+    ("members", Batch(join=JOIN), JoinCluster(JOIN)),
+    ("messages", Batch(cluster=FACTS), CompareClusters(FACTS)),
+    ("messages", Batch(cluster=ClusterFacts()), CompareClusters(ClusterFacts())),
+]
+UNREAD_REQUESTS_OF_0_3 = [("overview", copy(), GetStatus()), ("activity", copy(), GetActivity())]
+"""At these routes, 0.3 does not look into the batch."""
+ANSWERS_OF_0_3 = [
+    (GetCopy(7), HEAD, Batch(copy=HEAD)),
+    (GetCopy(7), CopyPart(), copy()),
+    (GetChunk(b"id", 3), CopyPart(offset=3, data=b"de"), copy(offset=3, data=b"de")),
+    (Upload(**FILE, offset=0, data=b"abc"), CopyPart(offset=3), copy(offset=3)),
+    (Upload(**FILE, offset=3, data=b"de"), CopyPart(offset=0), copy()),
+    (GetDigests(9), CopyPart(data=b'{"shop_item": "ab"}'), copy(data=b'{"shop_item": "ab"}')),
+    (GetDigests(9), CopyPart(), copy()),
+    (Resync(), None, copy()),
+    (RejectEntry(STUCK), None, copy()),
+    (GetStatus(), {"leader": None}, copy(data=b'{"leader": null}')),
+    (GetActivity(), {"steps": [1]}, copy(data=b'{"steps": [1]}')),
+    (JoinCluster(JOIN), Join(index=12), Batch(join=Join(index=12))),
+    (CompareClusters(FACTS), FACTS, Batch(cluster=FACTS)),
+    (CompareClusters(FACTS), ClusterFacts(), Batch(cluster=ClusterFacts())),
+]
+
+
+@pytest.mark.parametrize(
+    ("route", "batch", "call"), REQUESTS_OF_0_3 + UNREAD_REQUESTS_OF_0_3, ids=name_of
+)
+def test_a_request_of_either_release_is_decoded_as_its_call(route, batch, call):
+    assert call.route == route
+    assert decode_call(route, received(batch)) == call
+    assert decode_call(route, received(call.encode())) == call
+
+
+@pytest.mark.parametrize(("route", "batch", "call"), REQUESTS_OF_0_3, ids=name_of)
+def test_a_call_is_encoded_as_0_3_expects(route, batch, call):
+    assert received(call.encode()) == batch
+
+
+@pytest.mark.parametrize(("call", "answer", "batch"), ANSWERS_OF_0_3, ids=name_of)
+def test_an_answer_is_encoded_and_decoded_as_0_3_does(call, answer, batch):
+    async def handler(asked, caller):
+        assert (asked, caller.node_id) == (call, "n1")
+        return answer
+
+    assert answered(call, handler) == batch
+    assert read_answer(call, received(batch)) == answer
+
+
+@pytest.mark.parametrize("items", [[], [HEARTBEAT]])
+def test_a_batch_of_messages_is_no_call(items):
+    assert decode_call("messages", Batch.FromString(encode_batch(items))) is None
+
+
+def test_only_two_calls_are_open_to_machines_that_are_no_members():
+    assert {kind for kind in CALLS if not kind.is_for_members} == {JoinCluster, CompareClusters}
+
+
+async def decline(call, caller):
+    raise Declined("not now", "busy")
+
+
+@pytest.mark.parametrize("call", [GetCopy(7), GetDigests(9), Resync()], ids=name_of)
+def test_a_refusal_travels_in_the_field_that_0_3_reads(call):
+    assert answered(call, decline) == copy(refusal="not now")
+    with pytest.raises(CallFailed, match=r"^not now$"):
+        read_answer(call, copy(refusal="not now"))
+
+
+def test_a_refusal_to_join_is_never_sent_as_an_answer():
+    """Release 0.3 would take any successful response for its admission."""
+    with pytest.raises(Declined):
+        answered(JoinCluster(JOIN), decline)
+
+
+@pytest.mark.parametrize("call", [Resync(), JoinCluster(JOIN), CompareClusters(FACTS)], ids=name_of)
+def test_an_empty_batch_is_no_answer(call):
+    with pytest.raises(CallFailed) as caught:
+        read_answer(call, Batch())
+    assert caught.value.code == NO_ANSWER

@@ -1,0 +1,326 @@
+"""A fake peer writes frames on a stream: which ones the node accepts, and which end the stream."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Any
+
+import h11
+import pytest
+
+from raftcore.messages import AppendEntries, Heartbeat, HeartbeatResponse
+from raftcore.types import Entry, EntryKind
+from raftdjango.node.link import lanes as links
+from raftdjango.node.link import stream
+from raftdjango.node.link.batches import cut, encode_batch
+from raftdjango.node.link.client import PROTOCOL
+from raftdjango.node.link.http.wire import HttpReply, exchange
+from raftdjango.node.link.interface import Forward
+from raftdjango.node.link.signing import frame_keys
+from raftdjango.node.link.stream import HEADER
+from raftdjango.wire.peer_pb2 import Batch, Fragment, NodeIdentity
+from tests.support.peers.callers import HEARTBEAT, PATH, PROTOBUF, Caller
+from tests.support.peers.nodes import Node, make_node, nowhere, running
+from tests.support.waiting import TIMEOUT_S, await_until
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+LARGE = AppendEntries(
+    1, "n1", 0, 0, (Entry(1, 1, EntryKind.COMMAND, 0, bytes(range(256)) * 10_000),), 0, 1
+)
+ANSWER = HeartbeatResponse(1, "n1", 1)
+
+
+def _mac(key: bytes, counter: int, batch: bytes) -> bytes:
+    """Compute a frame's MAC independently of the product's code."""
+    covered = len(batch).to_bytes(4) + counter.to_bytes(8) + batch
+    return blake2b(covered, key=key, digest_size=16).digest()
+
+
+class Peer:
+    """Peer `n1`, which has opened a stream to `n2` and writes whatever it is told."""
+
+    def __init__(self, node: Node) -> None:
+        self.node = node
+        self.caller = Caller(node)
+        self.counter = 0
+
+    async def open(self, lane: str = "control", **headers: str) -> HttpReply:
+        self.reader, self.writer = await asyncio.open_connection(*self.node.server.address)
+        path, body = f"{PATH}/{lane}", encode_batch([])
+        given = {
+            "Host": "x",
+            "Connection": "Upgrade",
+            "Upgrade": PROTOCOL,
+            "Content-Type": PROTOBUF,
+            "Content-Length": str(len(body)),
+            "Authorization": self.caller.sign(body, path),
+            **headers,
+        }
+        head = h11.Request(method="POST", target=path, headers=list(given.items()))
+        answer = await exchange(self.reader, self.writer, head, body)
+        self.keys = frame_keys(self.caller.sent)
+        return answer
+
+    def frame(self, batch: bytes) -> bytes:
+        self.counter += 1
+        mac = _mac(self.keys[0], self.counter, batch)
+        return HEADER.pack(len(batch), self.counter, mac) + batch
+
+    def write(self, *batches: bytes) -> None:
+        self.writer.write(b"".join(map(self.frame, batches)))
+
+    async def ended(self) -> None:
+        """Check that the node has closed the connection, and serves the next."""
+        async with asyncio.timeout(TIMEOUT_S):
+            try:
+                while await self.reader.read(1000):
+                    pass
+            except ConnectionError:
+                pass
+        self.writer.transport.abort()
+        self.node.group.arrived.clear()
+        again = Peer(self.node)
+        assert (await again.open()).status == 101
+        again.write(encode_batch([ANSWER]))
+        await await_until(lambda: self.node.group.items == [ANSWER], "the items")
+        again.writer.transport.abort()
+
+
+def on_stream(scenario: Callable[[Node, Peer], Awaitable[None]], **settings: Any) -> None:
+    # The fake peer sends no keepalives, and its silence must not be what ends a stream.
+    settings.setdefault("election_timeout_ms", 3_600_000)
+
+    async def main() -> None:
+        n2 = make_node("n2", **settings)
+        await n2.listen()
+        await n2.join({"n1": nowhere(), "n2": n2.url})
+        peer = Peer(n2)
+        try:
+            assert (await peer.open()).status == 101
+            await scenario(n2, peer)
+        finally:
+            peer.writer.transport.abort()
+            await n2.stop()
+
+    asyncio.run(main())
+
+
+def test_frames_in_any_portions() -> None:
+    async def scenario(node: Node, peer: Peer) -> None:
+        batches = [encode_batch([replace(HEARTBEAT, sequence=n)]) for n in range(5)]
+        for byte in b"".join(map(peer.frame, batches[:2])):
+            peer.writer.write(bytes([byte]))
+            await asyncio.sleep(0)
+        peer.write(*batches[2:])
+        await await_until(lambda: len(node.group.items) == 5, "the items")
+        assert [item.sequence for item in node.group.items] == list(range(5))
+
+    on_stream(scenario)
+
+
+def test_a_large_batch_in_pieces_and_a_small_one_behind() -> None:
+    async def scenario(node: Node, peer: Peer) -> None:
+        peer.write(*cut([LARGE]), encode_batch([HEARTBEAT]))
+        await await_until(lambda: len(node.group.items) == 2, "the items")
+        assert node.group.items == [LARGE, HEARTBEAT]
+
+    on_stream(scenario)
+
+
+def replayed(peer: Peer) -> bytes:
+    return peer.frame(encode_batch([HEARTBEAT])) * 2
+
+
+def left_out(peer: Peer) -> bytes:
+    peer.frame(b"")
+    return peer.frame(encode_batch([HEARTBEAT]))
+
+
+def counted_anew(peer: Peer) -> bytes:
+    """Repeat a frame with a higher counter, as a sender without the key would."""
+    frame = peer.frame(encode_batch([HEARTBEAT]))
+    size, counter, mac = HEADER.unpack_from(frame)
+    return frame + HEADER.pack(size, counter + 1, mac) + frame[HEADER.size :]
+
+
+def changed(peer: Peer) -> bytes:
+    frame = bytearray(peer.frame(encode_batch([HEARTBEAT])))
+    frame[-1] ^= 1
+    return bytes(frame)
+
+
+def sent_back(peer: Peer) -> bytes:
+    """Return a frame that is signed with the key of the other direction."""
+    batch = encode_batch([HEARTBEAT])
+    return HEADER.pack(len(batch), 1, _mac(peer.keys[1], 1, batch)) + batch
+
+
+def too_long(peer: Peer) -> bytes:
+    return HEADER.pack(stream.FRAME_BYTES_MAX + 1, 1, bytes(16))
+
+
+def of_another_cluster(peer: Peer) -> bytes:
+    peer.node.roster.set_cluster(b"X" * 16, dict(peer.node.roster.nodes))
+    digest = peer.caller.identity.nodes_digest
+    told = NodeIdentity(cluster=b"Y" * 16, nodes_digest=digest)
+    return peer.frame(encode_batch([HEARTBEAT]) + Batch(identity=told).SerializeToString())
+
+
+@pytest.mark.parametrize(
+    ("wrong", "why", "taken"),
+    [
+        (replayed, "sent frame 1 in place of 2", 1),
+        (left_out, "sent frame 2 in place of 1", 0),
+        (counted_anew, "signature does not fit", 1),
+        (changed, "signature does not fit", 0),
+        (sent_back, "signature does not fit", 0),
+        (too_long, "sent a frame of 524289 bytes", 0),
+        (of_another_cluster, "Nodes of two clusters", 0),
+        (lambda peer: peer.frame(b"\xff"), "is no batch", 0),
+        (lambda peer: peer.frame(Batch(raft=[b"\xff"]).SerializeToString()), "is no batch", 0),
+        (
+            lambda peer: peer.frame(Batch(fragment=Fragment(size=1 << 40)).SerializeToString()),
+            "is no batch",
+            0,
+        ),
+    ],
+)
+def test_a_wrong_frame_ends_the_stream_and_harms_nothing(
+    wrong: Callable[[Peer], bytes], why: str, taken: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def scenario(node: Node, peer: Peer) -> None:
+        peer.writer.write(wrong(peer))
+        await await_until(lambda: why in caplog.text, "the log message")
+        assert node.group.items == [HEARTBEAT] * taken
+        await peer.ended()
+
+    on_stream(scenario)
+
+
+def test_a_fault_of_this_node_ends_it_too(caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario(node: Node, peer: Peer) -> None:
+        def broken(sender: str, item: object) -> None:
+            node.group.on_arrival = None
+            raise RuntimeError("no such thing")
+
+        node.group.on_arrival = broken
+        peer.write(encode_batch([HEARTBEAT]))
+        await peer.ended()
+
+    on_stream(scenario)
+    assert "no such thing" in caplog.text
+
+
+def test_a_silent_peer_is_given_up(caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario(node: Node, peer: Peer) -> None:
+        for _ in range(20):
+            peer.write(b"")
+            await asyncio.sleep(0.02)
+        assert "nothing is heard" not in caplog.text
+        await await_until(lambda: "nothing is heard" in caplog.text, "the log message")
+
+    on_stream(scenario, election_timeout_ms=400)
+
+
+def test_a_stream_is_for_members_who_ask_for_it() -> None:
+    async def scenario(node: Node, peer: Peer) -> None:
+        other = Peer(node)
+        assert (await other.open(Upgrade="h2c")).status == 426
+        other.writer.transport.abort()
+        assert (await other.open(Authorization="Raft 1")).status == 401
+        other.writer.transport.abort()
+        other.caller.identity = replace(other.caller.identity, node_id="n9")
+        assert (await other.open()).status == 403
+        other.writer.transport.abort()
+
+    on_stream(scenario)
+
+
+def test_what_a_node_has_of_its_cluster_is_told_when_it_changes() -> None:
+    async def main() -> None:
+        async with running(make_node("n1"), make_node("n2")) as (n1, n2):
+            n1.transport.send("n2", HEARTBEAT)
+            await await_until(lambda: n2.group.items, "the items")
+            n1.roster.set_cluster(b"X" * 16, dict(n1.roster.nodes))
+            n1.transport.send("n2", HEARTBEAT)
+            await await_until(
+                lambda: n2.roster._reported_cluster == b"X" * 16, "news of the cluster"
+            )
+            await await_until(lambda: len(n2.group.items) == 2, "the second heartbeat")
+            assert not n1.group.cut_off
+
+    asyncio.run(main())
+
+
+def test_a_peer_that_cannot_be_called_is_served_by_the_stream_that_it_has_opened() -> None:
+    async def main() -> None:
+        n1, n2 = make_node("n1"), make_node("n2")
+        await n1.listen()
+        await n2.listen()
+        urls = {"n1": n1.url, "n2": nowhere()}
+        await n1.join(urls)
+        await n2.join(urls)
+        try:
+            link = n1.transport._links["n2"]
+            await await_until(
+                lambda: link.control.incoming and link.entries.incoming, "the streams"
+            )
+            n1.transport.send("n2", LARGE)
+            n1.transport.send("n2", HEARTBEAT)
+            await await_until(lambda: len(n2.group.items) == 2, "the items")
+            assert not n1.group.lost
+        finally:
+            await n1.stop()
+            await n2.stop()
+
+    asyncio.run(main())
+
+
+def test_large_entries_delay_no_heartbeat() -> None:
+    async def main() -> None:
+        async with running(make_node("n1"), make_node("n2")) as (n1, n2):
+            lanes = n1.transport._links["n2"].lanes.values()
+            await await_until(lambda: all(lane.outgoing for lane in lanes), "the streams")
+            huge = Forward(b"id", bytes(20_000_000))
+            n1.transport.send("n2", huge)
+            n1.transport.flush()
+            n1.transport.send("n2", HEARTBEAT)
+            await await_until(lambda: len(n2.group.items) == 2, "the items")
+            assert n2.group.items == [HEARTBEAT, huge]
+
+    asyncio.run(main())
+
+
+def test_a_full_queue_takes_no_more_and_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(links, "CONTROL_BYTES_MAX", 640)
+
+    async def main() -> None:
+        n1 = make_node("n1")
+        await n1.listen()
+        await n1.join({"n1": n1.url, "n2": nowhere()})
+        try:
+            beats = [Heartbeat(1, "n1", 0, n) for n in range(12)]
+            for beat in beats:
+                n1.transport.send("n2", beat)
+            assert n1.group.lost == [("n2", beat) for beat in beats[10:]]
+            await await_until(lambda: len(n1.group.lost) == 12, "undelivered items")
+        finally:
+            await n1.stop()
+
+    asyncio.run(main())
+
+
+def test_a_way_that_is_stopped_just_after_it_opened_opens_no_more() -> None:
+    async def main() -> None:
+        async with running(make_node("n1"), make_node("n2")) as (n1, _):
+            lane = n1.transport._links["n2"].entries
+            await await_until(lambda: lane.outgoing, "the streams")
+            lane.outgoing.end()
+            lane.stop()
+            await await_until(lane._task.done, "the lane's end")
+
+    asyncio.run(main())

@@ -1,0 +1,280 @@
+"""The first nodes form one cluster, in any order. The usual slips leave one cluster in service."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from raftdjango.entries import LEVEL
+from raftdjango.exceptions import ClusterUnavailable
+from tests.support.node.members import (
+    await_log,
+    await_voters,
+    expect,
+    join,
+    remove,
+    stored_members,
+    wipe,
+)
+from tests.support.node.nodes import make_table, run_sql, write
+from tests.support.node.notes import ENOUGH, Notes, await_compaction, await_reason
+from tests.support.simulated_nodes.cluster import Cluster
+from tests.support.waiting import wait_until
+
+
+@pytest.fixture
+def machines():
+    """Three machines on which no raftnode has run yet."""
+    with Cluster(3) as cluster:
+        yield cluster
+
+
+def cluster_id(cluster, name):
+    return cluster.status(name)["cluster_id"]
+
+
+def await_one_cluster(cluster):
+    """Wait until the log binds every machine's incarnation. Return the id that all of them have."""
+    cluster.settle()
+    unbound = "SELECT 1 FROM raftdjango_member WHERE NOT coalesce(length(incarnation), 0)"
+    wait_until(lambda: not any(cluster.rows(name, unbound) for name in cluster.names), "bindings")
+    (one,) = {cluster_id(cluster, name) for name in cluster.names}
+    assert one
+    return one
+
+
+def set_nodes(cluster, name, nodes):
+    cluster[name].settings = replace(cluster.settings(name), nodes=nodes)
+
+
+def run_alone(cluster, name):
+    """Let a machine be a cluster of its own with one note, and then give it its `NODES` back."""
+    nodes = cluster.settings(name).nodes
+    set_nodes(cluster, name, {name: nodes[name]})
+    cluster.start(name).await_ready(name)
+    make_table(cluster.client(name))
+    run_sql(cluster.client(name), "INSERT INTO note VALUES (1, 'alone')")
+    cluster.stop(name)
+    set_nodes(cluster, name, nodes)
+
+
+def test_one_node_first_and_the_others_later(machines):
+    machines.start("n1").pass_time(5)
+    assert machines.status("n1")["role"] == "pre_candidate"
+    assert not cluster_id(machines, "n1")
+    await_one_cluster(machines.start("n2", "n3"))
+
+
+@pytest.mark.parametrize("joins", [False, True], ids=["as the others", "with --join"])
+def test_a_late_third_node(machines, joins):
+    machines.start("n1", "n2").leader()
+    before = cluster_id(machines, "n1")
+    machines["n3"].joins = joins
+    assert await_one_cluster(machines.start("n3")) == before
+
+
+def test_a_first_member_may_be_started_with_join(machines):
+    machines["n3"].joins = True
+    await_one_cluster(machines.start())
+
+
+def test_differing_lists(machines):
+    set_nodes(machines, "n3", machines.urls | {"n4": "http://n4"})
+    # A node logs one refusal of a peer, and only that peer's own call brings its list.
+    machines.network.cut.add(("n1", "n3"))
+    await_log(machines.start(), "n1", "n4: http://n4}. Make them equal on every node")
+    machines.network.mend()
+    for name in ("n1", "n2"):
+        assert "Make them equal" in await_reason(machines, name, "is refused by n3")
+    machines.pass_time(60)
+    assert not any(cluster_id(machines, name) for name in machines.names)
+
+    machines.stop("n3")
+    set_nodes(machines, "n3", machines.urls)
+    await_one_cluster(machines.start("n3"))
+
+
+def test_the_others_form_a_cluster_once_the_one_that_refuses_them_is_gone(machines):
+    set_nodes(machines, "n3", machines.urls | {"n4": "http://n4"})
+    await_reason(machines.start(), "n1", "is refused by n3")
+    machines.stop("n3")
+    machines.pass_time(5)
+    assert not cluster_id(machines, "n1"), "n3 may be restarting"
+    machines.leader()
+
+
+def test_no_cluster_is_formed_before_each_machine_was_tried(machines):
+    run_alone(machines, "n1")
+    machines.start("n1")
+    held = []
+    machines.network.carry = lambda sender, to, item: (
+        held.append(item) if "n1" in {sender, to} else item
+    )
+    machines.start("n2", "n3").pass_time(5)
+    assert held
+    assert not cluster_id(machines, "n2")
+    machines.network.mend()
+    await_voters(machines, "n1", "n2", "n3")
+    machines.assert_equal()
+    assert machines.rows("n3") == [(1, "alone")]
+
+
+def without_the_third(cluster):
+    """Form a cluster of n1 and n2, and return a writer."""
+    cluster.start("n1", "n2").leader()
+    wait_until(lambda: all(cluster.status(n)["level"] == LEVEL for n in ("n1", "n2")), "the level")
+    cluster.version = make_table(cluster.client("n1"))
+    return Notes(cluster, "n1")
+
+
+def test_a_member_is_replaced_although_the_third_has_never_run(machines):
+    notes = without_the_third(machines)
+    notes.write(2)
+    wipe(machines, "n2")
+    machines.start("n2", "n3")
+    notes.assert_everywhere()
+    await_voters(machines, "n1", "n2", "n3")
+
+
+def test_machines_join_and_leave_although_a_first_member_has_never_run(machines):
+    notes = without_the_third(machines)
+    join(machines, "n4")
+    await_voters(machines, "n1", "n2", "n3", "n4")
+    remove(machines, "n3")
+    await_voters(machines, "n1", "n2", "n4")
+    notes.write()
+    notes.assert_everywhere()
+
+
+@pytest.mark.parametrize("joins", [False, True], ids=["as the others", "with --join"])
+@pytest.mark.parametrize("meanwhile", ["compaction", "a move", "a new member"])
+def test_a_first_member_that_comes_late_takes_a_copy(machines, small_logs, meanwhile, joins):
+    notes = without_the_third(machines)
+    if meanwhile == "compaction":
+        notes.write(4 * ENOUGH)
+        await_compaction(machines)
+    elif meanwhile == "a move":
+        machines.kill()
+        machines["n2"].move("http://elsewhere")
+        set_nodes(machines, "n1", machines.urls)
+        machines.start("n1", "n2")
+        wait_until(lambda: stored_members(machines)["n2"][0] == "http://elsewhere", "the move")
+    else:
+        join(machines, "n4")
+    for name in machines.running:
+        machines.stop(name)
+        machines.start(name).leader()
+    machines["n3"].joins = joins
+    await_one_cluster(machines.start("n3"))
+    machines.kill("n2")
+    notes.through("n3").write()
+    notes.assert_everywhere()
+
+
+def test_a_machine_elsewhere_does_not_take_the_place_of_a_member_that_never_ran(machines):
+    without_the_third(machines)
+    machines.add("other", node_id="n3")
+    await_log(machines.start("other"), "other", "manage.py raftctl replace n3")
+    assert not cluster_id(machines, "other")
+    expect(machines, "n3", "http://n3")
+    machines.await_ready("other")
+    machines.assert_equal()
+
+
+def test_a_changed_list_changes_no_member_once_there_is_an_id(cluster):
+    before = await_one_cluster(cluster)
+    cluster.stop("n3")
+    set_nodes(cluster, "n3", {"n3": "http://n3", "n9": "http://n9"})
+    assert await_one_cluster(cluster.start("n3")) == before
+    await_voters(cluster, "n1", "n2", "n3", seen_by="n3")
+    assert "n9: http://n9}. The cluster goes by its members" in cluster.log_of("n3")
+    assert "raftctl" in cluster.log_of("n3")
+
+
+def test_a_wiped_node_at_another_address(cluster):
+    advice = "manage.py raftctl replace n3"
+    cluster.kill("n3")
+    cluster.add("other", node_id="n3")
+    cluster.start("other")
+    await_log(cluster, "other", advice)
+    assert not cluster_id(cluster, "other")
+
+    # A restart of the others changes nothing, because the log binds the incarnation.
+    cluster.stop("n1")
+    cluster.stop("n2")
+    before = cluster.log_of("n1").count(advice)
+    cluster.start("n1", "n2").leader("n1", "n2")
+    cluster.pass_time(5)
+    assert cluster.log_of("n1").count(advice) > before
+    assert not cluster_id(cluster, "other")
+
+
+def test_two_wiped_nodes_form_no_second_cluster(cluster):
+    before = cluster_id(cluster, "n1")
+    wipe(cluster, "n2", "n3")
+    wait_until(lambda: cluster.status("n1")["leader"] is None, "the leader's loss")
+    for name in ("n2", "n3"):
+        await_log(cluster.start(name), name, f"n1 says that cluster {before} exists")
+    cluster.pass_time(10)
+    assert [cluster_id(cluster, name) for name in cluster.names] == [before, "", ""]
+
+
+def test_two_clusters_meet(machines):
+    cluster = machines
+    run_alone(cluster, "n1")
+    cluster.start("n2", "n3").leader()
+    cluster.start("n1")
+
+    # The empty cluster yields, although it is the larger one.
+    for name in ("n2", "n3"):
+        assert "nothing is lost with it" in await_reason(cluster, name, "since only it has tables")
+        assert not cluster.status(name)["may_serve_reads"]
+    with pytest.raises(ClusterUnavailable, match="two clusters"):
+        make_table(cluster.client("n2"))
+    assert "there are two clusters" in cluster.await_ready("n1")["other_cluster"]
+
+    wipe(cluster, "n2", "n3")
+    cluster.start("n2", "n3")
+    await_voters(cluster, "n1", "n2", "n3")
+    cluster.assert_equal()
+    assert cluster.rows("n3") == [(1, "alone")]
+
+
+def test_one_machine_with_the_data_stays_beside_two_that_have_only_migrated(machines):
+    run_alone(machines, "n1")
+    machines.start("n2", "n3").leader()
+    make_table(machines.client("n2"))
+    for number in range(10):
+        run_sql(machines.client("n2"), f"CREATE TABLE empty{number} (id)")
+    machines.start("n1")
+    for name in ("n2", "n3"):
+        await_reason(machines, name, "since it has more rows")
+    run_sql(machines.client("n1"), "DELETE FROM note")
+    machines.pass_time(60)
+    assert machines.status("n1")["ready"], "a verdict is not reversed by later writes"
+    assert not machines.status("n2")["ready"]
+
+
+def test_strays_disturb_no_member(cluster):
+    write(cluster, cluster.client("n1"), 4)
+    write(cluster, cluster.client("n1"), 5)
+    cluster.add("n4")
+    run_alone(cluster, "n4")
+    # This machine has a copy of the member's settings, so it claims an address at which it is not.
+    cluster.add("copy", node_id="n2", joins=True)
+    cluster["copy"].settings = replace(cluster.settings("copy"), nodes=cluster.settings("n2").nodes)
+    cluster.start("copy", wait=False)
+    await_log(cluster, "copy", "n2 is a member already and answers at http://n2: give")
+    cluster.stop("n2")
+
+    cluster["n4"].joins = True
+    with pytest.raises(ClusterUnavailable, match="two clusters"):
+        run_sql(cluster.start("n4").client("n4"), "DELETE FROM note")
+    assert "exists nowhere else" in await_reason(cluster, "n4", "since it has more rows")
+
+    await_log(cluster, "copy", "may be merely restarting")
+    cluster.start("n2").await_ready("n2")
+    write(cluster, cluster.client("n2"), 3)
+    assert [row["member"] for row in cluster.status("n1")["members"]] == ["n1", "n2", "n3"]
+    assert cluster.status("copy")["members"] == []

@@ -1,0 +1,250 @@
+"""A node whose database the log cannot complete fetches another member's snapshot."""
+
+from __future__ import annotations
+
+import shutil
+
+import pytest
+
+from raftdjango.node.database import copies
+from raftdjango.node.errors import StartRefused
+from raftdjango.node.limits import COPY_IDLE_S
+from raftdjango.node.link.calls import GetChunk, GetCopy
+from raftdjango.node.link.remote import Caller
+from raftdjango.wire.peer_pb2 import CopyPart
+from tests.support.node.nodes import GROUP
+from tests.support.node.notes import (
+    ENOUGH,
+    Notes,
+    await_compaction,
+    await_reason,
+    first_index,
+    form_with_notes,
+    log_folder,
+)
+from tests.support.simulated_nodes.clockwork import Event
+from tests.support.simulated_nodes.cluster import Cluster
+from tests.support.simulated_nodes.commands import run_command
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.usefixtures("small_logs")
+NO_COPY_FROM_N1 = "n1 does not give this machine a copy of the database"
+
+
+@pytest.fixture
+def notes(cluster, monkeypatch):
+    """All nodes have compacted their logs, and n3 is down and has lost its database."""
+    monkeypatch.setattr(copies, "CHUNK_BYTES", 32 * 1024)
+    notes = Notes(cluster, "n1")
+    notes.write(ENOUGH)
+    await_compaction(cluster)
+    cluster.kill("n3")
+    cluster.lose_database("n3")
+    return notes
+
+
+def test_a_lost_database_comes_back(cluster, notes):
+    cluster.start("n3")
+    notes.assert_everywhere()
+    assert "Took a copy of the database from" in cluster.log_of("n3")
+    assert not list(cluster.folder.rglob("copy.*"))
+    notes.write(3)
+    notes.assert_everywhere()
+
+
+def test_it_may_be_of_a_later_time_than_the_log(cluster, notes):
+    """The others went on without it: its log is older than any copy."""
+    notes.write(3)
+    last = cluster.status("n1")["applied_index"]
+    cluster.start("n3")
+    notes.assert_everywhere()
+    assert first_index(cluster, "n3") > last
+    # It counts as before: with it, one of the others may be away.
+    cluster.kill("n2")
+    notes.write(3)
+    cluster.start("n2")
+    notes.assert_everywhere()
+
+
+@pytest.mark.parametrize("moment", ["download", "log", "database"])
+def test_killed_in_the_middle_it_comes_back(cluster, notes, moment):
+    """During the download, once the log goes on from the copy, and once the database is there."""
+    log = log_folder(cluster, "n3")
+    taken, base = log.parent / "copy.taken", (log / "base").read_bytes()
+    has_come = {
+        "download": lambda: any(log.parent.glob("copy.*.part")),
+        "log": lambda: (log / "base").read_bytes() != base,
+        "database": lambda: has_come["log"]() and not taken.exists(),
+    }
+    with notes.steadily():
+        cluster.start("n3", wait=False)
+        cluster.kill_when("n3", has_come[moment])
+        if moment == "database":
+            # The power went as well, and took what was not synced.
+            cluster.lose_database("n3")
+        cluster.start("n3").await_ready("n3")
+    notes.assert_everywhere()
+    assert not list(log.parent.glob("copy.*"))
+
+
+def test_the_sender_is_killed_in_the_middle(cluster, notes):
+    def kill_n1(sender, to, answer):
+        if sender == "n1" and answer.copy.offset:
+            cluster.network.mend()
+            cluster.loop.in_the_world(0, cluster["n1"].kill)
+        return answer
+
+    with notes.steadily():
+        cluster.network.carry_answer = kill_n1
+        cluster.start("n3").await_end("n1")
+        cluster.start("n1").await_ready("n3")
+    notes.assert_everywhere()
+    assert f"{NO_COPY_FROM_N1}: it has another copy by now" in cluster.log_of("n3")
+    assert not list(cluster.folder.rglob("copy.*"))
+
+
+def test_a_transfer_that_broke_off_goes_on_where_it_was(cluster, notes):
+    offsets = []
+
+    def break_off(sender, to, answer):
+        if answer.copy.data:
+            offsets.append(answer.copy.offset)
+            if len(offsets) == 3:
+                cluster.network.isolate("n3")
+        return answer
+
+    cluster.network.carry_answer = break_off
+    cluster.start("n3")
+    wait_until(lambda: NO_COPY_FROM_N1 in cluster.log_of("n3"), "n3 to give up")
+    cluster.network.cut_between("n2", "n3")
+    cluster.network.cut -= {("n1", "n3"), ("n3", "n1")}
+    wait_until(lambda: "Took a copy" in cluster.log_of("n3"), "the copy")
+    cluster.network.mend()
+    notes.assert_everywhere()
+    assert offsets.count(0) == 1
+
+
+def test_a_copy_travels_during_its_check_and_is_not_installed_unless_it_passes(
+    cluster, notes, monkeypatch
+):
+    checked = Event()
+    findings = iter(["page 3 is never used"])
+    monkeypatch.setattr(copies, "check_file", lambda path: checked.wait() and next(findings, ""))
+    cluster.start("n3")
+
+    def has_all():
+        received, size = cluster.status("n3").get("copied_bytes") or (0, 0)
+        return 0 < received == size
+
+    wait_until(has_all, "the last chunk")
+    cluster.pass_time(COPY_IDLE_S + 5)
+    assert not ask(cluster).name, "a node of 0.3 installs what has a name"
+    assert "Took a copy" not in cluster.log_of("n3")
+    checked.set()
+    notes.assert_everywhere()
+    assert "Took a copy of the database from n2" in cluster.log_of("n3")
+    assert "Took a copy of the database from n1" not in cluster.log_of("n3")
+    assert cluster.status("n3")["copied_bytes"] is None
+
+
+def test_a_replica_leaves_a_source_that_cannot_check_its_copy(cluster, monkeypatch):
+    def check_file(path):
+        cluster.pass_time(2)
+        raise MemoryError("out of memory")
+
+    monkeypatch.setattr(copies, "check_file", check_file)
+    cluster.add_replica("r1", "n1")
+    wait_until(lambda: "it could not make one" in cluster.log_of("r1"), "r1 to give up", 20)
+    cluster.kill("n1", "n2", "n3")
+    wait_until(lambda: cluster.status("r1")["copied_bytes"] is None, "r1 to show no copy", 20)
+
+
+def test_a_copy_fills_no_disk(cluster, notes):
+    """Neither that of the node that makes it nor that of the one that needs it."""
+    cluster["n1"].free_bytes, cluster["n3"].free_bytes = 9 << 20, 1000
+    cluster.start("n3")
+    wait_until(lambda: "has to wait for room" in cluster.log_of("n3"), "n3 to wait")
+    cluster.pass_time(3)
+    assert not list(cluster.folder.rglob("copy.*"))
+    cluster["n3"].free_bytes = 9 << 20
+    notes.assert_everywhere()
+    log = cluster.log_of("n3")
+    assert f"{NO_COPY_FROM_N1}: it could not make one (the disk is nearly full: 9 MiB" in log
+    assert log.count("has to wait for room: the disk is nearly full: 0 MiB are free") == 1
+
+
+def test_a_peer_that_is_no_use_is_named_and_the_next_one_asked(cluster, notes):
+    def flip(sender, to, answer):
+        if sender == "n1" and (data := answer.copy.data):
+            answer.copy.data = bytes([data[0] ^ 1]) + data[1:]
+        return answer
+
+    cluster.network.carry_answer = flip
+    cluster.start("n3")
+    notes.assert_everywhere()
+    assert f"{NO_COPY_FROM_N1}: it was damaged on its way" in cluster.log_of("n3")
+
+
+def test_without_a_peer_it_waits_until_it_is_told_to_stop(cluster, notes):
+    cluster.kill()
+    cluster.start("n3")
+    await_reason(cluster, "n3", "waits (n1, n2: not reachable")
+    assert "n2 does not give this machine" in cluster.log_of("n3")
+    cluster.stop("n3")
+    cluster.start()
+    notes.assert_everywhere()
+
+
+def test_a_node_alone_says_what_helps():
+    with Cluster(1) as cluster:
+        notes = form_with_notes(cluster)
+        notes.write(ENOUGH)
+        await_compaction(cluster)
+        cluster.stop("n1")
+        backup = shutil.copy(cluster.database("n1"), cluster.folder / "backup")
+        cluster.start()
+        notes.write(2)
+        cluster.kill()
+        cluster.lose_database("n1")
+        with pytest.raises(StartRefused, match="Put a copy of this file there"):
+            cluster.start()
+        cluster.lose_database("n1")
+        shutil.copy(backup, cluster.database("n1"))
+        cluster.start()
+        notes.assert_everywhere()
+
+
+def ask(cluster, **request) -> CopyPart:
+    """Send a request for a copy from n2 to n1. A refusal raises `OSError`."""
+    call = (
+        GetChunk(request["name"], 0) if "name" in request else GetCopy(request.get("index_min", 0))
+    )
+    with Caller.of_machine(cluster.settings("n2"), GROUP).member("n1") as node:
+        return run_command(cluster["n2"], node.ask, call)
+
+
+def await_copy(cluster, index_min: int) -> CopyPart:
+    return wait_until(lambda: (part := ask(cluster, index_min=index_min)).name and part, "a copy")
+
+
+def test_a_copy_that_is_not_asked_for_any_more_is_dropped(cluster):
+    assert ask(cluster) == CopyPart()
+    head = await_copy(cluster, 0)
+    assert ask(cluster, name=head.name).data
+    with pytest.raises(OSError, match="another copy"):
+        ask(cluster, name=b"another")
+    cluster.pass_time(COPY_IDLE_S + 5)
+    with pytest.raises(OSError, match="another copy"):
+        ask(cluster, name=head.name)
+
+
+def test_a_copy_is_as_new_as_asked_for(cluster):
+    first = await_copy(cluster, 1)
+    Notes(cluster, "n1").write()
+    assert await_copy(cluster, 1) == first
+    index = cluster.status("n1")["applied_index"]
+    second = await_copy(cluster, index)
+    assert second.name != first.name
+    with pytest.raises(OSError, match=f"behind index {index + 1000}"):
+        await_copy(cluster, index + 1000)
+    assert await_copy(cluster, 1).name == second.name

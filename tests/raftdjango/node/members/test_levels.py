@@ -1,0 +1,76 @@
+"""The leader raises the cluster's level when all members have recently reported a higher one."""
+
+from __future__ import annotations
+
+from unittest import mock
+
+from raftcore import Role, Status
+from raftcore.status import MemberStatus
+from raftdjango.entries import LEVEL
+from raftdjango.node.members.facts import FACTS_S, LEVEL_VALID_S, Facts
+from raftdjango.wire.peer_pb2 import MemberFacts
+from tests.support.node.states import member_state
+from tests.support.simulated_nodes.clockwork import sleep
+
+NAMES = "n1", "n2", "n3"
+
+
+class Leader:
+    """A leader with the peers n2 and n3, whose proposals are never applied."""
+
+    def __init__(self) -> None:
+        self.state = state = member_state("n1", NAMES)
+        state.role, state.level = Role.LEADER, 1
+        members = [*state.roster.rows.values()]
+        state.roster.set_cluster(b"cluster", state.settings.nodes)
+        state.roster.set_members(members)
+        state.core.status.return_value = Status(
+            node_id="n1",
+            role=Role.LEADER,
+            term=1,
+            leader="n1",
+            commit_index=0,
+            applied_index=0,
+            last_index=0,
+            members=tuple(
+                MemberStatus(name, voter=True, match_index=0, last_contact_ms=0) for name in NAMES
+            ),
+            transferring=False,
+        )
+        self._raft = mock.Mock(**{"compaction.lead.return_value": 0})
+        state.tasks.start(Facts(state, self._raft).run())
+        sleep(0)
+
+    def hear(self, peer: str, level: int) -> None:
+        self.state.peers.note(peer, MemberFacts(level=level))
+
+    def lead(self) -> list[int]:
+        """Return the levels that the leader proposes in its next round."""
+        proposed: list[int] = []
+        self._raft.proposals.submit_own = lambda body: proposed.append(body.level)
+        sleep(FACTS_S)
+        return proposed
+
+
+def test_only_when_all_support_it(loop) -> None:
+    leader = Leader()
+    assert leader.lead() == []
+    leader.hear("n2", LEVEL)
+    assert leader.lead() == [], "n3 has reported nothing"
+    leader.hear("n3", 1)
+    assert leader.lead() == [], "n3 knows no higher level"
+    leader.hear("n2", LEVEL + 5)
+    leader.hear("n3", LEVEL + 5)
+    assert leader.lead() == [LEVEL], "no more than this node supports itself"
+    leader.state.level = LEVEL
+    assert leader.lead() == []
+
+
+def test_an_old_report_does_not_count(loop) -> None:
+    leader = Leader()
+    leader.hear("n2", LEVEL)
+    sleep(LEVEL_VALID_S)
+    leader.hear("n3", LEVEL)
+    assert leader.lead() == []
+    leader.hear("n2", LEVEL)
+    assert leader.lead() == [LEVEL]

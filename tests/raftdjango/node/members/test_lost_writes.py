@@ -1,0 +1,296 @@
+"""A member with writes that the others have lost says so, and no step of the advice loses them."""
+
+from __future__ import annotations
+
+import shutil
+import sqlite3
+from contextlib import closing
+from unittest import mock
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftcore.types import Entry, EntryKind
+from raftdjango.entries import ChangeMember, HandOver, MemberRole
+from raftdjango.node.link.calls import Resync
+from raftdjango.node.link.client import CallFailed
+from raftdjango.node.raft.history import extend, first_difference
+from raftdjango.wire.peer_pb2 import History, MemberReport
+from tests.support.node.members import ask, await_voters, change, transfer, wipe
+from tests.support.node.nodes import run_sql
+from tests.support.node.notes import ENOUGH, Notes, await_compaction, await_reason, log_folder
+from tests.support.waiting import wait_until
+
+LOST = [(key, "lost") for key in range(1001, 1011)]
+
+
+def lose_writes(cluster, *, in_a_new_term=False):
+    """Leave n1, which is then down, the only member with ten acknowledged writes."""
+    transfer(cluster, "n2" if in_a_new_term else "n1")
+    cluster.settle()
+    cluster.kill("n3")
+    image = cluster["n2"].take_image()
+    if in_a_new_term:
+        transfer(cluster, "n1")
+    for row in LOST:
+        run_sql(cluster.client("n1"), f"INSERT INTO note VALUES {row}")
+    cluster["n1"].process.paused = True
+    cluster.kill("n2")
+    cluster["n2"].put_image(image)
+    cluster.start("n2", "n3").leader("n2", "n3")
+
+
+def first_problem(cluster, name):
+    problems = cluster.status(name).get("health", {}).get("problems")
+    return f"{problems[0]['text']} {problems[0]['next_step']}" if problems else ""
+
+
+def await_advice(cluster, words, *names):
+    for name in names:
+        wait_until(lambda name=name: words in first_problem(cluster, name), f"{name}'s advice")
+
+
+@pytest.mark.parametrize("in_a_new_term", [False, True], ids=["old term", "same new term"])
+@pytest.mark.parametrize("writes", [0, 15, 4 * ENOUGH], ids=["fewer", "more", "compacted"])
+def test_all_say_who_has_the_writes_and_a_resync_keeps_them(
+    cluster, small_logs, in_a_new_term, writes
+):
+    lose_writes(cluster, in_a_new_term=in_a_new_term)
+    cluster.kill("n1")
+    notes = Notes(cluster, "n2")
+    notes.write(writes)
+    if writes > ENOUGH:
+        await_compaction(cluster, "n2", "n3", beyond=30)
+        cluster.kill()
+        cluster.start("n2", "n3").leader()
+
+    for _ in range(2):
+        cluster.start("n1")
+        await_advice(
+            cluster, "n1 is not ready: it has writes that the cluster has lost", *cluster.names
+        )
+        cluster.pass_time(20)
+        notes.through("n3").write()
+        assert not cluster.status("n1")["may_serve_reads"]
+        assert set(LOST) <= set(cluster.rows("n1"))
+        cluster.kill("n1")
+        await_advice(cluster, "Wipe neither", "n2", "n3")
+        assert "replace" not in str(cluster.status("n2")["health"])
+
+    await_reason(cluster.start("n1"), "n1", "manage.py raftctl resync n1")
+    ask(cluster, "n1", Resync(), through="n2")
+    cluster.await_ready("n1")
+    notes.assert_everywhere()
+    await_voters(cluster, *cluster.names)
+    assert set(LOST) <= set(take_kept_rows(cluster))
+
+
+def take_kept_rows(cluster, folder=None):
+    """Return the rows of the file that all members name, and end the problem as they advise."""
+    (kept,) = (folder or cluster["n1"].folder).glob("db.sqlite3.lost-writes-*")
+    await_advice(cluster, f"raftctl restore {kept} --missing-rows TABLE", *cluster.names)
+    assert kept.stat().st_mode & 0o077 == 0
+    with closing(sqlite3.connect(kept.rename(cluster.folder / "saved"))) as connection:
+        rows = connection.execute("SELECT id, text FROM note").fetchall()
+    await_advice_ends(cluster)
+    return rows
+
+
+def await_advice_ends(cluster):
+    wait_until(lambda: not any(first_problem(cluster, name) for name in cluster.names), "health")
+
+
+def test_no_copy_replaces_them_before_a_leader_that_has_itself_taken_one_has_compared(
+    cluster, small_logs
+):
+    lose_writes(cluster)
+    cluster.kill("n1")
+    Notes(cluster, "n2").write(4 * ENOUGH)
+    await_compaction(cluster, "n2", "n3", beyond=30)
+    ask(cluster, "n3", Resync(), through="n2")
+    wait_until(lambda: (s := cluster.status("n3")).get("from_copy") and s["ready"], "the copy")
+    change(cluster, "n2", HandOver("n3"))
+    wait_until(lambda: cluster.leader() == "n3", "n3 to lead")
+
+    def is_lost(sender, to, item):
+        is_verdict = isinstance(item, MemberReport) and "n1" in {sender, to}
+        return is_verdict and cluster.now < until
+
+    until = cluster.now + 10
+    cluster.network.lose(is_lost)
+    cluster.start("n1").pass_time(20)
+    await_advice(cluster, "n1 is not ready: it has writes", *cluster.names)
+    assert cluster.rows("n1") == LOST
+
+
+@pytest.mark.parametrize("writes", [0, 15], ids=["fewer", "more"])
+def test_a_member_that_heals_its_log_keeps_them(cluster, writes):
+    lose_writes(cluster)
+    cluster.kill("n1")
+    notes = Notes(cluster, "n2")
+    notes.write(writes)
+    for path in log_folder(cluster, "n1").glob("*.wal"):
+        path.unlink()
+    cluster.start("n1").await_ready("n1")
+    notes.assert_everywhere()
+    cluster.kill("n1")
+    cluster.start("n1")
+    assert take_kept_rows(cluster) == LOST
+
+
+def test_a_power_cut_that_takes_them_from_the_database_leaves_them_in_the_log(cluster):
+    cluster.settle()
+    before = cluster["n1"].take_image()
+    lose_writes(cluster)
+    cluster["n1"].lose_power()
+    for name in ("db.sqlite3", "db.sqlite3-wal"):  # The worst that a power cut can do.
+        shutil.copy(before / name, cluster["n1"].folder)
+    Notes(cluster, "n2").write(3)
+    cluster.start("n1")
+    await_advice(cluster, "n1 is not ready: it has writes", *cluster.names)
+    ask(cluster, "n1", Resync(), through="n2")
+    wait_until(lambda: cluster.status("n1").get("from_copy"), "the copy")
+    assert take_kept_rows(cluster) == LOST
+
+
+def test_a_member_that_was_removed_meanwhile_says_that_it_has_them(cluster):
+    lose_writes(cluster)
+    cluster.kill("n1")
+    change(cluster, "n2", ChangeMember("n1", role=MemberRole.LEAVING))
+    members = "SELECT node_id FROM raftdjango_member"
+    wait_until(lambda: all(len(cluster.rows(n, members)) == 2 for n in ("n2", "n3")), "the removal")
+    cluster.start("n1", wait=False)
+    assert "it has writes that the cluster has lost" in cluster.await_end("n1")
+    assert cluster.rows("n1") == LOST
+
+
+def test_a_former_disk_of_a_member_says_that_it_has_them(cluster):
+    lose_writes(cluster)
+    image = cluster["n1"].take_image()
+    wipe(cluster, "n1")
+    cluster.start("n1").await_ready("n1")
+    Notes(cluster, "n2").write(15)
+    cluster.kill()
+    cluster.start("n2", "n3").leader("n2", "n3")
+    cluster["n1"].put_image(image)
+    cluster.start("n1", wait=False)
+    assert "it has writes that the cluster has lost" in cluster.await_end("n1")
+    assert cluster.rows("n1") == LOST
+
+
+def test_a_former_disk_that_is_further_does_not_displace_the_member(cluster):
+    lose_writes(cluster)
+    cluster.kill("n1")
+    image = cluster["n1"].take_image()
+    wipe(cluster, "n1")
+    cluster.start("n1").await_ready("n1")
+    await_voters(cluster, *cluster.names)
+    members = cluster["n2"].group().state.roster.rows
+    cluster.kill("n1")
+    cluster["n1"].put_image(image)
+    cluster.start("n1", wait=False)
+    assert "it has writes that the cluster has lost" in cluster.await_end("n1")
+    assert cluster["n2"].group().state.roster.rows == members
+
+
+def test_the_file_is_kept_on_the_disk_of_a_linked_database(cluster):
+    lose_writes(cluster)
+    cluster.kill("n1")
+    (disk := cluster.folder / "disk").mkdir()
+    for path in cluster["n1"].folder.glob("db.sqlite3*"):
+        path.rename(disk / path.name)
+    cluster.database("n1").symlink_to(disk / "db.sqlite3")
+    await_reason(cluster.start("n1"), "n1", "manage.py raftctl resync n1")
+    ask(cluster, "n1", Resync(), through="n2")
+    await_advice(cluster, "n1 has kept writes", *cluster.names)
+    assert take_kept_rows(cluster, disk) == LOST
+
+
+@pytest.mark.parametrize("in_a_new_term", [False, True], ids=["old term", "same new term"])
+def test_a_crash_before_a_copy_is_installed_that_is_just_as_far(cluster, in_a_new_term):
+    lose_writes(cluster, in_a_new_term=in_a_new_term)
+    cluster.kill("n1")
+    notes, n1 = Notes(cluster, "n2"), cluster["n1"]
+    await_reason(cluster.start("n1"), "n1", "manage.py raftctl resync n1")
+    index = cluster.status("n1")["applied_index"]
+    while cluster.status("n2")["last_index"] < index - 1:  # The last entry lets n1 in again.
+        notes.write()
+    with mock.patch("raftdjango.node.member.install", lambda context: n1.die()):
+        ask(cluster, "n1", Resync(), through="n2")
+        cluster.await_end("n1")
+    assert f"as of index {index}:" in cluster.log_of("n1")
+    cluster.start("n1").await_ready("n1")
+    notes.assert_everywhere()
+    assert take_kept_rows(cluster) == LOST
+
+
+def test_a_member_that_only_stalled_finds_it_out(cluster):
+    lose_writes(cluster)
+    Notes(cluster, "n2").write(3)
+    cluster["n1"].process.go_on()
+    await_advice(cluster, "it has writes that the cluster has lost", *cluster.names)
+    assert cluster.rows("n1") == LOST
+
+
+def test_without_a_majority_to_judge_neither_is_resynced(cluster):
+    lose_writes(cluster)
+    Notes(cluster, "n2").write(3)
+    cluster.kill("n1", "n3")
+    cluster.start("n1")
+    await_advice(cluster, "Wipe neither. Start all raftnodes", "n1", "n2")
+    for name in ("n1", "n2"):
+        with pytest.raises(CallFailed, match="may be the only one with them"):
+            ask(cluster, name, Resync())
+    cluster.start("n3")
+    await_advice(cluster, "n1 is not ready: it has writes", *cluster.names)
+
+
+def test_a_snapshot_that_loses_nothing_raises_no_alarm(cluster):
+    notes, image = Notes(cluster, "n1"), cluster["n2"].take_image()
+    notes.write(5)
+    cluster.kill("n2")
+    cluster["n2"].put_image(image)
+    cluster.start("n2")
+    notes.assert_everywhere()
+    await_advice_ends(cluster)
+    assert not list(cluster["n2"].folder.glob("*lost-writes*"))
+    assert not any("different entries" in cluster.log_of(name) for name in cluster.names)
+
+
+leaders = st.lists(st.tuples(st.integers(1, 2), st.integers(1, 3), st.integers(1, 2)), max_size=4)
+
+
+def log_of(terms):
+    """Each leader has a step in the term, a number of entries, and the time at which it began."""
+    entries, term = [], 0
+    for step, count, began_ms in terms:
+        term += step
+        for _ in range(count):
+            entries.append(Entry(len(entries) + 1, term, EntryKind.NOOP, began_ms, b""))
+    return entries
+
+
+def history_of(entries):
+    history = History()
+    for entry in entries:
+        extend(history, [entry])
+    return history
+
+
+@given(leaders, leaders, leaders, st.integers(0, 5))
+def test_histories_differ_where_the_logs_do(common, one, other, unknown):
+    mine, theirs = log_of(common + one), log_of(common + other)
+    expected = next((a.index for a, b in zip(mine, theirs, strict=False) if a != b), 0)
+    assert first_difference(history_of(mine), history_of(theirs)) == expected
+    if not expected:
+        assert not first_difference(history_of(mine[unknown:]), history_of(theirs))
+
+
+@pytest.mark.parametrize(("ahead_s", "words"), [(-10800, "180 min behind"), (30, "30 s ahead of")])
+def test_the_status_names_a_wrong_clock(cluster, ahead_s, words):
+    cluster["n2"].clock_ahead_s = ahead_s
+    await_advice(cluster, f"The clock of n2 is {words} that of n1 and n3.", *cluster.names)
+    assert [each["code"] for each in cluster.status("n1")["health"]["problems"]] == ["clock"]
+    cluster["n2"].clock_ahead_s = 0
+    await_advice_ends(cluster)

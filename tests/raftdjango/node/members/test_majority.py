@@ -1,0 +1,56 @@
+"""Nodes compare their databases on a schedule, and one that differs fetches a copy by itself."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing
+
+from raftdjango.ops.resync import resync
+from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S
+from tests.support.node.notes import await_reason, form_with_notes
+from tests.support.simulated_nodes.cluster import Cluster
+from tests.support.simulated_nodes.commands import run_command
+from tests.support.waiting import wait_until
+
+
+def change(cluster, name: str) -> None:
+    """As a repair with the `sqlite3` shell does."""
+    with closing(sqlite3.connect(cluster.database(name))) as shell, shell:
+        shell.execute("UPDATE note SET text = 'changed' WHERE id = 1")
+
+
+def test_a_node_that_differs_makes_itself_whole():
+    with Cluster(3, auto_resync=True, verify_hours=5 / 3600) as cluster:
+        notes = form_with_notes(cluster)
+        notes.write()
+        cluster.settle()
+        original = cluster.rows("n1")
+
+        def await_copies(count: int) -> None:
+            wait_until(lambda: cluster.log_of("n2").count("Took a copy") == count, "a copy")
+            notes.assert_everywhere()
+            assert cluster.rows("n2")[:1] == original
+
+        # No node notices that, and no entry comes: the next comparison tells.
+        cluster.stop("n2")
+        change(cluster, "n2")
+        cluster.start("n2")
+        # Killed amid that, it is no healthy node when it is back.
+        cluster.kill_when("n2", lambda: "it takes another's copy" in cluster.log_of("n2"))
+        assert "Took a copy" not in cluster.log_of("n2")
+        assert not cluster.start("n2").status("n2").get("ready")
+        await_copies(1)
+
+        # What changes it again and again is not to be copied after forever.
+        for count in (2, 3):
+            change(cluster, "n2")
+            notes.write()
+            await_copies(count)
+        change(cluster, "n2")
+        notes.write()
+        assert "raftctl resync" in await_reason(cluster, "n2", "again after 3 copies")
+        cluster.pass_time(10)
+        assert not cluster.status("n2")["ready"]
+        timeouts = {"timeout_s": NODE_TIMEOUT_S, "copy_timeout_s": NODE_TIMEOUT_S}
+        run_command(cluster["n2"], resync, GROUP, "n2", **timeouts)
+        await_copies(4)

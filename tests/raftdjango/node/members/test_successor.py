@@ -1,0 +1,204 @@
+"""A node with a damaged log never speaks as the member that it was, and returns as a new one."""
+
+from __future__ import annotations
+
+import shutil
+from functools import partial
+
+import pytest
+
+from raftcore import Config
+from raftdjango.node.errors import StartRefused
+from raftdjango.node.raft import marks
+from raftdjango.node.raft import opening as startup
+from tests.raftdjango.node.database.test_damage import (
+    await_healing,
+    kept_files,
+    overwrite_the_header,
+)
+from tests.raftdjango.ops.test_recover import recover
+from tests.support.harness import damage
+from tests.support.node.nodes import GROUP, make_table, member
+from tests.support.node.notes import NOTE_BYTES, Notes, await_reason, form_with_notes, log_folder
+from tests.support.simulated_nodes.cluster import Cluster
+from tests.support.waiting import wait_until
+
+
+@pytest.fixture
+def notes(cluster):
+    notes = Notes(cluster, "n1", size=100)
+    notes.write(3)
+    cluster.settle()
+    return notes
+
+
+def await_three_voters(cluster, group: str = GROUP) -> None:
+    def has_them(name: str) -> bool:
+        rows = cluster.status(name, group).get("members", ())
+        return sorted((row["id"], row["voter"]) for row in rows) == voters
+
+    voters = [(name, True) for name in cluster.names]
+    wait_until(lambda: all(map(has_them, cluster.names)), "three voters")
+
+
+@pytest.mark.parametrize("harm", damage.OF_THE_LOG)
+def test_a_leader_with_a_damaged_log_returns_as_a_new_member(cluster, notes, harm):
+    victim = cluster.leader()
+    log, was = log_folder(cluster, victim), member(cluster.status(victim), victim)["member"]
+    with notes.through(victim).steadily():
+        cluster.kill(victim)
+        cluster[victim].process.run(damage.drop_unacknowledged, log)
+        harm(log)
+        segments = {path.name for path in log.glob("*.wal")}
+        cluster.start(victim)
+        healed = await_healing(cluster, victim)
+    await_three_voters(cluster)
+    notes.assert_everywhere()
+    assert member(cluster.status(victim), victim)["member"] != was
+    assert segments <= {path.name for kept in kept_files(healed) for path in kept.glob("*.wal")}
+
+
+def test_a_node_that_lost_an_entry_does_not_vote_for_one_that_lacks_it(cluster, notes):
+    """Nothing in the log or the database shows the loss, and no leader is there to tell."""
+    leader, (victim, behind) = cluster.leader(), cluster.followers()
+    log, database = log_folder(cluster, victim), cluster.database(victim)
+    cluster.kill(behind)
+    cluster.stop(victim)
+    older, (path, offsets) = database.read_bytes(), damage.records(log)
+    cluster.start(victim)
+    notes.through(leader).write()
+    cluster.kill()
+    damage.write_at(path, offsets[-1], bytes(damage.records(log)[1][-1] - offsets[-1]))
+    cluster.lose_database(victim)
+    database.write_bytes(older)
+    damaged = path.read_bytes()
+
+    cluster.start(victim, behind)
+    cluster.pass_time(10)
+    reason = await_reason(cluster, victim, f"{behind}: it has not heard from a leader")
+    assert f"{leader}: " in reason
+    assert "its log has lost its end" in reason
+    assert "it does not vote" in reason
+    assert cluster.status(behind)["leader"] is None
+    assert path.read_bytes() == damaged
+
+    cluster.start(leader)
+    await_healing(cluster, victim)
+    await_three_voters(cluster)
+    notes.assert_everywhere()
+
+
+def test_the_leader_knows_of_entries_that_an_older_folder_lacks(cluster, notes):
+    victim, other = cluster.followers()
+    cluster.stop(victim)
+    older = shutil.copytree(cluster[victim].folder, cluster.folder / "older")
+    cluster.start(victim)
+    notes.through(other).write()
+    cluster.settle()
+    cluster.kill(victim)
+    cluster.lose_disk(victim)
+    older.replace(cluster[victim].folder)
+    cluster.start(victim)
+    assert "acknowledged to the leader" in await_healing(cluster, victim)
+    await_three_voters(cluster)
+    notes.assert_everywhere()
+
+
+def test_the_leader_meets_damage_when_it_reads_old_entries(monkeypatch):
+    monkeypatch.setattr(startup, "Config", partial(Config, cache_bytes_max=2 * NOTE_BYTES))
+    with Cluster(3) as cluster:
+        notes = form_with_notes(cluster)
+        victim, behind = cluster.leader(), cluster.followers()[0]
+        cluster.kill(behind)
+        notes.through(victim).write()
+        path, offsets = damage.records(log_folder(cluster, victim))
+        notes.write(5)  # More than the leader keeps in memory.
+        damage.flip_bit(path, offsets[-1] - 2)
+        cluster.start(behind)
+        assert "its log is damaged" in await_healing(cluster, victim)
+        await_three_voters(cluster)
+        notes.assert_everywhere()
+
+
+@pytest.mark.parametrize(
+    "moment",
+    [
+        "successor/identity.json",
+        "copy.taken",
+        marks.LOST_FILE,
+        "log.damaged-1",
+        "identity.json",
+        "log/base",
+        "../../db.sqlite3.damaged-1",
+    ],
+)
+def test_killed_while_it_heals(cluster, notes, moment):
+    """It is killed as soon as it has written this file."""
+    log = log_folder(cluster, "n3")
+    path = log.parent / moment
+
+    def inode() -> int:
+        return path.stat().st_ino if path.exists() else 0
+
+    with notes.steadily():
+        cluster.stop("n3")
+        damage.flip_a_bit_in_the_middle(log)
+        overwrite_the_header(cluster.database("n3"))
+        before = inode()
+        cluster.start("n3", wait=False)
+        cluster.kill_when("n3", lambda: inode() != before)
+        assert "healed with a copy" not in cluster.log_of("n3")
+        cluster.start("n3").await_ready("n3")
+    await_three_voters(cluster)
+    notes.assert_everywhere()
+    assert len(list(log.parent.glob("log.damaged*"))) <= 2
+
+
+def test_two_damaged_logs_wait_until_the_operator_decides(cluster, notes):
+    cluster.kill("n2", "n3")
+    for name in ("n2", "n3"):
+        damage.flip_a_bit_in_the_middle(log_folder(cluster, name))
+    cluster.start("n2", "n3")
+    cluster.pass_time(10)
+    for name in ("n2", "n3"):
+        assert "a majority" in await_reason(cluster, name, "It is being healed")
+    for name in cluster.names:
+        cluster.stop(name)
+    assert not list(cluster.folder.rglob("*.damaged*"))
+    recover(cluster, "n1")
+    cluster.start("n1")
+    notes.assert_everywhere()
+
+
+def test_each_of_several_databases_heals_while_the_other_runs(monkeypatch):
+    """n2 and n3 each need the other for a majority."""
+    monkeypatch.setattr("raftdjango.client.socket.group_of", lambda alias: alias)
+    with Cluster(3, groups=(GROUP, "ledger")) as cluster:
+        cluster.form()
+        for group in cluster.groups:
+            make_table(cluster.client("n1", group))
+        cluster.settle()
+        cluster.kill("n2", "n3")
+        damage.flip_a_bit_in_the_middle(log_folder(cluster, "n2"))
+        damage.cut_at_a_record(log_folder(cluster, "n3", "ledger"))
+        cluster.start("n2", "n3")
+        for group in cluster.groups:
+            await_three_voters(cluster, group)
+        cluster.assert_equal()
+        for name in ("n2", "n3"):
+            assert cluster[name].is_announced
+            assert cluster.log_of(name).count("healed with a copy") == 1
+
+
+def test_the_only_node_keeps_its_log_and_says_what_to_do():
+    with Cluster(1) as cluster:
+        notes = form_with_notes(cluster)
+        notes.write(2)
+        cluster.stop("n1")
+        damage.cut_inside_a_record(log_folder(cluster, "n1"))
+        with pytest.raises(StartRefused, match="raftctl recover"):
+            cluster.start()
+        assert not list(cluster.folder.rglob("*.damaged*"))
+        recover(cluster, "n1")
+        cluster.start()
+        notes.assert_everywhere()

@@ -1,0 +1,415 @@
+"""A proposal is retried when needed, settled once, and uncertain only if it may have been made."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftdjango.applier import Applied
+from raftdjango.node.raft.proposals import pending
+from raftdjango.node.raft.proposals.pending import NodeRefusal, Reason
+from raftdjango.wire.placement import NotAppended
+from tests.support.node.fake_group import FakeGroup
+
+
+@pytest.fixture
+def view() -> FakeGroup:
+    return FakeGroup()
+
+
+def test_the_leader_appends_and_its_applier_settles(view):
+    view.lead("me", 1)
+    view.submit(b"a")
+    assert view.appended == [b"a"]
+    view.apply([b"a"])
+    assert view.ends[b"a"].index == 1
+
+
+def test_a_worker_that_cannot_be_told_does_not_affect_the_others(view, caplog):
+    def gone(end: object) -> None:
+        raise RuntimeError("the handler is closed")
+
+    view.lead("me", 1)
+    view.proposals.submit(b"a", b"command", deadline=view.time + 9, settled=gone)
+    view.submit(b"b")
+    view.apply([b"a", b"b"])
+    assert view.ends[b"b"].index == 2
+    assert len(view.proposals) == 0
+    assert "could not be told" in caplog.text
+
+
+def test_a_follower_forwards_and_its_own_applier_settles(view):
+    view.lead("other", 1)
+    view.submit(b"a")
+    assert view.forwarded == [("other", b"a")]
+    view.proposals.on_accepted(b"a", 1, 1)
+    assert not view.ends
+    view.apply([b"a"])
+    assert isinstance(view.ends[b"a"], Applied)
+
+
+def test_without_a_leader_it_waits_and_was_never_sent(view):
+    view.submit(b"a", timeout_s=5)
+    view.pass_time(4.9)
+    assert not view.ends
+    view.pass_time(0.2)
+    assert view.ends[b"a"].reason is Reason.UNAVAILABLE
+
+
+def test_nothing_is_forwarded_while_the_write_lock_is_held(view):
+    view.lead("other", 1)
+    view.holder = "process 7 (a shell)"
+    view.submit(b"a", timeout_s=5)
+    view.submit(b"b", timeout_s=60)
+    view.pass_time(5.1)
+    assert view.ends[b"a"].reason is Reason.UNAVAILABLE
+    assert "held by process 7 (a shell)" in view.ends[b"a"].message
+    assert not view.forwarded
+    view.holder = ""
+    view.pass_time(0.1)
+    assert view.forwarded == [("other", b"b")]
+
+
+def test_what_was_passed_on_before_the_lock_was_held_is_uncertain_and_says_why(view):
+    view.lead("other", 1)
+    view.submit(b"a", timeout_s=5)
+    view.holder = "process 7 (a shell)"
+    view.pass_time(5.1)
+    assert view.ends[b"a"].reason is Reason.UNCERTAIN
+    assert "held by process 7 (a shell)" in view.ends[b"a"].message
+
+
+def test_without_a_leader_it_goes_once_there_is_one(view):
+    view.submit(b"a")
+    view.lead("other", 2)
+    assert view.forwarded == [("other", b"a")]
+
+
+@pytest.mark.parametrize("leader", ["me", "other"])
+def test_what_was_appended_or_sent_is_uncertain_at_the_deadline(view, leader):
+    view.lead(leader, 1)
+    view.submit(b"a", timeout_s=5)
+    view.pass_time(5.1)
+    assert view.ends[b"a"].reason is Reason.UNCERTAIN
+
+
+def submit_patiently(view: FakeGroup) -> tuple[list, list]:
+    """Submit a proposal behind one committed entry. Return its results and its notices."""
+    ends, notices = [], []
+    view.lead("other", 1)
+    view.commit_index = 1
+    view.proposals.submit(
+        b"a",
+        b"command",
+        deadline=view.time + 5,
+        settled=ends.append,
+        on_applying=lambda: notices.append(view.time),
+    )
+    return ends, notices
+
+
+def test_a_patient_proposal_waits_for_as_long_as_the_applier_works(view):
+    ends, notices = submit_patiently(view)
+    view.commit_index = 2
+    view.pass_time(300)
+    view.lead(None, 2)
+    view.apply([b"long"], term=1)
+    view.pass_time(300)
+    assert not ends
+    assert view.time - notices[-1] < 1
+    view.apply([b"a"], term=1)
+    assert ends[0].index == 2
+
+
+def test_later_entries_do_not_keep_a_patient_proposal_waiting(view):
+    ends, _ = submit_patiently(view)
+    view.pass_time(6)
+    view.commit_index = 100
+    view.apply([b"long"])
+    view.pass_time(0.1)
+    assert ends[0].reason is Reason.UNCERTAIN
+
+
+def test_a_patient_proposal_does_not_wait_for_an_applier_that_is_kept_out(view):
+    ends, _ = submit_patiently(view)
+    view.pass_time(6)
+    view.holder = "process 7 (a shell)"
+    view.pass_time(1)
+    assert "held by process 7" in ends[0].message
+
+
+def test_a_patient_proposal_ends_when_the_applier_fails(view):
+    ends, _ = submit_patiently(view)
+    view.pass_time(6)
+    view.proposals.fail_all(NodeRefusal(Reason.STOPPED_APPLYING, "the disk is full"))
+    assert ends == [NodeRefusal(Reason.UNCERTAIN, "the disk is full")]
+
+
+def test_a_refusal_does_not_take_the_doubt_away(view):
+    """An earlier repeat of the same id may still be on its way to a leader."""
+    view.lead("other", 1)
+    view.submit(b"a", timeout_s=5)
+    view.proposals.on_refused(b"a")
+    view.lead(None, 1)
+    view.pass_time(5.1)
+    assert view.ends[b"a"].reason is Reason.UNCERTAIN
+
+
+def test_a_busy_leader_is_asked_again(view):
+    view.refusal = NotAppended.BUSY
+    view.lead("me", 1)
+    view.submit(b"a")
+    assert view.appended == []
+    view.refusal = None
+    view.pass_time(0.3)
+    assert view.appended == [b"a"]
+
+
+def test_a_leader_that_stays_busy_was_never_given_it(view):
+    view.refusal = NotAppended.BUSY
+    view.lead("me", 1)
+    view.submit(b"a", timeout_s=2)
+    view.pass_time(2.1)
+    assert view.ends[b"a"].reason is Reason.UNAVAILABLE
+
+
+def test_a_refused_forward_is_sent_again(view):
+    view.lead("other", 1)
+    view.submit(b"a")
+    view.proposals.on_refused(b"a")
+    view.pass_time(0.3)
+    assert view.forwarded == [("other", b"a")] * 2
+
+
+def test_a_transport_error_sends_again(view):
+    view.lead("other", 1)
+    view.submit(b"a")
+    view.proposals.on_undelivered(b"a")
+    view.pass_time(0.3)
+    assert view.forwarded == [("other", b"a")] * 2
+
+
+def test_what_the_leader_has_not_answered_is_sent_again_when_its_connection_has_ended(view):
+    view.lead("other", 1)
+    view.submit(b"a")
+    view.submit(b"b")
+    view.proposals.on_accepted(b"a", 1, 5)
+    view.proposals.on_cut_off()
+    view.pass_time(0.3)
+    assert view.forwarded == [("other", b"a"), ("other", b"b"), ("other", b"b")]
+
+
+def test_a_forward_without_an_answer_is_sent_again(view):
+    view.lead("other", 1)
+    view.submit(b"a")
+    view.pass_time(0.9)
+    assert len(view.forwarded) == 1
+    view.pass_time(1.3)
+    assert len(view.forwarded) == 2
+
+
+def test_what_the_present_leader_accepted_is_not_sent_again(view):
+    view.lead("other", 1)
+    view.submit(b"a")
+    view.proposals.on_accepted(b"a", 1, 7)
+    view.pass_time(9)
+    assert len(view.forwarded) == 1
+
+
+def test_too_large_is_final(view):
+    view.lead("other", 1)
+    view.submit(b"a")
+    view.proposals.on_refused(b"a", too_large=True)
+    assert view.ends[b"a"].reason is Reason.TOO_LARGE
+
+
+def test_too_large_here_is_final(view):
+    view.refusal = NotAppended.TOO_LARGE
+    view.lead("me", 1)
+    view.submit(b"a")
+    assert view.ends[b"a"].reason is Reason.TOO_LARGE
+
+
+@pytest.mark.parametrize("leader", ["me", "third"])
+@pytest.mark.parametrize("before", ["me", "other"])
+def test_too_large_for_the_next_leader_is_uncertain(view, before, leader):
+    """With a limit of its own: the one before may have appended it, and spread it."""
+    view.lead(before, 1)
+    view.submit(b"a")
+    view.refusal = NotAppended.TOO_LARGE
+    view.lead(leader, 2)
+    view.pass_time(3)
+    if leader != "me":
+        assert view.forwarded[-1] == (leader, b"a")
+        view.proposals.on_refused(b"a", too_large=True)
+    assert view.ends[b"a"].reason is Reason.UNCERTAIN
+    assert "TRANSACTION_BYTES_MAX" in view.ends[b"a"].message
+
+
+def test_a_place_taken_by_another_sends_again(view):
+    view.lead("other", 1)
+    view.submit(b"a")
+    view.proposals.on_accepted(b"a", 1, 1)
+    view.apply([b"another"])
+    assert view.forwarded == [("other", b"a")] * 2
+
+
+def test_a_place_taken_by_a_no_op_sends_again(view):
+    view.lead("me", 1)
+    view.submit(b"a")
+    view.apply([None])
+    assert view.appended == [b"a"] * 2
+
+
+def test_an_acceptance_for_a_place_already_applied_sends_again(view):
+    view.lead("other", 1)
+    view.submit(b"a")
+    view.apply([b"another"])
+    view.proposals.on_accepted(b"a", 1, 1)
+    assert len(view.forwarded) == 1, "a leader whose applier is behind is not asked in a loop"
+    view.pass_time(0.3)
+    assert view.forwarded == [("other", b"a")] * 2
+
+
+def test_a_late_acceptance_of_an_older_term_changes_nothing(view):
+    view.lead("old", 1)
+    view.submit(b"a")
+    view.lead("new", 2)
+    view.pass_time(2.5)
+    assert view.forwarded[-1] == ("new", b"a")
+    view.proposals.on_accepted(b"a", 1, 5)
+    sent = len(view.forwarded)
+    view.pass_time(2.5)
+    assert len(view.forwarded) > sent, "the new leader was not asked again"
+
+
+def test_a_new_leaders_first_entry_tells_what_was_lost(view):
+    """Not before: what survived is applied first, and sending it would append it twice."""
+    view.lead("old", 1)
+    view.submit(b"survived")
+    view.submit(b"lost")
+    view.proposals.on_accepted(b"survived", 1, 1)
+    view.proposals.on_accepted(b"lost", 1, 2)
+    view.pass_time(3)
+    view.lead("new", 2)
+    view.pass_time(0.9)
+    assert len(view.forwarded) == 2
+    view.apply([b"survived", None], term=2)
+    assert isinstance(view.ends[b"survived"], Applied)
+    assert view.forwarded[2:] == [("new", b"lost")]
+
+
+def test_a_new_leader_is_asked_even_if_nothing_is_applied(view):
+    view.lead("old", 1)
+    view.submit(b"a")
+    view.proposals.on_accepted(b"a", 1, 1)
+    view.lead("new", 2)
+    view.pass_time(2.5)
+    assert view.forwarded[-1] == ("new", b"a")
+
+
+def test_an_id_that_waits_already_is_not_appended_again(view):
+    """A worker that lost its connection asks again under the same id."""
+    view.lead("me", 1)
+    told = []
+    for _ in range(2):
+        view.proposals.submit(b"a", b"x", deadline=200.0, settled=told.append)
+    assert view.appended == [b"a"]
+    view.apply([b"a"])
+    assert len(told) == 2
+
+
+def test_asking_again_extends_the_deadline(view):
+    view.submit(b"a", timeout_s=1)
+    told = []
+    view.proposals.submit(b"a", b"command", deadline=view.time + 5, settled=told.append)
+    view.pass_time(3)
+    assert not told
+    assert not view.ends
+
+
+def test_nothing_is_taken_before_the_cluster_has_formed():
+    view = FakeGroup()
+    view.proposals = pending.Proposals(
+        view, append=view.append, forward=view.forward, held_up=lambda: ""
+    )
+    view.lead("me", 1)
+    view.submit(b"a")
+    assert view.appended == []
+    view.proposals.submit(b"form", b"x", deadline=200.0, settled=lambda end: None, internal=True)
+    assert view.appended == [b"form"]
+    view.proposals.open()
+    assert view.appended == [b"form", b"a"]
+
+
+def test_too_many_are_refused_as_busy(view, monkeypatch):
+    monkeypatch.setattr(pending, "WAITING_PROPOSALS_MAX", 2)
+    for name in (b"a", b"b", b"c"):
+        view.submit(name)
+    assert view.ends[b"c"].reason is Reason.BUSY
+    assert len(view.proposals) == 2
+
+
+def test_too_many_bytes_are_refused_but_one_always_fits(view, monkeypatch):
+    monkeypatch.setattr(pending, "WAITING_BYTES_MAX", 10)
+    view.submit(b"a", b"x" * 100)
+    view.submit(b"b", b"x")
+    assert view.ends[b"b"].reason is Reason.BUSY
+    view.lead("me", 1)
+    view.apply([b"a"])
+    assert view.proposals.waiting_bytes == 0
+    view.submit(b"c", b"x")
+    assert b"c" not in view.ends
+
+
+def test_a_stopping_node_refuses_what_was_never_sent_and_waits_for_the_rest(view):
+    view.lead("other", 1)
+    view.submit(b"sent")
+    view.lead(None, 1)
+    view.submit(b"unsent")
+    stopping = NodeRefusal(Reason.STOPPING, "stopping")
+    view.proposals.close(stopping)
+    view.submit(b"late")
+    assert view.ends == {b"unsent": stopping, b"late": stopping}
+    view.apply([b"sent"])
+    assert isinstance(view.ends[b"sent"], Applied)
+
+
+def test_a_stopped_applier_leaves_doubt_only_where_there_is_some(view):
+    view.lead("other", 1)
+    view.submit(b"sent")
+    view.lead(None, 1)
+    view.submit(b"unsent")
+    view.proposals.fail_all(NodeRefusal(Reason.STOPPED_APPLYING, "disk full"))
+    view.submit(b"late")
+    assert view.ends[b"sent"].reason is Reason.UNCERTAIN
+    assert view.ends[b"unsent"].reason is Reason.STOPPED_APPLYING
+    assert view.ends[b"late"].reason is Reason.STOPPED_APPLYING
+
+
+def test_a_duplicate_in_the_log_settles_nothing_twice(view):
+    view.lead("me", 1)
+    view.submit(b"a")
+    view.apply([b"a", b"a"])
+    assert view.ends[b"a"].index == 1
+
+
+def test_placing_one_may_place_and_settle_others(view, monkeypatch):
+    """As the end of an exclusive turn does, in the middle of a sweep and of placing."""
+    append = view.append
+    for name in (b"holder", b"one", b"large"):
+        view.submit(name)
+
+    def ending_a_turn(proposal_id, command):
+        if proposal_id == b"large":
+            return NotAppended.TOO_LARGE
+        placed = append(proposal_id, command)
+        if view.appended == [b"holder"]:
+            view.proposals.place_unsent()
+        return placed
+
+    monkeypatch.setattr(view, "append", ending_a_turn)
+    view.lead("me", 2)
+    assert view.ends[b"large"].reason is Reason.TOO_LARGE
+    assert sorted(set(view.appended)) == [b"holder", b"one"]
+    view.apply([b"holder", b"one"])
+    assert len(view.proposals) == 0

@@ -1,0 +1,139 @@
+"""An entry that no node can apply is rejected by all of them alike, and the cluster goes on."""
+
+from __future__ import annotations
+
+import pytest
+from django.db.backends.sqlite3 import _functions
+
+from raftdjango.entries import Pins, Statement, VerdictKind, WriteSet
+from raftdjango.exceptions import CommitUncertain
+from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.reject import find_stuck_entry, format_stuck_entry, reject
+from raftdjango.ops.resync import resync
+from raftdjango.ops.status import remarks
+from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, command, write
+from tests.support.simulated_nodes.clockwork import sleep
+from tests.support.simulated_nodes.cluster import running_on
+from tests.support.simulated_nodes.commands import run_command
+from tests.support.waiting import wait_until
+
+INSERT = "INSERT INTO \"note\" VALUES ({}, REVERSE('stuck'))"
+ENDLESS = (
+    'INSERT INTO "note" ("text") WITH RECURSIVE n(x) AS'
+    " (SELECT 1 UNION ALL SELECT x + length(REVERSE(CAST(x AS TEXT))) FROM n) SELECT max(x) FROM n"
+)
+
+
+@pytest.fixture
+def failing(monkeypatch) -> set[str]:
+    """The machines on which SQL's `REVERSE()` fails. On the others it takes a moment."""
+    names: set[str] = set()
+
+    def reverse(text: str) -> str:
+        if running_on() in names:
+            raise MemoryError
+        sleep(0.1)
+        return text[::-1]
+
+    monkeypatch.setattr(_functions, "_sqlite_reverse", reverse)
+    return names
+
+
+@pytest.fixture
+def cluster(failing, cluster):
+    return cluster
+
+
+def begin_statement(cluster, name: str, sql: str):
+    """Propose a statement beside the test. The call's result is the verdict."""
+    client, pins = cluster.client(name), Pins(bytes(16), "2026-01-01 00:00:00.000")
+    body = WriteSet(0, (Statement(sql, (), pins),))
+    proposal = command(body, client=client, expires_in_ms=600_000)
+    return cluster.begin(lambda: client.propose(*proposal, timeout_s=90).verdict)
+
+
+def stuck_entry(cluster, name: str, **members: str) -> dict:
+    def found():
+        entry = cluster.status(name).get("stuck_entry")
+        return entry if entry and members.items() <= entry["members"].items() else None
+
+    return wait_until(found, f"{name} to report {members}")
+
+
+def raftctl_reject(cluster, name: str, index: int = 0, lost: tuple[str, ...] = ()) -> dict:
+    entry = run_command(cluster[name], find_stuck_entry, GROUP, index, lost, timeout_s=10)
+    run_command(cluster[name], reject, GROUP, entry, lost, timeout_s=10)
+    return entry
+
+
+def test_writes_that_fail_on_all_nodes_are_errors_for_their_callers(cluster, failing):
+    failing.update(cluster.names)
+    calls = [begin_statement(cluster, f"n{key}", INSERT.format(key)) for key in (1, 2)]
+    write(cluster, cluster.client("n3"), 3)
+    for call in calls:
+        assert "Nothing was written, because no node could apply this" in call.result().message
+    failing.clear()
+    cluster.assert_equal()
+    assert cluster.rows("n3") == [(3, "note 3")]
+    assert begin_statement(cluster, "n1", INSERT.format(1)).result().kind is VerdictKind.APPLIED
+    cluster.assert_equal()
+    assert cluster.rows("n3") == [(1, "kcuts"), (3, "note 3")]
+
+
+def test_an_operator_rejects_an_endless_entry(cluster):
+    write(cluster, cluster.client("n2"), 1)
+    with pytest.raises(CommandRefused, match="not stuck on any entry"):
+        raftctl_reject(cluster, "n1")
+
+    endless = begin_statement(cluster, "n1", ENDLESS)
+    cluster.pass_time(0.5)
+    behind = cluster.begin(write, cluster, cluster.client("n2"), 2, timeout_s=90)
+    entry = stuck_entry(cluster, "n3", n1="applying", n2="applying")
+    index = entry["index"]
+    assert f"n3 has been applying entry {index} for" in remarks(cluster.status("n3"))["long_entry"]
+    wait_until(
+        lambda: f"No member has applied entry {index} yet" in f"{cluster.status('n3')['health']}",
+        "the status to name the entry",
+    )
+    shown = format_stuck_entry(entry, ())
+    assert f"Entry {index} (tables: note):\n  n1 is still applying it" in shown
+    with pytest.raises(CommandRefused, match=f"stuck on entry {index}, not on {index + 1}"):
+        raftctl_reject(cluster, "n3", index + 1)
+    raftctl_reject(cluster, "n3", index)
+    behind.result()
+    assert "an operator rejected it" in endless.result().message
+
+    cluster.assert_equal()
+    cluster.kill("n1")
+    cluster.lose_database("n1")  # The node meets the entry again.
+    cluster.start("n1").assert_equal()
+    assert cluster.rows("n1") == [(1, "note 1"), (2, "note 2")]
+
+
+def test_an_entry_that_a_member_has_applied_is_not_rejected(cluster, failing):
+    failing.update({"n1", "n2"})
+    assert begin_statement(cluster, "n3", INSERT.format(1)).result().kind is VerdictKind.APPLIED
+    stuck_entry(cluster, "n1", n2="failed", n3="applied")
+    with pytest.raises(CommandRefused, match=r"cannot be rejected: n3 applied it.*raftctl resync"):
+        raftctl_reject(cluster, "n1")
+    for name in ("n1", "n2"):
+        timeouts = {"timeout_s": NODE_TIMEOUT_S, "copy_timeout_s": NODE_TIMEOUT_S}
+        run_command(cluster[name], resync, GROUP, name, **timeouts)
+    cluster.assert_equal()
+    assert cluster.rows("n1") == [(1, "kcuts")]
+
+
+def test_a_lost_member_is_left_out_only_if_the_operator_says_so(cluster, failing):
+    cluster.kill("n3")
+    failing.update({"n1", "n2"})
+    stuck = begin_statement(cluster, "n1", INSERT.format(1))
+    stuck_entry(cluster, "n1", n2="failed", n3="silent")
+    with pytest.raises(CommandRefused, match=r"n3 does not answer, and may have.*--lost n3"):
+        raftctl_reject(cluster, "n1")
+    assert "MemoryError" in raftctl_reject(cluster, "n1", lost=("n3",))["error"]
+    with pytest.raises(CommitUncertain):
+        stuck.result()
+    write(cluster, cluster.client("n1"), 2)
+    wait_until(lambda: len(cluster.status("n1")["members"]) == 2, "n3 to be removed")
+    cluster.assert_equal()
+    assert cluster.rows("n1") == [(2, "note 2")]

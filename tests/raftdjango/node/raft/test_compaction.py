@@ -1,0 +1,244 @@
+"""The log drops its beginning once no member needs it, and nothing else."""
+
+from __future__ import annotations
+
+import errno
+import sqlite3
+from contextlib import closing
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from raftcore.status import MemberStatus
+from raftdjango.entries import VerdictKind
+from raftdjango.node.database import installing
+from raftdjango.node.limits import AWAY_MS
+from raftdjango.node.link.peers import Peers
+from raftdjango.node.members import facts
+from raftdjango.node.raft import compaction
+from raftdjango.ops.status import remarks
+from tests.support.node.nodes import NODE_TIMEOUT_S, make_table
+from tests.support.node.notes import (
+    ENOUGH,
+    Notes,
+    await_compaction,
+    first_index,
+    form_with_notes,
+    log_folder,
+)
+from tests.support.simulated_nodes.clockwork import Event
+from tests.support.simulated_nodes.cluster import Cluster
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.usefixtures("small_logs")
+
+
+def await_held_up(cluster, by: list[str]) -> None:
+    wait_until(
+        lambda: all(cluster.status(name)["log_held_up_by"] == by for name in cluster.running),
+        f"all to say that {by} hold up the log",
+    )
+
+
+def test_it_goes_on_every_node_and_what_was_remembered_stays(cluster):
+    notes = Notes(cluster, "n1")
+    notes.write(2 * ENOUGH)
+    cluster.settle()
+    await_compaction(cluster)
+    for name in cluster.names:
+        wait_until(
+            lambda name=name: cluster.status(name)["log_bytes"] < 2 * compaction.LOG_COMPACT_BYTES,
+            f"the log of {name} to shrink",
+        )
+        status = cluster.status(name)
+        assert status["log_compacted"]
+        assert status["log_held_up_by"] == []
+    before = {name: first_index(cluster, name) for name in cluster.names}
+    formed = cluster.status("n1")["cluster_id"]
+    cluster.kill()
+    cluster.start().leader()
+    # It may have been compacted further since, never less.
+    assert all(first_index(cluster, name) >= before[name] for name in cluster.names)
+    assert cluster.status("n1")["cluster_id"] == formed
+    assert len(cluster.status("n1")["members"]) == 3
+    # Its entry is gone; its verdict is not.
+    first = notes.client.propose(*notes.proposals[0], timeout_s=NODE_TIMEOUT_S)
+    assert first.verdict.kind is VerdictKind.APPLIED
+    notes.write(ENOUGH)
+    await_compaction(cluster, beyond=max(before.values()))
+    notes.assert_everywhere()
+
+
+def test_a_member_that_is_away_finds_all_that_it_lacks(cluster):
+    away = cluster.followers()[0]
+    notes = Notes(cluster, cluster.leader())
+    notes.write(ENOUGH)
+    await_compaction(cluster)
+    cluster.settle()
+    lacks = cluster.status(away)["last_index"] + 1
+    cluster.kill(away)
+    notes.write(2 * ENOUGH)
+    await_held_up(cluster, [away])
+    present = cluster.running
+    assert all(1 < first_index(cluster, name) < lacks for name in present)
+    # The next leader has kept it, too, and does not know yet how far the one that is away came.
+    cluster.kill()
+    cluster.start(*present).leader()
+    notes.write(ENOUGH)
+    cluster.pass_time(3)
+    assert all(first_index(cluster, name) < lacks for name in present)
+    cluster.start(away)
+    await_compaction(cluster, *present, beyond=lacks)
+    await_held_up(cluster, [])
+    notes.assert_everywhere()
+    assert "Took a copy" not in cluster.log_of(away)
+
+
+def test_a_member_that_was_away_for_long_takes_a_copy(cluster):
+    """Much of the log is kept for it, but not without end."""
+    notes = Notes(cluster, "n1")
+    cluster.kill("n3")
+    notes.write(2 * ENOUGH)
+    cluster.pass_time(AWAY_MS / 1000 + 3)
+    await_held_up(cluster, ["n3"])
+    assert [first_index(cluster, name) for name in cluster.running] == [1, 1]
+    assert (
+        "The log is long, since part of it is kept for n3" in remarks(cluster.status("n1"))["log"]
+    )
+    notes.write(2 * ENOUGH)
+    await_compaction(cluster)
+    # A connection that stays open sees the copy.
+    with closing(sqlite3.connect(cluster.database("n3"))) as reading:
+        assert reading.execute("SELECT count(*) FROM note").fetchall() == [(0,)]
+        with notes.steadily():
+            cluster.start("n3")
+            wait_until(lambda: "Took a copy" in cluster.log_of("n3"), "n3 to take a copy")
+            cluster.await_ready("n3")
+        notes.assert_everywhere()
+        assert reading.execute("SELECT count(*) FROM note").fetchall() == [(notes.written,)]
+    assert "needs a copy of another node's database" in cluster.log_of("n3")
+    # It counts as before.
+    cluster.kill("n1")
+    notes.through("n3").write(3)
+    cluster.start("n1")
+    notes.assert_everywhere()
+
+
+def test_a_machine_that_joins_a_large_and_busy_database_needs_one_copy(cluster, monkeypatch):
+    def install(context):
+        notes_are_written.wait()
+        return installing.install(context)
+
+    notes, notes_are_written = Notes(cluster, "n1"), Event()
+    monkeypatch.setattr(compaction, "AWAY_MS", 2000)
+    cluster.pass_time(3)
+    monkeypatch.setattr(compaction, "AWAY_DATABASE_BYTES", 1)
+    monkeypatch.setattr("raftdjango.node.member.install", install)
+    leader = cluster.leader()
+    cluster.add("n4", joins=True)
+    cluster.start("n4", wait=False)
+    wait_until(lambda: "Took a copy" in cluster.log_of("n4"), "n4 to take a copy")
+    wait_until(lambda: "AddLearner n4" in cluster.log_of(leader), "a learner")
+    notes.write(4 * ENOUGH)
+    cluster.pass_time(6)
+    notes_are_written.set()
+    notes.assert_everywhere()
+    assert cluster.log_of("n4").count("Took a copy") == 1
+
+
+@pytest.mark.parametrize("file", ["base.unfinished", "base"])
+@pytest.mark.parametrize("is_leader", [True, False])
+def test_killed_while_it_compacts(cluster, file, is_leader):
+    """Before the new beginning of the log is in place, and as soon as it is."""
+    victim = cluster.leader() if is_leader else cluster.followers()[0]
+    notes = Notes(cluster, victim)
+    killing = cluster.begin(cluster.kill_when, victim, (log_folder(cluster, victim) / file).exists)
+    writing = cluster.begin(notes.write, ENOUGH)
+    killing.result()
+    cluster.start(victim)
+    writing.result()
+    with notes.steadily():
+        await_compaction(cluster)
+        cluster.kill()
+        cluster.start().leader()
+    assert all(first_index(cluster, name) > 1 for name in cluster.names)
+    notes.assert_everywhere()
+
+
+def test_not_before_all_members_can_take_copies(monkeypatch):
+    monkeypatch.setattr(facts, "LEVEL", 1)
+    with Cluster(3) as cluster:
+        cluster.start().leader()
+        cluster.version = make_table(cluster.client("n1"))
+        notes = Notes(cluster, "n1")
+        notes.write(2 * ENOUGH)
+        cluster.pass_time(3)
+        assert all(first_index(cluster, name) == 1 for name in cluster.names)
+        monkeypatch.setattr(facts, "LEVEL", 2)
+        notes.write()
+        await_compaction(cluster)
+
+
+@pytest.mark.parametrize(
+    ("match_index", "silent_ms", "led_ms", "known_s", "database_mib", "needed"),
+    [
+        (70, 0, 90_000, 99, 0, 70),
+        (10, 0, 90_000, 99, 0, 10),  # It is there.
+        (10, 59_000, 90_000, 99, 0, 10),  # It was there a moment ago.
+        (10, 61_000, 90_000, 99, 0, 90),
+        (40, 61_000, 90_000, 99, 0, 40),  # It does not lack much.
+        (0, None, 59_000, 99, 0, 0),  # A new leader has not heard of it yet.
+        (0, None, 61_000, 99, 0, 90),
+        (0, None, 90_000, 59, 0, 0),  # It has just joined.
+        (10, 299_000, 900_000, 999, 1024, 10),  # It may be installing a copy.
+        (10, 301_000, 900_000, 999, 1024, 90),
+    ],
+)
+def test_what_a_member_lacks_is_kept_unless_it_is_away(
+    match_index, silent_ms, led_ms, known_s, database_mib, needed
+):
+    """Of entries of which 128 are as much as is kept."""
+    size = compaction.LOG_KEPT_BYTES // 128
+    store: Any = SimpleNamespace(snapshot=None, bytes_after=lambda index: (150 - index) * size)
+    state: Any = SimpleNamespace(core=None, opened=SimpleNamespace(store=store))
+    state.database = SimpleNamespace(stat=lambda: SimpleNamespace(st_size=database_mib << 20))
+    state.peers, state.now = Peers(), lambda: 1000
+    state.peers["n3"].known_since = 1000 - known_s
+    found = compaction.LogCompactor(state, None, on_failure=None)
+    members = (
+        MemberStatus("n1", True, 100, 0),
+        MemberStatus("n2", True, 95, 10),
+        MemberStatus("n3", True, match_index, silent_ms),
+    )
+    status: Any = SimpleNamespace(commit_index=90, members=members)
+    assert found.lead(status, led_ms) == needed
+
+
+def test_a_node_alone_compacts_its_log():
+    """Also where the database is reached by a link."""
+    with Cluster(1) as cluster:
+        (cluster.folder / "disk").mkdir()
+        cluster.database("n1").symlink_to(cluster.folder / "disk" / "n1.db")
+        notes = form_with_notes(cluster)
+        notes.write(ENOUGH)
+        await_compaction(cluster)
+        cluster.kill()
+        cluster.start()
+        notes.assert_everywhere()
+
+
+def test_a_database_that_cannot_be_synced_keeps_the_log(cluster):
+    def fail(path) -> None:
+        if path.name.endswith("-wal"):
+            raise OSError(errno.EIO, "Input/output error")
+
+    cluster["n1"].before_io = fail
+    notes = Notes(cluster, "n1")
+    notes.write(ENOUGH)
+    await_compaction(cluster, "n2", "n3")
+    wait_until(lambda: "cannot sync the database" in cluster.log_of("n1"), "the warning")
+    assert first_index(cluster, "n1") == 1
+    cluster["n1"].before_io = lambda path: None
+    await_compaction(cluster, "n1")
+    notes.assert_everywhere()

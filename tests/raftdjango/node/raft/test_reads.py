@@ -1,0 +1,253 @@
+"""Fresh reads use the core's read index, and are retried until their deadline."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from raftcore.effects import ReadReady, ReadRefused
+from raftcore.messages import ReadIndex, ReadIndexResponse
+from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.node.limits import REFRESHES_MAX
+from raftdjango.node.link.batches import Assembly, cut, decode_batch, encode_batch
+from raftdjango.node.link.lanes import CONTROL
+from raftdjango.node.raft.proposals.pending import NodeRefusal, Reason
+from raftdjango.node.raft.reads import IndexReads
+from raftdjango.wire.peer_pb2 import Batch
+from tests.support.node.nodes import NODE_TIMEOUT_S, write
+from tests.support.waiting import wait_until
+
+
+class FakeGroup:
+    """A group whose core does as the test says."""
+
+    def __init__(self) -> None:
+        self.node_id = "me"
+        self.leader: str | None = "n1"
+        self.term = 1
+        self.applied_index = self.commit_index = 0
+        self.time = 100.0
+        self.last_id = 0
+        self.asked: list[int] = []
+        self.entries: list[Any] = []
+        """Who waits for an entry."""
+        self.holder = ""
+        self.reads = IndexReads(self, self, self, self)
+        self.reads.open()
+
+    def now(self) -> float:
+        return self.time
+
+    def held_up(self) -> str:
+        return self.holder
+
+    def read_index(self) -> int:
+        self.last_id += 1
+        self.asked.append(self.last_id)
+        return self.last_id
+
+    def refresh(self, *, deadline: float, refreshed: Any) -> None:
+        """As `BarrierReads`."""
+        self.entries.append(refreshed)
+
+    def ask(self, timeout_s: float = 10.0, **how: Any) -> list[Any]:
+        got: list[Any] = []
+        self.reads.refresh(deadline=self.time + timeout_s, refreshed=got.append, **how)
+        return got
+
+    def ready(self, index: int) -> None:
+        """All that is asked is answered."""
+        asked, self.asked = self.asked, []
+        self.reads.on_outcomes([ReadReady(number, index) for number in asked])
+
+    def refuse(self, reason: Any) -> None:
+        asked, self.asked = self.asked, []
+        self.reads.on_outcomes([ReadRefused(number, reason) for number in asked])
+
+    def pass_time(self, seconds: float) -> None:
+        self.time += seconds
+        self.reads.sweep()
+
+    def lead(self, leader: str | None, term: int) -> None:
+        self.leader, self.term = leader, term
+        self.reads.on_leader()
+
+
+@pytest.fixture
+def view() -> FakeGroup:
+    return FakeGroup()
+
+
+def test_each_asks_for_itself_and_is_told_how_far_the_database_is(view):
+    first, second = view.ask(), view.ask()
+    assert len(view.asked) == 2
+    assert (first, second) == ([], [])
+    view.applied_index = 7
+    view.ready(5)
+    assert (first, second) == ([7], [7])
+    assert len(view.reads) == 0
+
+
+@pytest.mark.parametrize("reason", ["no leader", "leader lost", "no answer"])
+def test_what_is_refused_is_asked_again_at_the_next_sweep(view, reason):
+    got = view.ask()
+    view.refuse(reason)
+    assert (got, view.asked) == ([], [])
+    view.pass_time(0.05)
+    view.ready(3)
+    assert got == [3]
+
+
+def test_a_read_waits_until_there_is_a_leader(view):
+    view.lead(None, 2)
+    got = view.ask()
+    view.pass_time(0.05)
+    assert view.asked == []
+    view.lead("n2", 2)
+    assert len(view.asked) == 1
+    view.ready(9)
+    assert got == [9]
+
+
+def test_a_read_waits_until_the_cluster_has_formed(view):
+    reads = view.reads = IndexReads(view, view, view, view)
+    got = view.ask()
+    view.pass_time(0.05)
+    assert view.asked == []
+    reads.open()
+    view.ready(1)
+    assert got == [1]
+
+
+@pytest.mark.parametrize(
+    ("state", "why"),
+    [
+        ({}, "the leader, n1, did not answer"),
+        ({"leader": None}, "no leader is known"),
+        ({"leader": "me"}, "no majority of the others has confirmed"),
+        ({"commit_index": 3}, "3 committed entries are not applied"),
+        ({"holder": "process 7"}, "write lock is held by process 7"),
+    ],
+)
+def test_at_the_deadline_it_says_what_is_missing(view, state, why):
+    got = view.ask(timeout_s=1.0)
+    for name, value in state.items():
+        setattr(view, name, value)
+    view.pass_time(0.9)
+    assert got == []
+    view.pass_time(0.2)
+    assert got[0].reason is Reason.UNAVAILABLE
+    assert got[0].message.startswith("Node me could not be brought up to date in time")
+    assert why in got[0].message
+    view.ready(5)
+    assert len(got) == 1, "an outcome that comes later is ignored"
+
+
+def test_at_the_deadline_of_one_that_waits_to_ask_again(view):
+    got = view.ask(timeout_s=1.0)
+    view.lead(None, 2)
+    view.refuse("leader lost")
+    view.pass_time(1.1)
+    assert "no leader is known" in got[0].message
+    assert len(view.reads) == 0
+
+
+def test_a_node_that_stops_refuses_all(view):
+    refusal = NodeRefusal(Reason.STOPPING, "bye")
+    asked = view.ask()
+    view.lead(None, 2)
+    parked = view.ask()
+    view.reads.close(refusal)
+    assert asked == parked == view.ask() == [refusal]
+
+
+def test_too_many_are_busy(view):
+    for _ in range(REFRESHES_MAX):
+        view.ask()
+    assert view.ask()[0].reason is Reason.BUSY
+    view.ready(1)
+    assert view.ask() == []
+    view.refuse("busy")
+    assert len(view.reads) == 0
+
+
+def test_a_reader_that_cannot_be_told_does_not_affect_the_others(view, caplog):
+    view.reads.refresh(deadline=view.time + 1, refreshed=lambda end: 1 / 0)
+    got = view.ask()
+    view.ready(2)
+    assert got == [2]
+    assert "could not be told" in caplog.text
+
+
+def test_who_wants_an_entry_gets_one(view):
+    view.ask(by_entry=True)
+    assert (view.asked, len(view.entries)) == ([], 1)
+
+
+# -- between peers ---------------------------------------------------------------------------------
+
+QUESTION = ReadIndex(term=3, follower="n2", request=5)
+ANSWER = ReadIndexResponse(term=3, leader="n1", request=5, granted=True, index=9)
+
+
+def test_the_messages_travel_in_both_forms_of_batches_by_the_way_of_heartbeats():
+    items = [QUESTION, ANSWER]
+    assert decode_batch(Batch.FromString(encode_batch(items))) == items
+    (piece,) = cut(items)
+    assert Assembly(1000).add(Batch.FromString(piece).fragment) == items
+    assert all(type(item) in CONTROL for item in items)
+
+
+def test_they_travel_in_the_field_in_which_all_releases_expect_them():
+    batch = Batch.FromString(encode_batch([QUESTION, ANSWER]))
+    batch.ClearField("newer_raft")
+    assert batch == Batch()
+
+
+# -- three nodes -----------------------------------------------------------------------------------
+
+
+def test_a_refresh_shows_what_was_committed_elsewhere_and_writes_nothing(cluster):
+    reader, writer = cluster.followers()[0], cluster.client(cluster.leader())
+    client = cluster.client(reader)
+    for key in range(1, 20):
+        written = write(cluster, writer, key)
+        assert client.refresh(timeout_s=NODE_TIMEOUT_S) == written.log_index
+        assert len(cluster.rows(reader)) == key
+    for name in cluster.names:
+        assert cluster.client(name).refresh(timeout_s=NODE_TIMEOUT_S) == written.log_index
+    assert cluster.status(cluster.leader())["last_index"] == written.log_index
+
+
+def test_a_leader_that_was_cut_off_says_nothing_before_it_has_heard_of_what_others_wrote(cluster):
+    cut = cluster.leader()
+    client, rest = cluster.client(cut), [name for name in cluster.names if name != cut]
+    cluster.network.isolate(cut)
+    cluster.leader(*rest)
+    write(cluster, cluster.client(rest[0]), 1)
+    with pytest.raises(ClusterUnavailable, match="could not be brought up to date"):
+        client.refresh(timeout_s=0.2)
+    assert cluster.rows(cut) == []
+    cluster.network.mend()
+    client.refresh(timeout_s=NODE_TIMEOUT_S)
+    assert cluster.rows(cut) == [(1, "note 1")]
+
+
+def test_reads_that_wait_are_told_of_in_the_status(cluster):
+    alone = cluster.followers()[0]
+    for name in [name for name in cluster.names if name != alone]:
+        cluster.kill(name)
+    client = cluster.client(alone)
+    asking = cluster.begin(client.refresh, timeout_s=2)
+    wait_until(lambda: cluster.status(alone)["queues"]["reads"] == 1, "the read to wait")
+    with pytest.raises(ClusterUnavailable):
+        asking.result()
+    assert cluster.status(alone)["queues"]["reads"] == 0
+
+
+def test_a_refresh_outlives_the_loss_of_the_leader(cluster):
+    lost = cluster.leader()
+    client = cluster.client(cluster.followers()[0])
+    cluster.kill(lost)
+    assert client.refresh(timeout_s=NODE_TIMEOUT_S)

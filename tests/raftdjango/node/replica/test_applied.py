@@ -1,0 +1,47 @@
+"""What a source gives to replicas is complete, or else it says that the entries are gone."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from raftcore.storage.memory import MemoryLog
+from raftcore.types import Entry, EntryKind
+from raftdjango.entries import Barrier, Command, Reject, encode_command
+from raftdjango.entries.feed import FeedEntry
+from raftdjango.node.archiving.applied import FeedGap
+from raftdjango.node.limits import LOG_KEPT_BYTES
+from raftdjango.node.replica.applied import TAIL_BYTES, LogEntries, Tail
+from tests.support.node.states import member_state
+
+MEBIBYTE = bytes(1024 * 1024)
+
+
+def test_a_member_that_a_copy_took_past_a_rejected_entry_still_marks_it() -> None:
+    log, bodies = MemoryLog(), [Barrier(), Barrier(), Reject(2, "it never ends")]
+    commands = [encode_command(Command(bytes([n]) * 24, 9, body)) for n, body in enumerate(bodies)]
+    log.append(None, [Entry(n, 1, EntryKind.COMMAND, 1, c) for n, c in enumerate(commands, 1)])
+    state = member_state(log=log)
+    state.applied_index = 3
+    entries = LogEntries(state)
+    asyncio.run(entries.begin_after(1))
+    assert [each.rejection for each in entries.read(1)] == ["it never ends", ""]
+
+
+def test_a_replica_keeps_more_for_one_that_lags_but_not_without_end() -> None:
+    tail = Tail()
+
+    def add(mebibytes: int, needed_after: int) -> None:
+        first = tail.last_index + 1
+        indexes = range(first, first + mebibytes)
+        tail.extend([FeedEntry(index, 1, index, 0, MEBIBYTE) for index in indexes], needed_after)
+
+    add(20, needed_after=2)
+    assert tail.first_index == 3
+    assert asyncio.run(tail.begin_after(2)).cluster_ms == 2
+    add(LOG_KEPT_BYTES >> 20, needed_after=2)
+    with pytest.raises(FeedGap):
+        tail.read(2)
+    add(1, needed_after=tail.last_index)
+    assert tail.last_index - tail.first_index < TAIL_BYTES >> 20

@@ -1,0 +1,249 @@
+"""A replica never serves a database that is not its cluster's, whatever happens to the files."""
+
+from __future__ import annotations
+
+import shutil
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+from raftdjango.client.lost_database import note_database
+from raftdjango.entries import LEVEL
+from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.node.errors import StartRefused
+from raftdjango.node.replica import follower
+from raftdjango.ops.recover import start_new_cluster
+from tests.support.harness import damage
+from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, make_table, write
+from tests.support.node.replicas import add_chain, copies
+from tests.support.simulated_nodes.cluster import Cluster
+from tests.support.waiting import wait_until
+
+FIRST = [(1, "note 1")]
+
+
+@pytest.fixture
+def cluster():
+    """The member `n1` and its replica `r1`, with one note."""
+    with Cluster(1) as cluster:
+        cluster.version = make_table(cluster.form().client("n1"))
+        write(cluster, cluster.client("n1"), 1)
+        add_chain(cluster, "n1", "r1")
+        yield cluster
+        cluster.assert_equal()
+        assert not any("Traceback" in cluster.log_of(name) for name in cluster.running)
+
+
+def await_reason(cluster, text: str) -> dict:
+    def found() -> dict | None:
+        status = cluster.status("r1")
+        return status if text in status.get("not_ready_reason", "") else None
+
+    return wait_until(found, f"r1 to say {text!r}")
+
+
+def await_copy(cluster, why: str) -> None:
+    wait_until(lambda: f"Group default: {why}" in cluster.log_of("r1"), f"r1 to copy: {why}")
+    cluster.assert_equal()
+
+
+def kept_keys(cluster) -> list[int]:
+    """Return the keys of the notes in the database that r1 has set aside."""
+    (kept,) = cluster["r1"].folder.glob(f"{cluster.database('r1').name}.former-?")
+    with closing(sqlite3.connect(kept)) as shell:
+        return [key for (key,) in shell.execute("SELECT id FROM note ORDER BY id")]
+
+
+def swap_disk(cluster, image) -> None:
+    """Start n1 with the files in `image`, which gets those that n1 has now."""
+    cluster.kill("n1")
+    folder, aside = cluster["n1"].folder, image.with_name("aside")
+    shutil.copytree(folder, aside)
+    cluster.lose_disk("n1")
+    shutil.copytree(image, folder, dirs_exist_ok=True)
+    shutil.rmtree(image)
+    aside.rename(image)
+    cluster.start("n1")
+
+
+def test_the_folders_of_members_and_replicas_are_not_confused(cluster):
+    def refusal(machine) -> str:
+        with pytest.raises(StartRefused) as refused:
+            cluster.start(machine.name)
+        return str(refused.value)
+
+    def replica(name: str, **settings):
+        return cluster.add_replica(name, follow="n1", start=False, **settings)
+
+    assert "'r2' is a member's" in refusal(replica("r2", nodes={"r2": "http://r2"}))
+    assert "the DATA_DIR of a member" in refusal(replica("r3", data_dir=cluster.data_dir("n1")))
+    replica("r4").database.symlink_to(cluster.database("n1"))
+    assert "n1 is using this file" in refusal(cluster["r4"])
+    cluster.stop("n1")
+    assert "it may be a member's" in refusal(cluster["r4"])
+    cluster.start("n1")
+    assert not cluster.data_dir("r4").exists()
+    cluster.stop("r1")
+    member = cluster.add("n2", data_dir=cluster.data_dir("r1"))
+    assert "the DATA_DIR of a replica" in refusal(member)
+
+
+def test_a_fresh_read_waits_for_the_first_copy(cluster):
+    cluster.network.isolate(cluster.add_replica("r2", follow="r1", start=False).name)
+    reading = cluster.begin(cluster.start("r2").client("r2").refresh, timeout_s=NODE_TIMEOUT_S)
+    cluster.pass_time(1)
+    assert not (reading.done() or cluster.status("r2")["may_serve_reads"])
+    cluster.network.mend()
+    reading.result()
+    assert cluster.rows("r2") == FIRST
+
+
+def test_a_lost_or_damaged_database_is_copied_anew(cluster):
+    cluster.database("r1").unlink()
+    await_copy(cluster, "its database file was deleted or replaced")
+    cluster.kill("r1")
+    damage.checkpoint(cluster.database("r1"))
+    damage.overwrite_page(cluster.database("r1"), 1)
+    cluster.start("r1")
+    await_copy(cluster, "its database is damaged")
+
+
+def test_another_verdict_shows_that_the_database_was_changed(cluster):
+    cluster.stop("r1")
+    with closing(sqlite3.connect(cluster.database("r1"))) as shell, shell:
+        shell.execute("INSERT INTO note VALUES (2, 'by hand')")
+    cluster.start("r1").settle()
+    index = write(cluster, cluster.client("n1"), 2).log_index
+    await_copy(cluster, f"its database gives entry {index} another verdict")
+
+
+def test_a_replica_of_an_earlier_level_stops_until_it_is_upgraded(cluster, monkeypatch):
+    cluster.kill("r1")
+    write(cluster, cluster.client("n1"), 2)
+    monkeypatch.setattr(follower, "LEVEL", LEVEL - 1)
+    cluster.start("r1")
+    assert not await_reason(cluster, "Upgrade this node")["may_serve_reads"]
+    with pytest.raises(ClusterUnavailable, match="Upgrade this node"):
+        write(cluster, cluster.client("r1"), 3)
+    assert cluster.rows("r1") == FIRST
+    cluster.kill("r1")
+    monkeypatch.setattr(follower, "LEVEL", LEVEL)
+    cluster.start("r1").settle()
+    assert copies(cluster) == [1]
+
+
+def test_without_a_source_it_reads_and_then_ignores_another_cluster(cluster, tmp_path):
+    cluster.kill("n1")
+    wait_until(lambda: cluster.status("r1")["read_only"], "r1 to notice the outage")
+    status = cluster.status("r1")
+    assert (status["ready"], status["may_serve_reads"]) == (False, True)
+    with pytest.raises(ClusterUnavailable, match=r"^Nothing was written.*no source"):
+        write(cluster, cluster.client("r1"), 2)
+    (image := tmp_path / "image").mkdir()
+    swap_disk(cluster, image)
+    await_reason(cluster, f"it belongs to cluster {cluster.await_ready('n1')['cluster_id']}")
+    assert cluster.rows("r1") == FIRST
+    swap_disk(cluster, image)
+
+
+@pytest.mark.parametrize("writes", [0, 30], ids=["behind the replica", "past the replica"])
+def test_a_cluster_that_has_gone_back_is_copied(cluster, tmp_path, writes):
+    """The member's whole disk is restored from an earlier image."""
+    cluster.stop("n1")
+    image = shutil.copytree(cluster["n1"].folder, tmp_path / "image")
+    member, undone, instead = cluster.client("n1"), range(10, 20), range(100, 100 + writes)
+    cluster.start("n1")
+    for key in undone:
+        write(cluster, member, key)
+    cluster.settle()
+    cluster.kill("r1")
+    swap_disk(cluster, image)
+    member = cluster.client("n1")
+    for key in instead:
+        write(cluster, member, key)
+    cluster.start("r1")
+    await_copy(cluster, "its cluster has gone back")
+    assert [key for key, _ in cluster.rows("r1")] == [1, *instead]
+    assert kept_keys(cluster) == [1, *undone]
+
+
+@pytest.mark.parametrize("elects", [False, True], ids=["last", "before an election"])
+@pytest.mark.parametrize("restarts", [True, False], ids=["restarted", "cut off"])
+def test_another_write_at_the_same_index_term_and_time_is_noticed(
+    cluster, tmp_path, restarts, elects
+):
+    """Cluster time stands still while no member runs, so the same times come again."""
+
+    def write_at(time_ms: int, key: int) -> list:
+        while (left_ms := time_ms - cluster.client("n1").cluster_time_ms()) > 0:
+            cluster.pass_time(max(left_ms / 2000, 0.0001))
+        write(cluster, cluster.client("n1"), key)
+        if elects:  # The entry of a new leader has no proposal id.
+            cluster.stop("n1")
+            cluster.start("n1").await_ready("n1")
+        return cluster.rows("n1", "SELECT * FROM raftdjango_state")
+
+    cluster.loop.wakes_s = 1e-6  # No thread delays a write into the next millisecond.
+    cluster.stop("n1")
+    image = shutil.copytree(cluster["n1"].folder, tmp_path / "image")
+    cluster.start("n1").settle()
+    time_ms = cluster.client("n1").cluster_time_ms() + 1000
+    state = write_at(time_ms, 2)
+    cluster.settle()
+    cluster.network.isolate("r1")
+    if restarts:
+        cluster.kill("r1")
+    swap_disk(cluster, image)
+    cluster.await_ready("n1")
+    assert write_at(time_ms, 3) == state
+    cluster.network.mend()
+    cluster.start("r1")
+    await_copy(cluster, "its cluster has gone back")
+    assert kept_keys(cluster) == [1, 2]
+
+
+def test_it_goes_over_to_a_recovered_cluster_for_good(cluster, tmp_path):
+    cluster.stop("n1")
+    old = shutil.copytree(cluster["n1"].folder, tmp_path / "old")
+    start_new_cluster(cluster.settings("n1"), GROUP, cluster.database("n1"))
+    write(cluster, cluster.start("n1").client("n1"), 2)
+    await_copy(cluster, "its cluster was recovered")
+    assert kept_keys(cluster) == [1]
+
+    swap_disk(cluster, old)
+    await_reason(cluster, "which this replica has left")
+    # Nor does a replica follow it that has only known the recovered cluster.
+    cluster.kill("r1")
+    (cluster.settings("r1").group_dir(GROUP) / "former-clusters").unlink()
+    cluster.start("r1")
+    await_reason(cluster, "which was not recovered from this replica's")
+    assert cluster.rows("r1") == [*FIRST, (2, "note 2")]
+    swap_disk(cluster, old)
+
+
+def test_a_copy_with_another_sites_settings_calls_no_member_that_it_remembers(cluster):
+    """The other site has the same secret and the same names."""
+    nodes = {"n1": "http://s1"}
+    cluster.add("s1", node_id="n1", nodes=nodes)
+    copy = cluster.add_replica("s2", follow="s1", start=False, node_id="r1", nodes=nodes)
+    cluster.stop("r1")
+    shutil.copytree(cluster["r1"].folder, copy.folder, dirs_exist_ok=True)
+    note_database(copy.settings.group_dir(GROUP), copy.database)  # Its paths would be the same.
+    cluster.start("r1", "s1", "s2").pass_time(10)
+    write(cluster, cluster.client("n1"), 2)
+    with pytest.raises(ClusterUnavailable, match="http://s1: it belongs to cluster"):
+        write(cluster, cluster.client("s2"), 3)
+    assert cluster.rows("s2") == FIRST
+    assert cluster.status("n1")["replicas"]["count"] == 1
+    cluster.kill("s1", "s2")
+
+
+def test_it_finds_a_member_that_only_its_database_names(cluster):
+    cluster.add("n2", joins=True)
+    cluster.add("n3", joins=True)
+    cluster.start("n2", "n3")
+    wait_until(lambda: sum(row["voter"] for row in cluster.status("n1")["members"]) == 3, "votes")
+    cluster.settle()
+    cluster.kill("n1", "r1")
+    cluster.start("r1").await_ready("r1")

@@ -1,0 +1,282 @@
+"""Replicas serve their workers as members do, while machines die and hang.
+
+`r1` follows a member that does not lead, and `r2` follows `r1`.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import shutil
+import sqlite3
+from contextlib import closing
+
+import pytest
+from django.db.backends.sqlite3 import _functions
+
+from raftdjango.client import proposal_ids
+from raftdjango.entries import (
+    BlindUpdate,
+    Command,
+    Pins,
+    Reads,
+    Restore,
+    Statement,
+    VerdictKind,
+    Wanted,
+    WriteSet,
+    encode_command,
+)
+from raftdjango.node.database.uploads import keep
+from raftdjango.ops.backup import write_backup
+from tests.support.node.nodes import (
+    GROUP,
+    NODE_TIMEOUT_S,
+    NOTES,
+    Writer,
+    command,
+    lock,
+    make_table,
+    write,
+)
+from tests.support.node.replicas import (
+    add_chain,
+    compact,
+    copies,
+    not_applying,
+    path,
+    write_long_note,
+)
+from tests.support.simulated_nodes.cluster import Cluster, running_on
+from tests.support.waiting import wait_until
+
+COUNT = "SELECT CAST(text AS integer), applied_index FROM note, raftdjango_state WHERE note.id = 1"
+
+
+@pytest.fixture
+def chain(cluster):
+    cluster.top = cluster.followers()[0]
+    add_chain(cluster, cluster.top, "r1", "r2")
+    yield cluster
+    cluster.assert_equal()
+    assert not any("Traceback" in cluster.log_of(name) for name in cluster.running)
+
+
+def keys(cluster, name: str) -> list[int]:
+    return [key for (key,) in cluster.rows(name, "SELECT id FROM note ORDER BY id")]
+
+
+def count(cluster, name: str) -> int:
+    """Return the number in the first note."""
+    return cluster.rows(name, COUNT)[0][0]
+
+
+def increment(cluster, name: str) -> None:
+    """Add one to the first note under the write lock, as a worker's transaction does."""
+    client, kind = cluster.client(name), None
+    while kind is not VerdictKind.APPLIED:
+        token = proposal_ids.next()
+        state = lock(client, token, silence_ms=1000)
+        assert state.granted, state.why
+        ((value, index),) = cluster.rows(name, COUNT)
+        update = BlindUpdate(NOTES, ((1,),), ((1, f"{value + 1}"),))
+        body = WriteSet(cluster.version, (update,), reads=Reads(index, ("",), ()))
+        entry = encode_command(Command(token, client.cluster_time_ms() + 60_000, body))
+        kind = client.propose(token, entry, timeout_s=NODE_TIMEOUT_S).verdict.kind
+    client.close()
+
+
+def test_replicas_that_start_before_their_cluster_serve_each_of_its_databases():
+    with Cluster(3, groups=(GROUP, "ledger")) as cluster:
+        cluster.add_replica("r1", follow="n2")
+        cluster.add_replica("r2", follow="r1")
+        cluster.pass_time(5)
+        cluster.form()
+        for key, group in enumerate(cluster.groups):
+            cluster.version = make_table(client := cluster.client("r2", group))
+            write(cluster, client, key)
+            assert cluster.rows("r2", group=group) == [(key, f"note {key}")]
+        cluster.assert_equal()
+
+
+def test_a_write_shows_when_it_returns_however_large_it_is(chain):
+    for key, size in enumerate((1, 3 << 20, 1)):
+        write_long_note(chain, "r2", key, size)
+        assert chain.rows("r2", "SELECT length(text) FROM note ORDER BY id")[key] == (size,)
+    assert copies(chain) == [1, 1]
+
+
+def test_a_row_that_is_locked_on_a_replica_is_taken_on_all_machines(chain):
+    holder, token = chain.client("r2"), proposal_ids.next()
+    assert lock(holder, token, 1).granted
+
+    def taken(name: str) -> list[int]:
+        client, own = chain.client(name), proposal_ids.next()
+        state = lock(client, own, 1, 2, wanted=Wanted.SKIP.value)
+        client.unlock(own)
+        chain.pass_time(0.1)
+        return list(state.taken)
+
+    assert [taken(name) for name in chain.running] == [[0]] * 5
+    holder.unlock(token)
+    assert taken("r1") == []
+
+
+def test_a_replica_that_cannot_apply_delays_only_its_own_workers(chain):
+    leader = chain.leader()
+    write(chain, chain.client("r2"), 1)
+    with not_applying(chain, "r2"):
+        index = write(chain, chain.client(leader), 2).log_index
+        reading = chain.begin(chain.client("r2").refresh, timeout_s=NODE_TIMEOUT_S)
+        writing = chain.begin(write, chain, chain.client("r2"), 3)
+        granted = chain.status(leader)["turns"]["granted"]
+        counting = chain.begin(increment, chain, "r2")
+        wait_until(lambda: chain.status(leader)["turns"]["granted"] > granted, "r2's turn")
+        began = chain.now
+        increment(chain, leader)
+        assert chain.now - began < 1
+        chain.pass_time(3)
+        assert not any(each.done() for each in (reading, writing, counting))
+    assert reading.result() >= index
+    assert 2 in keys(chain, "r2")
+    writing.result()
+    counting.result()
+    assert (count(chain, "r2"), keys(chain, "r2")) == (2, [1, 2, 3])
+
+
+def test_a_write_gets_past_a_source_that_lags(chain):
+    with not_applying(chain, "r1"):
+        write(chain, chain.client("n1"), 1)
+        write(chain, chain.client("r2"), 2)
+        assert (keys(chain, "r1"), keys(chain, "r2")) == ([], [1, 2])
+
+
+def test_a_replica_takes_no_copy_that_is_older_than_what_it_has_shown(chain):
+    (late,) = set(chain.followers()) - {chain.top}
+    away = [chain.leader(), chain.top, "r1"]
+    with not_applying(chain, late):
+        write(chain, chain.client("r2"), 1)
+        chain.kill(*away)
+        chain.database("r2").unlink()
+        refusal = f"{chain.urls[late]} is no source: it is behind this replica"
+        wait_until(lambda: refusal in chain.log_of("r2"), "r2 to be refused a copy")
+        assert copies(chain, "r2") == [1]
+    chain.start(*away)
+
+
+def test_writes_are_made_once_while_machines_die(chain):
+    """A write that a worker repeats through another member must not count twice."""
+    chain.network.latency_s = 0.02
+    write(chain, chain.client("r2"), 1)
+    writers = [Writer(chain, "r1", 1000), Writer(chain, "r2", 2000)]
+    counted, goes_on = [], True
+
+    def count_up(name: str) -> None:
+        while goes_on:
+            increment(chain, name)
+            counted.append(name)
+
+    def await_progress() -> None:
+        goal = counted.count("r2") + 2
+        wait_until(lambda: counted.count("r2") >= goal, "more writes on r2")
+
+    counters = [chain.begin(count_up, name) for name in chain.replicas]
+    for choose in (lambda: chain.top, chain.leader, lambda: "r1", lambda: "r2"):
+        await_progress()
+        chain.kill(victim := choose())
+        if victim != "r2":
+            await_progress()
+        chain.start(victim).await_ready(victim)
+    frozen = chain[wait_until(lambda: path(chain, "r2"), "r2's source")[-1]].process
+    frozen.paused = True
+    await_progress()
+    frozen.go_on()
+
+    goes_on = False
+    written = [key for writer in writers for key in writer.finish()]
+    for counter in counters:
+        counter.result()
+    chain.settle()
+    assert (count(chain, "r2"), keys(chain, "r2")) == (len(counted), [1, *written])
+    assert copies(chain) == [1, 1]
+
+
+@pytest.fixture
+def members_cannot_reverse(monkeypatch):
+    def reverse(text: str) -> str:
+        if running_on().startswith("n"):
+            raise MemoryError
+        return text[::-1]
+
+    monkeypatch.setattr(_functions, "_sqlite_reverse", reverse)
+
+
+def test_a_rejected_entry_is_not_executed(members_cannot_reverse, chain):
+    """The replicas could apply it. `r2` is away, and gets it from a log later."""
+    chain.stop("r2")
+    client, pins = chain.client("r1"), Pins(bytes(16), "2026-01-01 00:00:00.000")
+    body = WriteSet(0, (Statement("INSERT INTO note VALUES (1, REVERSE('ab'))", (), pins),))
+    outcome = client.propose(*command(body, client=client), timeout_s=NODE_TIMEOUT_S)
+    assert "no node could apply this write" in outcome.verdict.message
+    write(chain, client, 2)
+    chain.start("r2").settle()
+    assert keys(chain, "r1") == keys(chain, "r2") == [2]
+    assert copies(chain) == [1, 1]
+
+
+def test_a_restore_reaches_all_replicas(chain, tmp_path):
+    worker, member, backup = chain.client("r2"), chain.client("n1"), tmp_path / "backup"
+    write(chain, worker, 1)
+    write_backup(chain.database("r2"), backup, lambda done, total: None)
+    write(chain, worker, 2)
+    digest = hashlib.sha256(backup.read_bytes()).digest()
+    for name in chain.names:
+        (given := chain.settings(name).group_dir(GROUP) / "given").mkdir(exist_ok=True)
+        keep(shutil.copy(backup, given / "sent"), digest, member.cluster_time_ms() + 60_000)
+    outcome = member.propose(*command(Restore(digest), client=member), timeout_s=NODE_TIMEOUT_S)
+    assert outcome.verdict.kind is VerdictKind.APPLIED, outcome
+    worker.refresh(timeout_s=NODE_TIMEOUT_S)
+    assert keys(chain, "r2") == [1]
+
+
+def test_a_replica_that_another_program_has_changed_takes_a_copy(chain):
+    write(chain, chain.client("r2"), 1)
+    with closing(sqlite3.connect(chain.database("r1"))) as shell, shell:
+        shell.execute("UPDATE note SET text = 'tampered'")
+    write(chain, chain.client("n1"), 2)
+    wait_until(lambda: "differs from the cluster's in note" in chain.log_of("r1"), "r1 to notice")
+    chain.assert_equal()
+    assert copies(chain) == [2, 1]
+
+
+def test_members_show_the_tree_and_forget_a_replica_that_vanishes(chain):
+    def await_tree(*names: str) -> None:
+        rows = [(depth, name, "") for depth, name in enumerate((chain.top, *names))]
+
+        def is_shown(status: dict) -> bool:
+            tree = [(row["depth"], row["id"], row["problem"]) for row in status["replicas"]["tree"]]
+            return tree == rows and status["replicas"]["count"] == len(names)
+
+        wait_until(lambda: all(is_shown(chain.status(n)) for n in chain.names), f"{names}", 10)
+        for status in map(chain.status, chain.names):
+            assert status["health"]["state"] == "healthy"
+            assert [row["id"] for row in status["members"]] == chain.names
+
+    await_tree("r1", "r2")
+    told = chain.client("r2").status(timeout_s=NODE_TIMEOUT_S, of_member=True)
+    assert (told["node"], told["replicas"]["count"]) == (chain.top, 2)
+    chain.kill("r2")
+    await_tree("r1")
+
+
+def test_a_replica_that_is_away_holds_back_no_compaction(chain, monkeypatch):
+    applied_index = chain.status("r2")["applied_index"]
+    chain["r2"].process.paused = True
+    chain.pass_time(5)  # Until its stream ends, the system would keep entries for it.
+    for key in range(4):
+        write_long_note(chain, "r1", key)
+    compact(chain, monkeypatch, *chain.names, beyond=applied_index + 1)
+    chain.kill("r1")  # It has kept the entries.
+    chain.start("r1")
+    chain["r2"].process.go_on()
+    chain.assert_equal()
+    assert copies(chain) == [1, 2]

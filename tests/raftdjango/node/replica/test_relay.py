@@ -1,0 +1,158 @@
+"""A replica answers its workers only what its own database shows, and keeps no lock idle."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import wraps
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from raftdjango.conf import Settings
+from raftdjango.node.context import Process
+from raftdjango.node.replica import relay as relay_module
+from raftdjango.node.replica.relay import Relay
+from raftdjango.node.replica.state import ReplicaState
+from raftdjango.node.workers.frames import parse_frame
+from raftdjango.node.workers.server import Answering
+from raftdjango.wire.replica_pb2 import Frame, Relayed
+from raftdjango.wire.worker_pb2 import Answer, Refusal, Request
+from raftdjango.write_lock.node import LAG_MAX
+from tests.support.waiting import await_until
+
+LOCK = {"proposal_id": b"token", "stall_timeout_ms": 600_000}
+
+
+class Replica(Answering):
+    """A relay with one worker. The test plays that worker, the source and the applier."""
+
+    def __init__(self) -> None:
+        process = Process(Settings(node_id="r1", data_dir=Path("raft")))
+        self.state = ReplicaState(process, "default", Path("db"))
+        self.holder = ""
+        self.state.link = self
+        self.state.local = SimpleNamespace(held_up=lambda: self.holder, is_locked=False)
+        self.relay = Relay(self.state, dict)
+        self.session = self.relay.open_session(self, is_greeted=True)
+        self.passed_on: list[Request] = []
+        self.answers: list[Answer] = []
+        self.is_closed = False
+
+    def send(self, frame: Frame, *, in_order: bool) -> None:
+        self.passed_on.append(Request.FromString(frame.relayed.message))
+
+    def answer(self, answer: Answer) -> None:
+        self.answers.append(answer)
+
+    def close(self) -> None:
+        self.is_closed = True
+        self.session.closed()
+
+    def ask(self, timeout_ms: int = 600_000, **body: object) -> None:
+        request = Request(sequence=1, timeout_ms=timeout_ms, **body)
+        self.session.request(parse_frame(request.SerializeToString()))
+
+    def hear(self, **body: object) -> None:
+        message = Answer(sequence=1, **body).SerializeToString()
+        self.relay.on_relayed(Relayed(session=1, message=message))
+
+    def apply(self, index: int) -> None:
+        self.state.applied_index = index
+        self.relay.on_applied()
+
+    async def next_answer(self) -> Answer:
+        await await_until(lambda: self.answers, "an answer")
+        return self.answers.pop(0)
+
+
+def on_loop(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
+    return wraps(test)(lambda **arguments: asyncio.run(test(**arguments)))
+
+
+@pytest.fixture
+def replica(monkeypatch: pytest.MonkeyPatch) -> Replica:
+    monkeypatch.setattr(relay_module, "LAPSE_S", 0.001)
+    monkeypatch.setattr(relay_module, "NOTICE_S", 0.001)
+    return Replica()
+
+
+@pytest.mark.parametrize(
+    ("asked", "answered"),
+    [
+        ({"propose": {"proposal_id": b"id"}}, {"outcome": {"log_index": 7}}),
+        ({"propose": {"proposal_id": b"id"}}, {"outcome": {"log_index": 5, "winner_index": 7}}),
+        ({"refresh": {}}, {"refreshed": {"applied_index": 7}}),
+        ({"lock": LOCK}, {"lock_state": {"granted": True, "index": 7}}),
+        ({"lock": {**LOCK, "rows": b"rows"}}, {"lock_state": {"granted": True, "index": 7}}),
+    ],
+)
+@on_loop
+async def test_an_answer_waits_for_its_entry(replica: Replica, asked: dict, answered: dict) -> None:
+    replica.ask(**asked)
+    replica.hear(**answered)
+    replica.apply(6)
+    assert not replica.answers
+    replica.apply(7)
+    assert [answer.WhichOneof("body") for answer in replica.answers] == [*answered]
+
+
+@on_loop
+async def test_a_grant_that_cannot_be_used_is_given_back(replica: Replica) -> None:
+    replica.ask(lock=LOCK)
+    replica.hear(lock_state={"granted": True, "index": 7})
+    assert (await replica.next_answer()).lock_state.waiting
+    assert replica.passed_on[-1].unlock.keep_rows
+
+    replica.passed_on.clear()
+    replica.ask(lock=LOCK)
+    assert (await replica.next_answer()).lock_state.waiting
+    assert not replica.passed_on
+    replica.apply(7)
+    replica.ask(lock=LOCK)
+    assert [request.WhichOneof("body") for request in replica.passed_on] == ["lock"]
+
+
+@on_loop
+async def test_a_replica_that_lags_does_not_ask_for_the_write_lock(replica: Replica) -> None:
+    replica.state.facts.commit_index = LAG_MAX + 1
+    replica.ask(lock=LOCK)
+    assert (await replica.next_answer()).lock_state.waiting
+    assert not replica.passed_on
+
+
+@on_loop
+async def test_a_committed_write_is_never_reported_as_not_written(replica: Replica) -> None:
+    replica.ask(timeout_ms=1, propose={"proposal_id": b"id", "patient": True})
+    replica.hear(outcome={"log_index": 7})
+    for _ in range(3):
+        assert (await replica.next_answer()).HasField("applying")
+    replica.holder = "process 12 (sqlite3)"
+    await await_until(lambda: replica.answers and replica.answers[-1].refusal.reason, "a refusal")
+    assert replica.answers[-1].refusal.reason == Refusal.UNCERTAIN
+    assert "process 12" in replica.answers[-1].refusal.message
+
+
+@on_loop
+async def test_only_workers_that_wait_notice_the_loss_of_the_source(replica: Replica) -> None:
+    replica.relay.on_source_lost()
+    assert not replica.is_closed
+    replica.ask(propose={"proposal_id": b"id"})
+    replica.state.link = None
+    replica.relay.on_source_lost()
+    assert replica.is_closed
+    assert not replica.answers
+
+
+@on_loop
+async def test_without_a_source_writes_wait_until_it_is_an_outage(replica: Replica) -> None:
+    replica.state.link, replica.state.outage_s = None, float("inf")
+    replica.ask(propose={"proposal_id": b"id"})
+    replica.state.outage_s = 0
+    replica.ask(propose={"proposal_id": b"id"})
+    replica.ask(keep_lock={"proposal_id": b"token"})
+    busy, unavailable, lost = replica.answers
+    assert (busy.refusal.reason, unavailable.refusal.reason) == (Refusal.BUSY, Refusal.UNAVAILABLE)
+    assert lost.HasField("lock_state")
+    assert not lost.lock_state.granted

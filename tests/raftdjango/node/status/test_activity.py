@@ -1,0 +1,205 @@
+"""A raftnode counts its workers' writes, shares the figures, and keeps an hour of them."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+
+from raftdjango.node.status.activity import last_hour, meter
+from raftdjango.node.status.activity.exchange import STALE_S, ActivityExchange
+from raftdjango.ops.activity import Activity, activity_of
+from raftdjango.wire.worker_pb2 import LockRequest, LockState, Note
+from tests.support.node.states import member_state
+from tests.support.simulated_nodes.clockwork import sleep
+
+
+class Machines:
+    """Two nodes on one clock. The test plays their workers, and the leader's grants."""
+
+    def __init__(self, loop) -> None:
+        self.loop, self.sent, self.lag = loop, 0, 0
+        self.is_connected = True
+        self.revoked: set[bytes] = set()
+        self.states = {name: self._state(name) for name in ("n1", "n2")}
+        self.nodes = {name: self.exchange(name) for name in self.states}
+        self.meter = self.nodes["n1"].meter
+
+    @property
+    def time(self) -> float:
+        return self.loop.now_s
+
+    def _state(self, name: str) -> Any:
+        def send(to: str, activity: Any) -> None:
+            self.sent += 1
+            if self.is_connected:
+                self.states[to].peers.note(name, activity)
+                self.nodes[to].receive(name, activity)
+
+        state = member_state(name)
+        state.term, state.leader, state.leaderless_since = 1, "n1", None
+        state.transport.send = send
+        return state
+
+    def exchange(self, name: str, former: ActivityExchange | None = None) -> ActivityExchange:
+        return ActivityExchange(self.states[name], self, former)
+
+    def __contains__(self, token: bytes) -> bool:
+        return token not in self.revoked
+
+    def is_held_by(self, tokens: list[bytes]) -> bool:
+        return tokens[0] in self
+
+    def run(self, seconds: float, step_s: float = 0.25) -> None:
+        for _ in range(round(seconds / step_s)):
+            sleep(step_s)
+            for node in self.nodes.values():
+                node.note_lags({"members": [{"lag": None}, {"lag": self.lag}]})
+                node.tick()
+
+    def ask(self, caller: str, **fields: Any) -> None:
+        self.meter.on_lock_request(
+            LockRequest(proposal_id=caller.encode(), caller=caller, **fields)
+        )
+
+    def answer(self, caller: str, **fields: Any) -> None:
+        self.meter.on_lock_answer(caller.encode(), LockState(**fields))
+
+    def hold(self, caller: str, seconds: float = 0.0) -> None:
+        self.ask(caller)
+        self.answer(caller, granted=True)
+        sleep(seconds)
+        self.meter.on_end(caller.encode())
+
+    def seen(self, name: str = "n2") -> Activity:
+        activity = activity_of(json.loads(json.dumps(self.nodes[name].facts())))
+        assert activity is not None
+        return activity
+
+
+@pytest.fixture
+def machines(loop) -> Machines:
+    return Machines(loop)
+
+
+def test_all_machines_have_the_same_figures(machines: Machines) -> None:
+    machines.meter.on_commit(machines.time - 0.25)
+    machines.nodes["n2"].meter.on_commit(machines.time - 0.75)
+    machines.ask("a")
+    machines.run(0.5)
+    machines.answer("a", waiting=True)
+    machines.ask("a")  # The worker asks again, and keeps its place.
+    machines.run(0.5)
+    machines.answer("a", granted=True)
+    machines.ask("a", rows=b"a row")
+    machines.answer("a", granted=True)
+    machines.run(2)
+    machines.meter.on_end(b"a")
+    machines.meter.on_notes([Note(caller="a", event=Note.LOST_IDLE), Note(caller="a", idle_ms=500)])
+    machines.lag = 7
+    machines.run(3)
+    assert machines.seen("n1")._replace(source="n2") == machines.seen("n2")
+    assert machines.seen().points == [(2, 500_000, 750_000, 1_000_000, 1_000_000, 7, False)]
+    assert machines.seen().callers == {"a": meter.Tally(1, 2, 2, 0.5, 1, {"lost_idle": 1})}
+
+
+def test_the_holder_and_the_waiters_of_another_machine(machines: Machines) -> None:
+    machines.ask("holder", holder="process 7")
+    machines.answer("holder", granted=True)
+    machines.ask("first")
+    machines.run(0.25)
+    machines.ask("second", rows=b"a row")
+    machines.run(0.25)
+    seen = machines.seen()
+    assert seen.holder == ("n1", "holder", "process 7", "holds", 0.5)
+    assert [each[1::2] for each in seen.waiters] == [
+        ("first", "waits"),
+        ("second", "waits_for_rows"),
+    ]
+    machines.revoked = {b"holder", b"first", b"second"}
+    machines.run(0.25)
+    assert (machines.seen().holder, machines.seen().waiters) == (None, [])
+    assert machines.seen().callers["holder"].longest_s == 0.75
+
+
+def test_a_silent_machine_holds_nothing_and_keeps_its_past(machines: Machines) -> None:
+    machines.hold("earlier", 1)
+    machines.ask("holder")
+    machines.answer("holder", granted=True)
+    machines.run(1)
+    machines.is_connected = False
+    machines.run(STALE_S)
+    assert machines.seen().holder is None
+    assert list(machines.seen().callers) == ["earlier"]
+
+
+def test_nothing_is_sent_while_nobody_writes(machines: Machines) -> None:
+    machines.hold("a")
+    machines.run(10)
+    assert machines.sent == 1
+
+
+def test_memory_is_bounded_and_the_worst_caller_stays(machines: Machines) -> None:
+    for step in range(30):
+        for number in range(3 * meter.CALLERS_MAX):
+            machines.hold(f"{step} {number} {'x' * 1000}", 0.001)
+            if (step, number) == (25, 0):
+                machines.hold("worst", 2)
+        machines.run(150, step_s=150)
+    for number in range(100):
+        machines.ask(f"waiter {number}")
+    machines.run(1)
+    kept = machines.nodes["n2"]._last_hour._callers.values
+    assert len(kept) == last_hour.HOUR_S // last_hour.CALLERS_STEP_S
+    assert max(map(len, kept)) <= 2 * meter.CALLERS_MAX
+    seen = machines.seen()
+    assert len(seen.points) == last_hour.HOUR_S // last_hour.STEP_S
+    assert next(iter(seen.callers)) == "worst"
+    assert len(seen.callers) <= 3 * last_hour.CALLERS_SHOWN
+    assert max(map(len, seen.callers)) == meter.NAME_MAX
+    assert (len(seen.waiters), seen.unnamed_waiters) == (meter.LOCKING_MAX, 80)
+
+
+def test_everything_is_forgotten_after_an_hour(machines: Machines) -> None:
+    machines.hold("a", 1)
+    machines.meter.on_commit(machines.time)
+    machines.run(1)
+    sleep(3000)
+    assert (sum(each.writes for each in machines.seen().points), *machines.seen().callers) == (
+        1,
+        "a",
+    )
+    sleep(600)
+    assert (sum(each.writes for each in machines.seen().points), *machines.seen().callers) == (0,)
+
+
+def test_elections_and_outages_outlast_a_reopened_group(machines: Machines) -> None:
+    state, node = machines.states["n2"], machines.nodes["n2"]
+    for state.term, state.leader in [(1, "n1"), (2, None), (3, None), (3, "n2"), (3, "n2")]:
+        node.on_leader()
+    machines.nodes["n2"] = machines.exchange("n2", node)
+    machines.nodes["n2"].on_leader()
+    machines.run(10)
+    assert machines.nodes["n2"].meter.totals.facts()["elections"] == 1
+    assert [each.is_leaderless for each in machines.seen().points] == [True, False]
+
+
+def test_a_restarted_node_gets_the_past_from_the_others(machines: Machines) -> None:
+    machines.hold("a", 2)
+    machines.meter.on_commit(machines.time - 0.25)
+    machines.run(400, step_s=2)
+    machines.nodes["n2"] = machines.exchange("n2")
+    machines.nodes["n2"].meter.on_commit(machines.time - 0.5)
+    machines.states["n1"].has_caught_up = machines.states["n2"].has_caught_up = True
+    machines.run(5)
+    assert machines.seen("n1")._replace(source="n2") == machines.seen("n2")
+    assert (sum(each.writes for each in machines.seen().points), *machines.seen().callers) == (
+        2,
+        "a",
+    )
+
+
+def test_an_event_of_a_later_release_is_ignored(machines: Machines) -> None:
+    machines.meter.on_notes([Note.FromString(b"\x10\x63")])
+    assert not any(machines.meter.totals.facts()["events"].values())

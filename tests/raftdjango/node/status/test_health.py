@@ -1,0 +1,153 @@
+"""All nodes tell the same about the cluster, through failures, elections and restarts."""
+
+from __future__ import annotations
+
+import logging
+import sqlite3
+
+import django
+import pytest
+
+from raftdjango.applier import EnvironmentFault
+from raftdjango.node.status.audit_trail.files import leave_note, new_event, read_all
+from raftdjango.wire.peer_pb2 import MemberFacts
+from tests.support.node.members import formed
+from tests.support.node.nodes import GROUP, member, write
+from tests.support.simulated_nodes.clockwork import Event
+from tests.support.waiting import wait_until
+
+
+@pytest.fixture
+def cluster(cluster):
+    all_say(cluster, "Healthy: survives the loss of 1 more machine.")
+    return cluster
+
+
+def all_say(cluster, beginning, names=None):
+    """Wait until the running nodes give one summary, which begins so. Return their statuses."""
+
+    def agreed():
+        statuses = [cluster.status(name) for name in names or cluster.running]
+        summary, *others = {status["health"]["summary"] for status in statuses}
+        return not others and summary.startswith(beginning) and statuses
+
+    return wait_until(agreed, f"all nodes to say {beginning!r}")
+
+
+def roles(cluster):
+    leader = cluster.leader()
+    return leader, *(name for name in cluster.names if name != leader)
+
+
+def texts(cluster, name):
+    return [event.text for event in read_all(cluster.settings(name).group_dir(GROUP))]
+
+
+def test_a_dead_leader_is_down_since_it_died_for_all_also_after_restarts(cluster):
+    leader, second, third = roles(cluster)
+    seen = wait_until(
+        lambda: (row := member(cluster.status(second), third))["round_trip_ms"] is not None and row,
+        "a round trip",
+    )
+    assert seen["versions"]["SQLite"] == sqlite3.sqlite_version
+    assert seen["versions"]["Django"] == django.get_version()
+    assert min(seen["database_bytes"], seen["log_bytes"], seen["free_bytes"]) > 0
+
+    cluster.kill(leader)
+    statuses = all_say(cluster, f"Degraded: {leader} is down. Start its raftnode.")
+    assert {status["health"]["survives"] for status in statuses} == {0}
+    row = member(statuses[0], leader)
+    assert (row["state"], row["uptime_s"], row["versions"]) == ("down", None, seen["versions"])
+
+    # Only a leader records an outage, and the two may have none yet.
+    outage = f"{leader} stopped answering."
+    wait_until(lambda: all(outage in texts(cluster, each) for each in (second, third)), "its entry")
+    cluster.kill(second)
+    (status,) = all_say(cluster, "Read-only: ")
+    assert f"{' and '.join(sorted([leader, second]))} are down" in status["health"]["summary"]
+    assert "raftctl recover" in status["health"]["summary"]
+
+    cluster.start(second)
+    all_say(cluster, f"Degraded: {leader} is down.")
+    since = wait_until(
+        lambda: member(cluster.status(second), leader)["since"], "the time of its death"
+    )
+    assert abs(since - row["since"]) <= 2, "the restarted node has it from the other"
+
+    cluster.start(leader)
+    all_say(cluster, "Healthy")
+    wait_until(lambda: f"{leader} answers again." in texts(cluster, leader), "its return")
+    wait_until(
+        lambda: texts(cluster, "n1") == texts(cluster, "n2") == texts(cluster, "n3"),
+        "one audit trail",
+    )
+    audit_trail = texts(cluster, leader)
+    assert audit_trail.count(outage) == 1
+    assert audit_trail.count(f"{third} joined the cluster.") == 1
+    assert audit_trail.count(f"The raftnode of {leader} was started.") == 2
+    assert sum("became leader" in text for text in audit_trail) >= 2
+
+
+def test_a_node_whose_disk_is_full_lags_for_all_including_itself(cluster):
+    leader, full, _ = roles(cluster)
+    cluster[full].free_bytes = 0
+    client = cluster.client(leader)
+    for number in range(17):
+        write(cluster, client, number)
+    lag = cluster.status(leader)["commit_index"] - cluster.status(full)["applied_index"]
+    assert lag >= 17
+
+    all_say(cluster, f"Degraded: {full} is not ready: the disk is full")
+    for name in cluster.names:
+        wait_until(lambda: member(cluster.status(name), full)["lag"] == lag, "the lag")  # noqa: B023
+
+
+def test_a_member_whose_applier_hangs_is_behind_although_little_is_written(cluster, caplog):
+    leader, hung, _ = roles(cluster)
+    disk_answers = Event()
+    cluster[hung].before_applying = disk_answers.wait
+    write(cluster, cluster.client(leader), 1)
+    all_say(cluster, f"Degraded: {hung} is behind.")
+    disk_answers.set()
+    all_say(cluster, "Healthy")
+
+    def fail():
+        raise EnvironmentFault("no file /srv/\udcff")
+
+    # A folder's name need not be UTF-8. pytest-xdist cannot pass on a log line with such a name.
+    caplog.set_level(logging.CRITICAL + 1, "raftdjango.node")
+    cluster[hung].before_applying = fail
+    write(cluster, cluster.client(leader), 2)
+    all_say(cluster, f"Degraded: {hung} is not ready: stopped applying: no file /srv/\\udcff.")
+
+
+def test_two_followers_that_do_not_hear_each_other_are_no_secret_to_the_leader(cluster):
+    _, second, third = roles(cluster)
+    cluster.network.cut_between(second, third)
+    all_say(cluster, f"Degraded: {second} and {third} do not hear each other")
+    cluster.network.mend()
+    all_say(cluster, "Healthy")
+
+
+def test_a_note_reaches_all_members_and_outlasts_a_restart_of_all(cluster):
+    folder = cluster.settings("n2").group_dir(GROUP)
+    path = leave_note(folder, new_event("backup", "n2", "To <b>\udcff.", asked_by="ada"))
+    wait_until(lambda: "To <b>\\udcff." in texts(cluster, "n3"), "the note")
+    assert not path.exists()
+    for name in cluster.names:
+        cluster.stop(name)
+    (cluster.settings("n1").group_dir(GROUP) / "audit_trail").write_bytes(b"\xff damaged")
+    cluster.start("n1", "n3")
+    assert wait_until(lambda: cluster.status("n1")["last_backup"], "the backup")["node"] == "n2"
+
+
+def test_a_dead_member_stays_down_when_the_leader_s_news_of_it_come_late():
+    with formed(3, election_timeout_ms=5000) as cluster:
+        leader, dead, watching = roles(cluster)
+        cluster.kill(dead)
+        wait_until(lambda: member(cluster.status(watching), dead)["state"] == "down", "its loss")
+        late = MemberFacts(term=cluster.status(leader)["term"])
+        late.members.add(id=dead, last_contact_ms=1)
+        cluster.network.send(leader, watching, late)
+        cluster.pass_time(0.01)
+        assert member(cluster.status(watching), dead)["state"] == "down"

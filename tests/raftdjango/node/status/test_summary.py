@@ -1,0 +1,120 @@
+"""What the health sentence says, and which actions are offered, in each state of a cluster."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftdjango.admin.actions import offered
+from raftdjango.node.problems import Kind
+from raftdjango.node.status.condition import LATE_S, Lateness
+from raftdjango.node.status.summary import summarize
+from raftdjango.ops.overview import Overview
+from raftdjango.wire.status import MemberState
+from tests.support.fake_status import not_ready, own_facts
+
+LATE = {"late": True}
+DOWN = {"state": "down"}
+OBSERVER = {"voter": False, "wanted": "observer"}
+NO_LEADER = not_ready(Kind.NO_LEADER, "no leader is known") | {"role": "candidate"}
+DIFFERS = not_ready(Kind.DIFFERS, "its database differs in shop_item")
+FULL = not_ready(Kind.DISK_FULL, "the disk is full; it goes on by itself")
+HUNG = not_ready(Kind.DISK_HANGS, "the disk has not answered for 6 s")
+STUCK = {"stuck_warning": "No member has applied entry 9 yet, and later writes wait for it."}
+ENTRY = {"index": 9, "tables": ["shop_item"], "members": dict.fromkeys(("n1", "n2"), "applying")}
+
+
+def cluster(size=3, *, leader="n1", read_only=False, **changes):
+    """Return n1's status. `changes` are a member's own status, and its row, by its id."""
+    rows = []
+    for name in (f"n{number + 1}" for number in range(size)):
+        own = {"node": name, **changes.get(name, {})}
+        row = {"id": name, "voter": True, "wanted": "voter"}
+        row["role"] = "leader" if name == leader else "follower"
+        rows.append(row | own_facts(own, is_behind=own.get("late", False)) | own)
+    status = {"node": "n1", "cluster_id": "c", "level": 8, "expected": {}, "members": rows}
+    status |= {"leader": leader, "read_only": read_only, **changes.get("n1", {})}
+    status["ready"] = rows[0]["state"] == MemberState.UP
+    return status | {"health": summarize(status)}
+
+
+@pytest.mark.parametrize(
+    ("status", "survives", "beginning"),
+    [
+        (cluster(1), 0, "Healthy: runs on one machine. It takes three"),
+        (cluster(3, n3=OBSERVER), 0, "Healthy: writes stop if n1 or n2 is lost."),
+        (cluster(4), 1, "Healthy: survives the loss of 1 more machine."),
+        (cluster(5), 2, "Healthy: survives the loss of 2 more machines."),
+        (cluster(5, n4=OBSERVER, n5=OBSERVER), 1, "Healthy"),
+        (cluster(5, n4=DOWN), 1, "Degraded: n4 is down."),
+        (cluster(4, n4=OBSERVER | DOWN), 1, "Degraded: n4 is down."),
+        (cluster(n2=LATE), 0, "Degraded: n2 is behind."),
+        (cluster(n2=LATE, n3=DIFFERS), 0, "Degraded: n3 is not ready: its database"),
+        (cluster(n3={"disk_low": "nearly full"}), 1, "Degraded: n3: nearly full. Free some space"),
+        (cluster(4, n4={"voter": False}), 1, "Degraded: n4 gets its vote"),
+        (cluster(n2=NO_LEADER), 0, "Degraded: n2 does not hear the leader."),
+        (cluster(leader=None, n1=NO_LEADER), 0, "Degraded: The members are electing"),
+        (cluster(leader=None, read_only=True), 0, "Read-only: No leader has been elected."),
+        (cluster(n2=DOWN, n3=DOWN), 0, "Read-only: n2 and n3 are down or out of reach"),
+        (cluster(n2=HUNG), 0, "Degraded: n2 is not ready: the disk has not answered"),
+        (cluster(n2=HUNG, n3=HUNG), 0, "Read-only: n2 and n3 cannot write to disk"),
+        (cluster(n2=HUNG, n3=DOWN), 0, "Read-only: n2 cannot write to disk"),
+        (cluster(n1=FULL, n2=FULL, n3=FULL), 0, "Read-only: n1 is not ready: the disk is full"),
+        (cluster(n2=LATE | STUCK), 1, "Degraded: No member has applied entry 9"),
+        (cluster(2, n1={"expected": {"n3": "http://n3"}}), 0, "Degraded: n3 has yet to join."),
+        (cluster(1, n1={"cluster_id": ""}), 0, "Down: n1 is not ready"),
+        (cluster(1, n1={"cluster_id": None}), 0, "Healthy"),  # As in a project's tests.
+    ],
+)
+def test_the_sentence(status, survives, beginning):
+    health = status["health"]
+    assert health["summary"].startswith(beginning)
+    assert health["state"] == beginning.partition(":")[0].lower()
+    assert health["survives"] == survives
+
+
+def test_no_replacement_is_advised_that_could_not_be_committed():
+    assert "raftctl replace n3" in str(cluster(n3=DOWN)["health"])
+    assert "replace" not in str(cluster(n2=DOWN, n3=DOWN)["health"])
+    assert "replace" not in str(cluster(n1=FULL, n2=FULL, n3=DOWN)["health"])
+
+
+@pytest.mark.parametrize(("delay_s", "is_late"), [(0, False), (2, False), (2 * LATE_S, True)])
+@pytest.mark.parametrize("writes_a_second", [1, 10_000])
+def test_a_steady_delay_gives_a_steady_state_at_any_load(writes_a_second, delay_s, is_late):
+    lateness, lag = Lateness(), delay_s * writes_a_second
+    found = [
+        lateness.is_late(now, now * writes_a_second, now * writes_a_second - lag)
+        for now in range(100, 160)
+    ]
+    assert set(found[10:]) == {is_late}
+
+
+def actions(status, local_problem=""):
+    found = offered(Overview("default", status, "n1", local_problem))
+    return {f"{action.verb} {action.node}".strip() for action in found} - {"backup"}
+
+
+def test_a_healthy_cluster_offers_no_replacement():
+    assert actions(cluster(n3=OBSERVER)) == {
+        *("transfer n2", "promote n3", "add", "verify"),
+        *(f"{verb} n{number}" for verb in ("resync", "remove") for number in (1, 2, 3)),
+    }
+
+
+def test_a_dead_member_can_be_replaced_but_cannot_lead_and_the_others_cannot_be_removed():
+    assert actions(cluster(n3=DOWN)) == {
+        *("transfer n2", "replace n3", "remove n3", "resync n1", "resync n2", "add", "verify")
+    }
+
+
+def test_a_machine_that_cannot_commit_offers_only_to_resync():
+    assert actions(cluster(n1=DIFFERS, n3=DOWN)) == {"resync n1"}
+    assert actions(cluster(n1=DOWN), "It is not running.") == {"resync n2", "resync n3"}
+    assert actions(cluster(leader=None, n1=NO_LEADER, n2=DOWN, n3=DOWN)) == set()
+
+
+def test_a_stuck_entry_can_be_rejected_unless_a_member_may_have_applied_it():
+    assert "reject" in actions(cluster(n1={"stuck_entry": ENTRY}))
+    for progress in ("applied", "silent"):
+        stuck = ENTRY | {"members": {"n1": "applying", "n2": progress}}
+        assert "reject" not in actions(cluster(n1={"stuck_entry": stuck}))

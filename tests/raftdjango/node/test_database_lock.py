@@ -1,0 +1,119 @@
+"""A node whose `NAME` is another node's database is refused before it does harm."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from raftdjango.node.errors import StartRefused
+from raftdjango.ops import recover, vacuum
+from raftdjango.ops.errors import CommandRefused
+from tests.support.node.nodes import GROUP, make_table, write
+from tests.support.simulated_nodes.cluster import Cluster
+from tests.support.simulated_nodes.commands import run_command
+from tests.support.waiting import wait_until
+from tests.system.recipes.page import Page
+
+USING = "n1 is using this file: .*another NAME in DATABASES"
+
+
+@pytest.mark.parametrize("is_link", [False, True])
+def test_the_second_is_refused_and_starts_with_a_file_of_its_own(is_link):
+    with Cluster(groups=[GROUP, "files"]) as cluster:
+        own, shared = cluster.database("n2", "files"), cluster.database("n1", "files")
+        if is_link:
+            own.symlink_to(shared)
+        else:
+            cluster["n2"].databases["files"] = shared
+        cluster.start("n1")
+        with pytest.raises(StartRefused, match=USING) as refused:
+            cluster.start("n2")
+        assert f"{shared}" in f"{refused.value}"
+        assert list(cluster["n2"].folder.iterdir()) == [own] * is_link
+
+        own.unlink(missing_ok=True)
+        cluster["n2"].databases["files"] = own
+        cluster.form().assert_equal()
+
+
+@pytest.mark.parametrize(("page", "mark"), [("files.md", '"files"'), ("shards.md", "shard_data")])
+def test_the_manual_gives_each_node_of_the_tutorial_its_own_files(page, mark):
+    block = next(each for each in Page(page).untaken if mark in each)
+    databases = {"default": {"NAME": Path("/site/n2/db.sqlite3")}}
+    exec(block, {"BASE_DIR": Path("/site"), "INSTALLED_APPS": [], "DATABASES": databases})
+    assert len(databases) > 1
+    assert {each["NAME"].parent for each in databases.values()} == {Path("/site/n2")}
+
+
+def test_of_two_that_start_at_once_one_runs():
+    with Cluster() as cluster:
+        cluster["n2"].databases[GROUP] = cluster.database("n1")
+        machines = cluster.start("n1", "n2", wait=False)["n1"], cluster["n2"]
+        wait_until(lambda: all(each.has_started or each.refusal for each in machines), "both")
+        (running,) = cluster.running
+        (refusal,) = filter(None, (each.refusal for each in machines))
+        assert f"{running} is using this file" in f"{refusal}"
+
+
+@pytest.fixture
+def cluster():
+    with Cluster() as cluster:
+        cluster.version = make_table(cluster.form().client("n1"))
+        write(cluster, cluster.client("n1"), 1)
+        cluster.settle()
+        yield cluster
+        cluster.assert_equal()
+
+
+def test_a_replica_is_not_told_to_move_the_file_away(cluster):
+    replica = cluster.add_replica("r1", "n2", start=False)
+    replica.databases[GROUP] = cluster.database("n1")
+    with pytest.raises(StartRefused, match=USING):
+        cluster.start("r1")
+    replica.databases[GROUP] = replica.database
+    cluster.start("r1").await_ready("r1")
+
+    cluster.stop("n3")
+    cluster["n3"].databases[GROUP] = replica.database
+    with pytest.raises(StartRefused, match="r1 is using this file"):
+        cluster.start("n3")
+    cluster["n3"].databases[GROUP] = cluster["n3"].database
+    cluster.start("n3")
+
+
+def test_the_file_that_healing_makes_is_taken_too(cluster):
+    cluster.stop("n3")
+    cluster.lose_database("n1")
+    wait_until(lambda: "was deleted" in cluster.log_of("n1"), "n1 to miss its file")
+    cluster.await_ready("n1")
+    cluster["n3"].databases[GROUP] = cluster.database("n1")
+    with pytest.raises(StartRefused, match=USING):
+        cluster.start("n3")
+    # It gets its rows again, as a member does that has so far shared a file.
+    cluster["n3"].databases[GROUP] = cluster["n3"].database
+    cluster.lose_database("n3")
+    cluster.start("n3").await_ready("n3")
+    assert cluster.rows("n3") == [(1, "note 1")]
+
+
+def recover_alone():
+    with recover.node_stopped():
+        recover.recover(recover.read_surviving_state(GROUP))
+
+
+@pytest.mark.parametrize("command", [recover_alone, lambda: vacuum.vacuum(GROUP)])
+def test_commands_leave_the_file_of_another_node_alone(cluster, command):
+    cluster.stop("n3")
+    cluster["n3"].databases[GROUP] = cluster.database("n1")
+    with pytest.raises(CommandRefused, match=USING):
+        run_command(cluster["n3"], command)
+    cluster["n3"].databases[GROUP] = cluster["n3"].database
+    cluster.start("n3")
+
+
+def test_a_node_that_has_ended_keeps_nobody_out(cluster):
+    cluster.kill("n1")
+    cluster.start("n1").stop("n1")
+    assert not list(cluster["n1"].folder.glob(".*"))
+    cluster.start("n1")

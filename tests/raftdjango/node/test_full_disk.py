@@ -1,0 +1,122 @@
+"""A node with a full disk says so, and goes on by itself when there is space again."""
+
+from __future__ import annotations
+
+import errno
+import sqlite3
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
+from raftdjango.files import space as free_space
+from tests.support.node.nodes import NODE_TIMEOUT_S, command, insert, write
+from tests.support.node.notes import Notes
+from tests.support.waiting import wait_until
+
+MIB = 1 << 20
+ROOM = 10_000 * MIB
+
+
+@pytest.mark.parametrize("what", ["log", "database"])
+def test_it_goes_on_by_itself_and_loses_nothing(cluster, what):
+    """The leader's disk is full; the other nodes' workers write all the while."""
+    name, others = cluster.leader(), cluster.followers()
+    own, notes = cluster.client(name), Notes(cluster, name)
+    notes.write()
+    cluster.settle()
+    cluster[name].free_bytes = 0 if what == "log" else 1
+    if what == "database":
+        cluster[name].fill_databases()
+    doubtful = command(insert(cluster.version, 1000, "x" * 100_000), client=own)
+    with pytest.raises(CommitUncertain, match="the disk is full") as uncertain:
+        own.propose(*doubtful, timeout_s=NODE_TIMEOUT_S)
+    with notes.through(others[0]).steadily():
+        says = f"the disk is full; it goes on by itself once 144 MiB are free in {cluster.folder}"
+        with pytest.raises(ClusterUnavailable, match=f"Nothing was written: on node {name} {says}"):
+            write(cluster, own, 1001)
+        status = cluster.status(name)
+        assert not status["ready"]
+        assert status["not_ready_reason"].startswith(says)
+        wait_until(lambda: not cluster.status(name)["may_serve_reads"], "it to know it is stale")
+        cluster.leader(*others)
+
+        cluster[name].free_bytes = ROOM
+        cluster.await_ready(name)
+    notes.through(name).write()
+    made = uncertain.value.resolve(NODE_TIMEOUT_S)
+    assert made is not None
+    cluster.assert_equal(*cluster.names)
+    assert [key for key, _ in cluster.rows(name)] == [*range(1, notes.written + 1), *[1000] * made]
+
+
+@pytest.mark.parametrize("what", ["log", "database"])
+def test_a_disk_that_is_full_again_at_once(cluster, what):
+    """There seemed to be room, and the group cannot be opened anew for want of it."""
+    name = cluster.followers()[0]
+    machine, own, attempts = cluster[name], cluster.client(name), []
+
+    def refuse(path: Path) -> None:
+        if what == "log" and path == cluster.data_dir(name):
+            error = OSError(errno.ENOSPC, "No space left on device")
+        elif what == "database" and path == cluster.database(name):
+            error = sqlite3.OperationalError("database or disk is full")
+            error.sqlite_errorcode = sqlite3.SQLITE_FULL
+        else:
+            return
+        attempts.append(path)
+        raise error
+
+    machine.free_bytes = 0
+    with pytest.raises(CommitUncertain, match="the disk is full"):
+        write(cluster, own, 1)
+    machine.free_bytes, machine.before_io = ROOM, refuse
+    wait_until(lambda: len(attempts) > 1, "attempts to open the group")
+    assert "it goes on by itself" in cluster.status(name)["not_ready_reason"]
+    with pytest.raises(ClusterUnavailable, match="the disk is full"):
+        write(cluster, own, 2)
+
+    machine.before_io = lambda path: None
+    cluster.await_ready(name)
+    write(cluster, own, 3)
+    cluster.assert_equal(*cluster.names)
+    assert cluster.rows(name)[-1] == (3, "note 3")
+
+
+def test_little_room_is_told_once(cluster):
+    machine = cluster["n2"]
+    machine.free_bytes = 999 * MIB
+    says = f"the disk is nearly full: 999 MiB are free in {cluster.data_dir('n2')}"
+    wait_until(lambda: cluster.status("n2")["disk_low"] == says, "a warning")
+    machine.free_bytes -= MIB
+    wait_until(lambda: "998 MiB" in cluster.status("n2")["disk_low"], "a look")
+    assert cluster.status("n2")["ready"]
+    assert cluster.log_of("n2").count("nearly full") == 1
+    machine.free_bytes = 1025 * MIB
+    wait_until(lambda: not cluster.status("n2")["disk_low"], "the end of the warning")
+
+
+def test_a_small_disk_is_nearly_full_below_a_tenth(monkeypatch, tmp_path):
+    disk = SimpleNamespace(total=10_000 * MIB, free=1001 * MIB)
+    monkeypatch.setattr(free_space.shutil, "disk_usage", lambda folder: disk)
+    assert not free_space.shortage([tmp_path])
+    disk.free = 999 * MIB
+    assert "999 MiB are free" in free_space.shortage([tmp_path])
+
+
+@pytest.mark.parametrize(("number", "full"), [(errno.EDQUOT, True), (errno.EIO, False)])
+def test_a_quota_is_told_from_a_disk_that_fails(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, number: int, full: bool
+) -> None:
+    """SQLite calls both an I/O error."""
+
+    def fail(**options: Any) -> None:
+        raise OSError(number, "so it is")
+
+    error = sqlite3.OperationalError("disk I/O error")
+    error.sqlite_errorcode = sqlite3.SQLITE_IOERR_WRITE
+    assert not free_space.is_full(error, tmp_path)
+    monkeypatch.setattr(free_space, "TemporaryFile", fail)
+    assert free_space.is_full(error, tmp_path) is full

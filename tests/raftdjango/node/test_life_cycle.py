@@ -1,0 +1,183 @@
+"""Members and replicas open, fetch and install alike, and survive a crash between any two steps."""
+
+from __future__ import annotations
+
+import errno
+import itertools
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+from raftdjango.entries import Compare
+from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
+from raftdjango.node.database.local import LocalDatabase
+from raftdjango.node.link.calls import Resync
+from tests.raftdjango.node.members.test_healing import await_copy, hold_copy
+from tests.raftdjango.node.members.test_successor import await_three_voters
+from tests.support.harness import damage
+from tests.support.node.members import ask, await_log, change, formed, join
+from tests.support.node.nodes import write
+from tests.support.node.notes import log_folder
+from tests.support.node.replicas import add_chain, copies
+from tests.support.simulated_nodes.clockwork import Event
+from tests.support.simulated_nodes.worker_socket import SimulatedWorkerSocket
+from tests.support.waiting import wait_until
+
+
+def resync(cluster, name):
+    ask(cluster, name, Resync())
+
+
+def delete_the_database(cluster, name):
+    cluster.database(name).unlink()
+
+
+def damage_the_database(cluster, name):
+    cluster.kill(name)
+    damage.checkpoint(cluster.database(name))
+    damage.overwrite_page(cluster.database(name), 1)
+    cluster.start(name, wait=False)
+
+
+def damage_the_log(cluster, name):
+    cluster.kill(name)
+    damage.flip_a_bit_in_the_header(log_folder(cluster, name))
+    cluster.start(name, wait=False)
+
+
+def change_a_row(cluster, name):
+    with closing(sqlite3.connect(cluster.database(name))) as shell, shell:
+        shell.execute("UPDATE note SET text = 'changed'")
+    change(cluster, "n1", Compare())
+
+
+def wipe(cluster, name):
+    cluster.kill(name)
+    cluster.lose_disk(name)
+    cluster.start(name, wait=False)
+
+
+def crash_at(cluster, name, harm, step):
+    """Cut the power at the given operation on a file. Return False if it is healed before that."""
+    machine, steps, before = cluster[name], itertools.count(), cluster.log_of(name)
+
+    def is_healed():
+        said = cluster.log_of(name).removeprefix(before)
+        return "is ready" in said.partition("Copying" if machine.follows else "Took a copy")[2]
+
+    def count(path):
+        if next(steps) == step:
+            machine.die()
+
+    machine.before_io = count
+    harm(cluster, name)
+    wait_until(lambda: not machine.is_up or is_healed(), "the crash or the healing")
+    machine.before_io = lambda path: None
+    if machine.is_up:
+        return False
+    assert not machine.failure
+    machine.lose_power()
+    cluster.start(name)
+    return True
+
+
+@pytest.mark.parametrize(
+    ("name", "harm"),
+    [
+        ("n3", resync),
+        ("n3", delete_the_database),
+        ("n3", damage_the_database),
+        ("n3", damage_the_log),
+        ("r1", wipe),
+        ("r1", delete_the_database),
+        ("r1", damage_the_database),
+        ("r1", change_a_row),
+    ],
+)
+def test_a_crash_at_any_step_loses_nothing(name, harm):
+    with formed(3) as cluster:
+        if name == "r1":
+            add_chain(cluster, cluster.followers()[0], "r1")  # It would leave the leader.
+        for step in itertools.count():
+            write(cluster, cluster.client(name), step)
+            has_crashed = crash_at(cluster, name, harm, step)
+            await_three_voters(cluster)
+            cluster.await_ready(name)
+            change(cluster, "n1", Compare())  # A crash may come before a changed row is noticed.
+            expected = [(key, f"note {key}") for key in range(step + 1)]
+            wait_until(lambda rows=expected: cluster.rows(name) == rows, f"the rows of step {step}")
+            cluster.assert_equal()
+            if not has_crashed:
+                break
+        assert step > 5, "the crashes must have met the steps"
+        assert "Traceback" not in cluster.log_of(name)
+
+
+def test_a_log_that_is_found_damaged_while_a_copy_is_installed_is_healed_too():
+    with formed(3) as cluster:
+        arrives = hold_copy(cluster)
+        damage.flip_a_bit_in_the_header(log_folder(cluster, "n2"))
+        arrives.set()
+        await_log(cluster, "n2", "joins as a new member")
+        await_copy(cluster)
+        await_three_voters(cluster)
+        write(cluster, cluster.client("n2"), 1)
+        cluster.assert_equal()
+
+
+def test_a_member_is_not_opened_without_its_worker_socket(monkeypatch):
+    def fail(socket):
+        socket.is_stopped = False
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    with formed(2) as cluster:
+        with monkeypatch.context() as patch:
+            patch.setattr(SimulatedWorkerSocket, "start", fail)
+            resync(cluster, "n2")
+            await_log(cluster, "n2", "the disk is full")
+        cluster.await_ready("n2")
+        write(cluster, cluster.client("n2"), 1)
+
+
+def test_a_part_that_fails_ends_the_raftnode(monkeypatch):
+    async def fail(part):
+        raise RuntimeError("can't start new thread")
+
+    with formed(3) as cluster:
+        monkeypatch.setattr(LocalDatabase, "run", fail)
+        resync(cluster, "n2")
+        assert "cannot go on: can't start new thread" in cluster.await_end("n2")
+
+
+def test_a_member_that_is_always_started_with_join_knows_that_it_has_a_copy():
+    with formed(2) as cluster:
+        join(cluster, "n3")
+        assert not cluster.status("n3")["from_copy"]
+        cluster["n3"].joins = True
+        damage_the_database(cluster, "n3")
+        await_copy(cluster, "n3")
+
+
+def test_a_replica_applies_what_came_with_its_copy_although_the_source_is_out_of_service():
+    has_copy, installs = [], Event()
+
+    def wait(path):
+        if path == cluster.database("r1") and any(cluster.data_dir("r1").glob("*/copy.taken")):
+            has_copy.append(path)
+            installs.wait()
+
+    with formed(1) as cluster:
+        cluster.add_replica("r1", follow="n1", start=False).before_io = wait
+        cluster.start("r1")
+        wait_until(lambda: has_copy, "the download")
+        write(cluster, cluster.client("n1"), 1)
+        cluster.pass_time(1)
+        cluster["n1"].free_bytes = 0
+        with pytest.raises((ClusterUnavailable, CommitUncertain)):
+            write(cluster, cluster.client("n1"), 2)
+        cluster.pass_time(5)
+        installs.set()
+        wait_until(lambda: cluster.status("r1")["applied_index"], "the copy")
+        wait_until(lambda: cluster.rows("r1") == [(1, "note 1")], "the later entry")
+        assert copies(cluster) == [1]

@@ -1,0 +1,107 @@
+"""Whole raftnodes keep their promises under faults; `python -m tests.support.simulated_nodes` runs more seeds.
+
+Each run is a process of its own, since a simulated process that is killed leaves files and tasks behind.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from raftdjango.backends.sqlite3 import watchdog
+from tests.support.node.notes import form_with_notes
+from tests.support.simulated_nodes.cluster import Cluster
+from tests.support.simulated_nodes.mistakes import MISTAKES, edited, noticed
+
+SEEDS = 8
+
+
+def simulate(seeds: int, first: int = 0, *options: str, **environment: str) -> str:
+    """What the run tells; it fails as the run does."""
+    done = subprocess.run(
+        [
+            sys.executable,
+            "-m",
+            "tests.support.simulated_nodes",
+            str(seeds),
+            "--first",
+            str(first),
+            *options,
+        ],
+        env=os.environ | environment,
+        check=False,
+        capture_output=True,
+        text=True,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def test_promises_are_kept_whatever_fails():
+    assert "writes acknowledged" in simulate(SEEDS)
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(700020, id="written by hand before all releases could compare"),
+        pytest.param(800038, id="the log was compacted beyond the copy on its way"),
+        pytest.param(900220, id="a copy was begun again and again"),
+        pytest.param(2000063, id="a power cut after a checkpoint and a restart"),
+        pytest.param(2000205, id="a copy was asked for again, and was older than the log"),
+    ],
+)
+def test_seeds_that_have_failed(seed):
+    simulate(1, seed)
+
+
+@pytest.mark.parametrize(
+    ("seeds", "first"), [(4, 0), pytest.param(1, 57, id="two clusters were not the first problem")]
+)
+def test_no_mistake_of_an_operator_mixes_sites_or_hides_lost_writes(seeds, first):
+    assert "writes of production" in simulate(seeds, first, "--accidents")
+
+
+def test_a_real_thread_keeps_the_real_clock():
+    with Cluster(1) as cluster, ThreadPoolExecutor(1) as pool:
+        began = cluster.now
+        pool.submit(lambda: watchdog.time.sleep(0.001)).result()
+        assert cluster.now == began
+        watchdog.time.sleep(60)
+        assert cluster.now == began + 60
+
+
+def test_no_raftnode_reads_the_real_clock():
+    # Otherwise a run depends on how busy the machine is. A default argument escapes the stand-in.
+    readers = set()
+
+    def note(frame, event, function):
+        if event == "c_call" and function.__module__ == "time":
+            readers.add(frame.f_globals["__name__"])
+
+    with Cluster(3) as cluster:
+        sys.setprofile(note)
+        try:
+            form_with_notes(cluster)
+        finally:
+            sys.setprofile(None)
+    assert not {name for name in readers if name.startswith(("raftdjango.", "raftcore."))}
+
+
+def test_a_seed_can_be_repeated():
+    # To the last event, whatever order sets of strings would have.
+    first, again = (simulate(1, 2, PYTHONHASHSEED=hashes) for hashes in "12")
+    assert first.splitlines()[1:] == again.splitlines()[1:]
+
+
+@pytest.mark.parametrize("mistake", MISTAKES, ids=lambda mistake: mistake.name)
+def test_a_mistake_can_be_made_in_the_code_as_it_is(mistake):
+    assert edited(mistake)
+
+
+def test_a_mistake_is_noticed():
+    assert noticed(MISTAKES[0], 0, 5)

@@ -1,0 +1,81 @@
+"""A shop's day in an archive, made without nodes."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+
+from raftdjango.applier.digests import user_tables
+from raftdjango.client.ids import machine_mark
+from raftdjango.entries import BlindInsert, Command, Operation, Restore, Table, WriteSet
+from raftdjango.entries.feed import FeedEntry
+from raftdjango.sql.quoting import quote
+from tests.raftdjango.applier.replica import sql
+from tests.support.archive.writing import ArchivedDatabase
+
+ORDER = Table("shop_order", ("id", "total"), (0,))
+LINE = Table("shop_line", ("id", "order_id"), (0,))
+SCHEMA = (
+    "CREATE TABLE shop_order (id integer PRIMARY KEY AUTOINCREMENT, total integer)",
+    "CREATE TABLE shop_line (id integer PRIMARY KEY AUTOINCREMENT,"
+    " order_id integer REFERENCES shop_order ON DELETE CASCADE)",
+)
+
+
+def at(clock: str) -> int:
+    """Return a time of the shop's day, whose time zone is UTC."""
+    return round(datetime.fromisoformat(f"2025-06-02 {clock}+00:00").timestamp() * 1000)
+
+
+def contents(connection: sqlite3.Connection) -> dict[str, list[Any]]:
+    return {
+        name: connection.execute(f"SELECT * FROM {quote(name)} ORDER BY 1").fetchall()
+        for name in user_tables(connection)
+    }
+
+
+def contents_of(path: Path) -> dict[str, list[Any]]:
+    with closing(sqlite3.connect(path)) as connection:
+        return contents(connection)
+
+
+class Shop(ArchivedDatabase):
+    """Begins at 9:00, and remembers its rows as of each write."""
+
+    def __init__(self, folder: Path, **options: Any) -> None:
+        folder.mkdir(exist_ok=True)
+        self.folder = folder / "archive"
+        super().__init__(self.folder, folder / "source", **{"time_ms": at("09:00"), **options})
+        self.states: dict[int, dict[str, list[Any]]] = {}
+        self.write(*map(sql, SCHEMA))
+
+    def command(self, *operations: Operation, machine: str = "n1", **options: Any) -> Command:
+        proposal_id = (self.last.index + 1).to_bytes(8, "big") + machine_mark(machine) + bytes(12)
+        write_set = WriteSet(self.applier.state.schema_version, operations, **options)
+        return Command(proposal_id, self.last.cluster_ms + 10_000, write_set)
+
+    def write(self, *operations: Operation, clock: str = "", **options: Any) -> int:
+        """Apply a transaction, and return its index."""
+        command = self.command(*operations, **options)
+        return self.remember(self.apply(command, time_ms=at(clock) if clock else None))
+
+    def remember(self, entry: FeedEntry) -> int:
+        self.states[entry.index] = contents(self.connection)
+        return entry.index
+
+    def order(self, count: int = 1, **options: Any) -> int:
+        return self.write(*[BlindInsert(ORDER, (1,), (10,), without_key=True)] * count, **options)
+
+    def restore(self, *script: str) -> int:
+        """Replace the database by one that these statements make."""
+        path = self.folder.with_name("restored")
+        with closing(sqlite3.connect(path)) as connection:
+            connection.executescript(";".join(script))
+        self.applier.find_file = lambda digest: path
+        index = self.remember(self.apply(Restore(bytes(32))))
+        self.flush()
+        self.base()
+        return index

@@ -1,0 +1,72 @@
+"""`raftctl history` speaks of files, tasks and keys, and not of raftdjango's bookkeeping."""
+
+from __future__ import annotations
+
+import re
+
+from raftdjango.storage.tables import SCHEMA
+from tests.raftdjango.applier.replica import sql
+from tests.raftdjango.ops.archives import Shop
+from tests.raftdjango.ops.test_as_of import counts, history, raftctl, shop  # noqa: F401
+
+
+def lines(*arguments: str) -> list[str]:
+    """Return what the command prints after its first line, without times and machines."""
+    text = raftctl("history", "--since", "2025-06-02 10:00", *arguments)
+    text = re.sub(r"\d+ +(2025-06-02 )?[\d:.]{12} +n1", "", text)
+    return [" ".join(line.split()) for line in text.splitlines()[1:] if line]
+
+
+def upload(name: str, bucket: str = "default") -> list:
+    return [
+        sql(f"INSERT INTO raft_file_piece VALUES ('{name}', 0, x'00')"),
+        sql(f"INSERT INTO raft_file VALUES ('{bucket}', '{name}', '{name}', 1, '', 0, 0)"),
+    ]
+
+
+def test_a_file_is_told_by_its_name_and_clearing_is_no_deletion(shop: Shop) -> None:  # noqa: F811
+    shop.write(*map(sql, SCHEMA), clock="10:00")
+    shop.write(*upload("cv.pdf"), *upload("a\x1b", "private"), clock="10:01")
+    shop.write(*(each for n in range(12) for each in upload(f"{n:02}")), clock="10:02")
+    deletion = shop.write(sql("DELETE FROM raft_file WHERE name = 'cv.pdf'"), clock="10:03")
+    clearing = shop.write(sql("DELETE FROM raft_file_piece"), clock="11:04")
+    shop.flush()
+
+    assert lines()[:-2] == [
+        "index time machine what inserted updated deleted",
+        *["file a\\x1b (bucket private) 1", "file cv.pdf 1"],
+        *[f"file {n:02} 1" for n in range(10)],
+        *["more files 2", "file cv.pdf 1"],
+        "2 did only raftdjango's bookkeeping, for uploads, tasks or locks.",
+        f"The most rows were deleted or overwritten at index {deletion}.",
+        "To bring back the deleted rows, and keep all later writes:",
+        f"manage.py raftctl restore --as-of {deletion - 1} --missing-rows raft_file",
+    ]
+    found = history()
+    assert counts(found)[clearing] == {"raft_file_piece": (0, 0, 14, "")}
+    assert counts(found)[deletion] == {"raft_file": (0, 0, 1, "")}
+    assert [(each["name"], each["deleted"]) for each in found["changes"][-2]["named"]] == [
+        ("cv.pdf", 1)
+    ]
+
+
+def test_sent_tasks_and_released_locks_are_not_to_be_brought_back(shop: Shop) -> None:  # noqa: F811
+    shop.write(
+        sql("CREATE TABLE raft_outbox (id integer PRIMARY KEY, task text)"),
+        sql("CREATE TABLE raft_lock_place (id integer PRIMARY KEY)"),
+        sql("CREATE TABLE raft_shard_key (key text PRIMARY KEY, database text)"),
+    )
+    shop.write(sql("INSERT INTO raft_shard_key VALUES ('acme', 'shard_1')"), clock="10:00")
+    shop.write(
+        sql("INSERT INTO raft_outbox VALUES (1, 'shop.mail'), (2, 'shop.mail')"), clock="10:01"
+    )
+    shop.write(sql("DELETE FROM raft_outbox"), clock="10:02")
+    shop.write(sql("INSERT INTO raft_lock_place VALUES (1)"), clock="10:03")
+    shop.write(sql("DELETE FROM raft_lock_place"), clock="10:04")
+    shop.flush()
+
+    assert lines("--limit", "2")[1:] == [
+        *["shard key acme in shard_1 1", "task shop.mail 2"],
+        "3 did only raftdjango's bookkeeping, for uploads, tasks or locks.",
+    ]
+    assert lines("--table", "raft_outbox")[1:3] == ["raft_outbox 2", "raft_outbox 2"]

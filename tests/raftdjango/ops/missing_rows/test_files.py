@@ -1,0 +1,149 @@
+"""`restore --missing-rows` brings uploaded files back whole, and names those that are another's."""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+import pytest
+from django.core.files.base import ContentFile
+from django.core.files.storage import default_storage as storage
+
+from raftdjango.files.progress import no_progress
+from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.missing_rows import writing
+from raftdjango.ops.missing_rows.writing import RowWriter
+from raftdjango.storage import bucket, tables
+from raftdjango.storage.backend import bucket_of
+from tests.raftdjango.ops.missing_rows.test_plan import Backup, m, pytestmark, sql  # noqa: F401
+
+LARGE = bytes(range(256)) * 40
+THEN_S = 1_700_000_000
+
+
+@pytest.fixture(autouse=True)
+def clock(settings, monkeypatch) -> Any:
+    """The storage's clock, which stands before the time of each backup."""
+    monkeypatch.setattr(bucket, "PIECE_BYTES", 1000)
+    config = {"BACKEND": "raftdjango.storage.ReplicatedStorage", "OPTIONS": {"database": "default"}}
+    settings.STORAGES = {**settings.STORAGES, "default": config}
+    times = [THEN_S - 10]
+    for module in (bucket, tables):
+        monkeypatch.setattr(module, "now", lambda: times[-1])
+    yield times
+    sql(*(f"DROP TABLE IF EXISTS raft_file{each}" for each in ("", "_piece", "_unused")))
+
+
+@pytest.fixture
+def then(tmp_path, clock) -> Any:
+    def make() -> Backup:
+        made = Backup(tmp_path)
+        os.utime(tmp_path / "backup", (THEN_S, THEN_S))
+        clock.append(THEN_S + 10)
+        return made
+
+    return make
+
+
+def clear(clock: list[int]) -> None:
+    clock.append(clock[-1] + 2 * tables.UNUSED_S)
+    while bucket_of(storage).tables.clear_some():
+        pass
+
+
+def scan(m: Any, name: str, content: bytes = b"x") -> Any:  # noqa: F811
+    return m.Scan.objects.create(file=ContentFile(content, name))
+
+
+def test_the_preview_names_each_row_whose_file_is_another_now(m, then) -> None:  # noqa: F811
+    rows = [scan(m, name) for name in ("taken", "anew", "gone", "kept", "shared")]
+    stays = m.Scan.objects.create(file="shared")
+    m.Scan.objects.create()
+    earlier = then()
+    m.Scan.objects.exclude(pk=stays.pk).delete()
+    for name in ("taken", "anew", "gone"):
+        storage.delete(name)
+    other = scan(m, "taken", b"of somebody else")
+    m.Scan.objects.create(file="shared")
+    storage.save("anew", ContentFile(b"of a row in another database"))
+
+    earlier.restore("store.Scan")
+
+    taken, anew, gone = earlier.notes.splitlines()
+    assert taken.startswith(
+        f"store_scan {rows[0].pk} will show the file taken, which is now that of store_scan "
+        f"{other.pk}."
+    )
+    assert anew.startswith(f"store_scan {rows[1].pk} will show the file anew, which was saved anew")
+    assert "are gone: gone. " in gone
+    assert "raftctl history --database default --since 2023-11-14T" in gone
+
+
+def test_a_taken_name_is_noticed_in_any_storage(m, then, settings) -> None:  # noqa: F811
+    config = {"BACKEND": "django.core.files.storage.InMemoryStorage"}
+    settings.STORAGES = {**settings.STORAGES, "default": config}
+    first = scan(m, "cv.pdf")
+    earlier = then()
+    first.file.delete()
+    first.delete()
+    scan(m, "cv.pdf")
+    earlier.restore("store.Scan")
+    assert "will show the file cv.pdf, which is now that of" in earlier.notes
+
+
+@pytest.mark.parametrize("is_cleared", [False, True])
+@pytest.mark.parametrize(
+    "named", [["raft_file"], ["raft_file", "raft_file_piece", "raft_file_unused"]]
+)
+def test_files_come_back_with_their_pieces_and_no_others(then, clock, named, is_cleared) -> None:
+    for name, content in {"a/large": LARGE, "empty": b"", "taken": b"old", "before": b"x"}.items():
+        storage.save(name, ContentFile(content))
+    storage.delete("before")
+    earlier = then()
+    for name in ("a/large", "empty", "taken"):
+        storage.delete(name)
+    storage.save("taken", ContentFile(b"new"))
+    if is_cleared:
+        clear(clock)
+
+    earlier.restore(*named)
+
+    clear(clock)
+    assert [storage.open(name).read() for name in ("a/large", "empty", "taken")] == [
+        *(LARGE, b"", b"new")
+    ]
+    assert sql("SELECT total(length(data)) FROM raft_file_piece") == [(len(LARGE) + 3,)]
+    back, taken = earlier.notes.splitlines()
+    assert back == "These files come back: a/large, empty."
+    assert taken.startswith("Other files have these names now, and stay: taken. ")
+    storage.save("moved", storage.open("taken"))
+    storage.delete("taken")
+    earlier.restore(*named)
+    assert storage.open("taken").read() == b"old"
+
+
+def test_a_file_of_many_transactions_appears_whole(then, clock, monkeypatch) -> None:
+    monkeypatch.setattr(writing, "BATCH_BYTES_MAX", 3000)
+    storage.save("large", ContentFile(LARGE))
+    earlier = then()
+    storage.delete("large")
+    clear(clock)
+    seen = []
+    with earlier.plan("raft_file", "raft_file_piece") as plan:
+        RowWriter("default", plan).write(lambda *_: seen.append(storage.exists("large")))
+    assert len(seen) > 3
+    assert seen.index(True) == len(seen) - 1
+    assert storage.open("large").read() == LARGE
+
+
+def test_a_file_whose_pieces_are_cleared_after_the_preview_needs_a_second_run(then, clock) -> None:
+    storage.save("large", ContentFile(LARGE))
+    earlier = then()
+    storage.delete("large")
+    with earlier.plan("raft_file", "raft_file_piece") as plan:
+        clear(clock)
+        with pytest.raises(CommandRefused, match=r"file large were cleared.*Run the command again"):
+            RowWriter("default", plan).write(no_progress)
+    assert not storage.exists("large")
+    earlier.restore("raft_file")
+    assert storage.open("large").read() == LARGE

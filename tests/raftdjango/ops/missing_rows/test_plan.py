@@ -1,0 +1,362 @@
+"""`restore --missing-rows` brings back what a deletion took, and says what it leaves."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from django.apps import apps
+from django.db import connection
+from django.test import modify_settings
+
+from raftdjango.files.progress import no_progress
+from raftdjango.ops.backup import back_up
+from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.missing_rows import writing
+from raftdjango.ops.missing_rows.plan import Plan
+from raftdjango.ops.missing_rows.scratch import planned
+from raftdjango.ops.missing_rows.writing import RowWriter, Written
+from raftdjango.sql.schema import database_path
+
+APPS = ["tests.raftdjango.ops.store"]
+pytestmark = pytest.mark.django_db(
+    transaction=True, available_apps=["django.contrib.contenttypes", "raftdjango", *APPS]
+)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def m(django_db_setup: None, django_db_blocker: Any) -> Iterator[Any]:
+    """The models of the store, which has its tables while this module runs."""
+    with modify_settings(INSTALLED_APPS={"append": APPS}), django_db_blocker.unblock():
+        models = list(apps.get_app_config("store").get_models())
+        with connection.schema_editor() as editor:
+            for model in models:
+                editor.create_model(model)
+        yield SimpleNamespace(**{model.__name__: model for model in models})
+        with connection.schema_editor() as editor:
+            for model in models:
+                editor.delete_model(model)
+
+
+def sql(*statements: str) -> list[Any]:
+    with connection.cursor() as cursor:
+        return [cursor.execute(each).fetchall() for each in statements][-1]
+
+
+def dump() -> dict[str, list[Any]]:
+    tables = [name for name in connection.introspection.table_names() if name.startswith("store_")]
+    return {name: sql(f"SELECT * FROM {name} ORDER BY 1") for name in tables}
+
+
+class Backup:
+    """The database as it was when this object was made."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder, self.rows = folder, dump()
+        self.migrations: list[str] = []
+        back_up(Path(database_path(connection.connection)), folder / "backup", no_progress)
+
+    @contextmanager
+    def plan(self, *tables: str, trust_migrations: bool = False) -> Iterator[Plan]:
+        (self.folder / "now.sqlite3").unlink(missing_ok=True)
+        with planned(
+            connection,
+            self.folder / "backup",
+            tables,
+            self.folder,
+            confirm_migrations=self.migrations.extend,
+            trust_migrations=trust_migrations,
+            progress=no_progress,
+        ) as plan:
+            self.counts = {each.name: each[1:] for each in plan.tables}
+            self.notes, self.conflicts = "\n".join(plan.notes), plan.conflicts
+            yield plan
+
+    def restore(self, *tables: str, **options: bool) -> Written:
+        with self.plan(*tables, **options) as plan:
+            return RowWriter("default", plan).write(no_progress)
+
+
+@pytest.fixture
+def backup(tmp_path: Path) -> Callable[[], Backup]:
+    return lambda: Backup(tmp_path)
+
+
+def test_a_deletion_is_undone_along_every_kind_of_link_and_later_writes_stay(m, backup) -> None:
+    customer, label = m.Customer.objects.create(), m.Label.objects.create()
+    m.Address.objects.create(customer=customer)
+    gift = m.Gift.objects.create(number="gift", wish="joy", customer=customer)
+    order = m.Order.objects.create(number="plain", customer=customer, replaces=gift)
+    for each in (gift, order):
+        each.labels.add(label)
+        m.Parcel.objects.create(line=m.Line.objects.create(order=each))
+        m.Ticket.objects.create(order=each)
+    for each in (customer, gift, order):
+        each.remarks.create()
+    then = backup()
+    m.Customer.objects.all().delete()
+    assert not m.Remark.objects.exists()
+    later = m.Order.objects.create(number="later")
+
+    written = then.restore("store.Gift")  # Its parents are gone too, and bring their children.
+
+    assert then.counts["store_order"] == (2, 0, 0)
+    assert then.counts["store_ticket"] == (0, 2, 0)
+    assert (written.rows, written.relinked, len(written.indexes)) == (14, 2, 1)
+    assert (then.notes, then.conflicts) == ("", [])
+    assert later.delete()[0] == 1
+    assert dump() == then.rows
+
+
+def test_what_was_deleted_or_changed_on_purpose_stays_so_and_is_named(m, backup) -> None:
+    label, coupon = m.Label.objects.create(), m.Coupon.objects.create()
+    lost = m.Order.objects.create(number="lost", coupon=coupon)
+    kept = m.Order.objects.create(number="kept")
+    lost.labels.add(label)
+    for order in (lost, kept):
+        m.Line.objects.create(order=order)
+    moved, closed = (m.Ticket.objects.create(order=lost) for _ in range(2))
+    m.Visit.objects.create(order=lost)
+    then = backup()
+    for each in (lost, label, coupon, closed, kept.line_set.all()):
+        each.delete()
+    m.Ticket.objects.update(order=kept)
+    m.Order.objects.update(total=5)
+
+    then.restore("STORE_ORDER")
+
+    assert sql("SELECT number, total, coupon_id FROM store_order ORDER BY id") == [
+        ("lost", 0, None),
+        ("kept", 5, None),
+    ]
+    assert [line.order.number for line in m.Line.objects.all()] == ["lost"]
+    assert list(m.Ticket.objects.values_list("pk", "order")) == [(moved.pk, kept.pk)]
+    assert not m.Label.objects.exists()
+    assert not m.Coupon.objects.exists()
+    assert not then.conflicts
+    for note in [
+        "store_line: other rows are gone too",
+        "store_order_labels: pairs are left out",
+        "store_order: rows were changed since",
+        "store_order: rows get NULL in coupon_id",
+        "store_ticket: rows that referred to these rows of store_order keep",
+        "store_visit: rows that referred to these rows of store_order keep",
+    ]:
+        assert note in then.notes
+    assert then.restore("store.Line").rows == 1
+
+
+def test_a_row_whose_unique_value_is_taken_is_left_out_with_all_that_needs_it(m, backup) -> None:
+    taken = m.Gift.objects.create(number="taken")
+    m.Line.objects.create(order=taken)
+    m.Ticket.objects.create(order=taken)
+    m.Order.objects.create(number="follows", replaces=taken)
+    m.Order.objects.create(number="free")
+    then = backup()
+    m.Order.objects.all().delete()
+    newer = m.Order.objects.create(number="taken")
+
+    assert then.restore("store.Order").rows == 1
+
+    assert then.conflicts == [
+        f"store_order {taken.pk}: UNIQUE constraint failed: store_order.number"
+    ]
+    assert then.counts == {
+        "store_order": (1, 0, 2),
+        "store_gift": (0, 0, 1),
+        "store_line": (0, 0, 1),
+    }
+    newer.delete()
+    then.restore("store.Order")
+    assert dump() == then.rows
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        "INSERT INTO store_order (number, total, text) VALUES ('one', 0, '')",
+        "DELETE FROM store_customer",
+        "CREATE TABLE meanwhile (id integer PRIMARY KEY)",
+    ],
+)
+def test_a_write_that_gets_in_the_way_after_the_preview_wins(m, backup, write: str) -> None:
+    order = m.Order.objects.create(number="one", customer=m.Customer.objects.create())
+    m.Line.objects.create(order=order)
+    then = backup()
+    order.delete()
+    with then.plan("store.Order") as plan:
+        sql(write)
+        before = dump()
+        with pytest.raises(CommandRefused, match=r"Nothing was changed.*Run the command again"):
+            RowWriter("default", plan).write(no_progress)
+    sql("DROP TABLE IF EXISTS meanwhile")
+    assert dump() == before
+
+
+def test_a_row_is_not_given_to_a_stranger_who_has_its_parent_s_key(m, backup) -> None:
+    sql("DELETE FROM sqlite_sequence WHERE name = 'store_order'")
+    for name in "ab":
+        m.Line.objects.create(order=m.Order.objects.create(number=name))
+    then = backup()
+    m.Order.objects.all().delete()
+    sql("DELETE FROM sqlite_sequence WHERE name = 'store_order'")  # As `flush` does.
+    m.Order.objects.create(number="stranger")
+    then.restore("store.Line")
+    assert [line.order.number for line in m.Line.objects.all()] == ["b"]
+    assert "its key in store_order may belong to another row" in then.conflicts[0]
+
+
+def test_keys_that_have_caught_up_after_a_flush_are_not_trusted_either(m, backup) -> None:
+    def flush() -> None:
+        m.Order.objects.all().delete()
+        sql("DELETE FROM sqlite_sequence WHERE name IN ('store_order', 'store_line')")
+
+    flush()
+    m.Line.objects.create(order=m.Order.objects.create(number="lost"))
+    then = backup()
+    flush()
+    m.Order.objects.create(number="stranger")
+    assert then.restore("store.Line").rows == 0
+    assert "its key in store_order may belong to another row" in then.conflicts[0]
+
+
+def test_a_link_that_is_set_after_the_preview_stays(m, backup) -> None:
+    lost, kept = (m.Order.objects.create(number=name) for name in "ab")
+    m.Ticket.objects.create(order=lost)
+    then = backup()
+    lost.delete()
+    with then.plan("store.Order") as plan:
+        m.Ticket.objects.update(order=kept)
+        assert RowWriter("default", plan).write(no_progress).relinked == 0
+    assert m.Ticket.objects.get().order == kept
+
+
+def test_many_rows_come_in_whole_families_so_that_a_second_run_finishes(
+    m, backup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(writing, "BATCH_BYTES_MAX", 3000)
+    orders = m.Order.objects.bulk_create(m.Order(number=str(n), text="x" * 300) for n in range(20))
+    m.Order.objects.filter(number="2").update(replaces=orders[3])
+    m.Line.objects.bulk_create(m.Line(order=order) for order in orders * 2 + orders[-1:] * 60)
+    m.Ticket.objects.bulk_create(m.Ticket(order=order) for order in orders)
+    then = backup()
+    m.Order.objects.all().delete()
+
+    def interrupt(done: int, total: int) -> None:
+        raise KeyboardInterrupt
+
+    with then.plan("store.Order") as plan, pytest.raises(CommandRefused, match="of 120 rows"):
+        RowWriter("default", plan).write(interrupt)
+    assert 0 < m.Order.objects.count() < 20
+    assert len(then.restore("store.Order").indexes) > 3
+    assert dump() == then.rows
+
+
+def test_triggers_fire_but_do_not_count_a_line_twice(m, backup) -> None:
+    sql(
+        "CREATE TRIGGER adds AFTER INSERT ON store_line BEGIN UPDATE store_order"
+        " SET total = total + NEW.amount WHERE id = NEW.order_id; END"
+    )
+    try:
+        m.Line.objects.create(order=m.Order.objects.create(number="one"), amount=7)
+        then = backup()
+        m.Order.objects.all().delete()
+        assert then.restore("store.Order").altered == 0
+    finally:
+        sql("DROP TRIGGER adds")
+    assert "These triggers fire as for any other write: adds." in then.notes
+    assert m.Order.objects.get().total == 7
+
+
+def test_tables_without_models_get_their_exact_values_back(backup) -> None:
+    sql(
+        'CREATE TABLE "odd %s {x}" (a text COLLATE NOCASE, b integer, "c%" any, d datetime,'
+        " twice AS (b * 2), PRIMARY KEY (a, b)) WITHOUT ROWID",
+        "CREATE TABLE child (id integer PRIMARY KEY, a text, b integer,"
+        ' FOREIGN KEY (a, b) REFERENCES "odd %s {x}" ON DELETE CASCADE)',
+        """INSERT INTO "odd %s {x}" VALUES ('k', 1, CAST(x'ff' AS TEXT), 'no date'),"""
+        " ('k', 2, x'00', 1.5)",
+        "INSERT INTO child VALUES (1, 'K', 1)",
+    )
+    query = 'SELECT a, twice, typeof("c%"), hex("c%"), quote(d) FROM "odd %s {x}"'
+    try:
+        rows, then = sql(query), backup()
+        sql('DELETE FROM "odd %s {x}"', "ALTER TABLE child ADD COLUMN fresh DEFAULT 3")
+        then.restore("odd %s {x}")
+        assert sql(query) == rows
+        assert sql("SELECT * FROM child") == [(1, "K", 1, 3)]
+        assert "child: the new columns fresh get their default" in then.notes
+        sql("DELETE FROM child", 'ALTER TABLE child RENAME COLUMN b TO "other"')
+        with pytest.raises(CommandRefused, match="has lost the columns b and gained other, fresh"):
+            then.restore("child")
+        for name in ("store.Nothing", "raftdjango_state", ""):
+            with pytest.raises(CommandRefused, match="neither a model nor an ordinary table"):
+                then.restore(name)
+    finally:
+        sql("DROP TABLE child", 'DROP TABLE "odd %s {x}"')
+
+
+def test_foreign_keys_that_are_not_deferred_take_the_rows_in_any_order(backup) -> None:
+    sql(
+        "CREATE TABLE boss (id integer PRIMARY KEY, boss integer REFERENCES boss)",
+        "CREATE TABLE desk (id integer PRIMARY KEY, boss integer REFERENCES boss)",
+        "INSERT INTO boss VALUES (2, NULL), (1, 2)",
+        "INSERT INTO desk VALUES (1, 1)",
+    )
+    try:
+        then = backup()
+        sql("DELETE FROM desk", "DELETE FROM boss")
+        assert then.restore("desk").rows == 3
+        assert sql("SELECT * FROM boss ORDER BY id") == [(1, 2), (2, None)]
+        assert sql("PRAGMA defer_foreign_keys") == [(0,)]
+    finally:
+        sql("DROP TABLE desk", "DROP TABLE boss")
+
+
+def test_a_link_that_no_longer_fits_stays_null_and_is_named(m, backup) -> None:
+    order = m.Order.objects.create(number="lost")
+    m.Ticket.objects.bulk_create([m.Ticket(order=order) for _ in range(2)])
+    then = backup()
+    order.delete()
+    sql("CREATE UNIQUE INDEX one_each ON store_ticket (order_id)")
+    try:
+        written = then.restore("store.Order")
+    finally:
+        sql("DROP INDEX one_each")
+    assert (written.rows, written.relinked) == (1, 1)
+    assert then.counts["store_ticket"] == (0, 1, 0)
+    assert "store_ticket: rows keep NULL in order_id, since a constraint" in then.notes
+    assert m.Ticket.objects.filter(order=None).count() == 1
+
+
+def test_a_trigger_that_changes_a_row_of_an_earlier_transaction_is_undone_too(
+    m, backup, monkeypatch
+) -> None:
+    monkeypatch.setattr(writing, "BATCH_BYTES_MAX", 500)
+    sql(
+        "CREATE TRIGGER adds AFTER INSERT ON store_line BEGIN"
+        " UPDATE store_order SET total = total + NEW.amount WHERE id = NEW.order_id; END"
+    )
+    try:
+        order = m.Order.objects.create(number="large")
+        m.Line.objects.bulk_create([m.Line(order=order) for _ in range(12)])
+        then = backup()
+        order.delete()
+        written = then.restore("store.Order")
+    finally:
+        sql("DROP TRIGGER adds")
+    assert len(written.indexes) > 1
+    assert dump() == then.rows
+
+
+def test_a_few_rows_need_no_room_for_a_whole_restore(m, backup, monkeypatch) -> None:
+    m.Order.objects.create(number="lost")
+    then = backup()
+    m.Order.objects.all().delete()
+    free = 2 * (then.folder / "backup").stat().st_size
+    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=free, total=1 << 40))
+    assert then.restore("store.Order").rows == 1

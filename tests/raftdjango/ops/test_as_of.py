@@ -1,0 +1,405 @@
+"""`raftctl history` and `backup --as-of` on a machine that has only the archive."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing
+from io import StringIO
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+
+import pytest
+from django.core.management import CommandError, call_command
+
+from raftdjango.archive import ArchiveError, open_archive
+from raftdjango.entries import BlindDelete, BlindInsert, BlindUpdate, ChangeWhere, Subscribe
+from raftdjango.files.progress import no_progress
+from raftdjango.node.limits import LOG_KEPT_BYTES
+from raftdjango.ops import as_of, rehearsal, sites, timelines, undo
+from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.restore_preview import preview
+from raftdjango.ops.verbs import backups, restoring
+from raftdjango.ops.verbs.operation import Dialog
+from raftdjango.sql.integrity import find_damage
+from tests.raftdjango.applier.replica import sql
+from tests.raftdjango.ops.archives import LINE, ORDER, SCHEMA, Shop, at, contents_of
+from tests.support.harness.damage import overwrite_page, root_page
+
+
+@pytest.fixture
+def shop(tmp_path: Path, settings) -> Iterator[Shop]:
+    with closing(Shop(tmp_path)) as shop:
+        settings.TIME_ZONE = "UTC"
+        settings.RAFTDJANGO = {
+            "ARCHIVE": shop.folder,
+            "DATA_DIR": tmp_path / "raft",
+            "NODES": {"n1": "http://127.0.0.1:1", "n2": "http://127.0.0.1:2"},
+        }
+        yield shop
+
+
+@pytest.fixture
+def on_a_node(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    """This machine has the shop's database, and its raftnode is down."""
+    use_database(shop.folder.with_name("source"), monkeypatch)
+
+
+def keep_way_back(restored_bytes: int = 0) -> undo.WayBack:
+    check = undo.DatabaseCheck("default")
+    return undo.keep_way_back("default", restored_bytes, check, no_progress, no_progress)
+
+
+def use_database(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in (as_of, sites, timelines, undo):
+        monkeypatch.setattr(module, "database_path", lambda alias: path)
+
+
+def raftctl(*arguments: object) -> str:
+    out = StringIO()
+    call_command("raftctl", *map(str, arguments), stdout=out)
+    return out.getvalue()
+
+
+def history(*arguments: str) -> dict[str, Any]:
+    return json.loads(raftctl("history", "--since", "2025-06-02", "--json", *arguments))
+
+
+def counts(found: dict[str, Any]) -> dict[int, dict[str, tuple[Any, ...]]]:
+    return {
+        change["index"]: {name: tuple(each.values()) for name, each in change["tables"].items()}
+        for change in found["changes"]
+    }
+
+
+def damage(shop: Shop, piece: Any) -> None:
+    path = shop.folder / piece.name
+    path.write_bytes(path.read_bytes()[:-1] + b"?")
+
+
+def test_history_finds_the_deletion_among_other_writes_and_says_how_to_go_back(shop: Shop) -> None:
+    shop.order(3660, clock="12:00")
+    shop.write(sql("INSERT INTO shop_line (order_id) SELECT id FROM shop_order LIMIT 200"))
+    for n in range(6):
+        shop.write(BlindUpdate(ORDER, ((1,),), ((1, n),)), clock=f"14:02:{n}0")
+    bad = shop.write(sql("DELETE FROM shop_order"), clock="14:03:00.250", machine="n2")
+    shop.order(clock="14:04")
+    shop.order(clock="14:30")
+    shop.flush()
+
+    assert raftctl("history", "2025-06-02 14:02", "--limit", 2).splitlines() == [
+        "From 2025-06-02 13:57:00+00:00 to 2025-06-02 14:07:00+00:00: 8 transactions.",
+        "",
+        "index  time          machine  table       inserted  updated  deleted",
+        "   11  14:02:50.000  n1       shop_order                  1",
+        "   12  14:03:00.250  n2       shop_line                          200",
+        "                              shop_order                       3,660",
+        "",
+        "6 smaller ones are left out. To see them, narrow the time, name a --table, or raise --limit.",
+        "The most rows were deleted or overwritten at index 12.",
+        "To bring back the deleted rows, and keep all later writes:",
+        "    manage.py raftctl restore --as-of 11 --missing-rows shop_order",
+        "To put the whole database back to just before it:",
+        "    manage.py raftctl restore --as-of 11",
+    ]
+    assert list(counts(history("--table", "shop_line", "--since", str(bad)))) == [bad]
+    with pytest.raises(CommandError, match="no table or model shop_oder"):
+        history("--table", "shop_oder")
+
+
+@pytest.mark.parametrize("is_watched", [False, True])
+def test_history_counts_what_really_happened(shop: Shop, is_watched: bool) -> None:
+    if is_watched:  # The applier then has triggers of its own beside those that count.
+        shop.apply(Subscribe("shop_order", ""), Subscribe("shop_line", "a task"))
+    expected: dict[int, Any] = {
+        3: {"shop_line": (0, 0, 0, "created"), "shop_order": (0, 0, 0, "created")}
+    }
+
+    def write(*operations: Any, **tables: tuple[Any, ...]) -> None:
+        shop.last = shop.apply(None, time_ms=shop.last.time_ms + 5000)
+        index = shop.write(*operations, foreign_keys_off=len(operations) > 2)
+        if tables:
+            expected[index] = {name: (*each, "")[:4] for name, each in tables.items()}
+
+    expected[shop.order(10)] = {"shop_order": (10, 0, 0, "")}
+    line = BlindInsert(LINE, (1,), (1,), without_key=True)
+    write(line, line, shop_line=(2, 0, 0))
+    write(line, BlindInsert(LINE, (1,), (99,), without_key=True))  # It is rolled back.
+    write(ChangeWhere(ORDER, (1,), 'SET "total" = 1 WHERE "id" > 6', ()), shop_order=(0, 4, 0))
+    write(ChangeWhere(LINE, (), 'WHERE "id" = 2', ()), shop_line=(0, 0, 1))
+    write(BlindDelete(ORDER, ((1,), (77,))), shop_order=(0, 0, 1), shop_line=(0, 0, 1))
+    write(sql("REPLACE INTO shop_order VALUES (2, 0), (20, 0)"), shop_order=(2, 0, 1))
+    write(sql("CREATE VIRTUAL TABLE words USING fts5(text)"), words=(0, 0, 0, "created"))
+    write(sql("INSERT INTO words VALUES ('a'), ('b')"), words=(2, 0, 0))
+    write(
+        sql("CREATE TABLE new__order (id integer PRIMARY KEY, total integer, paid integer)"),
+        sql("INSERT INTO new__order SELECT *, 0 FROM shop_order WHERE id > 3"),
+        sql("DROP TABLE shop_order"),
+        sql("ALTER TABLE new__order RENAME TO shop_order"),
+        shop_order=(0, 0, 2, "altered"),
+    )
+    write(sql("UPDATE shop_order SET paid = 1"), shop_order=(0, 8, 0))
+    write(sql("DROP TABLE words"), words=(0, 0, 2, "dropped"))
+    restored = shop.restore(*SCHEMA, "INSERT INTO shop_line VALUES (1, NULL)")
+    expected[restored] = {"shop_order": (0, 0, 8, "altered"), "shop_line": (1, 0, 0, "")}
+    write(BlindDelete(LINE, ((1,),)), shop_line=(0, 0, 1))
+    again = shop.command(sql("INSERT INTO shop_order VALUES (1, 1)"))
+    expected[shop.apply(again, again).index - 1] = {"shop_order": (1, 0, 0, "")}
+    shop.apply(shop.command(sql("DELETE FROM shop_order")), rejection="too slow")
+    shop.flush()
+
+    found = history()
+    assert not found["problems"]
+    assert counts(found) == expected
+
+
+def test_history_shows_deletions_in_a_loop_as_one(shop: Shop) -> None:
+    shop.order(150, clock="10:00")
+    first = shop.last.index + 1
+    for key in range(1, 151):
+        shop.write(BlindDelete(ORDER, ((key,),)), machine="n2")
+        shop.write(BlindUpdate(ORDER, ((150,),), ((1, key),)), machine="gone")
+    shop.flush()
+    (change,) = history("--limit", "1")["changes"]
+    assert (change["index"], change["transactions"], change["machine"]) == (first, 150, "n2")
+    assert change["tables"]["shop_order"]["deleted"] == 150
+
+
+def test_a_backup_says_how_it_understood_the_time(shop: Shop, tmp_path: Path, settings) -> None:
+    before = shop.order(clock="12:02:58.500")
+    last = shop.write(sql("DELETE FROM shop_order"), clock="12:03")
+    shop.flush()
+    moved, target = shutil.copytree(shop.folder, tmp_path / "moved"), tmp_path / "then"
+    settings.TIME_ZONE, settings.RAFTDJANGO = "Europe/Berlin", {"DATA_DIR": tmp_path / "none"}
+    backup = ["backup", target, "--archive", moved, "--as-of"]
+
+    assert raftctl(*backup, "2025-06-02 14:02:59").splitlines()[0] == (
+        '"2025-06-02 14:02:59" is 2025-06-02 14:02:59+02:00. The last entry up to then is log '
+        f"index {before}, of 2025-06-02 14:02:58.500+02:00."
+    )
+    assert contents_of(target) == shop.states[before]
+    for text in ("now", "latest", last):
+        assert "The archive ends there." in raftctl(*backup, text)
+        assert contents_of(target) == shop.states[last]
+    assert json.loads(raftctl(*backup, before, "--json"))["as_of"]["index"] == before
+    for text, why in [("2025-06-01", "begins after"), (99, "ends before"), ("soon", "not underst")]:
+        with pytest.raises(CommandError, match=why):
+            raftctl(*backup, text)
+    with pytest.raises(CommandError, match="has no archive"):
+        raftctl("backup", target, "--as-of", "now")
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ["restore"],
+        ["restore", "file", "--as-of", "now"],
+        ["restore", "--missing-rows", "shop_order", "file"],
+        ["restore", "--as-of", "now", "--storage", "backups"],
+        ["restore", "--as-of", "now", "--skip-conflicts"],
+        ["backup", "file", "--archive", "folder"],
+        ["backup", "file", "--as-of", ""],
+    ],
+)
+def test_options_that_do_not_go_together_are_refused(arguments: list[str]) -> None:
+    with pytest.raises(CommandError) as refusal:
+        raftctl(*arguments)
+    assert refusal.value.returncode == 2
+
+
+def test_a_damaged_piece_is_named_with_the_last_moment_before_it(
+    shop: Shop, tmp_path: Path
+) -> None:
+    sound = shop.order(clock="10:00")
+    shop.flush()
+    lost = shop.order(clock="11:00")
+    (piece,) = shop.flush()
+    shop.base()
+    later = shop.order(clock="12:00")
+    shop.order(clock="13:00")
+    shop.flush()
+    shop.apply(None)
+    damage(shop, piece)
+    damage(shop, shop.base())
+    shop.flush()
+
+    found = history()
+    assert list(counts(found)) == [3, sound, later, later + 1]
+    assert piece.name in found["problems"][0]
+    backup = ["backup", tmp_path / "then", "--as-of"]
+    assert "is damaged: its checksum is wrong. Other pieces" in raftctl(*backup, "latest")
+    shop.timeline.refresh()
+    damage(shop, shop.timeline.bases[1])
+    with pytest.raises(CommandError, match=f"(?s){piece.name} is damaged.*is entry {sound} "):
+        raftctl(*backup, lost)
+
+
+@pytest.mark.usefixtures("on_a_node")
+def test_an_archive_that_lags_is_not_taken_for_a_quiet_site(shop: Shop, tmp_path: Path) -> None:
+    archived = shop.order(clock="10:00")
+    shop.flush()
+    shop.order(clock="11:00")
+    backup = ["backup", tmp_path / "then", "--as-of"]
+    with pytest.raises(CommandError, match=f"ends with entry {archived} .* has later entries"):
+        raftctl(*backup, "2025-06-02 12:00")
+    assert f"as of index {archived}," in raftctl(*backup, "latest")
+    assert "lacks later entries" in history()["notes"][0]
+
+    (tmp_path / "raft" / "default").mkdir(parents=True)
+    for _ in range(4):
+        way_back = keep_way_back()
+    assert len(list((tmp_path / "raft" / "default").iterdir())) == 3
+    assert way_back.file is not None
+    assert contents_of(way_back.file) == shop.states[shop.last.index]
+    shop.flush()
+    assert keep_way_back().file is None
+
+
+@pytest.mark.usefixtures("on_a_node")
+def test_damage_that_a_restore_meets_is_named_and_leaves_the_raftnode_in_service(
+    shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    database, folder = tmp_path / "source", tmp_path / "raft" / "default"
+    monkeypatch.setattr("raftdjango.ops.backup.database_path", lambda alias: database)
+    folder.mkdir(parents=True)
+    sound = keep_way_back().file
+    assert sound is not None
+    overwrite_page(database, root_page(database, "shop_line"))
+    with pytest.raises(CommandRefused, match="database is damaged"):
+        keep_way_back()
+    assert list(folder.iterdir()) == [sound]
+    with pytest.raises(CommandRefused, match="cannot be read: database disk image is malformed"):
+        preview(database, sound)
+
+
+def test_all_databases_are_backed_up_as_of_one_time(
+    shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop.flush()
+    clock = iter(range(at("10:00"), at("11:00"), 1000))
+    for module in (as_of, backups):
+        monkeypatch.setattr(module, "now_ms", lambda: next(clock))
+    monkeypatch.setattr(backups, "backup_order", lambda: ["default", "default"])
+    told = raftctl("backup", tmp_path / "all", "--all", "--as-of", "10 minutes ago")
+    assert told.count("is 2025-06-02 09:50:00+00:00.") == 2
+
+
+def test_a_cluster_that_was_never_archived_is_not_taken_for_the_one_before_it(
+    shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    last = shop.order()
+    shop.flush()
+    Shop(tmp_path / "new", cluster_id=b"\xee" * 16, time_ms=at("15:00")).close()
+    use_database(tmp_path / "new" / "source", monkeypatch)
+    backup = ["backup", tmp_path / "then", "--as-of", "10 minutes ago"]
+    with pytest.raises(CommandError, match=f"nothing of this .*--timeline {shop.timeline.name}"):
+        raftctl(*backup)
+    assert f"as of index {last}," in raftctl(*backup, "--timeline", shop.timeline.name)
+
+
+def test_a_second_cluster_in_the_same_archive_is_named(shop: Shop, tmp_path: Path) -> None:
+    index = shop.write(sql("INSERT INTO shop_order VALUES (1, 1)"), sql("DELETE FROM shop_order"))
+    shop.flush()
+    with closing(Shop(tmp_path / "new", cluster_id=b"\xee" * 16, time_ms=at("15:00"))) as new:
+        new.order(2)
+    shutil.copytree(new.folder, shop.folder, dirs_exist_ok=True)
+    old = shop.timeline.name
+
+    told = raftctl("backup", tmp_path / "b", "--as-of", index)
+    assert f"This is {new.timeline.name} (" in told
+    assert f"With --timeline you can choose {old} (" in told
+    assert "This cluster's timeline begins" in history()["notes"][1]
+    assert f"add: --timeline {old}" in history()["notes"][0]
+    assert f"restore --timeline {old} --as-of {index - 1}" in raftctl("history", "2025-06-02 9:00")
+
+
+@pytest.mark.django_db
+@pytest.mark.usefixtures("on_a_node")
+@pytest.mark.parametrize(
+    ("fault", "why"),
+    [
+        ("", ""),
+        ("lag", "lacks entries"),
+        ("base", "is damaged"),
+        ("rows", "has, in shop_line"),
+        ("gap", "entries 3 to 3 are missing"),
+    ],
+)
+def test_the_rehearsal_finds_what_would_spoil_a_restore(shop: Shop, fault: str, why: str) -> None:
+    shop.order()
+    if fault == "rows":
+        shop.connection.execute("INSERT INTO shop_line VALUES (1, 1)")
+    (piece,) = shop.flush()
+    if fault == "gap":
+        (shop.folder / piece.name).unlink()
+    base = shop.base()
+    last = shop.order()
+    if fault != "lag":
+        shop.flush()
+    if fault == "base":
+        damage(shop, base)
+    if not fault:
+        assert rehearsal.rehearse("default", open_archive("default")) == last
+        return
+    with pytest.raises((ArchiveError, CommandRefused), match=why):
+        rehearsal.rehearse("default", open_archive("default"))
+
+
+@pytest.mark.usefixtures("shop")
+def test_the_rehearsal_goes_on_after_a_database_that_fails_and_names_each() -> None:
+    with pytest.raises(CommandRefused, match=r"(?s)database default has.*database \w+ has failed"):
+        rehearsal.rehearse_all()
+
+
+@pytest.mark.usefixtures("on_a_node")
+def test_no_backup_takes_the_space_that_the_restore_needs(tmp_path: Path, monkeypatch) -> None:
+    (folder := tmp_path / "raft" / "default").mkdir(parents=True)
+    disk = SimpleNamespace(free=2_000_000 - 1 + LOG_KEPT_BYTES, total=1 << 40)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
+    with pytest.raises(CommandRefused, match="no room for a backup"):
+        keep_way_back(1_000_000)
+    assert not list(folder.iterdir())
+
+
+@pytest.mark.usefixtures("on_a_node")
+def test_the_backup_that_undoes_a_restore_has_the_writes_that_came_during_the_check(
+    shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def write_meanwhile(connection: sqlite3.Connection) -> str:
+        checks.append(shop.order())
+        return find_damage(connection)
+
+    (tmp_path / "raft" / "default").mkdir(parents=True)
+    checks: list[int] = []
+    for module in ("node.database.damage", "ops.plain_sqlite"):
+        monkeypatch.setattr(f"raftdjango.{module}.find_damage", write_meanwhile)
+    way_back = keep_way_back()
+    assert [way_back.file_index] == checks
+    assert way_back.file is not None
+    assert contents_of(way_back.file) == shop.states[shop.last.index]
+
+
+@pytest.mark.usefixtures("on_a_node")
+def test_a_check_that_fails_or_is_given_up_does_not_count_as_passed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(undo, "check_file", lambda path, progress: progress(1, 2))
+    (check := undo.DatabaseCheck("default")).close()
+    with pytest.raises(CommandRefused, match="could not be checked: the restore has ended"):
+        check.wait(no_progress)
+
+
+@pytest.mark.parametrize("has_archive", [False, True])
+def test_without_an_archive_the_database_is_checked_beside_the_new_file(
+    shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, settings, has_archive: bool
+) -> None:
+    settings.RAFTDJANGO = {**settings.RAFTDJANGO, "ARCHIVE": shop.folder if has_archive else ""}
+    monkeypatch.setattr(restoring, "database_path", lambda alias: tmp_path / "source")
+    pending = mock.Mock(**{"prepare.side_effect": CommandRefused("It is damaged.")})
+    with pytest.raises(CommandRefused):
+        restoring.Restore("default", Dialog(), file="backup")._restore_whole(pending)
+    assert pending.check.begin.called != has_archive

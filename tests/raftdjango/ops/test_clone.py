@@ -1,0 +1,282 @@
+"""`raftctl clone` makes a site of its own from copied disks, and harms no site that exists."""
+
+from __future__ import annotations
+
+import itertools
+import shutil
+import sqlite3
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from raftdjango.node.database.aside import is_lost
+from raftdjango.node.errors import StartRefused
+from raftdjango.node.members.precedence import ORIGIN_BYTES
+from raftdjango.ops import adopt, clone
+from raftdjango.ops.errors import CommandRefused, WrongUsage
+from raftdjango.ops.verbs.cloning import Clone
+from raftdjango.ops.verbs.operation import Dialog
+from tests.support.harness import damage
+from tests.support.node.nodes import GROUP, make_table, write
+from tests.support.node.notes import log_folder
+from tests.support.node.replicas import add_chain, path
+from tests.support.simulated_nodes.cluster import Cluster
+from tests.support.simulated_nodes.commands import run_command
+from tests.support.waiting import wait_until
+
+GROUPS = (GROUP, "ledger")
+PRODUCTION, STAGING = ("n1", "n2", "n3"), ("s1", "s2", "s3")
+NODES = {f"n{n}": f"http://s{n}" for n in (1, 2, 3)}
+
+
+@pytest.fixture
+def cluster(monkeypatch):
+    """Production, with the note 1 in each of two databases."""
+    worker = mock.Mock()
+    worker.connection.execute = (memory := sqlite3.connect(":memory:")).execute
+    worker.connection.only_here.return_value = None
+    for module in (adopt, clone):
+        monkeypatch.setattr(module, "connections", dict.fromkeys(GROUPS, worker))
+    with closing(memory), Cluster(3, groups=GROUPS) as cluster:
+        cluster.form()
+        for group in GROUPS:
+            make_table(cluster.client("n1", group))
+        add_note(cluster, "n1", 1)
+        cluster.settle()
+        yield cluster
+
+
+def add_note(cluster, name: str, key: int) -> None:
+    for group in GROUPS:
+        ((cluster.version,),) = cluster.rows(
+            name, "SELECT schema_version FROM raftdjango_state", group
+        )
+        write(cluster, cluster.client(name, group), key)
+
+
+def assert_notes(cluster, names, keys: list[int]) -> None:
+    cluster.assert_equal(*names)
+    for name, group in itertools.product(names, GROUPS):
+        assert [key for key, _ in cluster.rows(name, group=group)] == keys
+
+
+def copy_disk(cluster, original: str, name: str, nodes=NODES, node_id: str = ""):
+    """Copy a machine between two of its steps, as a snapshot does."""
+    machine = cluster.add(name, node_id=node_id or original, nodes=nodes)
+    for group in GROUPS:
+        # Reading the files of an open database would release SQLite's locks on them.
+        with (
+            closing(sqlite3.connect(cluster.database(original, group))) as source,
+            closing(sqlite3.connect(machine.databases[group])) as target,
+        ):
+            source.backup(target)
+    shutil.copytree(cluster.data_dir(original), cluster.data_dir(name))
+    return machine
+
+
+def run_clone(cluster, name: str, dialog: Dialog | None = None, **options) -> str:
+    dialog = dialog or Dialog()
+    run_command(cluster[name], lambda: Clone(GROUP, dialog, **options).run())
+    return "\n".join(dialog.said)
+
+
+def await_site(cluster, *names: str) -> None:
+    def has_all(name: str, group: str) -> bool:
+        status = cluster.status(name, group)
+        voters = sum(bool(row["voter"]) for row in status.get("members", ()))
+        return status.get("ready") and voters == len(names)
+
+    wait_until(lambda: all(has_all(*each) for each in itertools.product(names, GROUPS)), "the site")
+
+
+def assert_apart(cluster, staging, copied: list[int], production: list[int]) -> None:
+    await_site(cluster, *staging)
+    add_note(cluster, staging[-1], 100)
+    add_note(cluster, "n1", 200)
+    assert_notes(cluster, staging, [*copied, 100])
+    assert_notes(cluster, PRODUCTION, [*production, 200])
+    for group in GROUPS:
+        old, new = (bytes.fromhex(cluster.status(n, group)["cluster_id"]) for n in ("n1", "s1"))
+        assert old[-ORIGIN_BYTES:] != new[-ORIGIN_BYTES:]
+        for name in staging:
+            content = cluster.database(name, group).read_bytes()
+            assert old not in content
+            assert b"http://n" not in content
+    assert not any("://s" in cluster.log_of(name) for name in PRODUCTION)
+    assert not any("://n" in cluster.log_of(name) for name in staging)
+
+
+def files_of(machine) -> dict:
+    files = (each for each in machine.folder.rglob("*") if each.is_file())
+    ignored = ("lock", "claim", "-shm", "-wal")
+    found = {each: each.read_bytes() for each in files if not each.name.endswith(ignored)}
+    # Opening a log makes an empty segment.
+    return {each: content for each, content in found.items() if content.strip(b"\0")}
+
+
+def test_three_disks_of_different_moments_become_one_site(cluster):
+    """The two that start before the first machine would be a majority."""
+    for key, original in enumerate(("n2", "n1", "n3"), 2):
+        add_note(cluster, "n1", key)
+        cluster.settle()
+        copy_disk(cluster, original, original.replace("n", "s"))
+    for name in reversed(STAGING):
+        (cluster.data_dir(name) / "copy").write_text("It is a copy.")
+        run_clone(cluster, name)
+        assert not (cluster.data_dir(name) / "copy").exists()
+        cluster.start(name)
+        cluster.pass_time(1.5)
+    assert_apart(cluster, STAGING, [1, 2, 3], [1, 2, 3, 4])
+    cluster.kill(*STAGING)
+    cluster.start(*STAGING)
+    await_site(cluster, *STAGING)
+
+
+def test_if_another_machine_has_the_only_copy_it_is_named(cluster):
+    copy_disk(cluster, "n2", "s2")
+    for name in ("s1", "s3"):
+        cluster.add(name, node_id=name.replace("s", "n"), nodes=NODES)
+    run_clone(cluster, "s2")
+    with pytest.raises(CommandRefused, match="raftctl clone --first ID"):
+        run_clone(cluster, "s1")
+    for name in STAGING:
+        run_clone(cluster, name, first="n2")
+    cluster.start(*STAGING)
+    assert_apart(cluster, STAGING, [1], [1])
+
+
+def test_what_the_log_alone_holds_comes_too_unless_it_is_damaged(cluster):
+    for name in ("s1", "s2"):
+        copy_disk(cluster, "n1", name, {"n1": f"http://{name}"})
+    add_note(cluster, "n1", 2)
+    for name in ("s1", "s2"):
+        shutil.rmtree(cluster.data_dir(name))
+        shutil.copytree(cluster.data_dir("n1"), cluster.data_dir(name))
+    segment = min(log_folder(cluster, "s2").glob("*.wal"))
+    segment.write_bytes(b"\xff" * 200 + segment.read_bytes()[200:])
+    assert "missing" not in run_clone(cluster, "s1")
+    assert "The last writes to default may be missing" in run_clone(cluster, "s2")
+    assert cluster.rows("s2") == [(1, "note 1")]
+    cluster.start("s1")
+    assert_apart(cluster, ["s1"], [1, 2], [1, 2])
+
+
+def test_locks_and_tasks_stay_behind_and_a_new_database_begins_empty(cluster):
+    machine = copy_disk(cluster, "n3", "s1", {"own": "http://s1"}, node_id="own")
+    with closing(sqlite3.connect(machine.database)) as copy:
+        for table in ("raft_outbox", "raft_lock_place"):
+            copy.executescript(
+                f"CREATE TABLE {table} (id integer PRIMARY KEY); INSERT INTO {table} VALUES (1)"
+            )
+    machine.databases["ledger"].unlink()
+    with pytest.raises(CommandRefused, match=r"ledger\.sqlite3 is missing, damaged"):
+        run_clone(cluster, "s1")
+    shutil.rmtree(machine.settings.group_dir("ledger"))
+    run_clone(cluster, "s1")
+    await_site(cluster.start("s1"), "s1")
+    assert cluster.rows("s1") == [(1, "note 1")]
+    assert not cluster.rows("s1", "SELECT * FROM raft_outbox UNION SELECT * FROM raft_lock_place")
+
+
+@pytest.mark.parametrize("name", ["s1", "s2"], ids=["first", "other"])
+def test_interrupted_anywhere_it_starts_no_old_group_and_the_next_run_finishes(cluster, name):
+    nodes = {"n1": "http://s1", "n2": "http://s2"}
+    machines = {
+        each: copy_disk(cluster, each.replace("s", "n"), each, nodes) for each in STAGING[:2]
+    }
+    machine, marker = machines[name], cluster.data_dir(name) / "copy"
+    images = {}
+
+    def keep_image(path) -> None:
+        """Keep what a kill would leave, once for each state of the folders and databases."""
+        places = [machine.settings.group_dir(each) for each in GROUPS]
+        state = (*map(Path.exists, places), *map(is_lost, machine.databases.values()))
+        if marker.exists() and state not in images:
+            images[state] = shutil.copytree(machine.folder, cluster.folder / f"image{len(images)}")
+
+    with mock.patch.object(machine, "before_io", keep_image):
+        run_clone(cluster, name)
+    assert len(images) > 3
+    for image in images.values():
+        shutil.rmtree(machine.folder)
+        image.rename(machine.folder)
+        with pytest.raises(StartRefused, match="raftctl clone was interrupted"):
+            cluster.start(name)
+        run_clone(cluster, name)
+        assert not marker.exists()
+        if name == "s1":
+            assert all(cluster.rows(name, group=each) == [(1, "note 1")] for each in GROUPS)
+    run_clone(cluster, *machines.keys() - {name})
+    cluster.start(*machines)
+    assert_apart(cluster, list(machines), [1], [1])
+
+
+def test_on_a_machine_of_production_it_changes_nothing(cluster):
+    def assert_refused(words: str, nodes: dict[str, str], dialog=None) -> None:
+        machine.settings = replace(settings, nodes=nodes)
+        with pytest.raises(CommandRefused, match=words):
+            run_clone(cluster, "n1", dialog)
+        assert files_of(machine) == before
+
+    machine, settings = cluster["n1"], cluster.settings("n1")
+    with pytest.raises(CommandRefused, match="raftnode of this machine is running"):
+        run_clone(cluster, "n1")
+    cluster.stop("n1")
+    before = files_of(machine)
+    assert_refused("has addresses of the cluster", settings.nodes)
+    assert_refused(r"\.sqlite3: http://n3\. ", NODES | {"other": "http://n3/"})
+    assert_refused(r"\.sqlite3: http://n1\. ", {"n1": "http://n1"})
+    cluster.network.machines["http://alias"] = cluster["n2"]
+    assert_refused("n2 runs at http://alias", NODES | {"n2": "http://alias"})
+    declining = mock.Mock(confirm=mock.Mock(side_effect=CommandRefused("declined")))
+    assert_refused("declined", NODES, declining)
+
+
+def test_what_it_sets_aside_can_be_put_back(cluster):
+    machine, settings = cluster["n1"], cluster.settings("n1")
+    cluster.kill("n1")
+    machine.settings = replace(settings, nodes=NODES)
+    for _ in range(3):
+        run_clone(cluster, "n1")
+    for group, database in machine.databases.items():
+        shutil.rmtree(settings.group_dir(group))
+        (min(settings.data_dir.glob("_before-clone-*")) / group).rename(settings.group_dir(group))
+        min(machine.folder.glob(f"{database.name}.before-clone-*-1")).rename(database)
+    machine.settings = settings
+    cluster.start("n1").await_ready("n1")
+    assert_notes(cluster, PRODUCTION, [1])
+    assert "copy of" not in cluster.log_of("n1")
+
+
+def test_a_damaged_copy_and_wrong_usage_change_nothing(cluster):
+    machine = copy_disk(cluster, "n1", "s1")
+    damage.overwrite_page(machine.databases["ledger"], 3)
+    before = files_of(machine)
+    with pytest.raises(CommandRefused, match="damaged"):
+        run_clone(cluster, "s1")
+    for options in (
+        {"database": GROUP},
+        {"first": "n9"},
+        {"file": str(machine.database)},
+        {"as_of": "51"},
+        {"archive": "folder"},
+    ):
+        with pytest.raises(WrongUsage):
+            run_clone(cluster, "s1", **options)
+    assert files_of(machine) == before
+
+
+def test_copies_of_a_replica_become_a_member_and_its_replica(cluster):
+    add_chain(cluster, cluster.followers()[0], "r1")
+    nodes = {"n1": "http://s1"}
+    copy_disk(cluster, "r1", "s1", nodes, node_id="n1")
+    copy_disk(cluster, "r1", "s2", nodes).follows = ["http://s1"]
+    run_clone(cluster, "s1")
+    assert run_clone(cluster, "s2").endswith("raftnode --follow http://s1")
+    cluster.start("s1", "s2").await_ready("s2")
+    assert_apart(cluster, ["s1"], [1], [1])
+    wait_until(lambda: len(cluster.rows("s2")) == 2, "the replica to have staging's note")
+    assert path(cluster, "s2") == ["n1"]

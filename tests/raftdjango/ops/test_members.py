@@ -1,0 +1,185 @@
+"""`raftctl` and the admin propose changes of the members, and refuse harmful ones beforehand."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Iterator
+from typing import Any
+from unittest import mock
+
+import pytest
+from django.core.management import CommandError, call_command
+
+from raftdjango.entries import ChangeMember, HandOver, MemberRole
+from raftdjango.node.problems import Kind
+from raftdjango.ops.verbs import members
+from tests.support.fake_status import (
+    CLOSED_STATUS,
+    LEADER_STATUS,
+    FakeClient,
+    not_ready,
+    raftnode_says,
+    with_health,
+)
+
+pytestmark = pytest.mark.filterwarnings("ignore:Overriding setting DATABASES")
+
+
+def cluster(**changes: dict[str, Any]) -> dict[str, Any]:
+    """Return the leader's status for three healthy members, with `changes` to their rows by id."""
+    rows = [
+        {
+            **row,
+            "member": row["id"],
+            "voter": True,
+            "wanted": "voter",
+            "lag": 0,
+            "last_contact_ms": 10,
+            **changes.get(row["id"], {}),
+        }
+        for row in LEADER_STATUS["members"]
+    ]
+    return {**LEADER_STATUS, "level": 3, "expected": {}, "members": rows}
+
+
+SILENT = {"last_contact_ms": 60_000}
+WAITING = {"cluster_id": None, **not_ready(Kind.LEFT_OUT, "it waits to be let in")}
+
+
+@pytest.fixture(autouse=True)
+def proposed(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Any]]:
+    """Collect the proposed entries instead of committing them, and do not wait for their result."""
+    bodies: list[Any] = []
+    monkeypatch.setattr(members, "propose", lambda alias, body: bodies.append(body))
+    monkeypatch.setattr(members, "RESULT_TIMEOUT_S", 0)
+    yield bodies
+
+
+def raftctl(status: dict[str, Any], *arguments: str) -> str:
+    out = io.StringIO()
+    with raftnode_says(status):
+        call_command("raftctl", *arguments, database="default", stdout=out, no_color=True)
+    return out.getvalue().strip()
+
+
+def refusal(status: dict[str, Any], *arguments: str) -> str:
+    with pytest.raises(CommandError) as caught:
+        raftctl(status, *arguments)
+    assert caught.value.returncode == 1
+    return str(caught.value)
+
+
+def test_a_new_machine_may_join(proposed: list[Any]) -> None:
+    output = raftctl(cluster(), "add", "n4", "http://10.0.0.4:7001/")
+    assert output == "Node n4 may join: start its raftnode."
+    assert proposed == [ChangeMember("n4@", "http://10.0.0.4:7001", role=MemberRole.EXPECTED)]
+
+
+def test_a_machine_that_is_gone_is_replaced(proposed: list[Any]) -> None:
+    raftctl(cluster(n3=SILENT), "replace", "n3")
+    assert proposed == [ChangeMember("n3@", "http://127.0.0.1:7003", role=MemberRole.EXPECTED)]
+
+
+def test_a_machine_that_has_just_ended_is_replaced_once_it_is_missed(proposed: list[Any]) -> None:
+    statuses = [cluster(), cluster(), cluster(n3=SILENT)]
+    with mock.patch.object(FakeClient, "status", side_effect=map(with_health, statuses)):
+        raftctl(cluster(), "replace", "n3")
+    assert proposed == [ChangeMember("n3@", "http://127.0.0.1:7003", role=MemberRole.EXPECTED)]
+
+
+def test_a_closed_database_proves_nothing_about_the_members(
+    proposed: list[Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(members, "polling", lambda seconds: range(2))
+
+    def closing(status: dict[str, Any]) -> Any:
+        statuses = map(with_health, [status, CLOSED_STATUS, status])
+        return mock.patch.object(FakeClient, "status", side_effect=statuses)
+
+    with closing(cluster()):
+        assert "n2 is in step" in refusal(cluster(), "replace", "n2")
+    assert proposed == []
+    with closing(cluster()):
+        assert raftctl(cluster(), "remove", "n2") == "Node n2 is being removed."
+    with closing(cluster(n2={"voter": False})):
+        assert "as soon as it has caught up" in raftctl(cluster(), "promote", "n2")
+    assert "it reopens its database" in refusal(CLOSED_STATUS, "remove", "n2", "--timeout", "0.1")
+
+
+def test_a_member_goes_by_its_name_whatever_the_consensus_calls_it(proposed: list[Any]) -> None:
+    raftctl(cluster(n3={"member": "n3@1234abcd"}), "remove", "n3")
+    assert proposed == [ChangeMember("n3@1234abcd", role=MemberRole.LEAVING)]
+
+
+def test_one_that_is_expected_no_more(proposed: list[Any]) -> None:
+    status = {**cluster(), "expected": {"n4": "http://10.0.0.4:7001"}}
+    assert "n4" in raftctl(status, "members")
+    assert raftctl(status, "remove", "n4") == "Node n4 may not join any more."
+    assert proposed == [ChangeMember("n4@", role=MemberRole.GONE)]
+
+
+def test_an_observer_gets_a_vote(proposed: list[Any]) -> None:
+    raftctl(cluster(n3={"voter": False, "wanted": "observer"}), "promote", "n3")
+    assert proposed == [ChangeMember("n3", role=MemberRole.VOTER)]
+
+
+@pytest.mark.parametrize(
+    ("status", "arguments", "why"),
+    [
+        (cluster(), ["add", "n3", "http://a:1"], "raftctl replace n3"),
+        (cluster(), ["add", "n 4", "http://a:1"], "cannot be a node id"),
+        (cluster(), ["add", "n4", "10.0.0.4"], "no address"),
+        (cluster(), ["add", "n4", "http://127.0.0.1:7002/"], "is the address of node n2"),
+        (cluster(), ["remove", "n9"], "members are: n1, n2, n3"),
+        (cluster(n3=SILENT), ["remove", "n2"], "no majority, since n3 cannot be reached"),
+        (cluster(n3={"lag": 100_000}), ["remove", "n2"], "or is behind"),
+        (cluster(n3={"last_contact_ms": None}), ["remove", "n2"], "n3 cannot be reached"),
+        (cluster(), ["replace", "n2"], "in step"),
+        (cluster(), ["promote", "n2"], "has a vote already"),
+        (cluster(), ["transfer", "n1"], "leads already"),
+        (cluster(n2={"voter": False}), ["transfer", "n2"], "raftctl promote n2"),
+        (cluster(n2=SILENT), ["transfer", "n2"], "Start its raftnode first"),
+        ({**cluster(), "level": 2}, ["remove", "n2"], "newest release"),
+        ({**cluster(), "level": 1, **WAITING}, ["replace", "n3"], "it waits to be let in"),
+        ({**cluster(), "leader": None, **WAITING}, ["replace", "n3"], "it waits to be let in"),
+        ({**cluster(), "members": cluster()["members"][:1]}, ["remove", "n1"], "only member"),
+    ],
+)
+def test_what_would_do_harm_is_refused(
+    proposed: list[Any], status: dict[str, Any], arguments: list[str], why: str
+) -> None:
+    assert why in refusal(status, *arguments)
+    assert proposed == []
+
+
+def test_a_member_that_only_the_leader_hears_counts_for_the_majority(proposed: list[Any]) -> None:
+    raftctl(cluster(n3={"last_contact_ms": None, "is_unreached": True}), "remove", "n2")
+    assert proposed == [ChangeMember("n2", role=MemberRole.LEAVING)]
+
+
+def test_what_does_not_come_in_time_is_said(proposed: list[Any]) -> None:
+    assert "did not take over in time" in refusal(cluster(), "transfer", "n2")
+    assert proposed == [HandOver("n2")]
+    assert raftctl(cluster(), "remove", "n2") == "Node n2 is being removed."
+
+
+def test_members_are_those_of_all_databases(proposed: list[Any]) -> None:
+    """A refusal in one database stops all. A change that one already has is made in the others."""
+
+    def remove(other: dict[str, Any]) -> None:
+        with raftnode_says(cluster()), raftnode_says(other, alias="other"):
+            call_command("raftctl", "remove", "n2", stdout=io.StringIO())
+
+    with pytest.raises(CommandError, match="no majority"):
+        remove(cluster(n3=SILENT))
+    assert proposed == []
+    remove(cluster())
+    assert len(proposed) == 2
+    remove({**cluster(), "members": [row for row in cluster()["members"] if row["id"] != "n2"]})
+    assert len(proposed) == 3
+
+
+def test_without_a_leader_nothing_is_tried(proposed: list[Any]) -> None:
+    output = refusal({**cluster(), "leader": None}, "remove", "n2", "--timeout", "0.1")
+    assert "No leader is known" in output
+    assert proposed == []

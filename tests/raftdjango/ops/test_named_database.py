@@ -1,0 +1,44 @@
+"""An advice about another database than `default` names it."""
+
+from __future__ import annotations
+
+import sqlite3
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from raftdjango.conf import database_path
+from raftdjango.ops import restore_preview
+from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.overview import Overview
+from raftdjango.ops.verbs import backups
+from raftdjango.ops.verbs.operation import Dialog
+from raftdjango.ops.verbs.restoring import Restore
+from tests.raftdjango.admin.test_cluster_page import status
+from tests.raftdjango.management.commands.test_raftctl import raftctl
+
+
+def test_a_download() -> None:
+    (offer,) = backups.Backup.offers(Overview("other", status(), "n1"))
+    assert offer.effect.endswith("raftctl restore FILE --database other.")
+    fakes = {"check_not_diverged": mock.DEFAULT, "_is_too_large_to_download": lambda alias: True}
+    with (
+        mock.patch.multiple(backups, **fakes),
+        pytest.raises(CommandRefused, match=r"raftctl backup FILE --database other\.$"),
+    ):
+        backups.Backup("other", Dialog(), timeout=1).run_in_admin()
+
+
+def test_the_migrations_of_an_adopted_file() -> None:
+    with mock.patch.object(Restore, "run"):
+        assert raftctl("adopt", "a.sqlite3").endswith("manage.py migrate.\n")
+        assert raftctl("adopt", "a.sqlite3", "--database=other").endswith("--database other.\n")
+
+
+def test_a_database_that_cannot_be_read() -> None:
+    with (
+        mock.patch.object(restore_preview, "table_changes", side_effect=sqlite3.DatabaseError),
+        pytest.raises(CommandRefused, match=r"raftctl verify --database other\.$"),
+    ):
+        restore_preview.preview(database_path("other"), Path("a.sqlite3"))

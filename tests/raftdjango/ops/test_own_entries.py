@@ -1,0 +1,65 @@
+"""A command takes no entries that its raftnode shows to be another history's."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from raftdjango.archive.writing import write_segment
+from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.ops import own_entries
+from raftdjango.ops.errors import CommandRefused
+from tests.raftdjango.ops.test_as_of import shop  # noqa: F401
+
+# ruff: noqa: F811 - the fixture
+
+
+@pytest.fixture
+def node(shop, monkeypatch):
+    """The shop's raftnode, which has not seen the three entries that a copy has added."""
+    shop.flush()
+    last = shop.last
+    added = [replace(last, index=last.index + n, cluster_ms=last.cluster_ms + n) for n in (1, 2, 3)]
+    write_segment(shop.timeline, added, after_ms=last.cluster_ms, machine="n1")
+    shop.timeline.refresh()
+    node = SimpleNamespace(
+        archive={"timeline": shop.timeline.name, "index": last.index, "error": ""},
+        refresh=lambda timeout_s: shop.last.index,
+        check=lambda index: own_entries.check_are_own("default", shop.timeline, index),
+    )
+    monkeypatch.setattr(own_entries, "database_path", lambda alias: shop.folder.with_name("source"))
+    monkeypatch.setattr(own_entries, "_listens", lambda alias: True)
+    monkeypatch.setattr(own_entries, "node_client", lambda alias: node)
+    monkeypatch.setattr(own_entries, "get_status", lambda alias, timeout_s: vars(node))
+    monkeypatch.setattr(own_entries, "polling", lambda seconds: range(3))
+    return node
+
+
+@pytest.mark.parametrize("writes", [0, 2, 5])
+def test_a_copys_entry_is_refused_however_far_the_site_has_come(shop, node, writes):
+    node.check(shared := shop.last.index)
+    for _ in range(writes):
+        shop.order()
+    if writes > 3:
+        node.check(shared)
+        node.archive["timeline"] = "a new one"
+    with pytest.raises(
+        CommandRefused, match=f"not this cluster's.*--timeline {shop.timeline.name}"
+    ):
+        node.check(shared + 1)
+
+
+def test_a_machine_that_catches_up_compares_what_it_then_has(shop, node):
+    node.refresh = lambda timeout_s: shop.order()
+    with pytest.raises(CommandRefused):
+        node.check(shop.last.index + 1)
+
+
+def test_a_machine_without_a_majority_may_be_behind_the_archive(shop, node):
+    def refresh(timeout_s):
+        raise ClusterUnavailable("no majority")
+
+    node.refresh = refresh
+    node.check(shop.last.index + 3)

@@ -1,0 +1,382 @@
+"""A project with two databases is one site: in its archive, its backups and its commands."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import shutil
+import sqlite3
+from contextlib import ExitStack, closing
+from io import StringIO
+from unittest.mock import Mock
+
+import pytest
+from django.core.management import CommandError, call_command
+
+from raftdjango.checks.storages import BACKEND
+from raftdjango.entries import MigrationLock, Restore, WriteSet
+from raftdjango.files.progress import no_progress
+from raftdjango.ops import as_of, sites, timelines, which_database
+from raftdjango.ops.adopt import prepare_file
+from raftdjango.ops.backup import back_up
+from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.verbs import backups, restoring
+from raftdjango.ops.verbs.operation import Dialog
+from raftdjango.ops.verbs.restoring import Restore as RestoreVerb
+from tests.raftdjango.applier.replica import sql
+from tests.raftdjango.ops.archives import at
+from tests.raftdjango.ops.databases import cluster_database, rows, stock_database
+from tests.raftdjango.ops.test_as_of import raftctl
+from tests.support.archive.writing import ArchivedDatabase
+
+ALIASES = ("default", "other")
+NOTE = "CREATE TABLE note (id integer PRIMARY KEY)"
+
+
+class Site:
+    """Both databases of a site, which has been migrated."""
+
+    def __init__(self, folder, name, clock, *, has_marks=True):
+        self.folder, self.databases = folder / name, {}
+        self.folder.mkdir()
+        for number, alias in enumerate(ALIASES):
+            ids = {"group": alias, "cluster_id": bytes.fromhex(f"{name}{number}" * 16)}
+            self.databases[alias] = each = ArchivedDatabase(
+                folder / "archive", self.folder / alias, time_ms=at(clock), **ids
+            )
+            each.apply(MigrationLock(b"holder", 10**9))
+            self._write(each, NOTE, fence=b"holder")
+            if number and has_marks:
+                each.timeline.mark(self.databases["default"].timeline.cluster_id)
+        self.names = {alias: each.timeline.name for alias, each in self.databases.items()}
+
+    def _write(self, each, statement, time_ms=None, **options):
+        write_set = WriteSet(each.applier.state.schema_version, (sql(statement),), **options)
+        assert each.apply(write_set, time_ms=time_ms).is_applied
+        each.flush()
+
+    def use(self, clock, aliases=ALIASES):
+        for alias in aliases:
+            self._write(self.databases[alias], "INSERT INTO note VALUES (NULL)", at(clock))
+        return self
+
+    def restore(self, *aliases):
+        for each in map(self.databases.get, aliases):
+            file = stock_database(self.folder / f"file-{each.archive.group}", NOTE)
+            each.applier.find_file = lambda digest, file=file: file
+            each.apply(Restore(bytes(32))), each.flush(), each.base()
+        return self
+
+
+@pytest.fixture
+def site(tmp_path, settings, monkeypatch):
+    """Makes a site in the archive. This machine is one of it if it `is_here`."""
+    settings.TIME_ZONE = "UTC"
+    settings.RAFTDJANGO = {
+        "ARCHIVE": tmp_path / "archive",
+        "DATA_DIR": tmp_path / "raft",
+        "NODES": {"n1": "http://127.0.0.1:1", "n2": "http://127.0.0.1:2"},
+        "NODE_ID": "n1",
+    }
+    monkeypatch.setattr(backups, "backup_order", lambda: ALIASES)
+
+    def live_in(folder):
+        for module in (as_of, sites, timelines):
+            monkeypatch.setattr(module, "database_path", folder.joinpath)
+
+    live_in(tmp_path / "empty")
+    with ExitStack() as stack:
+
+        def site(name, clock, *, is_here=False, **options):
+            made = Site(tmp_path, name, clock, **options)
+            for each in made.databases.values():
+                stack.enter_context(closing(each))
+            if is_here:
+                live_in(made.folder)
+            return made
+
+        yield site
+
+
+@pytest.fixture
+def saved(tmp_path):
+    """Returns the timelines that `backup --all` reads."""
+
+    def saved(*options):
+        told = json.loads(raftctl("backup", tmp_path / "all", "--all", "--json", *options))
+        return {alias: each["as_of"]["timeline"] for alias, each in told.items()}
+
+    return saved
+
+
+def restored(timeline="", as_of="latest"):
+    """Return the timelines that `restore --all --as-of latest` takes."""
+    verb = RestoreVerb("default", Dialog(), all=True, as_of=as_of, timeline=timeline)
+    verb.choose_site(must_be_sure=True)
+    return {alias: verb.sites.choice(alias).newest().name for alias in ALIASES}
+
+
+def test_one_name_stands_for_all_databases(site, saved):
+    live = site("a", "09:00").use("09:10")
+    staging = site("b", "10:00").use("10:10")
+    live.use("11:00", ["default"])  # Its other database looks as if it had ended before staging.
+    with pytest.raises(CommandError, match="Several clusters wrote"):
+        saved("--as-of", "latest")
+    for each in (live, staging):
+        for name in each.names.values():
+            assert saved("--as-of", "latest", "--timeline", name[:4]) == each.names
+    with pytest.raises(CommandError, match="no timeline ff"):
+        saved("--as-of", "latest", "--timeline", "ff")
+
+
+def test_the_other_sites_are_listed_once(site, tmp_path):
+    site("a", "09:00").use("09:10")
+    site("b", "10:00").use("10:10")
+    told = raftctl("backup", tmp_path / "all", "--all", "--as-of", "latest")
+    assert told.count("With --timeline") == 1
+
+
+def test_timelines_without_marks_are_matched_by_time_where_that_is_certain(site, saved):
+    old = site("a", "09:00", has_marks=False).use("09:10")
+    new = site("b", "10:00", has_marks=False).use("10:10")
+    assert saved("--as-of", "latest") == new.names
+    assert saved("--as-of", "2025-06-02 09:30") == old.names
+    old.use("11:00")
+    with pytest.raises(CommandError, match="does not tell which timeline of other"):
+        saved("--as-of", "latest", "--timeline", "a0")
+
+
+@pytest.mark.parametrize("done", [(), ("default",), ("other",)])
+@pytest.mark.parametrize("is_here", [True, False])
+def test_a_cluster_that_was_only_migrated_or_half_restored_is_not_the_site(site, done, is_here):
+    lost = site("a", "09:00").use("09:10")
+    site("b", "10:00", is_here=is_here).restore(*done)
+    assert restored() == lost.names
+
+
+@pytest.mark.parametrize("is_here", [True, False])
+def test_a_restored_cluster_is_the_site(site, is_here):
+    site("a", "09:00").use("09:10")
+    new = site("b", "10:00", is_here=is_here).restore(*ALIASES)
+    assert restored() == new.names
+    assert restored() == new.use("10:10").names
+
+
+def test_a_restored_cluster_that_had_all_keys_already_is_the_site(site, monkeypatch):
+    monkeypatch.setattr(sites, "KEYS_ALIAS", "other", raising=False)
+    site("a", "09:00").use("09:10")
+    new = site("b", "10:00").use("10:10", ["other"]).restore("default")
+    assert restored() == new.names
+
+
+@pytest.mark.parametrize("is_here", [True, False])
+def test_an_empty_cluster_that_was_used_is_neither_replaced_nor_taken_unnamed(site, saved, is_here):
+    lost = site("a", "09:00").use("09:10")
+    new = site("b", "10:00", is_here=is_here).use("10:10", ["default"])
+    with pytest.raises(CommandRefused, match="began without the data") as refusal:
+        restored()
+    assert restored(re.search(r"--timeline ([\w-]+)", str(refusal.value))[1]) == lost.names
+    assert restored(new.names["default"]) == saved("--as-of", "latest") == new.names
+
+
+@pytest.mark.parametrize("is_here", [True, False])
+@pytest.mark.parametrize("as_of", ["now", "1 minute ago"])
+def test_a_time_that_means_the_latest_moment_takes_no_empty_cluster(site, is_here, as_of):
+    lost = site("a", "09:00").use("09:10")
+    new = site("b", "10:00", is_here=is_here)
+    assert restored(as_of=as_of) == lost.names
+    new.use("10:10", ["default"])
+    with pytest.raises(CommandRefused, match="began without the data"):
+        restored(as_of=as_of)
+    assert restored(lost.names["default"], as_of) == lost.names
+
+
+def test_a_site_that_began_empty_goes_back_in_its_own_history_unasked(site):
+    site("a", "09:00").use("09:10")
+    new = site("b", "10:00", is_here=True).use("10:10").use("10:20")
+    assert restored(as_of="2025-06-02 10:15") == new.names
+
+
+@pytest.mark.parametrize("as_of", ["latest", "now"])
+def test_an_archive_without_a_site_restores_nothing(site, as_of):
+    site("a", "09:00", is_here=True)
+    with pytest.raises(CommandRefused, match="has no site with data"):
+        restored(as_of=as_of)
+
+
+@pytest.fixture
+def restore_one(tmp_path, monkeypatch):
+    """Runs `restore` for one database, up to where it needs a raftnode."""
+    monkeypatch.setattr(RestoreVerb, "_send", Mock())
+    monkeypatch.setattr(RestoreVerb, "_replace", Mock())
+
+    def restore_one(alias, live, **options):
+        monkeypatch.setattr(restoring, "database_path", lambda alias: live)
+        pending = Mock(path=tmp_path / "prepared")
+        pending.prepare = lambda source, progress: shutil.copy(source, pending.path)
+        verb = RestoreVerb(alias, Dialog(), **options)
+        verb._restore_whole(pending)
+        return verb
+
+    return restore_one
+
+
+@pytest.mark.parametrize("alias", ALIASES)
+def test_one_database_is_not_restored_from_a_cluster_that_was_only_migrated(
+    site, restore_one, alias
+):
+    lost = site("a", "09:00").use("09:10")
+    new = site("b", "10:00", is_here=True)
+    verb = restore_one(alias, new.folder / alias, as_of="latest")
+    assert verb.result["as_of"]["timeline"] == lost.names[alias]
+
+
+@pytest.mark.parametrize(
+    ("alias", "has_files"), [("default", True), ("default", False), ("other", True)]
+)
+def test_a_restore_says_that_it_leaves_the_files_of_its_rows(
+    settings, tmp_path, restore_one, alias, has_files
+):
+    storage = {"BACKEND": BACKEND, "OPTIONS": {"database": "other"}}
+    settings.STORAGES = settings.STORAGES | {"default": storage}
+    settings.INSTALLED_APPS = [*settings.INSTALLED_APPS, "tests.raftdjango.ops.store"]
+    table = "store_scan" if has_files else "note"
+    file = stock_database(tmp_path / "backup", f"CREATE TABLE {table} (id integer PRIMARY KEY)")
+    said = restore_one(alias, stock_database(tmp_path / "live"), file=str(file)).dialog.said
+    assert ("restore --all" in said[-1]) == (has_files and alias == "default")
+
+
+def test_a_time_needs_no_quotes(site, tmp_path):
+    site("a", "09:00").use("09:10").use("09:20")
+    file, words = tmp_path / "then", ["2025-06-02", "09:15"]
+    for arguments in ([file, "--as-of", *words], ["--as-of", *words, file]):
+        assert '"2025-06-02 09:15" is 2025-06-02 09:15:00' in raftctl("backup", *arguments)
+        assert rows(file, "SELECT id FROM note") == [(1,)]
+    assert RestoreVerb("default", Dialog(), as_of=words).options.as_of == "2025-06-02 09:15"
+    for arguments, window in [
+        (words, "09:10:00.* 09:20:00"),
+        (["--since", *words, "--until", "2025-06-02", "09:30"], "09:15:00.* 09:30:00"),
+        (["--since", "2025-06-02T09:00", "2025-06-02T09:15"], "09:00:00.* 09:20:00"),
+    ]:
+        assert re.match(f"From 2025-06-02 {window}", raftctl("history", *arguments))
+
+
+@pytest.mark.parametrize("time", ["latest", "2025-06-02 09:15", "2025-06-02 9:15 am"])
+def test_the_end_of_a_time_is_not_taken_for_the_backups_name(site, tmp_path, monkeypatch, time):
+    site("a", "00:00").use("09:10").use("09:20")
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(CommandError, match="Name the backup's file"):
+        raftctl("backup", "--as-of", *time.split())
+    assert backups.Backup("default", Dialog(), as_of=["0:00", "2025-06-02"]).options.file
+
+
+def warned(*arguments):
+    errors = StringIO()
+    call_command("raftctl", *map(str, arguments), stdout=StringIO(), stderr=errors)
+    return errors.getvalue()
+
+
+@pytest.mark.parametrize("verb", ["history", "backup"])
+def test_a_verb_for_one_database_names_the_command_for_all(site, tmp_path, verb):
+    site("a", "09:00").use("09:10")
+    arguments = [verb, *[tmp_path / "one", "--as-of", "2025-06-02 09:15"] * (verb == "backup")]
+    assert warned(*arguments, "--database", "other") == warned(*arguments, "-v0") == ""
+    command = re.fullmatch(r".* default alone, .* manage.py raftctl (.*)\n", warned(*arguments))[1]
+    words = shlex.split(command.replace("FOLDER", str(tmp_path / "all")))
+    assert tuple(json.loads(raftctl(*words, "--json"))) == ALIASES
+    assert warned(*words) == ""
+
+
+def test_a_folder_of_the_nightly_maintenance_gives_its_newest_files(tmp_path):
+    names = ["default-20250601T030000", "default-20250602T030000", "other-20250602T030001", "other"]
+    for name in (*names, "default-3-20250601T030002"):  # The last is of another database.
+        (tmp_path / f"{name}.sqlite3").touch()
+    parts = RestoreVerb("default", Dialog(), all=True).for_each(ALIASES, str(tmp_path))
+    assert [part.options.file for part in parts] == [f"{tmp_path}/{n}.sqlite3" for n in names[1::2]]
+
+
+def migrated(*days):
+    values = ", ".join(f"('2025-{day}')" for day in days)
+    return (
+        f"CREATE TABLE django_migrations (applied); INSERT INTO django_migrations VALUES {values}"
+    )
+
+
+@pytest.mark.parametrize(
+    ("lost", "empty", "recovered"),
+    [
+        (migrated("01-01"), migrated("06-02"), migrated("01-01", "06-04")),
+        ("CREATE TABLE raft_file (id)", "", "CREATE TABLE raft_file (id)"),
+    ],
+)
+def test_the_nightly_files_of_an_empty_cluster_are_not_taken(tmp_path, lost, empty, recovered):
+    def night(day, script):
+        with closing(sqlite3.connect(file := tmp_path / f"default-2025060{day}T03.sqlite3")) as db:
+            db.executescript(script)
+        return str(file)
+
+    def taken():
+        verb = RestoreVerb("default", Dialog(), all=True)
+        return verb.for_each(["default"], str(tmp_path))[0].options.file
+
+    last, *later = night(1, lost), night(2, empty), night(3, empty)
+    with pytest.raises(CommandRefused, match="without the data of default-20250601T"):
+        taken()
+    for file in later:
+        shutil.move(file, f"{file}.away")
+    assert taken() == last
+    night(3, empty)
+    assert night(4, recovered) == taken()
+
+
+@pytest.mark.django_db(databases=ALIASES)
+def test_a_backup_knows_its_database(tmp_path):
+    database = cluster_database(tmp_path / "db", "UPDATE raftdjango_state SET group_name = 'other'")
+    back_up(database, backup := tmp_path / "backup", no_progress)
+    for file in (backup, database):
+        with pytest.raises(CommandRefused, match=r"Add: --database other .* other.sqlite3"):
+            prepare_file(file, tmp_path / "new", "default", no_progress)
+        prepare_file(file, tmp_path / "new", "other", no_progress)
+        assert rows(tmp_path / "new", "PRAGMA application_id") == [(0,)]
+
+
+def test_a_projects_own_application_id_stays(tmp_path):
+    script = "UPDATE raftdjango_state SET group_name = 'other'; PRAGMA application_id = -7"
+    back_up(cluster_database(tmp_path / "db", script), tmp_path / "backup", no_progress)
+    assert rows(tmp_path / "backup", "PRAGMA application_id") == [(-7,)]
+
+
+class SessionsApart:
+    def allow_migrate(self, db, app_label, **hints):
+        return (db == "other") == (app_label == "sessions")
+
+
+@pytest.mark.parametrize(
+    ("setup", "tables", "homes"),
+    [
+        ("uploads", "raft_file", ["other"]),
+        ("uploads", "auth_user django_migrations", ["default"]),
+        ("uploads", "auth_user raft_file", ALIASES),
+        ("router", "django_session django_migrations", ["other"]),
+        ("router", "auth_user", ["default"]),
+        ("router", "unknown django_migrations", ALIASES),
+        ("neither", "auth_user", ALIASES),
+    ],
+)
+def test_a_file_of_an_earlier_release_is_judged_by_its_tables(
+    settings, tmp_path, monkeypatch, setup, tables, homes
+):
+    monkeypatch.setattr(which_database, "database_path", lambda alias: tmp_path / alias)
+    settings.DATABASE_ROUTERS = [SessionsApart()] * (setup == "router")
+    if setup == "uploads":
+        storage = {"BACKEND": BACKEND, "OPTIONS": {"database": "other"}}
+        settings.STORAGES = settings.STORAGES | {"default": storage}
+    with closing(sqlite3.connect(tmp_path / "old")) as old:
+        old.executescript("".join(f"CREATE TABLE {name} (id);" for name in tables.split()))
+    for alias in ALIASES:
+        if alias in homes:
+            which_database.check_is_of(alias, tmp_path / "old")
+        else:
+            with pytest.raises(CommandRefused, match=f"Add: --database {homes[0]} "):
+                which_database.check_is_of(alias, tmp_path / "old")

@@ -1,0 +1,244 @@
+"""Commands read this machine's own cluster, whatever else has written to the archive."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import sqlite3
+import subprocess
+from contextlib import ExitStack, closing
+
+import pytest
+from django.core.management import CommandError
+
+from raftdjango.entries import Barrier, MigrationLock, WriteSet
+from raftdjango.node.archiving.neighbours import ACTIVE_MS, Neighbours
+from raftdjango.node.members.precedence import recovered_id
+from raftdjango.ops import timelines
+from raftdjango.ops.restore_preview import preview
+from raftdjango.ops.verbs.backup_text import format_preview
+from tests.raftdjango.applier.replica import sql
+from tests.raftdjango.ops.archives import Shop, at
+from tests.raftdjango.ops.test_as_of import history, on_a_node, raftctl, shop, use_database  # noqa: F401
+from tests.support.archive.writing import ArchivedDatabase
+
+# ruff: noqa: F811 - the fixtures
+
+
+@pytest.fixture
+def taken(tmp_path):
+    """Returns the timeline and the index that `--as-of` takes. A time is of the shop's day."""
+
+    def taken(text, *options):
+        text = f"2025-06-02 {text}" if ":" in str(text) else text
+        told = raftctl("backup", tmp_path / "then", "--json", "--as-of", text, *options)
+        return tuple(json.loads(told)["as_of"][key] for key in ("timeline", "index"))
+
+    return taken
+
+
+@pytest.fixture
+def other(shop, tmp_path):
+    """Makes another cluster in the shop's archive. Its database is `NAME/source`."""
+    with ExitStack() as stack:
+
+        def other(name, clock, *, is_empty=False):
+            (folder := tmp_path / name).mkdir()
+            (folder / "archive").symlink_to(shop.folder)
+            options = {"cluster_id": bytes.fromhex(name * 16), "time_ms": at(clock)}
+            if is_empty:
+                made = ArchivedDatabase(shop.folder, folder / "source", **options)
+            else:
+                made = Shop(folder, **options)
+            made.flush()
+            return stack.enter_context(closing(made))
+
+        yield other
+
+
+def copy_of(shop, other):
+    copy = other("cc", "09:00")
+    shutil.rmtree(shop.folder / copy.timeline.path)
+    shop.flush()
+    shop.connection.backup(copy.connection)
+    copy.last, copy._after_ms, copy._now_ms = shop.last, shop._after_ms, shop._now_ms
+    return copy
+
+
+def recover(shop):
+    shop.become(f"{recovered_id(shop.timeline.cluster_id).hex()}-1")
+    return shop.timeline.name
+
+
+@pytest.mark.usefixtures("on_a_node")
+def test_a_second_site_is_taken_only_by_name(shop, other, taken):
+    last = shop.order(clock="10:00")
+    shop.flush()
+    staging = other("ee", "11:00")
+    staging.order(), staging.write(sql("DELETE FROM shop_order")), staging.flush()
+
+    for text in ("latest", last, "12:00"):
+        assert taken(text) == (shop.timeline.name, last)
+    assert history()["timeline"] == shop.timeline.name
+    with pytest.raises(CommandError, match=f"ends before entry 5.*choose {staging.timeline.name}"):
+        taken(5)
+    assert taken(5, "--timeline", "ee") == (staging.timeline.name, 5)
+
+
+def test_an_empty_cluster_takes_the_site_but_does_not_guess_among_two(
+    shop, other, taken, tmp_path, monkeypatch
+):
+    last = shop.order(clock="10:00")
+    shop.flush()
+    other("aa", "13:00", is_empty=True)
+    other("bb", "14:00", is_empty=True)
+    use_database(tmp_path / "bb" / "source", monkeypatch)
+    for text in ("latest", last, "now"):
+        assert taken(text) == (shop.timeline.name, last)
+
+    other("ee", "09:30")
+    for text in ("latest", 3, "now"):
+        with pytest.raises(CommandError, match=r"Several clusters wrote .* --timeline"):
+            taken(text)
+    assert taken("latest", "--timeline", shop.timeline.name) == (shop.timeline.name, last)
+
+
+@pytest.mark.usefixtures("on_a_node")
+def test_a_cluster_whose_tables_were_dropped_keeps_its_own_timeline(shop, other, taken):
+    last = shop.write(sql("DROP TABLE shop_line"), sql("DROP TABLE shop_order"))
+    shop.flush()
+    other("ee", "11:00")
+    assert taken(last - 1) == (shop.timeline.name, last - 1)
+
+
+def test_a_cluster_with_tables_takes_no_other_unless_another_archive_is_named(
+    shop, other, taken, tmp_path, monkeypatch
+):
+    shop.flush()
+    shutil.rmtree(shop.folder / other("ee", "11:00").timeline.path)
+    use_database(tmp_path / "ee" / "source", monkeypatch)
+    for arguments in (["latest"], [3], ["09:00"], [3, "--archive", shop.folder]):
+        with pytest.raises(CommandError, match="nothing of this machine's cluster"):
+            taken(*arguments)
+    with pytest.raises(CommandError, match="nothing of this machine's cluster"):
+        history()
+    copied = shutil.copytree(shop.folder, tmp_path / "copied")
+    assert taken("latest", "--archive", copied) == (shop.timeline.name, 3)
+
+
+@pytest.mark.usefixtures("on_a_node")
+def test_the_clusters_that_recover_has_continued_are_its_own(shop, taken):
+    first, early = shop.timeline.name, shop.order(clock="10:00")
+    shop.flush()
+    shop.order(clock="11:00")
+    (unarchived,) = shop.flush()
+    (shop.folder / unarchived.name).unlink()
+    shop.idle(600)
+    second, middle = recover(shop), shop.order(clock="12:00")
+    shop.idle(600)
+    third, late = recover(shop), shop.order(clock="13:00")
+    shop.flush()
+
+    assert taken(early) == (first, early)
+    assert taken(middle) == taken("12:05") == (second, middle)
+    assert taken("latest") == (third, late)
+    assert history("--until", "2025-06-02 10:30")["timeline"] == first
+    with pytest.raises(CommandError, match=f"ends before entry {early + 1}"):
+        taken("11:05")
+
+
+def test_a_site_that_recover_has_made_of_a_copy_shares_only_the_past(
+    shop, other, taken, tmp_path, monkeypatch
+):
+    shared = shop.order(clock="10:00")
+    staging = copy_of(shop, other)
+    later = [shop.order(clock=f"10:{n}0") for n in range(1, 6)]
+    shop.flush()
+    staging.idle(3600)
+    staging.become(f"{recovered_id(shop.timeline.cluster_id).hex()}-1")
+
+    use_database(tmp_path / "source", monkeypatch)
+    assert taken("latest") == taken("12:00") == (shop.timeline.name, later[-1])
+    use_database(tmp_path / "cc" / "source", monkeypatch)
+    assert taken(shared) == (shop.timeline.name, shared)
+    for text in ("10:30", later[-1]):
+        with pytest.raises(CommandError, match="With --timeline you can choose"):
+            taken(text)
+    assert history("--until", "2025-06-02 10:55")["changes"][-1]["index"] == shared
+
+
+def test_of_two_timelines_of_one_cluster_id_the_one_with_this_database_is_taken(
+    shop, other, taken, tmp_path, monkeypatch
+):
+    copy = copy_of(shop, other)
+    copy.idle(60)
+    copy.become(f"{shop.timeline.cluster_id.hex()}-2")
+    last = shop.order()
+    shop.flush()
+    use_database(tmp_path / "cc" / "source", monkeypatch)
+    assert taken("latest") == (copy.timeline.name, last)
+    use_database(tmp_path / "source", monkeypatch)
+    assert taken("latest") == (shop.timeline.name, last)
+
+    shop.idle(120)
+    shop.order()  # No timeline has this entry, and either may lead to it.
+    with pytest.raises(CommandError, match="history has forked"):
+        taken("latest")
+    monkeypatch.setattr(timelines, "archiving", lambda alias: {"timeline": shop.timeline.name})
+    assert taken("latest") == (shop.timeline.name, last)
+
+
+def test_another_writer_is_a_problem_until_it_has_been_quiet_for_a_day(shop, other, tmp_path):
+    shop.flush()
+    neighbours = Neighbours(shop.archive, tmp_path / "source")
+    other("aa", "08:00")
+    neighbours.look(shop.timeline.name, at("12:00"))
+    assert (neighbours.sharing, neighbours.site) == ("", "")
+    staging = other("ee", "11:00")
+    neighbours.look(shop.timeline.name, at("12:00"))
+    assert f"too, in {staging.timeline.path}. " in neighbours.sharing
+    neighbours.look(shop.timeline.name, at("12:00") + ACTIVE_MS)
+    assert not neighbours.sharing
+
+
+def test_an_empty_cluster_is_a_problem_only_beside_a_full_timeline(shop, other, tmp_path):
+    shutil.rmtree(shop.folder / shop.timeline.path)
+    other("aa", "10:00", is_empty=True)
+    new = other("bb", "12:00", is_empty=True)
+    new.apply(Barrier()), new.flush()
+    neighbours = Neighbours(shop.archive, tmp_path / "bb" / "source")
+    neighbours.look(new.timeline.name, at("12:01"))
+    assert not neighbours.site
+    other("ee", "11:00")
+    neighbours.look(new.timeline.name, at("12:01"))
+    assert "restore --all --as-of latest." in neighbours.site
+
+
+def test_the_problem_of_an_empty_cluster_outlasts_migrate(shop, other, tmp_path):
+    shop.flush()
+    new = other("bb", "12:00", is_empty=True)
+    neighbours = Neighbours(shop.archive, tmp_path / "bb" / "source")
+    new.apply(MigrationLock(b"holder", 10**9))
+    for table, fence in (("migrated", b"holder"), ("used", b"")):
+        create = sql(f"CREATE TABLE {table} (id integer PRIMARY KEY)")
+        new.apply(WriteSet(new.applier.state.schema_version, (create,), fence=fence)), new.flush()
+        neighbours.look(new.timeline.name, at("12:01"))
+        assert bool(neighbours.site) == bool(fence)
+
+
+def test_names_with_control_characters_stay_text(shop, tmp_path):
+    name = "a\x1b[2J\n\x9b\u202e'\\é"
+    shop.write(sql(f'CREATE TABLE "{name}" (id integer PRIMARY KEY)'))
+    shop.write(sql(f'INSERT INTO "{name}" VALUES (1)'))
+    shop.write(sql(f'DELETE FROM "{name}"'))
+    shop.flush()
+    sqlite3.connect(tmp_path / "empty").close()
+    told = raftctl("history", "--since", "2025-06-02")
+    with pytest.raises(CommandError) as refusal:
+        raftctl("history", "--since", "2025-06-02", "--table", "b\x1b[2J")
+    for text in (told, format_preview(preview(tmp_path / "source", tmp_path / "empty"))):
+        assert r"a\x1b[2J\n\x9b\u202e'\é" in text
+    assert (told + str(refusal.value)).replace("\n", "").isprintable()
+    word = re.search(r"--missing-rows (.*)", told)[1]
+    assert subprocess.check_output(["bash", "-c", f"printf %s {word}"]).decode() == name

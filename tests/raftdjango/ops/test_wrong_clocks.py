@@ -1,0 +1,162 @@
+"""In an archive with the times of a wrong clock, a time gives the right rows or a refusal."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import deque
+from contextlib import closing
+
+import pytest
+from django.core.management import CommandError
+
+from raftdjango.archive import ArchiveError, tidying
+from raftdjango.archive.reader import Choice
+from raftdjango.entries import Barrier
+from raftdjango.ops import as_of
+from raftdjango.ops.times import format_time
+from tests.raftdjango.applier.replica import sql
+from tests.raftdjango.ops.archives import Shop, at, contents_of
+from tests.raftdjango.ops.test_as_of import raftctl, shop  # noqa: F401
+
+# ruff: noqa: F811 - the fixture
+HOURS = 3 * 3_600_000
+
+
+@pytest.fixture(autouse=True)
+def _without_a_raftnode(monkeypatch):
+    """Each command would wait seconds for one."""
+    monkeypatch.setattr(as_of, "archiving", lambda alias: None)
+
+
+def orders(shop, count, pause_s=0):
+    """Write orders, two to a segment, and return the true time of each index."""
+    times = {}
+    for number in range(count):
+        shop.idle(pause_s)
+        index = shop.order()
+        times[index] = shop._now_ms
+        if number % 2:
+            shop.flush()
+    return times
+
+
+def offered(error):
+    return [*map(int, re.search(r"it may be log index (.*?)\.", str(error))[1].split(" or "))]
+
+
+def listed(*arguments):
+    found = json.loads(raftctl("history", "--json", "--limit", 1000, *arguments))
+    return {
+        index: each["time"]
+        for each in found["changes"]
+        for index in range(each["index"], each["last_index"] + 1)
+    }
+
+
+@pytest.mark.parametrize("wrong_ms", [-HOURS, HOURS, -(10**12)])
+def test_a_deletion_while_a_clock_was_wrong_for_seconds_is_listed_and_its_index_offered(
+    shop, tmp_path, wrong_ms
+):
+    orders(shop, 5, 60)
+    shop.clock_ms = wrong_ms
+    *_, before = orders(shop, 3, 2)
+    shop.idle(3)
+    deletion = shop.write(sql("DELETE FROM shop_order"))
+    deleted_ms, shop.clock_ms = shop.last.time_ms - wrong_ms, 0
+    orders(shop, 4, 2)
+    with pytest.raises(CommandError, match="give --as-of an index") as refusal:
+        raftctl("backup", tmp_path / "then", "--as-of", format_time(deleted_ms - 3000))
+    assert before in offered(refusal.value)
+    for around in (format_time(deleted_ms), deletion):
+        assert deletion in listed(around)
+
+
+@pytest.mark.parametrize("wrong_ms", [-HOURS, HOURS])
+@pytest.mark.parametrize(
+    ("pause_s", "story"),
+    [(1, "back"), (400, "back"), (4000, "back"), (4000, "from a start"), (400, "stays")],
+)
+@pytest.mark.parametrize("is_merged", [False, True])
+@pytest.mark.parametrize("holds_time", [False, True], ids=["as 0.3", "held"])
+def test_no_true_time_gives_another_entry(shop, wrong_ms, pause_s, story, is_merged, holds_time):
+    shop.holds_time = holds_time
+    times = orders(shop, 5, 5000)
+    if story == "from a start":
+        restarted_ms, shop.clock_ms = shop.last.time_ms + 600_000, wrong_ms
+        times[shop.apply(Barrier(), time_ms=restarted_ms).index] = restarted_ms
+    shop.clock_ms = wrong_ms
+    times |= orders(shop, 6, pause_s)
+    if story != "stays":
+        shop.clock_ms = 0
+        times |= orders(shop, 6, 5000)
+    shop.flush()
+    (timeline,) = shop.archive.timelines()
+    if is_merged:
+        list(tidying.merge(timeline, deque(timeline.segments), machine="n1", pause=lambda: None))
+        timeline.refresh()
+    answered = 0
+    for index, time_ms in times.items():
+        try:
+            found = [Choice([timeline]).at_time(time_ms + 500).index]
+        except ArchiveError as error:
+            found = offered(error)
+        assert index in found
+        answered += found == [index]
+    assert answered or story == "stays"
+
+
+@pytest.mark.parametrize("holds_time", [False, True], ids=["as 0.3", "held"])
+def test_a_clock_that_was_ahead_from_the_first_entry_puts_all_earlier_times_in_doubt(
+    tmp_path, holds_time
+):
+    with closing(Shop(tmp_path)) as shop:
+        shop.holds_time = holds_time
+        times = {index: time_ms - HOURS for index, time_ms in orders(shop, 8, 5000).items()}
+        shop.clock_ms = -HOURS
+        later = {index: time_ms - HOURS for index, time_ms in orders(shop, 24, 5000).items()}
+    choice = Choice(shop.archive.timelines())
+    for index, time_ms in times.items():
+        with pytest.raises(ArchiveError) as refusal:
+            choice.at_time(time_ms + 500)
+        assert index in offered(refusal.value)
+    assert choice.at_time(later[max(later)] + 500).index == max(later)
+
+
+@pytest.mark.parametrize("wrong_ms", [-HOURS, HOURS])
+@pytest.mark.parametrize("holds_time", [False, True], ids=["as 0.3", "held"])
+def test_history_omits_nothing_where_a_time_is_in_doubt(shop, tmp_path, wrong_ms, holds_time):
+    shop.holds_time = holds_time
+    orders(shop, 2, 60)
+    shop.clock_ms = wrong_ms
+    times = orders(shop, 6, 400)
+    shop.flush()
+    for index, time_ms in times.items():
+        assert index in listed(format_time(time_ms))
+        assert index in listed(index)
+    assert {*times} <= {*listed("--since", 4, "--until", max(times))}
+    assert "A machine's clock has jumped after log index 5" in raftctl(
+        "history", format_time(time_ms)
+    )
+
+    backup = ["backup", tmp_path / "then", "--as-of"]
+    with pytest.raises(CommandError, match="give --as-of an index") as refusal:
+        raftctl(*backup, format_time(times[8]))
+    assert 8 in offered(refusal.value)
+    raftctl(*backup, 8)
+    assert contents_of(tmp_path / "then") == shop.states[8]
+
+
+@pytest.mark.parametrize(("ahead_ms", "node_knows"), [(-HOURS, 0), (-HOURS, 1), (HOURS, 1)])
+def test_a_machine_whose_clock_differs_from_the_archives_does_not_guess(
+    shop, tmp_path, monkeypatch, ahead_ms, node_knows
+):
+    shop.idle(5 * 3600)
+    *_, wanted, _, last = orders(shop, 6, 239)
+    monkeypatch.setattr(as_of, "now_ms", lambda: at("14:24:30") + ahead_ms)
+    status = {"timeline": shop.timeline.name, "clock_ahead_s": node_knows * ahead_ms // 1000}
+    monkeypatch.setattr(as_of, "archiving", lambda alias: status)
+    with pytest.raises(CommandError, match="This machine's clock shows") as refusal:
+        raftctl("backup", tmp_path / "then", "--as-of", "7 minutes ago")
+    assert wanted in offered(refusal.value)
+    assert {wanted, last} <= {*listed()}

@@ -1,0 +1,354 @@
+"""The table of Django's internals is complete, and a Django that lacks one of them is reported."""
+
+from __future__ import annotations
+
+import ast
+import json
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from functools import cache
+from importlib import import_module
+from inspect import isfunction, ismodule
+from pathlib import Path
+from pkgutil import resolve_name
+from types import FunctionType
+from typing import Any
+
+import django
+import pytest
+from django.core.cache.backends.db import DatabaseCache
+from django.test import override_settings
+
+from raftdjango.checks import check_django
+from raftdjango.patches import table
+from raftdjango.patches.table import BUILT_ON, FEATURES, NEWEST_TESTED
+from tests import ROOT
+
+PRODUCT = ROOT / "raftdjango"
+DJANGO = Path(django.__file__).parent
+DOCUMENTED = {"_base_manager", "_default_manager", "_meta", "_state"}
+STORAGE_HOOKS = {"_open", "_save"}
+OF_OTHERS = {
+    *("_asdict", "_fields", "_make", "_replace"),  # named tuples
+    *("_exit", "_value_"),  # os, enum
+    "_request",  # REST framework
+    "_name",  # our operations
+}
+"""Private names that Django has too, but that the product uses on other objects."""
+SETS_BY_VARIABLE = {
+    "celery/pauses.py": "attributes of a task",
+    "management/migration_transaction.py": "Migration.apply and unapply, which are in the table",
+    "middleware/decorators.py": "a mark of our own on a view",
+    "middleware/errors.py": "a record of our own on a request",
+    "middleware/retry.py": "a record of our own on a request",
+    "patches/table.py": "the patches",
+}
+"""What the files that call `setattr()` on other objects than `self` set with it."""
+
+
+def last_part(name: str) -> str:
+    return re.split("[.:#]", name)[-1]
+
+
+NAMES = sorted({name for feature in FEATURES for name in feature.names})
+KNOWN = set(map(last_part, NAMES))
+REMOVABLE = sorted(KNOWN - {"ready", "compile"})
+"""Without `AppConfig.ready()`, no check of an app would run. Django calls `re.compile()` too."""
+UNDOCUMENTED = ("django.db.backends.", "django.db.models.sql", "django.db.utils")
+"""The packages whose names count as internal, also without an underscore."""
+
+
+# -- the code keeps to the table ------------------------------------------------------------------
+
+
+@cache
+def private_names(path: Path = DJANGO) -> frozenset[str]:
+    """Return the private names in a file of Django, or in all of them."""
+    files = path.rglob("*.py") if path.is_dir() else [path]
+    text = "".join(each.read_text() for each in files if "locale" not in each.parts)
+    return frozenset(re.findall(r"\b_[A-Za-z]\w*", text))
+
+
+@cache
+def sources() -> dict[str, ast.Module]:
+    paths = [p for p in PRODUCT.rglob("*.py") if not p.stem.endswith("_pb2")]
+    return {str(path.relative_to(PRODUCT)): ast.parse(path.read_text()) for path in paths}
+
+
+def imported_from_django(tree: ast.Module) -> dict[str, str]:
+    """Return the dotted name of each name that a module imports from Django when it runs."""
+    for_types = {
+        id(inner)
+        for node in tree.body
+        if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"
+        for inner in ast.walk(node)
+    }
+    found = {
+        alias.asname or alias.name: f"{getattr(node, 'module', '')}.{alias.name}".lstrip(".")
+        for node in ast.walk(tree)
+        if isinstance(node, ast.Import | ast.ImportFrom) and id(node) not in for_types
+        for alias in node.names
+    }
+    return {name: dotted for name, dotted in found.items() if dotted.split(".")[0] == "django"}
+
+
+def inherited_names(node: ast.ClassDef, module: str) -> frozenset[str]:
+    """Return the private names that a class may inherit from Django."""
+    if not node.bases:
+        is_mixin = any(getattr(each, "id", "") == "super" for each in ast.walk(node))
+        return private_names() if is_mixin else frozenset()
+    bases = getattr(getattr(import_module(module), node.name, None), "__mro__", ())
+    files = {sys.modules[b.__module__].__file__ for b in bases if b.__module__[:7] == "django."}
+    return frozenset().union(*(private_names(Path(str(file))) for file in files))
+
+
+def private_names_used(tree: ast.Module, module: str) -> set[str]:
+    """Return the private names of Django that a module imports, overrides, reads or sets."""
+    used = {part for name in imported_from_django(tree).values() for part in name.split(".")}
+    own: set[str] = set()
+    for kind in (node for node in ast.walk(tree) if isinstance(node, ast.ClassDef)):
+        names = {each.name for each in kind.body if isinstance(each, ast.FunctionDef)}
+        for node in ast.walk(kind):
+            if isinstance(node, ast.Attribute) and is_self(node.value):
+                names.add(node.attr)
+        inherited = inherited_names(kind, module) if names & private_names() else frozenset()
+        used |= (names & inherited) - STORAGE_HOOKS
+        own |= names - inherited
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Attribute) and not is_self(node.value):
+            used |= {node.attr} - own
+        elif isinstance(node, ast.Constant) and isinstance(node.value, str):
+            used |= {node.value} - own
+    return (used & private_names()) - DOCUMENTED - OF_OTHERS
+
+
+def is_self(node: ast.expr) -> bool:
+    return getattr(getattr(node, "func", node), "id", "") in {"self", "cls", "super"}
+
+
+def patches_in(tree: ast.Module) -> Iterator[str]:
+    """Yield the attributes of Django's modules and classes that a module assigns to."""
+    imported = imported_from_django(tree)
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Attribute) and not isinstance(node.ctx, ast.Load):
+            root = node.value
+            while isinstance(root, ast.Attribute):
+                root = root.value
+            if isinstance(root, ast.Name) and root.id in imported:
+                yield ast.unparse(node)
+
+
+def module_of(file: str) -> str:
+    return "raftdjango." + file.removesuffix(".py").replace("/", ".").removesuffix(".__init__")
+
+
+def test_the_table_has_every_private_name_that_the_code_uses_and_no_other() -> None:
+    used = {
+        (file, name)
+        for file, tree in sources().items()
+        if file not in {"patches/table.py", "api/metrics.py"}  # Prometheus has such names too.
+        for name in private_names_used(tree, module_of(file))
+    }
+    unknown = sorted(each for each in used if each[1] not in KNOWN)
+    assert not unknown, "Add them to patches/table.py or, if they are not Django's, to OF_OTHERS."
+    patched = {last_part(name) for feature in FEATURES for name in feature.patches}
+    assert {name for name in KNOWN if name[0] == "_"} - patched <= {name for _, name in used}
+
+
+def test_the_table_has_what_the_code_takes_from_undocumented_packages() -> None:
+    used = set()
+    for tree in sources().values():
+        imported = imported_from_django(tree)
+        inner = {name for name, dotted in imported.items() if dotted.startswith(UNDOCUMENTED)}
+        modules = {name for name in inner if ismodule(resolve_name(imported[name]))}
+        used |= {last_part(imported[name]) for name in inner - modules}
+        for node in ast.walk(tree):
+            if isinstance(node, ast.Attribute) and getattr(node.value, "id", "") in modules:
+                used.add(node.attr)
+    assert used - KNOWN <= set(map(last_part, BUILT_ON))
+    assert all(map(table._exists, BUILT_ON))
+
+
+def test_the_table_has_every_undocumented_method_that_the_code_overrides() -> None:
+    """If Django renames one, ours is no longer called, and nothing fails."""
+    overridden = set()
+    for file in sources():
+        for kind in vars(import_module(module_of(file))).values():
+            bases = kind.__mro__ if issubclass(type(kind), type) else ()
+            ours = [each for each in bases if each.__module__.startswith("raftdjango.")]
+            theirs = [each for each in bases if each.__module__.startswith(UNDOCUMENTED)]
+            methods = {name for each in ours for name, it in vars(each).items() if isfunction(it)}
+            overridden |= methods & {name for each in theirs for name in vars(each)}
+    documented = {"create_model", "create_test_db", "execute", "executemany"}
+    assert {name for name in overridden if name[:2] != "__"} - documented <= KNOWN
+
+
+@pytest.mark.parametrize(
+    ("code", "names"),
+    [
+        ("request._set_post(1)", {"_set_post"}),
+        ("getattr(queryset, '_db')", {"_db"}),
+        ("from django.db.backends.sqlite3._functions import register", {"_functions"}),
+        ("class ConsistentQuerySet(QuerySet):\n def _insert(self): self._mine", {"_insert"}),
+        ("class Mixin:\n def close(self): super()._cursor()", {"_cursor"}),
+        ("class Own:\n def _insert(self): other._insert(model._meta)", set()),
+    ],
+)
+def test_each_way_to_use_a_private_name_is_noticed(code: str, names: set[str]) -> None:
+    assert private_names_used(ast.parse(code), "raftdjango.consistency.querysets") == names
+
+
+def test_only_the_table_assigns_to_djangos_modules_and_classes() -> None:
+    assert list(patches_in(ast.parse("from django import db\ndb.a.b = 1"))) == ["db.a.b"]
+    assert not [(file, name) for file, tree in sources().items() for name in patches_in(tree)]
+    calling = {file for file in sources() if re.search(r"\bsetattr\((?!self,)", text_of(file))}
+    assert calling == set(SETS_BY_VARIABLE)
+
+
+def text_of(file: str) -> str:
+    return (PRODUCT / file).read_text()
+
+
+def test_the_table_has_every_method_that_mypy_sees_replaced() -> None:
+    lines = [line for file in sources() for line in text_of(file).splitlines()]
+    replaced = {last_part(line.split()[0]) for line in lines if "method-assign" in line}
+    assert replaced <= {last_part(name) for each in FEATURES for name in each.wraps_on_objects}
+
+
+def test_django_has_no_function_of_ours_that_the_table_does_not_know() -> None:
+    """This finds a patch that is made under another name, while its module is imported."""
+    for file in sources():
+        import_module(module_of(file))
+    found = set()
+    for module in [each for name, each in sys.modules.items() if name.startswith("django.")]:
+        classes = [each for each in vars(module).values() if issubclass(type(each), type)]
+        for owner in (module, *(each for each in classes if each.__module__ == module.__name__)):
+            for name, value in vars(owner).items():
+                if (
+                    type(value) is FunctionType
+                    and PRODUCT in Path(value.__code__.co_filename).parents
+                ):
+                    path = name if owner is module else f"{owner.__name__}.{name}"
+                    found.add(f"{module.__name__.removeprefix('django.')}:{path}")
+    assert found == {name for feature in table.patched for name in feature.patches}
+
+
+def test_the_manual_lists_the_patches() -> None:
+    page = (ROOT / "docs/ref/django.md").read_text()
+    rows = re.findall(r"^\| (`.*?) \| (.*?) \|", page, re.MULTILINE)
+    assert rows == [
+        (", ".join(f"`{name.partition(':')[2]}`" for name in names), feature.title)
+        for kind in ("patches", "wraps_on_objects")
+        for feature in FEATURES
+        if (names := getattr(feature, kind))
+    ]
+
+
+# -- patches are made where they are needed -------------------------------------------------------
+
+
+class OwnCache(DatabaseCache):
+    pass
+
+
+class ToPlain:
+    def db_for_write(self, model: Any, **hints: Any) -> str:
+        return "plain"
+
+
+class OnlyInRequests:
+    def db_for_write(self, model: Any, **hints: Any) -> str:
+        raise LookupError
+
+
+@pytest.mark.parametrize(
+    ("backend", "router", "is_patched"),
+    [
+        ("django.core.cache.backends.db.DatabaseCache", None, True),
+        (f"{__name__}.OwnCache", None, True),
+        (f"{__name__}.OwnCache", "OnlyInRequests", True),
+        (f"{__name__}.OwnCache", "ToPlain", False),
+        ("django.core.cache.backends.locmem.LocMemCache", None, False),
+        ("no.such.Cache", None, False),
+    ],
+)
+def test_the_cache_is_patched_once_and_only_in_a_replicated_database(
+    backend: str, router: str | None, is_patched: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (feature,) = (each for each in FEATURES if "DatabaseCache" in each.title)
+    monkeypatch.setattr(table, "patched", table.patched - {feature})
+    for name in feature.patches:
+        monkeypatch.setattr(DatabaseCache, last_part(name), unpatched := lambda: None)
+    for _ in range(2):
+        with override_settings(
+            CACHES={"default": {"BACKEND": backend, "LOCATION": "cache"}},
+            DATABASE_ROUTERS=[f"{__name__}.{router}"] if router else [],
+        ):
+            method = DatabaseCache._base_set
+            assert (method.__wrapped__ if is_patched else method) is unpatched
+
+
+@pytest.mark.filterwarnings("ignore:Overriding setting DATABASES")
+def test_a_project_without_a_replicated_database_needs_nothing(settings: Any) -> None:
+    settings.DATABASES = {"default": settings.DATABASES["plain"]}
+    assert not [each for each in FEATURES if each.is_needed()]
+
+
+# -- another Django -------------------------------------------------------------------------------
+
+
+def test_this_django_has_all_names_and_is_tested() -> None:
+    assert not [name for feature in FEATURES for name in feature.missing()]
+    assert not check_django()
+
+
+def test_a_newer_django_gets_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
+    major, minor = NEWEST_TESTED
+    listed = re.findall(r'"Framework :: Django :: (.+)"', (ROOT / "pyproject.toml").read_text())
+    assert listed[-1] == f"{major}.{minor}"
+    monkeypatch.setattr(django, "VERSION", (major, minor, 99, "final", 0))
+    assert not check_django()
+    monkeypatch.setattr(django, "VERSION", (major, minor + 1, 0, "alpha", 1))
+    assert [each.id for each in check_django()] == ["raftdjango.W092"]
+
+
+def assert_reported(names: list[str]) -> None:
+    """Start a project on a Django without these names, and compare what its checks say."""
+    command = [sys.executable, "-m", "tests.raftdjango.patches.without_names", *names]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    lost = [each for each in FEATURES if set(names) & set(map(last_part, each.names))]
+    for feature, (number, text) in zip(lost, json.loads(done.stdout), strict=True):
+        assert number == ("raftdjango.E091" if feature.guards_data else "raftdjango.W091")
+        assert feature.title in text
+        assert all(name in text for name in set(names) & set(map(last_part, feature.names)))
+
+
+def test_a_project_starts_without_any_of_the_names() -> None:
+    assert_reported(REMOVABLE)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", REMOVABLE)
+def test_a_project_starts_without(name: str) -> None:
+    assert_reported([name])
+
+
+def test_a_feature_that_lacks_a_name_gets_none_of_its_patches(
+    monkeypatch: pytest.MonkeyPatch, settings: Any
+) -> None:
+    monkeypatch.setattr(
+        table, "patched", {each for each in table.patched if "Cache" not in each.title}
+    )
+    monkeypatch.delattr(DatabaseCache, "_base_set")
+    before = dict(vars(DatabaseCache))
+    assert not check_django(), "The project does not need it."
+    settings.CACHES = {"default": {"BACKEND": f"{__name__}.OwnCache"}}
+    assert vars(DatabaseCache) == before
+    (message,) = check_django()
+    assert message.msg == (
+        "raftdjango cannot read through a `DatabaseCache` while the cluster takes no writes, since "
+        "this Django lacks django.core.cache.backends.db.DatabaseCache._base_set."
+    )

@@ -1,0 +1,57 @@
+"""Start a project that needs every feature, on a Django that has renamed some of its names.
+
+`python -m tests.raftdjango.patches.without_names NAME...` prints the checks' messages about Django as JSON.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from importlib.machinery import SourceFileLoader
+from types import CodeType
+from typing import Any
+
+
+def rename(names: set[str]) -> None:
+    """Have Django's modules use other names for these, from now on."""
+
+    def renamed(value: Any) -> Any:
+        if isinstance(value, CodeType):
+            return value.replace(
+                co_names=renamed(value.co_names), co_consts=renamed(value.co_consts)
+            )
+        if isinstance(value, tuple):
+            return tuple(map(renamed, value))
+        return f"{value}_renamed" if isinstance(value, str) and value in names else value
+
+    def get_code(loader: Any, module: str) -> Any:
+        code = original(loader, module)
+        return renamed(code) if module.startswith("django.") else code
+
+    original = SourceFileLoader.get_code
+    SourceFileLoader.get_code = get_code  # type: ignore[assignment,method-assign]
+
+
+def main(names: list[str]) -> None:
+    rename(set(names))
+    import django
+    from django.conf import settings
+
+    from tests import settings as usual
+
+    project = {key: value for key, value in vars(usual).items() if key.isupper()}
+    project["INSTALLED_APPS"] = [
+        *(app for app in usual.INSTALLED_APPS if app.startswith(("django.", "rest_"))),
+        *("raftdjango", "raftdjango.shards"),
+    ]
+    project["MIDDLEWARE"] = [*usual.MIDDLEWARE, "raftdjango.middleware.RetryMiddleware"]
+    cache = {"BACKEND": "django.core.cache.backends.db.DatabaseCache", "LOCATION": "cache"}
+    settings.configure(**project, CACHES={"default": cache})
+    django.setup()
+    from raftdjango.checks import check_django
+
+    sys.stdout.write(json.dumps([[each.id, each.msg] for each in check_django()]))
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

@@ -1,0 +1,54 @@
+"""Worker scripts that use shards."""
+
+from __future__ import annotations
+
+from django.db import connections
+from django.test import Client
+
+from raftdjango.consistency import linearizable
+from raftdjango.shards import all_shards, shard
+from raftdjango.transaction import atomic_retry
+from tests.raftdjango.shards.site.shop.models import Line, Order
+
+
+def find(key: str) -> str:
+    with shard(key, create=False) as alias:
+        return alias
+
+
+def order(*keys: str) -> list[str]:
+    """Write an order with a line for each key, and return the shards."""
+    aliases = []
+    for key in keys:
+        with shard(key) as alias:
+            atomic_retry(using=alias)(_write_order)(key)  # A busy machine may change the leader.
+        aliases.append(alias)
+    return aliases
+
+
+def _write_order(key: str) -> None:
+    Line.objects.create(order=Order.objects.create(tenant=key))
+
+
+@linearizable
+def orders(key: str) -> dict[str, int]:
+    """Count a key's orders in each shard that has any."""
+    counts = {each: Order.objects.using(each).filter(tenant=key).count() for each in all_shards()}
+    return {alias: count for alias, count in counts.items() if count}
+
+
+def nightly_backup(folder: str) -> list[str]:
+    from raftdjango.celery.tasks import back_up
+
+    return back_up(folder)
+
+
+def tables(alias: str) -> list[str]:
+    with linearizable():
+        names = connections[alias].introspection.table_names()
+    return [name for name in names if not name.startswith("raftdjango_")]
+
+
+def everywhere(method: str, token: str = "") -> list[str]:
+    response = getattr(Client(), method)("/everywhere", headers={"Raft-Position": token})
+    return [response.content.decode(), response.headers.get("Raft-Position", "")]

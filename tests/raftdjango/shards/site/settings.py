@@ -1,0 +1,22 @@
+"""The cluster tests' settings, with as many shards as the file `count` beside the database says."""
+
+from pathlib import Path
+
+from raftdjango.shards import shard_databases
+from tests.support.project.settings import *  # noqa: F403
+
+_folder = Path(DATABASES["default"]["NAME"]).parent  # noqa: F405
+DATABASES |= shard_databases(int((_folder / "count").read_text()), _folder, apps=["shop"])  # noqa: F405
+DATABASES["files"] = {"ENGINE": "raftdjango.backends.sqlite3", "NAME": _folder / "files.sqlite3"}
+DATABASE_ROUTERS = ["raftdjango.shards.ShardRouter"]
+INSTALLED_APPS = [
+    *(app for app in INSTALLED_APPS if not app.startswith("tests.")),  # noqa: F405
+    *("raftdjango.celery", "raftdjango.shards", "tests.raftdjango.shards.site.shop"),
+]
+MIDDLEWARE = [
+    "raftdjango.middleware.ReadYourWritesMiddleware",
+    *MIDDLEWARE,  # noqa: F405
+    "tests.raftdjango.shards.site.urls.TenantMiddleware",
+]
+ROOT_URLCONF = "tests.raftdjango.shards.site.urls"
+SCRIPTS = "tests.raftdjango.shards.site.scripts"

@@ -1,0 +1,39 @@
+"""Views and an admin for the tenant that the header `Tenant` names."""
+
+from django.contrib import admin
+from django.http import HttpRequest, HttpResponse
+from django.urls import path
+
+from raftdjango.shards import ShardMiddleware, all_shards, current_shard
+from tests.raftdjango.shards.site.shop.models import Line, Order
+
+
+class TenantMiddleware(ShardMiddleware):
+    def get_key(self, request: HttpRequest) -> str | None:
+        return request.headers.get("Tenant")
+
+
+async def order(request: HttpRequest) -> HttpResponse:
+    await Order.objects.acreate(tenant=request.headers.get("Tenant", ""))
+    return HttpResponse(current_shard())
+
+
+def everywhere(request: HttpRequest) -> HttpResponse:
+    orders = [Order.objects.using(alias) for alias in all_shards()]
+    if request.method == "POST":
+        for each in orders:
+            each.create(tenant="everywhere")
+    return HttpResponse(sum(each.filter(tenant="everywhere").count() for each in orders))
+
+
+class LineInline(admin.TabularInline):
+    model = Line
+
+
+admin.site.register(Order, inlines=[LineInline])
+
+urlpatterns = [
+    path("admin/", admin.site.urls),
+    path("order", order),
+    path("everywhere", everywhere),
+]

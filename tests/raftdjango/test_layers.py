@@ -1,0 +1,121 @@
+"""Imports point downwards and form no large circle, those for type checking included."""
+
+from __future__ import annotations
+
+import ast
+from pathlib import Path
+
+import pytest
+
+from tests import ROOT
+
+# From the top down, as in docs/architecture.md.  A part may import the parts of later rows.
+LAYERS = [
+    "admin api apps celery management",
+    "ops",
+    "checks",
+    "patches",
+    "shards",
+    "events locks middleware routers storage testing",
+    "consistency models transaction",
+    "backends node",
+    "applier archive client write_lock",
+    "conf exceptions system_tables",
+    "entries files wire",
+    "sql",
+]
+NODE_LAYERS = [
+    "on_demand",
+    "interpreter member sole_member",
+    "group",
+    "replica",
+    "process",
+    "life_cycle",
+    "workers",
+    "archiving status",
+    "members",
+    "raft",
+    "startup_checks",
+    "database",
+    "link",
+    "compat context data_dir",
+    "database_lock",
+    "errors limits pace problems resources tasks",
+]
+layered = pytest.mark.parametrize(
+    ("package", "layers"),
+    [("raftdjango", LAYERS), ("raftdjango.node", NODE_LAYERS)],
+    ids=["all", "node"],
+)
+CIRCLE_MAX = 3
+
+
+def modules(package: str) -> dict[str, Path]:
+    paths = [
+        p for p in (ROOT / package.replace(".", "/")).rglob("*.py") if "migrations" not in p.parts
+    ]
+    names = [".".join(p.relative_to(ROOT).with_suffix("").parts) for p in paths]
+    return {name.removesuffix(".__init__"): path for name, path in zip(names, paths, strict=True)}
+
+
+def imports(package: str) -> dict[str, set[str]]:
+    """The modules of the package that each of its modules imports, anywhere in its text."""
+    known = modules(package)
+    found: dict[str, set[str]] = {name: set() for name in known}
+    for name, path in known.items():
+        for node in ast.walk(ast.parse(path.read_text())):
+            if isinstance(node, ast.Import):
+                found[name].update(alias.name for alias in node.names)
+            elif isinstance(node, ast.ImportFrom):
+                assert not node.level, f"{name} has a relative import"
+                for alias in node.names:
+                    inner = f"{node.module}.{alias.name}"
+                    found[name].add(inner if inner in known else str(node.module))
+    return {name: (used & known.keys()) - {name, package} for name, used in found.items()}
+
+
+def reachable(graph: dict[str, set[str]], start: str) -> set[str]:
+    seen: set[str] = set()
+    waiting = [start]
+    while waiting:
+        new = graph[waiting.pop()] - seen
+        seen |= new
+        waiting += new
+    return seen
+
+
+def part(module: str, package: str) -> str:
+    return module.removeprefix(f"{package}.").split(".")[0]
+
+
+@layered
+def test_every_part_has_a_layer(package, layers):
+    found = {part(name, package) for name in modules(package) if name != package}
+    assert found == set(" ".join(layers).split())
+
+
+def test_the_root_has_only_the_settings_and_what_projects_import():
+    found = {path.stem for path in (ROOT / "raftdjango").glob("*.py")}
+    assert found == {"__init__", "apps", "conf", "exceptions", "locks", "models", "routers"}
+
+
+@layered
+def test_imports_point_downwards(package, layers):
+    depth = {each: number for number, row in enumerate(layers) for each in row.split()}
+    wrong = [
+        f"{name} imports {used}"
+        for name, all_used in imports(package).items()
+        for used in all_used
+        if (upper := part(name, package)) != (lower := part(used, package))
+        and depth[lower] <= depth[upper]
+    ]
+    assert not wrong, "\n".join(sorted(wrong))
+
+
+@pytest.mark.parametrize("package", ["raftcore", "raftdjango"])
+def test_no_large_circle_of_imports(package):
+    graph = imports(package)
+    reach = {name: reachable(graph, name) for name in graph}
+    circles = {frozenset(other for other in reach[name] if name in reach[other]) for name in graph}
+    large = [" ".join(sorted(circle)) for circle in circles if len(circle) > CIRCLE_MAX]
+    assert not large, "\n\n".join(large)

@@ -1,0 +1,234 @@
+"""Named locks have one holder at a time, in queue order, and expire if they are not renewed."""
+
+from __future__ import annotations
+
+import threading
+import time
+from contextlib import nullcontext
+from typing import Any
+from unittest import mock
+
+import pytest
+from django.db import transaction
+from django.db.models import F
+from django.test import TestCase, TransactionTestCase
+
+from raftdjango import locks
+from raftdjango.exceptions import LockLost, LockNotAcquired, TransactionConflict
+from raftdjango.locks import HeldLock, leader_only, lock
+from raftdjango.models import LockPlace, NamedLock
+from raftdjango.testing.cluster import InProcessClient
+from raftdjango.transaction import transaction_mode
+from tests.support.backend.block_support import overtaken, until_wanted
+from tests.support.backend.helpers import elsewhere, together
+from tests.support.backend.models import Account
+from tests.support.waiting import TIMEOUT_S, wait_until
+
+
+def place(name: str = "report", lease_s: float = 15.0) -> HeldLock:
+    """Take a place in the queue that no thread renews."""
+    held = HeldLock(name, using="default", lease_s=lease_s)
+    held.join()
+    return held
+
+
+class TestQueue(TransactionTestCase):
+    def test_one_at_a_time_and_tokens_grow(self) -> None:
+        inside: list[int] = []
+        tokens: list[int] = []
+
+        def work(number: int) -> None:
+            for _ in range(3):
+                with lock("report") as held:
+                    inside.append(number)
+                    assert len(inside) == 1
+                    tokens.append(held.token)
+                    time.sleep(0.002)
+                    inside.remove(number)
+
+        together(work, 4)
+        assert tokens == sorted(set(tokens))
+        assert len(tokens) == 12
+        assert not LockPlace.objects.exists()
+
+    def test_other_names_are_other_locks(self) -> None:
+        with lock("report"), lock("mail", timeout=0):
+            pass
+
+    def test_a_zero_timeout_fails_without_writing(self) -> None:
+        with lock("report"):
+            before = NamedLock.objects.get().last_token
+            with pytest.raises(LockNotAcquired, match="'report'"), lock("report", timeout=0):
+                pytest.fail("two have the lock")
+            assert NamedLock.objects.get().last_token == before, "nothing was written"
+        with lock("report", timeout=0):
+            pass
+
+    def test_a_process_that_gives_up_leaves_the_queue(self) -> None:
+        with lock("report"):
+            with pytest.raises(LockNotAcquired), lock("report", timeout=0.1):
+                pytest.fail("two have the lock")
+            assert LockPlace.objects.count() == 1
+
+    def test_a_place_that_is_not_renewed_is_removed(self) -> None:
+        began = time.monotonic()
+        dead = place(lease_s=0.2)
+        with lock("report", timeout=TIMEOUT_S) as held:
+            assert time.monotonic() - began >= 0.2
+            assert held.token > dead.token
+            with pytest.raises(LockLost):
+                dead.renew()
+            assert dead.lost
+
+    def test_a_place_of_another_clusters_backup_is_removed(self) -> None:
+        place()
+        LockPlace.objects.update(renewed_ms=F("renewed_ms") + 10**9)
+        with lock("report", timeout=0):
+            assert LockPlace.objects.count() == 1
+
+    def test_a_renewed_place_stays(self) -> None:
+        # The test moves the cluster's time, so that a late renewal cannot let the lease end.
+        clock = mock.Mock(return_value=HeldLock("", using="default", lease_s=0)._now_ms())
+        with mock.patch.object(HeldLock, "_now_ms", clock), lock("report", lease=0.3):
+            clock.return_value += 600
+            wait_until(LockPlace.objects.filter(renewed_ms=clock()).exists, "a renewal")
+            with pytest.raises(LockNotAcquired), lock("report", timeout=0.1):
+                pytest.fail("the lease ended under its holder")
+
+    def test_a_renewal_beats_a_process_that_saw_the_old_lease(self) -> None:
+        first = place()
+        LockPlace.objects.update(renewed_ms=F("renewed_ms") + 10**9)
+        second = place()
+        seen = second._places().order_by("token").first()
+        first.renew()
+        assert not second._remove_if_expired(seen)
+        assert not second.is_first()
+        assert first.is_first()
+
+    def test_a_holder_is_spared_for_a_lease_after_a_pause_of_all_writes(self) -> None:
+        """Its machine may be slower to apply a migration than that of the process that waits."""
+        clock, now_ms = mock.Mock(return_value=0.0), HeldLock._now_ms_under_write_lock
+
+        def after_a_pause(held: HeldLock) -> int:
+            clock.return_value += 60
+            return now_ms(held)
+
+        pause = mock.patch.object(HeldLock, "_now_ms_under_write_lock", after_a_pause)
+        self.enterContext(mock.patch.object(locks, "time", mock.Mock(monotonic=clock)))
+        for joins_in_the_pause in (False, True):
+            holder = place()
+            LockPlace.objects.update(renewed_ms=F("renewed_ms") + 10**9)
+            with pause if joins_in_the_pause else nullcontext():
+                waiter = place()
+            with nullcontext() if joins_in_the_pause else pause:
+                assert not waiter.is_first()
+            clock.return_value += holder.lease_s - 1
+            assert not waiter.is_first()
+            clock.return_value += 2
+            with pause:
+                assert waiter.is_first()
+            waiter.leave()
+
+    def test_the_decorator_takes_the_lock_for_each_call(self) -> None:
+        held: list[int] = []
+
+        @lock("report")
+        def report() -> str:
+            held.append(LockPlace.objects.count())
+            return "done"
+
+        assert [report(), report()] == ["done", "done"]
+        assert held == [1, 1]
+
+    def test_what_would_run_too_late_is_refused(self) -> None:
+        async def report() -> None: ...
+
+        with pytest.raises(TypeError, match="after the lock is given back"):
+            lock("report")(report)
+
+    def test_tokens_grow_over_a_restore(self) -> None:
+        with lock("report") as before:
+            pass
+        time.sleep(0.01)
+        NamedLock.objects.all().delete()
+        with lock("report") as after:
+            assert after.token > before.token
+
+    def test_a_lock_cannot_be_taken_inside_a_block(self) -> None:
+        with transaction.atomic():
+            with pytest.raises(transaction.TransactionManagementError, match="Take the lock first"):
+                with lock("report"):
+                    pass
+
+    def test_needs_a_replicated_database(self) -> None:
+        with pytest.raises(ValueError, match="'plain' is none"), lock("report", using="plain"):
+            pass
+
+
+class TestConfirm(TransactionTestCase):
+    def test_a_block_that_lost_the_lock_writes_nothing(self) -> None:
+        old = place(lease_s=0.0)
+        time.sleep(0.01)
+        with lock("report"):
+            with pytest.raises(LockLost), transaction.atomic():
+                Account.objects.create(name="late")
+                old.confirm()
+        assert not Account.objects.exists()
+
+    def test_a_lock_lost_between_confirm_and_commit(self) -> None:
+        """The applier rejects the commit, although the transaction saw the lock as held."""
+        old = place()
+        with (
+            overtaken(LockPlace.objects.all().delete),
+            pytest.raises(TransactionConflict),
+            transaction.atomic(),
+        ):
+            Account.objects.create(name="late")
+            old.confirm()
+        assert not Account.objects.exists()
+
+    def test_a_renewal_waits_for_the_block(self) -> None:
+        held = place()
+        renewing = threading.Thread(target=lambda: elsewhere(held.renew))
+        with transaction_mode("IMMEDIATE", timeout=TIMEOUT_S), transaction.atomic():
+            Account.objects.create(name="in time")
+            held.confirm()
+            renewing.start()
+            until_wanted()
+        renewing.join(TIMEOUT_S)
+        assert Account.objects.exists()
+        assert not held.lost
+
+    def test_only_in_a_block(self) -> None:
+        with pytest.raises(transaction.TransactionManagementError, match="atomic"):
+            place().confirm()
+
+
+class TestInATest(TestCase):
+    """Locks work under Django's `TestCase`, during whose transaction no other thread can write."""
+
+    def test_a_lock_works_inside_a_test_case(self) -> None:
+        with lock("report"):
+            Account.objects.create(name="ada")
+        assert not LockPlace.objects.exists()
+
+
+class TestLeaderOnly(TransactionTestCase):
+    def test_leader_only_runs_on_the_leader_and_returns_none_elsewhere(self) -> None:
+        @leader_only
+        def job(number: int) -> int:
+            return number
+
+        assert job(3) == 3
+        patch = pytest.MonkeyPatch()
+        self.addCleanup(patch.undo)
+        status = {"node": "n2", "leader": "n1", "term": 1}
+        patch.setattr(InProcessClient, "status", lambda *_, **__: status)
+        assert job(3) is None
+
+    def test_a_leader_that_was_replaced_meanwhile(self) -> None:
+        said: Any = iter([{"node": "n2", "leader": "n2", "term": term} for term in (1, 3)])
+        patch = pytest.MonkeyPatch()
+        self.addCleanup(patch.undo)
+        patch.setattr(InProcessClient, "status", lambda *_, **__: next(said))
+        assert leader_only(lambda: "ran")() is None

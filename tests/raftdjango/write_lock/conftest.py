@@ -1,0 +1,45 @@
+"""Each test has three simulated nodes of its own, of which `n1` leads, and their workers."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.raftdjango.write_lock.faults import elect
+from tests.raftdjango.write_lock.workers import Workers
+from tests.support.node.nodes import make_table
+from tests.support.simulated_nodes.cluster import Cluster
+
+
+@pytest.fixture
+def cluster():
+    with Cluster(3) as cluster:
+        cluster.version = make_table(cluster.form().client("n1"))
+        cluster.proposed = set()
+        if cluster.leader() != "n1":
+            elect(cluster, "n1")
+        cluster.settle()
+        yield cluster
+
+
+@pytest.fixture
+def workers(cluster):
+    """The workers of each machine, by its name. An error in one of them fails the test."""
+    workers = {name: Workers(cluster, name) for name in cluster.names}
+    yield workers
+    for each in workers.values():
+        each.raise_errors()
+
+
+@pytest.fixture
+def n1(workers):
+    return workers["n1"]
+
+
+@pytest.fixture
+def n2(workers):
+    return workers["n2"]
+
+
+@pytest.fixture
+def n3(workers):
+    return workers["n3"]

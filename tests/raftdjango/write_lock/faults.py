@@ -1,0 +1,80 @@
+"""What the network does to the nodes in the tests of locks."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+
+from raftcore.messages import AppendEntries, Heartbeat, PreVote, RequestVote
+from raftdjango.wire.peer_pb2 import LockMessage
+from tests.raftdjango.write_lock.workers import MOMENT_S
+
+ELECTION_S_MAX = 30
+
+
+def is_lock_message(item, *kinds: int) -> bool:
+    """Return whether an item is about locks and, if `kinds` are given, of one of these."""
+    return type(item) is LockMessage and (not kinds or item.kind in kinds)
+
+
+def silence(cluster, name: str) -> None:
+    """Lose every item that this node sends, and no other."""
+    cluster.network.lose(lambda sender, to, item: sender == name)
+
+
+def hold_back(cluster, is_late) -> list[tuple]:
+    """Keep each item for which `is_late(sender, to, item)` holds in the list that this returns."""
+    late = []
+
+    def is_lost(sender, to, item) -> bool:
+        if is_kept := is_late(sender, to, item):
+            late.append((sender, to, deepcopy(item)))  # The sender may change its own later.
+        return is_kept
+
+    cluster.network.lose(is_lost)
+    return late
+
+
+def deliver(cluster, late: list[tuple]) -> None:
+    for each in late:
+        cluster.network.send(*each)
+    cluster.pass_time(MOMENT_S)
+
+
+def overhear(cluster, kind: type = LockMessage) -> list:
+    """Carry every item, and collect those of one type in the list that this returns."""
+    said = []
+
+    def carry(sender, to, item):
+        if type(item) is kind:
+            said.append(deepcopy(item))
+        return item
+
+    cluster.network.carry = carry
+    return said
+
+
+def elect(cluster, *candidates: str, unaware: str = "") -> None:
+    """Have one of these nodes win the next election, and return a moment after it has.
+
+    That ends the network's faults, except that `unaware` hears of nothing until they are mended.
+    """
+    term = max(cluster.status(name)["term"] for name in cluster.running)
+    network, carry = cluster.network, cluster.network.carry
+
+    def is_unheard(sender, to, item) -> bool:
+        return unaware in (sender, to)
+
+    def until_elected(sender, to, item):
+        is_leaders = type(item) in (AppendEntries, Heartbeat)
+        if is_leaders and item.term > term:
+            network.lose(is_unheard)
+            return network.carry(sender, to, item)
+        is_rivals = type(item) in (PreVote, RequestVote) and sender not in candidates
+        is_to_unaware = to == unaware and type(item) in (PreVote, RequestVote)
+        return None if is_leaders or is_rivals or is_to_unaware else carry(sender, to, item)
+
+    network.carry, began = until_elected, cluster.now
+    while network.carry is until_elected:  # The pauses of `wait_until` are too long for this.
+        assert cluster.now - began < ELECTION_S_MAX, f"none of {candidates} is elected"
+        cluster.pass_time(0.005)
+    cluster.pass_time(MOMENT_S)

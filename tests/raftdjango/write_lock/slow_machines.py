@@ -1,0 +1,80 @@
+"""Slow disks and networks for simulated machines, and workers that run one transaction after another."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+
+from raftdjango.backends.sqlite3.write_lock import WAIT_S
+from raftdjango.client import proposal_ids
+from raftdjango.entries import BlindDelete, Command, WriteSet, encode_command
+from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
+from raftdjango.node.raft import log_writer
+from tests.support.node.nodes import GROUP, NOTES, asking
+
+COMMIT_TIMEOUT_S = 10
+
+
+def slow_log(cluster, name: str, seconds: float, group: str = GROUP) -> None:
+    """Have each sync of a machine's log take this long. Call `keep_logs_off_the_loop` first."""
+    disk, folder = cluster[name].disk, cluster.settings(name).group_dir(group)
+
+    def sync(file) -> None:
+        if Path(file.name).is_relative_to(folder):
+            cluster.pass_time(seconds)
+        type(disk).sync(disk, file)
+
+    disk.sync = sync
+
+
+def keep_logs_off_the_loop(monkeypatch) -> None:
+    """Leave all syncs to the logs' threads, since no virtual time passes on an event loop."""
+    monkeypatch.setattr(log_writer, "LOG_INLINE_ENTRIES_MAX", -1)
+
+
+def slow_applier(cluster, name: str, seconds: float) -> None:
+    """Have each batch of a machine's applier take this long."""
+    cluster[name].before_applying = lambda: cluster.pass_time(seconds)
+
+
+class Traffic:
+    """Workers of one machine. Each begins a transaction every `interval_s`, if it can."""
+
+    def __init__(
+        self, cluster, name: str, interval_s: float, workers: int = 1, group: str = GROUP
+    ) -> None:
+        self._cluster, self._name, self._interval_s, self._group = cluster, name, interval_s, group
+        self.waits: list[float] = []
+        """How long each committed transaction has waited for the write lock."""
+        self.failures: list[str] = []
+        self._goes_on = True
+        self._calls = [cluster.begin(self._work) for _ in range(workers)]
+
+    def finish(self) -> None:
+        self._goes_on = False
+        for call in self._calls:
+            call.result()
+
+    def _work(self) -> None:
+        cluster = self._cluster
+        with closing(cluster.client(self._name, self._group)) as client:
+            while self._goes_on:
+                began, token = cluster.now, proposal_ids.next()
+                try:
+                    self.waits.append(self._transact(client, token))
+                except (ClusterUnavailable, CommitUncertain) as error:
+                    self.failures.append(f"{error}")
+                    client.unlock(token)
+                cluster.pass_time(began + self._interval_s - cluster.now)
+
+    def _transact(self, client, token: bytes) -> float:
+        cluster, began = self._cluster, self._cluster.now
+        take = asking(token, hold_limit_ms=32_000, stall_timeout_ms=1000 * COMMIT_TIMEOUT_S)
+        while not (state := client.lock(take, timeout_s=COMMIT_TIMEOUT_S)).granted:
+            if not state.waiting or cluster.now - began >= WAIT_S:
+                raise ClusterUnavailable(state.why)
+        waited_s = cluster.now - began
+        body = WriteSet(cluster.version, (BlindDelete(NOTES, ((1,),)),))
+        command = Command(token, client.cluster_time_ms() + 2000 * COMMIT_TIMEOUT_S, body)
+        client.propose(token, encode_command(command), timeout_s=COMMIT_TIMEOUT_S, patient=True)
+        return waited_s

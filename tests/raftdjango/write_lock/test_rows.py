@@ -1,0 +1,164 @@
+"""Row locks between nodes, and how they meet the write lock."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftdjango.wire.peer_pb2 import LockMessage
+from raftdjango.write_lock import leader, node
+from raftdjango.write_lock.limits import ROWS_LIMIT_S
+from raftdjango.write_lock.node import REPEAT_S
+from tests.raftdjango.write_lock.faults import deliver, hold_back, is_lock_message, overhear
+from tests.raftdjango.write_lock.workers import SENT_BACK, applied, is_idle, locks
+
+
+def test_only_writes_of_locked_rows_wait(cluster, n1, n2, n3):
+    assert n2.take(b"one", 1)
+    assert n1.take(b"two", 2)
+    n3.write(b"held")
+    n3.write(b"free", 5)
+    assert applied(cluster) == [b"free"]
+    n2.write(b"one")
+    assert applied(cluster) == [b"free", b"one", b"held"]
+
+
+def test_the_next_holder_of_a_row_sees_the_writes_before_it(n2, n3):
+    n2.take(b"first", 1)
+    n3.take(b"second", 1)
+    n3.write(b"w")
+    n3.stop_applying()
+    n2.write(b"first")
+    assert not n3.has(b"second")
+    assert n3.take(b"writing", 2, at_once=True), "its own transaction keeps the applier waiting"
+    n3.apply_again()
+    assert n3.answered[b"second"].index == n3.ends[b"w"] > n2.ends[b"first"]
+
+
+def test_nowait_and_skip_say_at_once_what_is_taken(cluster, n2, n3):
+    n2.take(b"one", 1)
+    assert not n3.take(b"two", 3, 1, wanted=LockMessage.NOWAIT)
+    assert (n3.answered[b"two"].taken, locks(cluster)["waiting"]) == ([1], 1)
+    assert n3.take(b"two", 3, 1, wanted=LockMessage.SKIP)
+    assert n3.answered[b"two"].taken == [1]
+
+
+def test_of_two_that_wait_for_each_other_the_second_is_refused(n2, n3):
+    n2.take(b"one", 1)
+    n3.take(b"two", 2)
+    n2.take(b"one", 2)
+    n3.take(b"two", 1)
+    assert (n2.answered, n3.answered[b"two"].granted) == ({}, False)
+    n3.end(b"two")
+    assert n2.has(b"one")
+
+
+def test_who_gives_up_keeps_the_rows_that_it_has(cluster, n2, n3):
+    n2.take(b"one", 1)
+    n3.take(b"two", 2)
+    n3.take(b"two", 1, timeout_s=0.5)
+    cluster.pass_time(0.6)
+    assert not n3.answered[b"two"].granted
+    n2.end(b"one")
+    assert (n2.take(b"three", 1), n2.take(b"four", 2)) == (True, False)
+
+
+def test_rows_end_some_time_after_the_latest_was_locked(cluster, n2, n3):
+    n2.take(b"one", 1)
+    cluster.pass_time(2)
+    n2.take(b"one", 2)
+    n3.take(b"two", 1)
+    cluster.pass_time(ROWS_LIMIT_S - 0.3)  # A machine's clock may be off by a fiftieth.
+    assert not n3.has(b"two")
+    cluster.pass_time(0.5)
+    assert (n3.has(b"two"), locks(cluster)["timed_out"]) == (True, 1)
+
+
+def test_rows_are_named_once_however_long_they_are_waited_for(cluster, n2, n3):
+    n2.take(b"one", 1)
+    n3.take(b"two", *range(100))
+    said = overhear(cluster)
+    cluster.pass_time(3)
+    assert {item.kind for item in said} == {LockMessage.HOLD, LockMessage.WAITING}
+
+
+def test_a_holder_that_yields_keeps_its_rows(n2, n3):
+    n2.take(b"first")
+    n2.take(b"first", 1)
+    n3.take(b"second")
+    n2.end(b"first", keep_rows=True)
+    assert (n3.has(b"second"), n3.take(b"second", 1, wanted=LockMessage.NOWAIT)) == (True, False)
+
+
+def test_a_writer_of_a_locked_row_waits_without_the_write_lock(cluster, n2, n3):
+    n2.take(b"row", 1)
+    n3.take(b"writer")
+    n3.write(b"writer")
+    assert n3.ends == {b"writer": SENT_BACK}
+    assert not n3.take(b"writer")
+    assert n2.take(b"row")
+    n2.write(b"row")
+    assert n3.has(b"writer")
+    n3.write(b"writer")
+    assert (applied(cluster), is_idle(cluster)) == ([b"row", b"writer"], True)
+
+
+def test_of_two_that_write_each_others_rows_the_second_passes(cluster, n2, n3):
+    n2.take(b"one", 1)
+    n3.take(b"two", 2)
+    n2.take(b"one")
+    n2.write(b"one", 2)
+    n2.take(b"one")
+    n3.take(b"two")
+    n3.write(b"two", 1)
+    assert (applied(cluster), n2.has(b"one")) == ([b"two"], True)
+
+
+def test_while_only_holders_lock_rows_they_need_no_answer(cluster, n2):
+    n2.take(b"t")
+    cluster.network.lose(lambda sender, to, item: to == "n2" and is_lock_message(item))
+    assert n2.take(b"t", 1)
+    assert locks(cluster)["rows"] == 1
+
+
+@pytest.mark.parametrize("name", ["n1", "n2"])
+def test_a_holder_is_not_given_a_row_that_another_has_locked_since_its_grant(workers, n3, name):
+    holder = workers[name]
+    holder.take(b"holder")
+    assert n3.take(b"other", 1, wanted=LockMessage.SKIP)
+    holder.take(b"holder", 1, 2, wanted=LockMessage.SKIP)
+    assert (n3.answered[b"other"].taken, holder.answered[b"holder"].taken) == ([], [0])
+    assert not holder.keep(b"holder").wanted
+
+
+@pytest.mark.parametrize("lost", [None, LockMessage.WANTED, LockMessage.READY])
+def test_no_other_is_given_a_row_of_which_the_holders_word_is_on_its_way(cluster, n2, n3, lost):
+    n2.take(b"holder")
+    late = hold_back(cluster, lambda *mail: "n2" in mail[:2] and is_lock_message(mail[2]))
+    assert not n3.take(b"other", 1, wanted=LockMessage.SKIP)
+    assert n2.take(b"holder", 1, wanted=LockMessage.SKIP)
+    cluster.network.lose(lambda sender, to, item: is_lock_message(item, lost))
+    deliver(cluster, late)
+    cluster.network.mend()
+    cluster.pass_time(2 * REPEAT_S)
+    assert (n2.answered[b"holder"].taken, n3.answered[b"other"].taken) == ([], [0])
+
+
+def test_more_rows_than_there_is_room_for_are_not_locked(cluster, n2, n3, monkeypatch):
+    monkeypatch.setattr(leader, "LOCKED_ROWS_MAX", 3)
+    monkeypatch.setattr(leader, "LOCKED_ROWS_TOTAL_MAX", 5)
+    n3.take(b"holder")
+    n3.take(b"holder", *range(10, 20))
+    assert not n2.take(b"one", 1, 2, 3, 4)
+    assert n2.take(b"two", 1, 2, 3)
+    assert not n2.take(b"three", 4, 5, 6)
+    assert not n2.take(b"four", 7, rows=b"\xc1 no rows")
+    monkeypatch.setattr(node, "LOCK_BYTES_MAX", 5)
+    assert not n2.take(b"five", 8)
+    assert (len(n2.answered), locks(cluster)["waiting"], locks(cluster)["rows"]) == (5, 2, 3)
+
+
+def test_two_transactions_that_have_rows_do_not_wait_for_each_others_commit(cluster, n2, n3):
+    n2.take(b"one", 1)
+    n3.take(b"two", 2)
+    n2.write(b"one", 2)
+    assert applied(cluster) == [b"one"]

@@ -1,0 +1,223 @@
+"""A slow machine gets its turn, or is not ready and says why. The others keep their pace."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+
+from raftdjango.exceptions import CommitUncertain
+from raftdjango.node.problems import Kind
+from raftdjango.write_lock.turns import KEPT_S, RECOVERY_S
+from tests.raftdjango.write_lock.faults import elect
+from tests.raftdjango.write_lock.slow_machines import (
+    COMMIT_TIMEOUT_S,
+    Traffic,
+    keep_logs_off_the_loop,
+    slow_applier,
+    slow_log,
+)
+from tests.support.advice import await_health, await_problem, carries_out
+from tests.support.node.members import raftctl
+from tests.support.node.nodes import command, insert, make_table, write
+from tests.support.simulated_nodes.cluster import Cluster
+from tests.support.waiting import wait_until
+
+INTERVAL_S = 0.4
+"""Two machines with this interval run five transactions a second."""
+
+
+@pytest.fixture
+def cluster(monkeypatch):
+    """Three nodes with the default timeouts, of which `n1` leads."""
+    keep_logs_off_the_loop(monkeypatch)
+    with Cluster(3, election_timeout_ms=1000, heartbeat_ms=250) as cluster:
+        cluster.version = make_table(cluster.form().client("n1"))
+        if cluster.leader() != "n1":
+            elect(cluster, "n1")
+        cluster.settle()
+        yield cluster
+
+
+def others_write(cluster, slow: str) -> list[Traffic]:
+    """Start five transactions a second on two other machines. `r1` is made a replica first."""
+    if slow == "r1":
+        cluster.add_replica("r1", "n2")
+        cluster.await_ready("r1")
+    return [Traffic(cluster, name, INTERVAL_S) for name in cluster.names if name != slow][:2]
+
+
+def await_slowness(cluster, name: str) -> str:
+    def reason() -> str:
+        return cluster.status(name)["not_ready_reason"]
+
+    return wait_until(lambda: "it is slow" in reason() and reason(), f"{name} to be slow")
+
+
+def throughout(cluster, seconds: int, holds) -> None:
+    for second in range(seconds):
+        cluster.pass_time(1)
+        assert holds(), f"not after {second + 1} s"
+
+
+@pytest.mark.parametrize(
+    ("slow", "name", "seconds"),
+    [(slow_log, "n3", 0.5), (slow_applier, "r1", 0.8)],
+)
+def test_a_slow_machine_gets_its_turn(cluster, slow, name, seconds):
+    others = others_write(cluster, name)
+    slow(cluster, name, seconds)
+    cluster.pass_time(5)
+    own = Traffic(cluster, name, interval_s=8)
+    cluster.pass_time(15)
+    assert (len(own.waits), cluster.status(name)["ready"]) == (2, True)
+    assert max(own.waits) < 3
+    assert not any(each.failures for each in [own, *others])
+
+
+@pytest.mark.parametrize(
+    ("slow", "name", "seconds"),
+    [(slow_log, "n3", 0.2), (slow_applier, "n1", 0.5), (slow_applier, "r1", 0.3)],
+)
+def test_a_busy_slow_machine_leaves_service_and_the_others_keep_their_pace(
+    cluster, slow, name, seconds
+):
+    others = others_write(cluster, name)
+    slow(cluster, name, seconds)
+    own = Traffic(cluster, name, interval_s=0, workers=4)
+    assert "s later than the other nodes" in await_slowness(cluster, name)
+    assert not cluster.status(name)["may_serve_reads"]
+    before = [len(each.waits) for each in [own, *others]]
+    cluster.pass_time(10)
+    turns = [len(each.waits) - count for each, count in zip([own, *others], before, strict=True)]
+    assert turns[0] > 0
+    assert min(turns[1:]) >= 0.75 * 10 / INTERVAL_S
+
+
+def test_a_slow_machine_that_writes_alone_does_not_rest(cluster):
+    slow_log(cluster, "n3", 0.2)
+    own = Traffic(cluster, "n3", interval_s=0, workers=4)
+    cluster.pass_time(10)
+    assert len(own.waits) >= 0.8 * 10 / 0.2
+
+
+def test_the_state_outlasts_the_transactions_and_ends_with_its_cause(cluster):
+    Traffic(cluster, "n1", 0.7)
+    slow_log(cluster, "n3", 0.5)
+    own = Traffic(cluster, "n3", interval_s=0, workers=2)
+    await_slowness(cluster, "n3")
+    own.finish()
+    throughout(cluster, int(RECOVERY_S) + 5, lambda: not cluster.status("n3")["ready"])
+    slow_log(cluster, "n3", 0)
+    cluster.await_ready("n3")
+    assert cluster.log_of("n3").count("is not ready: it is slow") == 1
+
+
+@carries_out(Kind.SLOW_DISK)
+def test_a_machine_that_is_too_slow_for_a_turn_says_so_and_can_be_replaced(cluster):
+    others = others_write(cluster, "n3")
+    slow_log(cluster, "n3", 5)
+    cluster.pass_time(1)
+    own = Traffic(cluster, "n3", interval_s=60)
+    cluster.pass_time(KEPT_S + 3)
+    health = cluster.status("n1")["health"]
+    assert health["summary"].startswith("Degraded: n3 is not ready: it is slow: it applies writes")
+    assert "check its disk" in wait_until(lambda: own.failures, "the end of the wait")[0]
+    assert all(max(each.waits) < 4 and not each.failures for each in others)
+
+    advice = await_problem(Kind.SLOW_DISK, lambda: cluster.status("n1"))
+    assert "stop its raftnode" in advice
+    assert advice.endswith("raftctl replace n3.")
+    cluster.stop("n3")
+    raftctl(cluster, "n1", "replace", node="n3")
+    cluster.lose_disk("n3")
+    cluster.start("n3")
+    await_health(*(partial(cluster.status, name) for name in cluster.names))
+
+
+def test_a_slow_machine_serves_when_no_other_does(cluster):
+    with_transactions = Traffic(cluster, "n1", INTERVAL_S)
+    for name in ("n2", "n3"):
+        slow_applier(cluster, name, 3)
+    for name in ("n2", "n3"):
+        await_slowness(cluster, name)
+    with_transactions.finish()
+    cluster.kill("n1")
+    cluster.pass_time(6)
+    throughout(cluster, 10, lambda: any(cluster.status(each)["ready"] for each in ("n2", "n3")))
+
+
+def test_slowness_in_different_databases_leaves_a_machine_in_service(monkeypatch):
+    """A machine is in service only if all of its databases are."""
+    keep_logs_off_the_loop(monkeypatch)
+    slow = {"default": "n1", "b": "n2", "c": "n3"}
+    with Cluster(3, groups=list(slow), election_timeout_ms=1000, heartbeat_ms=250) as cluster:
+        cluster.form()
+        for group, name in slow.items():
+            cluster.version = make_table(cluster.client("n1", group))
+            slow_log(cluster, name, 3, group)
+            Traffic(cluster, "n2" if name == "n1" else "n1", 1, group=group)
+        served = []
+        for _ in range(25):
+            cluster.pass_time(1)
+            served.append(sum(cluster.status(n, group)["ready"] for group, n in slow.items()))
+        assert min(served) < 3
+        # Several may leave at the same moment, until they hear of each other.
+        assert served.count(0) <= 3, served
+
+
+def test_one_stall_is_no_slowness(cluster):
+    others_write(cluster, "n3")
+    slow_applier(cluster, "n3", 8)
+    cluster.pass_time(1)
+    cluster["n3"].before_applying = None
+    throughout(cluster, 12, lambda: cluster.status("n3")["ready"])
+
+
+@pytest.mark.parametrize(("slow", "seconds"), [(slow_log, 1), (slow_applier, 1)])
+def test_if_all_are_slow_all_serve_and_take_turns(cluster, slow, seconds):
+    for name in cluster.names:
+        slow(cluster, name, seconds)
+    everywhere = [Traffic(cluster, name, interval_s=0) for name in cluster.names]
+    throughout(cluster, 20, lambda: all(cluster.status(name)["ready"] for name in cluster.names))
+    assert all(each.waits and max(each.waits) <= 5 * seconds for each in everywhere)
+
+
+@pytest.mark.parametrize("syncs_s", [(2, 2, 2), (0, 3, 3)])
+def test_syncs_longer_than_the_election_timeout_elect_a_leader_that_stays(cluster, syncs_s):
+    for name, seconds in zip(cluster.names, syncs_s, strict=True):
+        slow_log(cluster, name, seconds)
+    cluster.kill("n1")
+    cluster.start("n1")
+    leader = cluster.leader()
+    term, traffic = cluster.status(leader)["term"], Traffic(cluster, leader, 0, workers=2)
+    throughout(cluster, 15, lambda: cluster.status(leader)["term"] == term)
+    assert traffic.waits
+    assert not traffic.failures
+
+
+def test_a_node_whose_log_hangs_serves_reads_only_if_all_hang(cluster):
+    def serving() -> list[bool]:
+        return [cluster.status(name)["may_serve_reads"] for name in ("n1", "n2", "n3")]
+
+    slow_log(cluster, "n3", 10_000)
+    write(cluster, cluster.client("n1"), 1)
+    cluster.pass_time(6)
+    assert serving() == [True, True, False]
+    for name in ("n1", "n2"):
+        slow_log(cluster, name, 10_000)
+    cluster.begin(write, cluster, cluster.client("n1"), 2)
+    cluster.pass_time(6)
+    assert serving() == [True, True, True]
+
+
+def test_a_write_does_not_wait_for_ever_for_a_log_that_hangs(cluster):
+    slow_log(cluster, "n3", 10_000)
+    write(cluster, cluster.client("n2"), 1)
+    client = cluster.client("n3")
+    proposal = command(insert(cluster.version, 2, "late"), client=client)
+    writing = cluster.begin(client.propose, *proposal, timeout_s=COMMIT_TIMEOUT_S, patient=True)
+    cluster.pass_time(COMMIT_TIMEOUT_S + 1)
+    assert writing.done()
+    with pytest.raises(CommitUncertain):
+        writing.result()

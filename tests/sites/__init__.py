@@ -1,1 +1,0 @@
-"""Real applications behind gunicorn, on one file and on three nodes: `python -m tests.sites`."""

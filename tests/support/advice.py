@@ -1,0 +1,66 @@
+"""Ties a test to the problem whose advice it carries out.
+
+`tests/raftdjango/node/test_advice.py` checks that every problem has such a test.
+
+A test that `carries_out` a kind causes it, gets the advice from `await_problem`, does what that
+says, and calls `await_health`.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+
+from raftdjango.node.problems import Kind
+from tests.support.waiting import wait_until, wait_while
+
+TESTS: dict[Kind, Callable[..., None]] = {}
+"""The tests of the modules that have been imported."""
+_HEALTHY = "health"
+_seen: list[Kind | str] = []
+
+
+def carries_out(*kinds: Kind):
+    """Have a test fail unless it has awaited these problems, and at last health."""
+
+    def decorate(test):
+        @functools.wraps(test)
+        def checked(*arguments, **fixtures):
+            _seen.clear()
+            test(*arguments, **fixtures)
+            assert set(kinds) <= set(_seen), f"the test has not awaited all of {kinds}"
+            assert _seen[-1] == _HEALTHY, "the test has not awaited health after its last problem"
+
+        TESTS.update(dict.fromkeys(kinds, checked))
+        return checked
+
+    return decorate
+
+
+def await_problem(kind: Kind, get_status: Callable[[], dict]) -> str:
+    """Wait until the health in a status shows this problem, and return its text and next step."""
+
+    def shown() -> str | None:
+        status, code = get_status(), kind.name.lower()
+        # A node that is in no cluster yet has the code only in its own row.
+        reasons = [row["reason"] for row in status.get("members", ()) if row["reason_code"] == code]
+        for each in status.get("health", {}).get("problems", ()):
+            if each["code"] == code or any(reason in each["text"] for reason in reasons):
+                return f"{each['text']} {each['next_step']}"
+        return None
+
+    advice = wait_until(shown, f"the problem {kind.name}")
+    _seen.append(kind)
+    return advice
+
+
+def await_health(*get_statuses: Callable[[], dict]) -> None:
+    """Wait until all these statuses say "Healthy" at once."""
+
+    def why_not() -> str:
+        summaries = (f"{each().get('health', {}).get('summary')}" for each in get_statuses)
+        return next((each for each in summaries if not each.startswith("Healthy")), "")
+
+    assert get_statuses
+    wait_while(why_not, "health")
+    _seen.append(_HEALTHY)

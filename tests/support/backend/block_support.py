@@ -1,0 +1,164 @@
+"""What tests of transactions share: others that come between, and a write lock that goes at a chosen moment."""
+
+from __future__ import annotations
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+from unittest import mock
+
+import pytest
+from django.db import IntegrityError, connection, transaction
+
+from tests.support.backend.helpers import elsewhere
+from tests.support.backend.models import Account
+from tests.support.waiting import wait_until
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from concurrent.futures import Future
+
+INSERT = "INSERT INTO backend_account (name, balance) VALUES (%s, 0)"
+
+
+def has_lock() -> bool:
+    return bool(connection.replication.has_write_lock)
+
+
+def give_way() -> None:
+    """Have the open transaction yield the write lock, as the watchdog does."""
+    connection.replication.transaction.yield_lock()
+
+
+def lose_lock() -> None:
+    """Have the leader end all locks of the open transaction, without a warning."""
+    connection.replication.client.unlock(connection.replication.transaction.lock.token)
+
+
+def meanwhile(function: Callable[[], Any]) -> Any:
+    """Yield the write lock, and run the function on other connections."""
+    give_way()
+    return elsewhere(function)
+
+
+@contextmanager
+def overtaken(function: Callable[[], Any]) -> Iterator[None]:
+    """The next proposal loses its locks on its way, and the function runs on other connections before it."""
+    client = connection.replication.client
+    propose, left = client.propose, [function]
+
+    def late(*args: Any, **kwargs: Any) -> Any:
+        if left:
+            lose_lock()
+            elsewhere(left.pop())
+        return propose(*args, **kwargs)
+
+    with mock.patch.object(client, "propose", late):
+        yield
+    assert not left, "nothing was proposed"
+
+
+@contextmanager
+def given_way_at(part: str, *, skip: int = 0) -> Iterator[list[str]]:
+    """Another thread has the transaction yield, once, while a statement with `part` in its SQL is executed."""
+    own, driver = connection.replication.transaction, connection.connection
+    watchdog = threading.Thread(target=own.yield_lock)
+    seen: list[str] = []
+    met: list[str] = []
+
+    def began(sql: str) -> None:
+        if part in sql and not met and own.lock.hold is not None:
+            (seen if len(seen) < skip else met).append(sql)
+
+    def step() -> None:
+        if met and watchdog.ident is None:
+            watchdog.start()
+            watchdog.join(1)  # It may wait for this very statement.
+
+    driver.set_trace_callback(began)
+    driver.set_progress_handler(step, 1)
+    try:
+        yield met
+    finally:
+        driver.set_trace_callback(None)
+        driver.set_progress_handler(None, 1)
+        if watchdog.ident is not None:
+            watchdog.join(60)
+            assert not watchdog.is_alive()
+
+
+@contextmanager
+def beside(function: Callable[[], Any]) -> Iterator[Future[Any]]:
+    """Run the function in another thread, and wait for it at the end."""
+    with ThreadPoolExecutor(1) as pool:
+        future = pool.submit(elsewhere, function)
+        yield future
+        future.result()
+
+
+@contextmanager
+def kept_open(
+    first: Callable[[], Any], last: Callable[[Any], Any] = id
+) -> Iterator[Callable[[], None]]:
+    """Another thread's block calls `first`, waits until it is told to go on, and gives the result to `last`."""
+    has_begun, go_on = threading.Event(), threading.Event()
+
+    def block() -> None:
+        with transaction.atomic():
+            result = first()
+            has_begun.set()
+            assert go_on.wait(60)
+            last(result)
+
+    with beside(block) as future:
+        try:
+            wait_until(lambda: has_begun.is_set() or future.done(), "the other transaction")
+            yield go_on.set
+        finally:
+            go_on.set()
+
+
+def until_wanted() -> None:
+    """Wait until another transaction waits for the write lock of this one."""
+    client, token = connection.replication.client, connection.replication.transaction.lock.token
+    wait_until(lambda: client.keep(token).wanted, "a waiter")
+
+
+def keeper() -> Any:
+    """The leader's table of locks."""
+    return connection.replication.client.cluster.leader.locks.keeper
+
+
+def names() -> list[str]:
+    return list(Account.objects.order_by("name").values_list("name", flat=True))
+
+
+def balance(name: str = "ada") -> int:
+    return Account.objects.get(name=name).balance
+
+
+def create(name: str) -> Account:
+    return Account.objects.create(name=name)
+
+
+def change_elsewhere(**values: object) -> None:
+    meanwhile(lambda: Account.objects.filter(name="ada").update(**values))
+
+
+def fails(function: Callable[[], Any], match: str = "constraint failed") -> None:
+    """Run it in an inner block, as `get_or_create()` does, and go on when it fails."""
+    with pytest.raises(IntegrityError, match=match), transaction.atomic():
+        function()
+
+
+def many(sql: str, *params: Any) -> None:
+    """Execute the statement once for each set of parameters."""
+    with connection.cursor() as cursor:
+        cursor.executemany(sql, params)
+
+
+def lock_to_write() -> None:
+    """Have the open block take the cluster's write lock, and SQLite's own."""
+    connection.replication.transaction.take_lock()
+    connection.replication.transaction.committer.start_writing()

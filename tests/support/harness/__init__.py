@@ -1,0 +1,38 @@
+"""The one harness for clusters of real raftnode processes, which all run on this machine.
+
+    with Cluster(folder) as cluster:
+        cluster.start_and_migrate()
+        cluster.worker("n1").call("create_item", "first")
+        cluster.kill(cluster.leader())
+
+* `cluster.py` starts, kills and queries the nodes. Every suite and benchmark uses its `Cluster`.
+* `worker.py` drives a process that stands in for a web worker; `worker_main.py` runs inside it.
+* `databases.py` compares the nodes' databases row for row.
+* `servers.py` runs other programs beside a cluster, such as nginx, and `ports.py` reserves ports.
+* `encryption.py` sets up TLS and proxies with the blocks of the manual.
+* `prometheus.py` runs `promtool`, and reads the shipped alerts and dashboard.
+* `releases.py` unpacks earlier releases, for tests of upgrades.
+* `forked.py` and `preloaded.py` make Python processes start quickly.
+"""
+
+from tests.support.harness.cluster import STEADY, Cluster
+from tests.support.harness.databases import NotEqual, Replicas, applied_index, dump
+from tests.support.harness.forked import ROOT, Process
+from tests.support.harness.ports import free_ports
+from tests.support.harness.servers import Server
+from tests.support.harness.worker import Worker, WorkerError
+
+__all__ = [
+    "ROOT",
+    "STEADY",
+    "Cluster",
+    "NotEqual",
+    "Process",
+    "Replicas",
+    "Server",
+    "Worker",
+    "WorkerError",
+    "applied_index",
+    "dump",
+    "free_ports",
+]

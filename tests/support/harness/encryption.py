@@ -1,0 +1,133 @@
+"""Encrypts a cluster's traffic with the very blocks and commands of docs/security.md.
+
+Only addresses, paths and the node's name are replaced in them.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import textwrap
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+from typing import Any
+from unittest import mock
+from urllib.parse import urlsplit
+
+from tests.support.harness.cluster import Cluster
+from tests.support.harness.forked import ROOT
+from tests.support.harness.servers import Server
+from tests.support.needs import find
+
+PROXIES = ("nginx", "haproxy", "caddy")
+
+# These frames keep a proxy in its folder and on the loopback, and change none of its limits.
+NGINX = """
+daemon off;
+master_process off;
+pid nginx.pid;
+error_log stderr;
+events {}
+http {
+    access_log off;
+    client_body_temp_path body;
+    proxy_temp_path proxy;
+    fastcgi_temp_path fastcgi;
+    uwsgi_temp_path uwsgi;
+    scgi_temp_path scgi;
+%s
+}
+"""
+CADDY = """{
+    admin off
+    auto_https off
+    ocsp_stapling off
+    servers {
+        protocols h1 h2
+    }
+}
+%s
+"""
+FRAMES = {"nginx": NGINX, "haproxy": "%s", "caddy": CADDY}
+ARGUMENTS = {
+    "nginx": "-e stderr -p {folder} -c {folder}/config",
+    "haproxy": "-db -f config",
+    "caddy": "run --adapter caddyfile --config config",
+}
+
+
+def section() -> str:
+    """Return the manual's section on TLS."""
+    text = (ROOT / "docs" / "security.md").read_text()
+    return text.split("\n## TLS\n")[1].split("\n## ")[0]
+
+
+def blocks() -> list[str]:
+    """Return the section's blocks: settings without a proxy and with one, then one per proxy."""
+    found = re.findall(r"^ *```\w+\n(.*?)^ *```$", section(), re.MULTILINE | re.DOTALL)
+    assert len(found) == 2 + len(PROXIES), "the manual has a block that no test runs"
+    return [textwrap.dedent(block) for block in found]
+
+
+def tls_settings(cluster: Cluster, name: str, *, proxied: bool = False) -> dict[str, Any]:
+    """Return what the manual adds to a node's `RAFTDJANGO`."""
+    own, behind_proxy = blocks()[:2]
+    variables: dict[str, Any] = {"os": os, "RAFTDJANGO": {}}
+    with mock.patch.dict(os.environ, RAFTDJANGO_NODE_ID=name):
+        exec(_localized(own + behind_proxy * proxied, cluster, name), variables)
+    return variables["RAFTDJANGO"]
+
+
+def make_certificates(cluster: Cluster) -> Path:
+    """Run the manual's command for the cluster's `NODES`, and return the folder."""
+    (line,) = re.findall(r"^ +python manage\.py (raftcerts .*)$", section(), re.MULTILINE)
+    command, folder = shlex.split(line)
+    made = cluster.manage("n1", command, str(cluster.folder / folder))
+    assert made.returncode == 0, made.stdout + made.stderr
+    return cluster.folder / folder
+
+
+@contextmanager
+def encrypted(
+    cluster: Cluster, proxy: str = "", edit: Callable[[str], str] = str
+) -> Iterator[None]:
+    """Give nodes that have yet to start their own TLS, or a proxy each, whose block `edit` gets."""
+    for name in cluster.names:
+        if proxy:
+            cluster.move_behind_proxy(name)
+        cluster.own_settings[name] = tls_settings(cluster, name, proxied=bool(proxy))
+    cluster.urls |= cluster.own_settings["n1"]["NODES"]
+    make_certificates(cluster)
+    with ExitStack() as stack:
+        for name in cluster.names if proxy else ():
+            stack.enter_context(closing(_proxy(cluster, name, proxy, edit))).start()
+        yield
+
+
+def _proxy(cluster: Cluster, name: str, proxy: str, edit: Callable[[str], str]) -> Server:
+    folder = cluster.folder / name / proxy
+    folder.mkdir()
+    (block,) = [each for each in blocks() if each.startswith(f"# /etc/{proxy}/")]
+    block = _localized(edit(block).replace("n1", name), cluster, name, as_n1=True)
+    (folder / "config").write_text(FRAMES[proxy] % block)
+    program, port = find(proxy), urlsplit(cluster.urls[name]).port
+    assert program, f"there is no {proxy} here"
+    assert port
+    return Server(
+        [program, *(each.format(folder=folder) for each in ARGUMENTS[proxy].split())],
+        port=port,
+        log=folder / "log",
+        environment={"HOME": str(folder)},
+        cwd=folder,
+    )
+
+
+def _localized(text: str, cluster: Cluster, name: str, *, as_n1: bool = False) -> str:
+    """Put the cluster's addresses and folder in. With `as_n1`, n1's address stands for `name`'s."""
+    for number, each in enumerate([name] if as_n1 else cluster.names, 1):
+        text = text.replace(f"10.0.0.{number}:7001", urlsplit(cluster.urls[each]).netloc)
+    text = text.replace("10.0.0.1", "127.0.0.1")
+    text = text.replace("127.0.0.1:7101", cluster.listen.get(name, ""))
+    return text.replace("/etc/mysite/tls", str(cluster.folder / "tls"))

@@ -1,0 +1,52 @@
+"""Earlier releases, unpacked from the repository's history, for tests of rolling upgrades."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.support.harness.forked import ROOT
+from tests.support.harness.worker import MAIN
+from tests.support.sources import extract
+
+COMMITS = {"0.1": "28e3a28", "0.2": "15bfbbd", "0.3": "df9d892"}
+MOVED_MODULES = {
+    "tests.support.project.settings": "tests.cluster.project.settings",
+    "tests.support.project.models": "tests.cluster.project.models",
+    "tests.system.cluster.settings.replicas": "tests.cluster.project.replicas",
+}
+"""Today's names of the test project's modules, and their names up to release 0.4."""
+
+
+def unpack(release: str, folder: Path) -> Path:
+    """Unpack the sources of a release into `folder`, and return the folder for `Cluster.roots`.
+
+    A test that calls this has the marker `needs("git")`.
+    """
+    commit, archive = COMMITS[release], folder / "sources.tar"
+    made = subprocess.run(
+        ["git", "archive", "-o", str(archive), commit], cwd=ROOT, capture_output=True, check=False
+    )
+    if made.returncode:
+        pytest.fail(
+            f"This test runs release {release}, and git cannot give its commit {commit}: "
+            f"{made.stderr.decode().strip()}. In a shallow clone, run: git fetch --unshallow"
+        )
+    extract(archive, folder)
+    if not (folder / "tests/support").exists():
+        _add_todays_module_names(folder)
+    return folder
+
+
+def _add_todays_module_names(root: Path) -> None:
+    """Let the harness start a release's test project and worker under the names that it uses now."""
+    modules = {name: f"from {former} import *\n" for name, former in MOVED_MODULES.items()}
+    has_harness = (root / "tests/harness").exists()
+    worker = "tests.harness.worker_main" if has_harness else "tests.cluster.worker"
+    modules[MAIN] = f"import runpy\nrunpy.run_module({worker!r}, run_name='__main__')\n"
+    for name, code in modules.items():
+        path = root / f"{name.replace('.', '/')}.py"
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(code)

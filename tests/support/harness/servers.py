@@ -1,0 +1,74 @@
+"""Other programs that run beside a cluster: proxies, brokers and web servers."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import subprocess
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from tests.support.waiting import wait_until
+
+
+class Server:
+    """A program that listens on a port of the loopback, and can be killed and started again."""
+
+    def __init__(
+        self,
+        command: Sequence[str],
+        *,
+        port: int,
+        log: Path,
+        environment: Mapping[str, str] | None = None,
+        cwd: Path | None = None,
+    ) -> None:
+        self.port, self.log = port, log
+        self._command, self._environment, self._cwd = command, environment, cwd
+        self._process: subprocess.Popen[bytes] | None = None
+
+    def launch(self) -> None:
+        """Start the program without waiting for it."""
+        with self.log.open("ab") as log:
+            self._process = subprocess.Popen(
+                self._command,
+                cwd=self._cwd,
+                env=self._environment,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                process_group=0,
+            )
+
+    def wait(self) -> None:
+        """Wait until the program answers, and fail at once if it has ended."""
+
+        def is_up() -> bool:
+            assert self._process
+            assert self._process.poll() is None, self.log.read_text()[-3000:]
+            return self.answers()
+
+        wait_until(is_up, f"{self._command[0]} to answer on port {self.port}")
+
+    def start(self) -> None:
+        """Start the program, and wait until it answers."""
+        self.launch()
+        self.wait()
+
+    def answers(self) -> bool:
+        """Return whether the port accepts a connection."""
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", self.port)) == 0
+
+    def kill(self) -> None:
+        """Send SIGKILL to the program and to the processes that it has started."""
+        if self._process is not None:
+            with suppress(ProcessLookupError):
+                os.killpg(self._process.pid, signal.SIGKILL)
+            self._process.wait()
+            self._process = None
+
+    def close(self) -> None:
+        self.kill()

@@ -1,0 +1,88 @@
+"""What `make test-all` needs besides Python and make, and how to get it.
+
+A test that needs any of it has the marker `needs`, or is a case on real clusters without the marker
+`smoke`. `make test` runs neither. `python3 -P tests/support/needs.py debian` prints the missing packages.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+DEBIAN_PACKAGES = {
+    "bwrap": "bubblewrap",
+    "caddy": "caddy",
+    "chromium": "chromium",
+    "curl": "curl",
+    "dig": "bind9-dnsutils",
+    "git": "git",
+    "haproxy": "haproxy",
+    "initdb": "postgresql",
+    "ip": "iproute2",
+    "nginx": "nginx-light",
+    "promtool": "prometheus",
+    "rabbitmq-server": "rabbitmq-server",
+    "redis-server": "redis-server",
+    "sqlite3": "sqlite3",
+    "systemd-analyze": "systemd",
+}
+CONDA_PACKAGES = {"actionlint": "actionlint", "python3.14": "python=3.14", "weed": "seaweedfs"}
+"""Debian lacks these programs."""
+FIRST_RELEASE = "28e3a28"
+ONLY_PYTHON = "RAFTDJANGO_ONLY_PYTHON"
+"""`make test` sets this variable, so that a missing marker also shows where all is installed."""
+
+
+def which(program: str) -> str | None:
+    """Return the path of a program, also in the folders in which Debian hides it."""
+    assert ONLY_PYTHON not in os.environ, f"mark this test with needs({program!r})"
+    # Debian's RabbitMQ in /usr/sbin is a wrapper that changes the user and forgets the environment.
+    postgresql = Path("/usr/lib/postgresql").glob("*/bin")
+    folders = ["/usr/lib/rabbitmq/bin", os.environ["PATH"], "/usr/sbin", *map(str, postgresql)]
+    return shutil.which(program, path=os.pathsep.join(folders))
+
+
+def find(program: str) -> str:
+    """Return the path of a program, or skip the test and say how to install it."""
+    import pytest  # CI runs this file before it has installed anything.
+
+    return which(program) or pytest.skip(f"needs {program}: {'; '.join(advice([program]))}")
+
+
+def missing_packages(packages: dict[str, str]) -> list[str]:
+    return [package for program, package in packages.items() if not which(program)]
+
+
+def advice(programs: list[str]) -> list[str]:
+    """Return the commands that install these programs."""
+    commands = []
+    if debian := [DEBIAN_PACKAGES[each] for each in programs if each in DEBIAN_PACKAGES]:
+        commands.append(f"apt-get install --no-install-recommends {' '.join(debian)}")
+    if conda := [CONDA_PACKAGES[each] for each in programs if each in CONDA_PACKAGES]:
+        commands.append(f"micromamba create -p ~/tools -c conda-forge {' '.join(conda)}")
+        commands.append("export PATH=$PATH:~/tools/bin")
+    return commands
+
+
+def all_advice() -> list[str]:
+    """Return what this machine lacks for `make test-all`, as commands."""
+    steps = advice([each for each in DEBIAN_PACKAGES | CONDA_PACKAGES if not which(each)])
+    if not which("micromamba"):
+        steps.append("# Install micromamba, with which `make` gets the lowest allowed SQLite.")
+    if which("git") and not _succeeds("git", "cat-file", "-e", f"{FIRST_RELEASE}^{{commit}}"):
+        steps.append("git fetch --unshallow   # Tests of upgrades run the earlier releases.")
+    if os.geteuid():
+        steps.append("sudo --preserve-env=PATH make test-all   # Some tests become other users.")
+    return steps
+
+
+def _succeeds(*command: str) -> bool:
+    return not subprocess.run(command, cwd=Path(__file__).parent, capture_output=True).returncode
+
+
+if __name__ == "__main__":
+    packages = CONDA_PACKAGES if sys.argv[1:] == ["conda"] else DEBIAN_PACKAGES
+    sys.stdout.write(" ".join(missing_packages(packages)))

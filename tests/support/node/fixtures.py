@@ -1,0 +1,46 @@
+"""Fixtures that provide raftnodes in this process. A `conftest.py` imports those that it needs."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from raftdjango.node.raft import compaction
+from tests.support.node.nodes import make_table
+from tests.support.node.one_node import OneNode
+from tests.support.simulated_nodes.clockwork import Loop
+from tests.support.simulated_nodes.cluster import Cluster
+from tests.support.simulated_nodes.stand_ins import SEGMENT_BYTES, installed
+
+
+@pytest.fixture
+def cluster():
+    """Three simulated nodes that have settled, with the table `note`."""
+    with Cluster(3) as cluster:
+        cluster.version = make_table(cluster.form().client("n1"))
+        cluster.settle()
+        yield cluster
+
+
+@pytest.fixture
+def loop():
+    """The simulator's event loop, clock and threads, which run while the test sleeps or waits."""
+    with installed(random.Random(0)), Loop(0) as loop:
+        loop.now_s = 100.5  # A sleep of whole seconds then does not end just as a timer is due.
+        yield loop
+
+
+@pytest.fixture
+def small_logs(monkeypatch):
+    """Limits of the log that a few notes reach."""
+    monkeypatch.setattr(compaction, "LOG_COMPACT_BYTES", SEGMENT_BYTES)
+    monkeypatch.setattr(compaction, "LOG_HELD_UP_BYTES", 2 * SEGMENT_BYTES)
+    monkeypatch.setattr(compaction, "LOG_KEPT_BYTES", 8 * SEGMENT_BYTES)
+
+
+@pytest.fixture
+def node():
+    """One real raftnode, for what the simulator has only stand-ins for."""
+    with OneNode() as node:
+        yield node

@@ -1,0 +1,48 @@
+"""Event loops that run when a test says so."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+from tests.support.waiting import TIMEOUT_S
+
+
+def finish(work):
+    """Run the fixture `loop` until a coroutine or a task has ended, and return its result."""
+    task = asyncio.ensure_future(work)
+    assert task.get_loop().run(task.done, TIMEOUT_S), "it does not end"
+    return task.result()
+
+
+class Loop:
+    """Keeps what is called soon, by whatever thread, until the test runs it."""
+
+    def __init__(self) -> None:
+        self.posted: list[tuple[Callable[..., Any], tuple[Any, ...]]] = []
+        self.closed = False
+
+    def call_soon(self, callback: Callable[..., Any], *arguments: Any) -> None:
+        self.posted.append((callback, arguments))
+
+    def call_soon_threadsafe(self, callback: Callable[..., Any], *arguments: Any) -> None:
+        if self.closed:
+            raise RuntimeError("closed")
+        self.posted.append((callback, arguments))
+
+    def run(self) -> None:
+        """One iteration: what is called soon meanwhile waits for the next."""
+        posted, self.posted = self.posted, []
+        for callback, arguments in posted:
+            callback(*arguments)
+
+
+class Clock:
+    """In place of the module `time`: time passes when a test says so."""
+
+    def __init__(self) -> None:
+        self.time = 100.0
+
+    def monotonic(self) -> float:
+        return self.time

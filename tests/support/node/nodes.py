@@ -1,0 +1,115 @@
+"""The requests that tests send to raftnodes, whether those are simulated or real."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftdjango.client import proposal_ids
+from raftdjango.client.socket import SocketClient
+from raftdjango.entries import (
+    BlindInsert,
+    Command,
+    LockedRow,
+    Pins,
+    Statement,
+    Table,
+    VerdictKind,
+    WriteSet,
+    encode_command,
+)
+from raftdjango.entries.locked_rows import encode_locked_rows
+from raftdjango.wire import worker_pb2
+from raftdjango.write_lock.node import REPEAT_S
+from tests.support.waiting import TIMEOUT_S
+
+GROUP = "default"
+NODE_TIMEOUT_S = 30.0
+NOTES = Table("note", ("id", "text"), (0,))
+
+
+def command(body: Any, *, client: SocketClient, expires_in_ms: int = 20_000) -> tuple[bytes, bytes]:
+    """(proposal id, encoded command) that expires as a worker's would."""
+    proposal_id = proposal_ids.next()
+    expires_at_ms = client.cluster_time_ms() + expires_in_ms
+    return proposal_id, encode_command(Command(proposal_id, expires_at_ms, body))
+
+
+def make_table(client: SocketClient) -> int:
+    """Make the table `note`; the schema version that it gives."""
+    return run_sql(client, "CREATE TABLE note (id INTEGER PRIMARY KEY AUTOINCREMENT, text TEXT)")
+
+
+def run_sql(client: SocketClient, *statements: str) -> int:
+    """Have statements run on every node, each as an entry; the schema version that the last gives."""
+    pins = Pins(b"\0" * 16, "2026-01-01 00:00:00.000")
+    version = 0
+    for sql in statements:
+        write_set = WriteSet(0, (Statement(sql, (), pins),))
+        outcome = client.propose(*command(write_set, client=client), timeout_s=NODE_TIMEOUT_S)
+        assert outcome.verdict.kind is VerdictKind.APPLIED, outcome
+        version = outcome.log_index
+    return version
+
+
+def asking(token: bytes, *keys: int, **options: Any) -> worker_pb2.LockRequest:
+    """A worker's request for these notes, or without keys for the write lock."""
+    if keys:
+        usual: dict[str, Any] = {
+            "rows": encode_locked_rows(LockedRow("note", (key,)) for key in keys)
+        }
+    else:
+        usual = {
+            "hold_limit_ms": 600_000,
+            "stall_timeout_ms": int(1000 * NODE_TIMEOUT_S),
+            "holder": "a test",
+        }
+    return worker_pb2.LockRequest(proposal_id=token, **usual | options)
+
+
+def lock(client: SocketClient, token: bytes, *keys: int, **options: Any) -> worker_pb2.LockState:
+    """Ask for notes or for the write lock, and stand in the queue until there is an answer."""
+    take = asking(token, *keys, **options)
+    for _ in range(int(TIMEOUT_S / REPEAT_S)):  # No clock is read, since it may be a virtual one.
+        if not (state := client.lock(take, timeout_s=NODE_TIMEOUT_S)).waiting:
+            return state
+    raise AssertionError(state.why)
+
+
+def insert(schema_version: int, key: int, text: str) -> WriteSet:
+    """A write-set that inserts one note."""
+    return WriteSet(schema_version, (BlindInsert(NOTES, (0, 1), (key, text)),))
+
+
+def write(cluster, client: SocketClient, key: int, *, timeout_s: float = NODE_TIMEOUT_S):
+    """Insert the note with this key, and return the outcome."""
+    proposal = command(insert(cluster.version, key, f"note {key}"), client=client)
+    outcome = client.propose(*proposal, timeout_s=timeout_s)
+    assert outcome.verdict.kind is VerdictKind.APPLIED, outcome
+    return outcome
+
+
+class Writer:
+    """Writes notes through one simulated node until `finish`, and fails if a write does."""
+
+    def __init__(self, cluster, name: str, first: int, pause_s: float = 0.0) -> None:
+        self.acknowledged: list[int] = []
+        self._pause_s = pause_s
+        self._goes_on = True
+        self._writing = cluster.begin(self._write, cluster, cluster.client(name), first)
+
+    def _write(self, cluster, client: SocketClient, first: int) -> None:
+        while self._goes_on:
+            write(cluster, client, key := first + len(self.acknowledged))
+            self.acknowledged.append(key)
+            if self._pause_s:
+                cluster.pass_time(self._pause_s)
+
+    def finish(self) -> list[int]:
+        self._goes_on = False
+        self._writing.result()
+        return self.acknowledged
+
+
+def member(status: dict, name: str) -> dict:
+    """Return what a status says of one member."""
+    return next(row for row in status["members"] if row["id"] == name)

@@ -1,0 +1,61 @@
+"""What the tests of simulated replicas share."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+
+from raftdjango.entries import VerdictKind
+from raftdjango.node.raft import compaction
+from tests.support.node.nodes import NODE_TIMEOUT_S, command, insert
+from tests.support.simulated_nodes.clockwork import Event
+from tests.support.simulated_nodes.stand_ins import SEGMENT_BYTES
+from tests.support.waiting import wait_until
+
+
+def add_chain(cluster, top: str, *names: str) -> None:
+    """Start replicas of which each follows the one before, and wait until they do."""
+    for above, name in zip((top, *names), names, strict=False):
+        cluster.add_replica(name, follow=above)
+        cluster.await_ready(name)
+    await_path(cluster, names[-1], top, *names[:-1])
+    cluster.settle()
+
+
+def path(cluster, name: str) -> list[str]:
+    """Return the nodes by way of which a replica gets its entries, the member first."""
+    return cluster.status(name)["replica"]["path"]
+
+
+def await_path(cluster, name: str, *nodes: str) -> None:
+    wait_until(lambda: path(cluster, name) == list(nodes), f"{name} to follow {nodes}")
+
+
+def copies(cluster, *names: str) -> list[int]:
+    """Return how many copies these replicas, or all, have begun."""
+    return [cluster.log_of(name).count("Copying that of") for name in names or cluster.replicas]
+
+
+@contextmanager
+def not_applying(cluster, name: str):
+    """Within it, the applier of a machine hangs in its next entry."""
+    goes_on = Event()
+    cluster[name].before_applying = goes_on.wait
+    yield
+    cluster[name].before_applying = None
+    goes_on.set()
+
+
+def write_long_note(cluster, name: str, key: int, size: int = SEGMENT_BYTES) -> None:
+    client = cluster.client(name)
+    proposal = command(insert(cluster.version, key, "x" * size), client=client)
+    assert client.propose(*proposal, timeout_s=NODE_TIMEOUT_S).verdict.kind is VerdictKind.APPLIED
+
+
+def compact(cluster, monkeypatch, *names: str, beyond: int) -> None:
+    """Have the running members drop the beginning of their logs, and wait until these have."""
+    with monkeypatch.context() as patch:
+        patch.setattr(compaction, "LOG_COMPACT_BYTES", SEGMENT_BYTES)
+        wait_until(
+            lambda: all(cluster.status(name)["log_first_index"] > beyond for name in names),
+            f"{names} to compact their logs",
+        )

@@ -1,0 +1,96 @@
+"""Run pytest, and all that it starts, on the lowest SQLite that raftdjango allows.
+
+    python -m tests.support.old_sqlite LIBRARY [pytest's arguments]
+
+This file is also the plugin that leaves out the tests which cannot pass there.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sqlite3
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    import pytest
+
+LEFT_OUT = {
+    "Their own SQL has RETURNING or STRICT": [
+        "test_a_loss_without_warning_is_a_conflict_only_if_a_key_is_taken[by_sql]",
+        "test_a_query_is_stopped_before_sqlite_has_gathered_its_rows",
+        "test_chance_that_was_told",
+        "test_keys_told_by_raw_sql_are_not_replaced_in_silence",
+        "test_raw_sql_is_told_what_stock_sqlite_tells[names]",
+        "test_raw_sql_is_told_what_stock_sqlite_tells[returning ",
+        "test_raw_sql_is_told_what_stock_sqlite_tells[strict]",
+        "test_replayed_blocks_equal_a_serial_run",
+        "test_returning_rowcount_and_lastrowid",
+        "test_told_keys_survive_yields_to_writers_of_other_rows",
+        "test_what_depends_on_more_than_the_row_travels_as_rows",
+    ],
+    "Their own SQL has DROP COLUMN": [
+        "test_a_block_is_replayed_on_a_new_schema",
+        "test_an_update_names_the_table_as_it_is_now",
+        "test_columns_can_come_and_go_and_an_index_is_no_change",
+        "test_schema_changed_between_looking_and_locking",
+        "test_table_made_in_the_block",
+    ],
+    "Without RETURNING, Django's bulk_create() sets no keys": [
+        "test_a_field_keeps_its_own_placeholder_beside_the_key[bulk]",
+        "test_a_loss_without_warning_is_a_conflict_only_if_a_key_is_taken[by_bulk_create]",
+        "test_a_loss_without_warning_is_a_conflict_only_if_a_key_is_taken[by_upsert]",
+        "test_a_transaction_that_yields_keeps_its_keys[bulk-",
+        "test_a_transaction_that_yields_keeps_its_keys[by_proxy-",
+        "test_a_transaction_that_yields_keeps_its_keys[create-bulk]",
+        "test_bulk_create_and_many_to_many_get_one_key_for_each_row",
+        "test_flush_travels_as_statements",
+        "test_keys_count_on_from_a_given_one",
+        "test_keys_of_all_ways_follow_each_other_without_gaps",
+        "test_mixed_bulk_create_leaves_given_keys_alone",
+        "test_others_write_between_the_pieces_and_see_none",
+        "test_pieces_that_were_pruned_are_sent_again_with_the_same_keys",
+        "test_rows_of_several_tables_keep_their_order",
+        "test_told_keys_survive_a_yield[by_bulk_create]",
+        "test_told_keys_survive_a_yield[by_upsert]",
+        "test_watching.py::TestAsInProduction::test_every_kind_of_write",
+        "test_watching.py::TestInTestCase::test_every_kind_of_write",
+    ],
+    "Without RETURNING, Django's save() does not read what the database has computed": [
+        "test_a_failed_constraint_does_not_replay_a_write_whose_result_would_differ",
+        "test_a_replay_keeps_the_time_that_the_block_was_told",
+        "test_columns_that_the_database_fills_come_back",
+        "test_the_time_of_the_database_travels_as_a_value",
+    ],
+    "RENAME COLUMN damages the generated column of another table: raftdjango.W036": [
+        "test_a_renamed_table_keeps_its_triggers",
+    ],
+    "serialize() would run in the newer library": ["test_the_connection_stays_at_its_database"],
+}
+"""Parts of the names of tests, by reason."""
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    from raftdjango.checks.databases import SQLITE_MIN
+
+    assert sqlite3.sqlite_version_info[:2] == SQLITE_MIN, f"this is {sqlite3.sqlite_version}"
+    names = [name for some in LEFT_OUT.values() for name in some]
+    left_out = [item for item in items if any(name in item.nodeid for name in names)]
+    config.hook.pytest_deselected(items=left_out)
+    items[:] = [item for item in items if item not in left_out]
+
+
+def main(library: str, *arguments: str) -> None:
+    # Python was linked to serialize() and deserialize(), which the old library lacks. So its own
+    # library is loaded too, behind the old one.
+    own = re.search(r"/\S*libsqlite3\.so\S*", Path("/proc/self/maps").read_text())
+    assert own, "SQLite is built into this Python, so another version cannot take its place"
+    environment = os.environ | {"LD_PRELOAD": f"{Path(library).resolve(strict=True)} {own[0]}"}
+    command = [sys.executable, "-m", "pytest", "-p", "tests.support.old_sqlite", *arguments]
+    os.execve(sys.executable, command, environment)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,113 @@
+"""Run the stages of `make test`, or those that `make test-all` adds, two at a time.
+
+Each stage writes to a file in `artifacts/logs`, which is printed when the stage ends. All stages
+run even if one fails. A failure or a skipped test fails the run.
+"""
+
+# ruff: noqa: T201
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import os
+import re
+import shlex
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from tests import ROOT
+from tests.support import needs, stages
+
+LOGS = ROOT / "artifacts/logs"
+LANES_AT_ONCE = 2
+"""Real clusters often wait for a timer. A second stage uses the processors meanwhile."""
+
+
+class Run:
+    """One run, which prints each stage's output and collects the results."""
+
+    def __init__(self) -> None:
+        self.summary: list[str] = []
+        self.failed: list[str] = []
+        self._began = time.monotonic()
+
+    async def run(self, lanes: list[stages.Lane], environment: dict[str, str]) -> None:
+        async def work(waiting: Iterator[stages.Lane]) -> None:
+            for lane in waiting:
+                for name, command in lane.items():
+                    await self._stage(name, command, environment)
+
+        waiting = iter(lanes)
+        await asyncio.gather(*(work(waiting) for _ in range(LANES_AT_ONCE)))
+
+    def seconds(self) -> int:
+        """Return the seconds since the run began."""
+        return round(time.monotonic() - self._began)
+
+    async def _stage(self, name: str, command: str, environment: dict[str, str]) -> None:
+        began, log = self.seconds(), LOGS / f"{name}.log"
+        print(f"== {name} begins at {began} s", flush=True)
+        code = await _execute(shlex.split(command), log, environment)
+        verdict = f"FAILED with exit code {code}" if code else "passed"
+        seconds = self.seconds() - began
+        print(f"\n== {name} {verdict} after {seconds} s\n$ {command}")
+        print(log.read_text(errors="replace"), flush=True)
+        self.summary.append(f"{name:24}{began:>8}{seconds:>9}  {verdict}")
+        if code:
+            self.failed.append(name)
+
+
+def _reasons(log: Path) -> list[str]:
+    """Return the few lines of a failed stage that are worth repeating at the end of the run."""
+    lines = log.read_text(errors="replace").splitlines()
+    errors = [line for line in lines if re.match(r"_{3,} .+ _{3,}$|E  |>   ", line)]
+    return [line[:200] for line in errors[:20] or lines[-10:]]
+
+
+async def _execute(command: list[str], log: Path, environment: dict[str, str]) -> int:
+    with log.open("wb") as output:
+        streams = {"stdin": asyncio.subprocess.DEVNULL, "stdout": output, "stderr": output}
+        process = await asyncio.create_subprocess_exec(
+            *command, cwd=ROOT, env=os.environ | environment, **streams
+        )
+    try:
+        return await process.wait()
+    except asyncio.CancelledError:
+        await process.wait()  # Ctrl-C has reached the stage too, and it is ending its clusters.
+        raise
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.support.runner", description=__doc__)
+    parser.add_argument("parts", nargs="+", choices=["basic", "further"])
+    parser.add_argument(
+        "--seed",
+        type=int,
+        default=1,
+        help="decides the tests' order, Hypothesis' examples and the simulated elections",
+    )
+    options = parser.parse_args()
+    if "further" in options.parts and (advice := needs.all_advice()):
+        print("This machine lacks what `make test-all` needs. Run:\n", *advice, sep="\n    ")
+        return 2
+    LOGS.mkdir(parents=True, exist_ok=True)
+    print(f"The seed is {options.seed}. The stages write to {LOGS}.")
+    run = Run()
+    environment = {"RAFTDJANGO_SKIP_NOTHING": "1", "RAFTDJANGO_SEED": str(options.seed)}
+    if "basic" in options.parts:
+        asyncio.run(run.run(stages.basic(options.seed), environment | {needs.ONLY_PYTHON: "1"}))
+    if "further" in options.parts:
+        asyncio.run(run.run(stages.further(options.seed), environment))
+    for name in run.failed:
+        print(f"\n== Why {name} failed", *_reasons(LOGS / f"{name}.log"), sep="\n")
+    print(f"{'stage':24}{'began':>8}{'seconds':>9}", *run.summary, sep="\n")
+    verdict = f"Failed: {', '.join(run.failed)}" if run.failed else "All stages passed"
+    print(f"{verdict}. The run took {run.seconds()} s.")
+    return 1 if run.failed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,145 @@
+"""Snapshots on their way from one machine to others: `raftcore.snapshot_stream` over the same bad network."""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass
+from hashlib import sha256
+from typing import TYPE_CHECKING
+
+from raftcore import SendSnapshot
+from raftcore.snapshot_stream import Receipt, SnapshotSender
+from raftcore.storage import SnapshotDamaged
+from tests.support.simulated_core.plan import MS
+from tests.support.simulated_core.violation import Violation
+
+if TYPE_CHECKING:
+    from tests.support.simulated_core.machine import Machine
+
+
+@dataclass(slots=True)
+class Transfer:
+    """One to one follower."""
+
+    effect: SendSnapshot
+    content: bytes
+    sender: SnapshotSender
+    awaited: int = 0
+    """Number of the chunk whose answer is awaited; 0: none is."""
+    left_office: bool = False
+
+
+class Sending:
+    """Of one boot of one machine."""
+
+    def __init__(self, machine: Machine) -> None:
+        self.machine = machine
+        self.world = machine.world
+        self.transfers: dict[str, Transfer] = {}
+        """By follower."""
+        self._opened: deque[tuple[SendSnapshot, bytes | None]] = deque()
+        """To be sent, with the content; None where that is damaged."""
+        self._sent = 0
+
+    def open(self, effect: SendSnapshot) -> None:
+        """Get hold of the snapshot, which may be gone when it can be sent."""
+        machine, meta = self.machine, effect.message.meta
+        self.world.before_sending(machine)
+        stored, newest = machine.shelf.find(meta), machine.shelf.newest
+        if stored is None and newest is not None and newest.index > meta.index:
+            # Newer ones pushed it out, of which no crash let the core be told.
+            self.world.coverage["snapshot that newer ones had replaced"] += 1
+            machine.shelf.lost = True
+        if stored is None and not machine.shelf.lost:
+            raise Violation(f"{machine.id} is to send {meta} and has not kept it")
+        content = None
+        try:
+            content = stored.read() if stored is not None else None
+        except SnapshotDamaged:
+            self.world.coverage["damaged snapshot noticed by its sender"] += 1
+            machine.shelf.remove(meta)
+            machine.shelf.lost = True
+        self._opened.append((effect, content))
+
+    def begin(self, effect: SendSnapshot) -> None:
+        """Send it; its turn has come."""
+        plan, now_ms = self.world.plan, self.machine.clock.local_ms()
+        self.world.oracle.snapshots.on_send(self.machine, effect)
+        opened, content = self._opened.popleft()
+        assert opened is effect
+        if content is None:
+            # Another one has to be taken.
+            self.machine.later(0, lambda now_ms: self._report(effect, now_ms, ok=False))
+            self.machine.snapshots.take_soon()
+            return
+        self.world.coverage["snapshot sent"] += 1
+        sender = SnapshotSender(
+            effect.message,
+            sha256(content).digest(),
+            now_ms=now_ms,
+            chunk_bytes=plan.chunk_bytes,
+            bytes_per_s=plan.stream_bytes_per_s or None,
+            retry_ms=20,
+            attempts_max=max(3, plan.gives_up_us // (60 * MS)),
+        )
+        transfer = self.transfers[effect.to] = Transfer(effect, content, sender)
+        self._go_on(transfer, now_ms)
+
+    def _report(self, effect: SendSnapshot, now_ms: int, *, ok: bool) -> None:
+        self.machine.core.snapshot_sent(effect.to, effect.message, now_ms, ok=ok)
+
+    def _go_on(self, transfer: Transfer, now_ms: int) -> None:
+        """Send what is to be sent now, or see that it is over."""
+        to, sender = transfer.effect.to, transfer.sender
+        if self.transfers.get(to) is not transfer:
+            return
+        if self._stops(transfer):
+            sender.give_up()
+        wanted = sender.next(now_ms)
+        if wanted is not None:
+            data = transfer.content[wanted.offset : wanted.offset + wanted.length]
+            self._await(transfer)
+            self.world.send(self.machine.id, to, sender.chunk(wanted, self.world.in_memory(data)))
+        if sender.ok is not None:
+            if not sender.ok:
+                self.world.coverage["snapshot given up by its sender"] += 1
+            del self.transfers[to]
+            self._report(transfer.effect, now_ms, ok=sender.ok)
+            return
+        due_ms = sender.next_timer()
+        if due_ms is not None:
+            delay_us = max(due_ms - now_ms, 0) * MS * 1000 // self.machine.rate + MS
+            self.machine.later(delay_us, lambda now_ms: self._go_on(transfer, now_ms))
+
+    def _stops(self, transfer: Transfer) -> bool:
+        """Whether no node needs this transfer any more; such transfers do not continue."""
+        effect, core = transfer.effect, self.machine.core
+        left_office = transfer.left_office
+        if core.current_term != effect.message.term or not self.machine.leads:
+            if not left_office:
+                self.world.coverage["leader changed while it sent a snapshot"] += 1
+            transfer.left_office = True
+        elif effect.to not in core.membership.members:
+            if not left_office:
+                self.world.coverage["member removed while it was sent a snapshot"] += 1
+            transfer.left_office = True
+        return transfer.left_office and not self.world.plan.sends_on
+
+    def _await(self, transfer: Transfer) -> None:
+        self._sent += 1
+        number = transfer.awaited = self._sent
+        patience_us = 2 * self.world.plan.delay_max_us + self.world.rng.randrange(40 * MS)
+        self.machine.later(patience_us, lambda now_ms: self._on_silence(transfer, number, now_ms))
+
+    def _on_silence(self, transfer: Transfer, number: int, now_ms: int) -> None:
+        if transfer.awaited == number:
+            transfer.awaited = 0
+            transfer.sender.lost(now_ms)
+            self._go_on(transfer, now_ms)
+
+    def on_receipt(self, receipt: Receipt, now_ms: int) -> None:
+        """The receiver has told how far it is."""
+        transfer = self.transfers.get(receipt.follower)
+        if transfer is not None and transfer.sender.answered(receipt, now_ms):
+            transfer.awaited = 0
+            self._go_on(transfer, now_ms)

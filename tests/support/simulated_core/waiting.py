@@ -1,0 +1,73 @@
+"""The clients that wait on one machine for a command or a read; they end with the process."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from raftcore import Entry, ReadReady, ReadRefused, Role
+from tests.support.simulated_core.violation import Violation
+
+if TYPE_CHECKING:
+    from tests.support.simulated_core.machine import Machine
+
+Told = Callable[[bool | None, object], None]
+"""Called with whether it was done, None where nothing is known, and its result."""
+
+
+class Waiting:
+    """Of one boot of one machine."""
+
+    def __init__(self, machine: Machine) -> None:
+        self.machine = machine
+        self._commands: dict[int, list[tuple[int, Told]]] = {}
+        """By index: the term, and what to call with the result."""
+        self._reads: dict[int, tuple[str, Told, int]] = {}
+        """By id: the key, what to call, and how much any node had committed when it began."""
+
+    def for_command(self, place: tuple[int, int], told: Told) -> None:
+        """Tell what comes of the command at this index and term."""
+        index, term = place
+        self._commands.setdefault(index, []).append((term, told))
+
+    def applied(self, entry: Entry, result: object) -> None:
+        """An entry was applied: its clients get the result.
+
+        Clients of another entry at the same index learn that it will never be applied.
+        """
+        for term, told in self._commands.pop(entry.index, ()):
+            if term == entry.term:
+                self.machine.world.clients.acknowledged.append((entry.index, term))
+            told(term == entry.term, result)
+
+    def forget(self, index: int) -> None:
+        """A snapshot brought everything up to there: the outcomes are unknown."""
+        for place in sorted(place for place in self._commands if place <= index):
+            for _, told in self._commands.pop(place):
+                self.machine.world.coverage["waiter swallowed by a snapshot"] += 1
+                told(None, None)
+
+    def for_read(self, key: str, now_ms: int, told: Told) -> None:
+        """Read the state machine once it shows all that was acknowledged before."""
+        machine = self.machine
+        committed = len(machine.world.oracle.committed)
+        if machine.leads and committed > machine.core.commit_index:
+            machine.world.coverage["read on a leader that is behind"] += 1
+        self._reads[machine.core.read_index(now_ms)] = (key, told, committed)
+
+    def on_read(self, effect: ReadReady | ReadRefused) -> None:
+        """A read may be answered now, or never."""
+        machine, coverage = self.machine, self.machine.world.coverage
+        key, told, committed = self._reads.pop(effect.read_id)
+        if isinstance(effect, ReadRefused):
+            coverage[f"read refused: {effect.reason}"] += 1
+            told(False, None)
+            return
+        applied = machine.state.index
+        if applied < effect.index:
+            raise Violation(f"{machine.id}: {effect}, but only {applied} are applied")
+        if effect.index < committed:
+            raise Violation(f"{machine.id}: {effect}, but {committed} was committed before it")
+        leads = machine.core.role is Role.LEADER
+        coverage[f"read served by {'the leader' if leads else 'a follower'}"] += 1
+        told(True, machine.state.kv.get(key))

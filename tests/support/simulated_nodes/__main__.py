@@ -1,0 +1,53 @@
+"""Whole raftnodes under faults: `python -m tests.support.simulated_nodes SEEDS [--first N] [--log]`."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+import time
+from collections import Counter
+from functools import partial
+from multiprocessing import get_context
+
+from tests.support.simulated_nodes.one_seed import run_one
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.support.simulated_nodes", description=__doc__
+    )
+    parser.add_argument("seeds", type=int, help="how many seeds to run")
+    parser.add_argument("--first", type=int, default=0, help="the first seed (default: 0)")
+    parser.add_argument("--jobs", type=int, help="processes (default: one per processor)")
+    parser.add_argument("--log", action="store_true", help="show what the nodes log")
+    parser.add_argument("--minutes", type=float, help="end sooner, after so many")
+    parser.add_argument("--accidents", action="store_true", help="an operator makes the faults")
+    options = parser.parse_args()
+    began, coverage, failures = time.monotonic(), Counter[str](), 0
+    seeds = range(options.first, options.first + options.seeds)
+    # What the operating system keeps for a killed node is freed with the process.
+    pool = get_context("spawn").Pool(options.jobs, maxtasksperchild=50)
+    done = 0
+    run = partial(run_one, log=options.log, accidents=options.accidents)
+    with pool:
+        for failure, happened in pool.imap_unordered(run, seeds):
+            coverage.update(happened)
+            if failure:
+                failures += 1
+                tell(failure)
+            done += 1
+            if options.minutes and time.monotonic() - began > 60 * options.minutes:
+                break
+    tell(f"{done} seeds in {time.monotonic() - began:.0f} s, {failures} failed")
+    for what, count in coverage.most_common():
+        tell(f"{count:10,} {what}")
+    return int(failures > 0)
+
+
+def tell(line: str) -> None:
+    sys.stdout.write(f"{line}\n")
+    sys.stdout.flush()
+
+
+if __name__ == "__main__":
+    sys.exit(main())

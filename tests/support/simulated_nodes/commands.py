@@ -1,0 +1,37 @@
+"""Runs the functions behind `raftctl` on a simulated machine."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import ExitStack, closing
+from unittest import mock
+
+from tests.support.simulated_nodes.clockwork import Call, Process
+from tests.support.simulated_nodes.machine import Machine
+
+
+def run_command(machine: Machine, function, *arguments, **options):
+    """Call a function of `raftdjango.ops` in a new process of a machine, and return its result.
+
+    The function finds the machine's settings, files and raftnode in place of Django's. Only one
+    command may run at a time.
+    """
+    process = Process(machine.cluster.loop, machine.name)
+    process.machine = machine
+    with ExitStack() as stack:
+        stack.callback(process.end)
+        stand_ins = {
+            "get_settings": lambda: machine.settings,
+            "group_of": lambda alias: alias,
+            "database_path": machine.databases.get,
+            "replicated_aliases": lambda: list(machine.databases),
+            "starter_for": lambda alias: None,
+            "node_client": lambda alias: stack.enter_context(
+                closing(machine.cluster.client(machine.name, alias))
+            ),
+        }
+        for name, module in list(sys.modules.items()):
+            if name.startswith("raftdjango.ops."):
+                for each in stand_ins.keys() & vars(module).keys():
+                    stack.enter_context(mock.patch.object(module, each, stand_ins[each]))
+        return process.run(lambda: Call(function, *arguments, **options)).result()

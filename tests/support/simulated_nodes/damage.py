@@ -1,0 +1,96 @@
+"""Damages the files of one machine after the other, amid the other faults of a seed."""
+
+from __future__ import annotations
+
+from tests.support.harness import damage
+from tests.support.simulated_nodes.clockwork import Violation, sleep
+from tests.support.simulated_nodes.machine import GROUP, Disk
+
+HEALING_S = 100.0
+COMPARE_S = 20.0
+"""Between two comparisons of the databases."""
+
+
+def amid_faults(world) -> None:
+    rng = world.rng_of("damage")
+    while not world.is_quiet:
+        sleep(rng.uniform(0.1, 2))
+        if len(world.machines) > 2 and world.are_settled() and not world.is_quiet:
+            # The loss of a second log or disk would need an operator.
+            world.is_damaged = True
+            machine = rng.choice(world.machines)
+            harm = rng.choice((_of_the_log, _of_the_log, _of_a_page, _of_the_file, _of_the_wal))
+            world.coverage[f"damage {harm.__name__.strip('_').replace('_', ' ')}"] += 1
+            harm(world, machine, rng)
+            _await_healing(world, machine)
+            world.is_damaged = False
+
+
+def _of_the_log(world, machine, rng) -> None:
+    """Often the machine has entries that another lacks, and the rest are away when it returns."""
+    others = [each for each in world.machines if each is not machine]
+    behind = rng.sample(others, len(world.machines) // 2) if rng.random() < 0.6 else []
+    for each in behind:
+        each.kill()
+    sleep(rng.uniform(0, 1.5))
+    while not machine.serves:
+        sleep(0.01)
+    for each in world.machines if behind else [machine]:
+        each.kill()
+    machine.disk = Disk(machine, machine.rng)
+    log = machine.settings.group_dir(GROUP) / "log"
+    try:
+        if behind and rng.random() < 0.6:
+            # Only the marks show this loss, since no database knows of the entries.
+            path, offsets = damage.records(log)
+            damage.truncate(path, offsets[max(0, len(offsets) - 1 - rng.randint(1, 30))])
+            for end in ("", "-wal"):
+                damage.beside(machine.database, end).unlink(missing_ok=True)
+        else:
+            rng.choice(damage.OF_THE_LOG)(log)
+    except LookupError:  # A copy has just replaced the log, which has no records yet.
+        damage.remove_all_segments(log)
+    for each in [machine, *behind]:
+        each.start()
+    sleep(rng.uniform(0, 3))
+    for each in others:
+        each.start()
+
+
+def _of_a_page(world, machine, rng) -> None:
+    """The applier, a worker or the next comparison meets it, unless a write replaces the page."""
+    name = rng.choice(("sqlite_master", "note", "counter", "ticket"))
+    page = 1 if name == "sqlite_master" else damage.root_page(machine.database, name)
+    is_down = rng.random() < 0.5
+    if is_down:
+        machine.kill()
+        damage.checkpoint(machine.database)
+    damage.overwrite_page(machine.database, page)
+    machine.start()
+    sleep(COMPARE_S)
+
+
+def _of_the_file(world, machine, rng) -> None:
+    if rng.random() < 0.5:
+        machine.kill()
+    for end in rng.choice((("",), ("", "-wal", "-shm"))):
+        damage.beside(machine.database, end).unlink(missing_ok=True)
+    machine.start()
+    sleep(1.5)
+
+
+def _of_the_wal(world, machine, rng) -> None:
+    machine.kill()
+    wal = damage.beside(machine.database, "-wal")
+    if size := wal.stat().st_size:
+        damage.flip_bit(wal, rng.randrange(size))
+    machine.start()
+
+
+def _await_healing(world, machine) -> None:
+    for _ in range(int(HEALING_S * 10)):
+        sleep(0.1)
+        if machine.serves and (status := machine.status())["ready"] and not status["suspect"]:
+            world.coverage["a node was healed with a copy"] += bool(status["healed"])
+            return
+    raise Violation(f"{machine.name} does not heal: {machine.state()}")

@@ -1,0 +1,65 @@
+"""Faults of the database as a whole: another program writes to it, and a file takes its place."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing, suppress
+from pathlib import Path
+
+from raftdjango.entries import LEVEL, Restore
+from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
+from raftdjango.node.database.uploads import UploadedFiles
+from raftdjango.ops.plain_sqlite import make_ordinary
+from tests.support.simulated_nodes.clockwork import PROCESS
+from tests.support.simulated_nodes.workers import Worker
+
+DIGEST_BYTES = 32
+BY_HAND = "a program wrote to a database"
+
+
+def restore(world, machine) -> None:
+    """Every node makes a file the content of its database; one may have been away when the file came."""
+    if not machine.serves or machine.status()["level"] < LEVEL:
+        return
+    names = [each.name for each in world.machines] if len(world.machines) > 2 else []
+    lacking = world.rng.choice(["", *names]).encode()
+    digest = lacking + b" " + world.rng.randbytes(DIGEST_BYTES - len(lacking) - 1)
+    worker = Worker(world, machine, 0)
+    with suppress(CommitUncertain, ClusterUnavailable):
+        worker.propose(Restore(digest))
+        world.coverage["a file became the database"] += 1
+    worker.client.close()
+
+
+def found(given: UploadedFiles, digest: bytes) -> Path | None:
+    """In place of `UploadedFiles.find`: what the database holds now, so that no promise is touched."""
+    if digest.split(b" ")[0] == PROCESS.get().name.encode():
+        return None
+    path = given._folder / digest.hex()
+    path.parent.mkdir(exist_ok=True)
+    path.unlink(missing_ok=True)
+    with (
+        closing(sqlite3.connect(given._database)) as source,
+        closing(sqlite3.connect(path, isolation_level=None)) as copy,
+    ):
+        source.backup(copy)
+        copy.execute("PRAGMA journal_mode = DELETE")
+        make_ordinary(copy)
+    return path
+
+
+def write_by_hand(world, machine) -> None:
+    """The node notices, or the next comparison tells; then it takes another's copy.
+
+    Once, so that most nodes have what is right.
+    """
+    staying = len(world.machines) - len(world.leaving)
+    if staying > 2 and not world.coverage[BY_HAND] and machine.serves:
+        if machine.group().state.opened.connection.in_transaction:
+            return  # The applier is in a slow entry, and has SQLite's write lock.
+        with closing(sqlite3.connect(machine.database)) as shell:
+            if not shell.execute("PRAGMA table_info(note)").fetchall():
+                return  # A power cut took it, and the log has not brought it back yet.
+            world.coverage[BY_HAND] += 1
+            shell.execute("INSERT INTO note VALUES (-1, 'by hand')")
+            shell.commit()

@@ -1,0 +1,324 @@
+"""One machine: its disk, and the raftnode that runs on it from time to time."""
+
+from __future__ import annotations
+
+import errno
+import os
+import random
+import shutil
+import sqlite3
+import struct
+import tempfile
+import traceback
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from raftdjango.conf import Settings
+from raftdjango.node.database_lock import lock_path
+from raftdjango.node.errors import StartRefused
+from raftdjango.node.member import RaftNode
+from raftdjango.node.raft import marks
+from raftdjango.node.replica.node import ReplicaNode
+from raftdjango.wire.peer_pb2 import Join
+from tests.raftcore.storage.disks import PowerCut, PowerCutDisk
+from tests.support.harness.damage import beside
+from tests.support.simulated_nodes.clockwork import Event, PowerOff, Process, Violation, the_loop
+
+GROUP = "default"
+NEVER = 1 << 60
+WAL_HEADER_BYTES, FRAME_HEADER_BYTES = 32, 24
+CHECKPOINT_INFO = 96
+"""Where SQLite's shared memory says how many frames are in the database file."""
+
+
+def descriptors_in(folder: Path, end: str = "") -> Iterator[int]:
+    """Yield the real process' descriptors of the files in a folder whose names have this end."""
+    for link in list(Path("/proc/self/fd").iterdir()):
+        with suppress(FileNotFoundError):  # That of the listing itself is closed by now.
+            name = os.readlink(link)  # noqa: PTH115
+            if name.startswith(f"{folder}/") and name.endswith(end):
+                yield int(link.name)
+
+
+class Disk(PowerCutDisk):
+    """The raft log's. Its power may go at any operation."""
+
+    def __init__(self, machine: Machine, rng: random.Random) -> None:
+        super().__init__(NEVER)
+        self._machine = machine
+        self._rng = rng
+
+    def noise(self, length: int) -> bytes:
+        return self._rng.randbytes(length)
+
+    def write(self, file, data: bytes, offset: int) -> None:
+        if not self._machine.free_bytes:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        super().write(file, data, offset)
+
+    def _operation(self) -> None:
+        if not self._machine.is_up:
+            raise PowerOff
+        self._machine.before_io(self._machine.settings.data_dir)
+        try:
+            super()._operation()
+        except PowerCut:
+            self.operations = NEVER
+            self._machine.process.alive = False
+            the_loop().in_the_world(0.0, self._machine.lose_power)
+            raise PowerOff from None
+
+
+class Machine:
+    """Survives its processes: name, address, files."""
+
+    def __init__(self, cluster, name: str, settings: Settings) -> None:
+        self.cluster = cluster
+        self.name = name
+        self.rng = cluster.rng_of(f"machine {name}")
+        self.folder: Path = cluster.folder / name
+        self.folder.mkdir()
+        self.databases = {
+            group: self.folder / f"{'db' if group == GROUP else group}.sqlite3"
+            for group in cluster.groups
+        }
+        self.database = self.databases[GROUP]
+        self.settings = settings
+        """A change takes effect at the next start, as does one of `joins` and `observes`."""
+        self.joins = self.observes = False
+        """Whether its raftnode is started with `--join`, and with `--observer`."""
+        self.follows: list[str] = []
+        """The URLs after `--follow`. With one, its raftnode is a replica."""
+        self.is_stray = False
+        """Whether it is outside the cluster, so that its log and its leader are not compared."""
+        self.disk = Disk(self, self.rng)
+        self.free_bytes = 100 << 30
+        """What its raftnode finds free on the disk. At 0, writing the log fails."""
+        self.clock_ahead_s = 0.0
+        """By how much its wall clock is wrong."""
+        self.before_applying: Callable[[], object] | None = None
+        """Its applier calls this before each batch. It may wait, or raise a fault."""
+        self.before_io: Callable[[Path], object] = lambda path: None
+        """Its processes call this before they sync a file or open a database, and with `DATA_DIR`
+        before each operation of a log. It may raise a fault, or call `die`.
+        """
+        self.process: Process | None = None
+        self.node: RaftNode | ReplicaNode | None = None
+        self._ended_nodes: list[RaftNode | ReplicaNode | None] = []
+        """The garbage collector would warn of their open files. The cluster closes those at its end."""
+        self.has_started = False
+        """Whether its latest raftnode has opened its files and begun to serve."""
+        self.is_announced = False
+        """Whether that raftnode has said that it is ready."""
+        self.refusal: StartRefused | None = None
+        self.failure = ""
+        """Why that raftnode has ended by itself."""
+        self.power_cuts = 0
+        self._synced: dict[Path, tuple[bytes, int]] = {}
+        """Salt and size of each of SQLite's write-ahead logs when it was last synced."""
+        self._synced_marks: dict[Path, bytes] = {}
+        cluster.network.machines[self.url] = self
+
+    @property
+    def url(self) -> str:
+        return self.settings.nodes.get(self.settings.node_id, f"http://{self.name}")
+
+    @property
+    def is_up(self) -> bool:
+        return self.process is not None and self.process.alive
+
+    def group(self, name: str = GROUP):
+        """Return the open `Group` of a member that is up, or None."""
+        member = (
+            self.node.groups.get(name) if self.is_up and self.node and not self.follows else None
+        )
+        return member and member.group
+
+    @property
+    def serves(self) -> bool:
+        """Whether its group is there to be asked."""
+        return self.group() is not None
+
+    def status(self):
+        """As its raftnode tells it."""
+        return self.process.run(self.node.groups[GROUP].status)
+
+    def wipe(self) -> None:
+        """A new disk, with nothing on it."""
+        shutil.rmtree(self.folder)
+        self.folder.mkdir()
+        self.disk = Disk(self, self.rng)
+        self._synced.clear()
+
+    def take_image(self) -> Path:
+        """Return a snapshot of the disk as it is now, also while the raftnode runs."""
+        image = Path(tempfile.mkdtemp(prefix="image", dir=self.cluster.folder))
+        ignore = shutil.ignore_patterns("*-shm")
+        return shutil.copytree(self.folder, image, ignore=ignore, dirs_exist_ok=True)
+
+    def put_image(self, image: Path) -> None:
+        """Give a machine that is down the disk of a snapshot, and boot it."""
+        self.wipe()
+        self.power_cuts += 2  # Another boot. The parity decides what the next power cut loses.
+        shutil.copytree(image, self.folder, dirs_exist_ok=True)
+
+    def move(self, url: str) -> None:
+        """Give the machine another address, also in its own `NODES`."""
+        machines, settings = self.cluster.network.machines, self.settings
+        if machines.get(settings.url) is self:
+            del machines[settings.url]
+        machines[url] = self
+        self.settings = replace(settings, nodes={**settings.nodes, settings.node_id: url})
+
+    def state(self) -> str:
+        """For people."""
+        if not (self.is_up and self.has_started):
+            return f"up: {self.is_up}"
+        status = self.status()
+        return ", ".join(
+            f"{name} {status[name]}"
+            for name in (
+                "role",
+                "term",
+                "leader",
+                "applied_index",
+                "last_index",
+                "not_ready_reason",
+                "stuck_entry",
+            )
+            if name in status
+        )
+
+    def start(self) -> None:
+        if self.is_up:
+            return
+        self.process = Process(the_loop(), self.name, self.rng.uniform(0.98, 1.02))
+        self.process.machine = self
+        self.node, self.refusal, self.failure = None, None, ""
+        self.has_started = self.is_announced = False
+        self.process.run(lambda: the_loop().create_task(self._run(self.process)))
+
+    async def _run(self, process: Process) -> None:
+        join = Join(url=self.url, observer=self.observes) if self.joins else None
+        try:
+            if follow := self.follows:
+                self.node = ReplicaNode(self.settings, self.databases, follow=follow, url=self.url)
+            else:
+                self.node = RaftNode(self.settings, self.databases, join=join)
+            await self.node.start()
+            self.has_started = True
+            self.node.tasks.start(self._announce())
+            await self.node.run()
+            self.failure = self.node.failure
+        except StartRefused as refusal:
+            self.refusal, self.failure = refusal, f"{refusal}"
+        except Exception:
+            the_loop().error = Violation(f"{self.name} crashes: {traceback.format_exc()}")
+        self._release()
+        self.cluster.on_end(self)
+
+    async def _announce(self) -> None:
+        await self.node.ready()
+        self.is_announced = True
+
+    def stop(self) -> None:
+        """In good order; a while later it has ended."""
+        if self.is_up:
+            self.process.after(0, lambda: self.node.request_stop())
+
+    def kill(self) -> None:
+        """End the raftnode as it stands; the operating system keeps what was written."""
+        if self.is_up:
+            self._end()
+
+    def die(self) -> None:
+        """Have the raftnode killed at this very point of its own code."""
+        self.process.paused = True
+        the_loop().in_the_world(0.0, self.kill)
+        with suppress(Violation):  # The event loop cannot wait for its end, as a thread does.
+            Event().wait()
+        raise PowerOff
+
+    def fill_databases(self) -> None:
+        """Have SQLite find the disk full whenever a database that is open now has to grow."""
+        for connection in self.process.connections:
+            with suppress(sqlite3.ProgrammingError):  # It is closed.
+                connection.execute("PRAGMA max_page_count = 1")
+
+    def lose_power(self) -> None:
+        """End the raftnode, and lose what was not synced."""
+        self.power_cuts += 1
+        self._end()
+        self.disk.lose(self.rng)
+        for group, database in self.databases.items():
+            self._lose_frames(beside(database, "-wal"))
+            path = self.settings.group_dir(group) / marks.FILE
+            if self.power_cuts % 2 and path.exists():
+                path.write_bytes(self._synced_marks.get(path, b""))
+
+    def _end(self) -> None:
+        # Closing a database tidies up; a process that is killed closes nothing.
+        kept, databases = {}, [path.resolve() for path in self.databases.values()]
+        for database in databases:
+            log, shared = beside(database, "-wal"), beside(database, "-shm")
+            kept |= {path: path.read_bytes() for path in (database, log) if path.exists()}
+            if shared.exists() and log in kept:
+                self._note_checkpoint(log, kept[log], shared.read_bytes())
+        self._release()
+        for path, content in kept.items():
+            # Another file: to what a worker has left open, SQLite would else add what comes next in this process.
+            path.unlink(missing_ok=True)
+            path.write_bytes(content)
+        for database in databases:
+            beside(database, "-shm").unlink(missing_ok=True)
+
+    def _release(self) -> None:
+        """Free the threads, connections and file locks of a process that has ended."""
+        self._ended_nodes.append(self.node)
+        self.process.end()
+        held = list(descriptors_in(self.settings.data_dir))
+        for lock in map(lock_path, self.databases.values()):
+            held += descriptors_in(lock.parent, f"/{lock.name}")
+        for descriptor in held:
+            # The number stays taken, since the process' objects may yet close it.
+            os.dup2(self.cluster.closed_file, descriptor)
+
+    # -- what of the database survives a power cut
+
+    def on_sync(self, path: Path) -> None:
+        """A file was synced by the raftnode's own code."""
+        if path.name == marks.FILE:
+            self._synced_marks[path] = path.read_bytes()
+        elif path.name in self.databases and not (path / marks.FILE).exists():
+            self._synced_marks.pop(path / marks.FILE, None)
+        elif path.name.endswith("-wal"):
+            content = path.read_bytes()
+            self._synced[path] = content[16:24], len(content)
+
+    def _note_checkpoint(self, path: Path, log: bytes, shared: bytes) -> None:
+        """Frames that are in the database file were synced, also when SQLite forgets that at a restart."""
+        salt = log[16:24]
+        if len(shared) > CHECKPOINT_INFO and shared[32:40] == salt:
+            frame = struct.unpack_from(">I", log, 8)[0] + FRAME_HEADER_BYTES
+            size = WAL_HEADER_BYTES + frame * struct.unpack_from("=I", shared, CHECKPOINT_INFO)[0]
+            synced_salt, synced_size = self._synced.get(path, (b"", 0))
+            if synced_salt != salt or synced_size < size:
+                self._synced[path] = salt, size
+
+    def _lose_frames(self, path: Path) -> None:
+        """SQLite syncs its log only before a checkpoint: what came later may be lost, in any order."""
+        if not path.exists() or path.stat().st_size <= WAL_HEADER_BYTES:
+            return
+        content = bytearray(path.read_bytes())
+        salt, size = self._synced.get(path, (b"", 0))
+        durable = max(size, WAL_HEADER_BYTES) if salt == content[16:24] else WAL_HEADER_BYTES
+        if durable >= len(content):
+            return
+        self.cluster.coverage["database lost its newest transactions"] += 1
+        del content[self.rng.randint(durable, len(content)) :]
+        if len(content) > durable and self.rng.random() < 0.3:
+            at = self.rng.randrange(durable, len(content))
+            content[at : at + 512] = bytes(len(content[at : at + 512]))
+        path.write_bytes(content)

@@ -1,0 +1,215 @@
+"""Mistakes in a node's code that the simulation notices: `python -m tests.support.simulated_nodes.mistakes`."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import NamedTuple
+
+from tests import ROOT
+
+PACKAGES = ("raftcore", "raftdjango", "tests", "demo_site")
+NODE = "raftdjango/node/"
+LOCKS = "raftdjango/write_lock/"
+_RUN = """
+import os, sys
+os.environ["DJANGO_SETTINGS_MODULE"] = "tests.settings"
+import django, raftdjango
+assert raftdjango.__file__.startswith(os.getcwd()), raftdjango.__file__
+django.setup()
+from tests.support.simulated_nodes.world import Failed, World, quiet
+quiet()
+for seed in range(int(sys.argv[1]), int(sys.argv[2])):
+    try:
+        World(seed).run()
+    except Failed as failed:
+        print(failed)
+        break
+"""
+
+
+class Mistake(NamedTuple):
+    """One edit."""
+
+    name: str
+    file: str
+    before: str
+    after: str
+
+
+MISTAKES = (
+    Mistake(
+        "a write counts before it is on the disk",
+        NODE + "raft/log_writer.py",
+        "        self._store.sync()\n",
+        "",
+    ),
+    Mistake(
+        "messages leave before what they say is durable",
+        NODE + "raft/loop.py",
+        "if effect.after <= self._persisted:\n",
+        "if True:\n",
+    ),
+    Mistake(
+        "the log is compacted before the database is synced",
+        NODE + "raft/compaction.py",
+        "await offload(sync_database, self._state.database)",
+        "pass",
+    ),
+    Mistake(
+        "a silent member's name goes to whoever claims it",
+        NODE + "members/changes.py",
+        "await offload(why_not_at, former.url, request.process, state.settings.ca_file)",
+        "''",
+    ),
+    Mistake(
+        "a cluster of one serves before it has met the others",
+        NODE + "members/other_clusters.py",
+        "is_alone = bool(state.cluster_id) and state.is_alone",
+        "is_alone = False",
+    ),
+    Mistake(
+        "the log does not go on from the copy",
+        NODE + "members/fetching.py",
+        "        align(log, meta)",
+        "        pass",
+    ),
+    Mistake(
+        "a log that has lost its end passes for a torn write",
+        NODE + "raft/marks.py",
+        "    if position < (noted",
+        "    if False and (noted",
+    ),
+    Mistake(
+        "a fresh read asks no leader",
+        NODE + "raft/reads.py",
+        "            self._ask(PendingRead(deadline, refreshed))",
+        "            refreshed(self._state.applied_index)",
+    ),
+    Mistake(
+        "a repeated proposal is applied again",
+        "raftdjango/applier/outcomes.py",
+        "return None if row is None else decode_verdict(row[0])",
+        "return None",
+    ),
+    Mistake(
+        "a write that was handed over is said not to have been made",
+        NODE + "raft/proposals/pending.py",
+        "return self.attempts > 0",
+        "return False",
+    ),
+    Mistake(
+        "a node that differs takes no copy",
+        NODE + "members/majority.py",
+        "        self._state.take_copy(why)\n",
+        "",
+    ),
+    Mistake(
+        "a file becomes the database without the product's own tables",
+        "raftdjango/applier/restoring.py",
+        "        _copy_own_tables(live, new)\n",
+        "        pass\n",
+    ),
+    Mistake(
+        "an entry is applied although another write came after its snapshot",
+        "raftdjango/system_tables/changes.py",
+        "return max([stored or 0, *pending.values()])",
+        "return 0",
+    ),
+    Mistake(
+        "a holder begins before its machine shows the earlier writes",
+        LOCKS + "node.py",
+        "host.applied_index >= granted.index",
+        "True",
+    ),
+    Mistake(
+        "writes without the lock pass the holder",
+        LOCKS + "leader.py",
+        "return NotAppended.HELD",
+        "return None",
+    ),
+    Mistake(
+        "the lock of a transaction that has ended goes on",
+        LOCKS + "node.py",
+        "        if self._transactions.pop(token, None) is not None:",
+        "        if self._transactions.get(token) is None:",
+    ),
+    Mistake(
+        "a holder takes rows without asking although others want some",
+        LOCKS + "leader.py",
+        "(holder_first and take.rows)",
+        "False",
+    ),
+    Mistake(
+        "a write that is sent back stays with the leader",
+        NODE + "raft/proposals/forwarded.py",
+        "            self._answer(held[0], proposal_id, NotAppended.LOCKED)\n",
+        "            self._answer(held[0], proposal_id, NotAppended.LOCKED)\n            self.receive(*held)\n",
+    ),
+    Mistake(
+        "an entry is rejected without all members' promises",
+        NODE + "raft/stuck/rejection.py",
+        "if member not in promise.lost or member == self._state.node_id",
+        "if member == self._state.node_id",
+    ),
+    Mistake(
+        "an entry that is under way is committed despite a promise",
+        "raftdjango/applier/gate.py",
+        "            self._check(last_index)\n",
+        "",
+    ),
+)
+
+
+def edited(mistake: Mistake) -> str:
+    """The file with the mistake in it."""
+    text = (ROOT / mistake.file).read_text()
+    if text.count(mistake.before) != 1:
+        raise LookupError(f"{mistake.name!r} no longer fits {mistake.file}: adapt it to the code")
+    return text.replace(mistake.before, mistake.after)
+
+
+def noticed(mistake: Mistake, first: int, seeds: int) -> str:
+    """How the first of these seeds that notices the mistake fails; empty: none does."""
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        for package in PACKAGES:
+            caches = shutil.ignore_patterns("__pycache__")
+            shutil.copytree(ROOT / package, folder / package, ignore=caches)
+        (folder / mistake.file).write_text(edited(mistake))
+        done = subprocess.run(
+            [sys.executable, "-c", _RUN, str(first), str(first + seeds)],
+            cwd=folder,
+            env=os.environ | {"PYTHONPATH": str(folder)},
+            check=False,
+            capture_output=True,
+            text=True,
+        )
+    if done.returncode:
+        raise RuntimeError(f"{mistake.name!r} cannot be simulated:\n{done.stderr}")
+    return done.stdout.strip()
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("part", nargs="*", help="parts of names; else all")
+    parser.add_argument("--seeds", type=int, default=100, help="for each (%(default)s)")
+    chosen = parser.parse_args()
+    missed = 0
+    for mistake in MISTAKES:
+        if chosen.part and not any(part in mistake.name for part in chosen.part):
+            continue
+        how = noticed(mistake, 0, chosen.seeds)
+        missed += not how
+        sys.stdout.write(f"{mistake.name}: {how[:200] or 'NOT NOTICED'}\n")
+        sys.stdout.flush()
+    return int(missed > 0)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

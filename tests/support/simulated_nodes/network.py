@@ -1,0 +1,310 @@
+"""The network between machines: late, lossy, cut in one direction or in both.
+
+It carries what a node's `Transport` has judged, and hands it to the other's, which judges it again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from collections.abc import Callable
+from types import SimpleNamespace
+
+import requests
+
+from raftdjango.api.authentication import find_group
+from raftdjango.api.errors import RequestRefused
+from raftdjango.node.link.batches import Assembly, cut, decode_batch, encode_batch
+from raftdjango.node.link.calls import Declined
+from raftdjango.node.link.client import UNREACHABLE, CallFailed, Reply
+from raftdjango.node.link.http.server import REQUEST_KEY
+from raftdjango.node.link.lanes import is_control
+from raftdjango.node.link.roster import PeerRefused
+from raftdjango.wire.peer_pb2 import Batch
+from tests.support.simulated_nodes.clockwork import PROCESS, Event, sleep, the_loop
+
+LOST_S = 1.0
+"""After so long without an answer a peer counts as gone."""
+LARGE_BYTES = 1000
+"""Longer batches travel in the form of large ones."""
+OTHER_CONNECTION = 0.05
+"""So many requests may overtake others."""
+
+
+def _unchanged(sender: str, to: str, item: object) -> object:
+    return item
+
+
+class Network:
+    """Machines by URL, and what lies between them."""
+
+    def __init__(self, rng) -> None:
+        self._rng = rng
+        self.latency_s = 0.001
+        """The longest usual time from one machine to another."""
+        self.loss = 0.0
+        """The share of requests that are lost."""
+        self.stall = 0.0
+        """The share of requests that take up to twenty times as long."""
+        self.machines: dict[str, object] = {}
+        """Who answers at an address."""
+        self.cut: set[tuple[str, str]] = set()
+        """(from, to): nothing gets through."""
+        self.lossy = False
+        """Whether requests are lost, stall, and overtake each other."""
+        self.sent: Counter[str] = Counter()
+        """The items that the nodes have sent, by the name of their type."""
+        self.carry: Callable[[str, str, object], object] = _unchanged
+        """Returns an item as it will arrive, or None if it is lost."""
+        self.carry_call: Callable[[str, str, object], object] = _unchanged
+        """Returns the batch of a thread's call, such as a request to join, as it will arrive."""
+        self.carry_answer: Callable[[str, str, object], object] = _unchanged
+        """Returns the answer to a thread's call, such as a piece of a copy, as it will arrive."""
+
+    def cut_between(self, one: str, other: str) -> None:
+        self.cut |= {(one, other), (other, one)}
+
+    def isolate(self, name: str) -> None:
+        """Cut a machine off from all others."""
+        for machine in self.machines.values():
+            self.cut_between(name, machine.name)
+
+    def lose(self, is_lost: Callable[[str, str, object], bool]) -> None:
+        """Lose, unnoticed by its sender, each item for which `is_lost(sender, to, item)` holds."""
+        self.carry = lambda sender, to, item: None if is_lost(sender, to, item) else item
+
+    def send(self, sender: str, to: str, item: object) -> None:
+        """Put an item on its way from one machine to another, such as one that `carry` has kept."""
+        machine = next(each for each in self.machines.values() if each.name == sender)
+        transport = machine.group().state.transport
+        machine.process.run(transport.send, transport.roster.members[to].node_id, item)
+
+    def mend(self) -> None:
+        """End all cuts, and carry every item as it is."""
+        self.cut.clear()
+        self.carry = self.carry_call = self.carry_answer = _unchanged
+
+    def delay_s(self) -> float:
+        """From one machine to another."""
+        if self.lossy and self._rng.random() < self.stall:
+            return self._rng.uniform(0, 20 * self.latency_s)
+        return self._rng.uniform(0.2, 1.0) * self.latency_s
+
+    def loses(self, sender: str, to: str) -> bool:
+        return (sender, to) in self.cut or (self.lossy and self._rng.random() < self.loss)
+
+    def group_at(self, url: str, group: str):
+        """The machine there, and its group if it is served."""
+        machine = self.machines.get(url)
+        if machine is None or not machine.is_up:
+            return machine, None
+        return machine, machine.group(group)
+
+
+class SimulatedLink:
+    """In place of `PeerLink`: carries a peer's items as they come."""
+
+    def __init__(self, settings, peer, signer, owner, turns) -> None:
+        self.peer = peer
+        self.admitted = None
+        self.owner = owner
+        self._queued: list = []
+        self._runs = False
+        self._arrival_s = 0.0
+
+    def start(self, loop) -> None:
+        self._runs = True
+
+    def stop(self) -> None:
+        self._runs = False
+
+    def move(self, addresses) -> None:
+        self.peer.move(addresses)
+
+    def reaches_another(self, boot: bytes) -> bool:
+        """A real link has a stream to whoever serves at the peer's address."""
+        network, me = the_loop().network, PROCESS.get().name
+        machine, group = network.group_at(self.peer.url, self.owner.group)
+        if group is None or {(me, machine.name), (machine.name, me)} & network.cut:
+            return False
+        is_admitted = self.admitted and group.state.transport.identity == self.admitted[0]
+        return bool(is_admitted) and group.state.transport.signer.boot != boot
+
+    def fault(self) -> str:
+        return self.peer.fault()
+
+    def send(self, item) -> None:
+        if not self._queued:
+            the_loop().call_soon(self.flush)
+        self._queued.append(item)
+
+    def flush(self) -> None:
+        items, self._queued = self._queued, []
+        if items and self._runs:
+            network, sender = the_loop().network, PROCESS.get().name
+            network.sent.update(type(item).__name__ for item in items)
+            carried = (network.carry(sender, self.receiver, item) for item in items)
+            if items := [item for item in carried if item is not None]:
+                Request(self, items).leave()
+
+    @property
+    def receiver(self) -> str:
+        """The name of the machine at the peer's address, or "" if there is none."""
+        machine = the_loop().network.machines.get(self.peer.url)
+        return "" if machine is None else machine.name
+
+    def arrival_s(self, network: Network, items) -> float:
+        """Without faults only the control lane overtakes: the other items share one stream."""
+        loop = the_loop()
+        due_s = loop.now_s + network.delay_s()
+        may_overtake = network.lossy or all(map(is_control, items))
+        if loop.rng.random() > OTHER_CONNECTION or not may_overtake:
+            due_s = self._arrival_s = max(due_s, self._arrival_s)
+        return due_s
+
+    def on_answer(self, answer) -> None:
+        """As when a stream is opened."""
+        if not self._runs:
+            return
+        if isinstance(answer, CallFailed):
+            self.peer.note_failure("stream", answer.code, answer.detail, is_refusal=True)
+            if answer.sender.cluster:
+                self.owner.refused(answer.sender, answer)
+        else:
+            self.peer.note_response("stream")
+            with contextlib.suppress(PeerRefused):
+                self.owner.admit(answer)
+
+    def cut_off(self) -> None:
+        """The stream ends; what was on its way is lost, and a new one opens."""
+        if self._runs:
+            self.owner.cut_off(self.peer.node_id)
+
+    def undelivered(self, url: str, items) -> None:
+        """No stream opens."""
+        if self._runs:
+            self.peer.try_next_address(url)
+            self.peer.note_failure("stream", UNREACHABLE, "nothing is heard")
+            self.owner.gone(self.peer.node_id)
+            self.owner.undelivered(self.peer.node_id, items)
+
+
+class Request:
+    """Items on their way to a peer, and its answer on the way back."""
+
+    def __init__(self, link: SimulatedLink, items) -> None:
+        self._link, self._items = link, items
+        self._network = the_loop().network
+        self._sender = PROCESS.get()
+        self._url, self._group = link.peer.url, link.owner.group
+        self._identity, self._boot = link.owner.identity, link.owner.signer.boot
+        self._batch = encode_batch(items) + link.owner.introduction()
+
+    def leave(self) -> None:
+        loop, link = the_loop(), self._link
+        if (self._sender.name, link.receiver) in self._network.cut:
+            self._is_lost()
+        elif self._network.loses(self._sender.name, link.receiver):
+            self._sender.after(self._network.delay_s(), link.cut_off)
+        else:
+            due_s = link.arrival_s(self._network, self._items)
+            loop.in_the_world(due_s - loop.now_s, self._arrive)
+
+    def _arrive(self) -> None:
+        receiver, served = self._network.group_at(self._url, self._group)
+        if served is None:
+            self._is_lost(self._network.delay_s())
+        else:
+            receiver.process.after(0, self._take_in, receiver, served)
+
+    def _take_in(self, receiver, served) -> None:
+        """As the receiving server does."""
+        transport, content = served.state.transport, Batch.FromString(self._batch)
+        answer = transport.identity
+        try:
+            transport.admit_stream(self._identity, content, self._boot)
+            items = decode_batch(content)
+            if len(self._batch) > LARGE_BYTES:
+                assembly = Assembly(2 * len(self._batch))
+                *_, items = (assembly.add(Batch.FromString(each).fragment) for each in cut(items))
+            transport.deliver(self._identity, items)
+        except PeerRefused as error:
+            index, terms = served.state.applied_index, served.state.history.SerializeToString()
+            answer = CallFailed(error.code, error.detail, answer, index, terms)
+        if not self._network.loses(receiver.name, self._sender.name):
+            self._sender.after(self._network.delay_s(), self._link.on_answer, answer)
+
+    def _is_lost(self, after_s: float = LOST_S) -> None:
+        self._sender.after(after_s, self._link.undelivered, self._url, self._items)
+
+
+class BlockingCalls:
+    """In place of `PostClient`: a thread asks another machine, and waits."""
+
+    def __init__(self, timeout_s: float, peer, signer) -> None:
+        self._timeout_s = timeout_s
+        self._peer = peer
+
+    def stop(self) -> None:
+        pass
+
+    def post(self, piece: bytes, identity, route: str) -> Reply:
+        loop, me = the_loop(), PROCESS.get().machine
+        network, peer, name = loop.network, self._peer, self._peer.path.split("/")[-1]
+        sleep(network.delay_s())
+        # A command calls its own machine's raftnode at the listening address.
+        is_local = peer.node_id == me.settings.node_id and peer.url not in network.machines
+        machine, group = network.group_at(me.settings.url if is_local else peer.url, name)
+        if (
+            machine
+            and machine.is_up
+            and machine.has_started
+            and not network.loses(me.name, machine.name)
+        ):
+            _refuse_unless_served(machine.node, name)
+        else:
+            sleep(self._timeout_s if group is not None else 0.001)
+            raise requests.ConnectionError
+        state, ended = group.state, Event()
+        call = network.carry_call(me.name, machine.name, Batch.FromString(piece))
+
+        async def serve():
+            """As the view does."""
+            try:
+                return await state.transport.answer(state.handlers, route[1:], identity, call)
+            except (PeerRefused, Declined) as refusal:
+                index = state.applied_index
+                return CallFailed(refusal.code, str(refusal), state.transport.identity, index)
+            finally:
+                ended.set()
+
+        served = machine.process.run(loop.create_task, serve())
+        if not ended.wait(self._timeout_s):
+            raise requests.ConnectionError
+        if network.loses(machine.name, me.name):
+            sleep(self._timeout_s)
+            raise requests.ConnectionError
+        sleep(network.delay_s())
+        answer = network.carry_answer(machine.name, me.name, served.result())
+        if isinstance(answer, CallFailed):
+            raise answer
+        return Reply(state.transport.identity, answer)
+
+
+def why_not_at(url: str, process: str, ca_file: str) -> str:
+    """In place of a request to `health/live`."""
+    network, me = the_loop().network, PROCESS.get().machine
+    sleep(network.delay_s())
+    machine = network.machines.get(url)
+    if machine is None or not machine.is_up or network.loses(me.name, machine.name):
+        return "not reachable"
+    is_there = machine.node is not None and machine.node.id == process
+    sleep(network.delay_s())
+    return "" if is_there else "another process answers there"
+
+
+def _refuse_unless_served(node, name: str) -> None:
+    try:
+        find_group(SimpleNamespace(META={REQUEST_KEY: SimpleNamespace(node=node)}), name)
+    except RequestRefused as refusal:
+        raise CallFailed(refusal.detail.code, str(refusal.detail)) from refusal

@@ -1,0 +1,66 @@
+"""Entries that keep every applier busy for longer than a write's timeout, as migrations do."""
+
+from __future__ import annotations
+
+import random
+from contextlib import suppress
+
+from raftdjango.applier.state_machine import StateMachine
+from raftdjango.entries import Pins, Statement, VerdictKind, WriteSet
+from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
+from tests.support.simulated_nodes.clockwork import PROCESS, Thread, Violation, sleep
+from tests.support.simulated_nodes.transactions import PATIENCE_S
+from tests.support.simulated_nodes.workers import Worker
+
+SLOW = Statement("REINDEX note", (), Pins(bytes(16), "2026-01-01 00:00:00.000"))
+_apply = StateMachine.apply
+
+
+def apply_slowly(machine: StateMachine, entry, command, *arguments, **options):
+    """In place of `StateMachine.apply`. Each node needs its own time for the slow statement."""
+    body = command.body if command is not None else None
+    is_slow = isinstance(body, WriteSet) and body.operations == (SLOW,)
+    if is_slow and machine.earlier_verdict(entry, command) is None:
+        process = PROCESS.get()
+        group = process.machine.group()
+        for _ in range(random.Random(f"{process.name} {entry.index}").randint(6, 15)):
+            # A simulated process that has stopped would keep SQLite's lock.
+            if group is not None and not group.state.stopping:
+                sleep(PATIENCE_S / 5)
+    return _apply(machine, entry, command, *arguments, **options)
+
+
+def amid_faults(world) -> None:
+    """Propose one slow entry at some moment of the faults."""
+    rng = world.rng_of("slow entry")
+    sleep(rng.uniform(0, world.plan.duration_s))
+    worker = Worker(world, rng.choice(world.machines), 0)
+    with suppress(CommitUncertain, ClusterUnavailable):
+        worker.propose(WriteSet(0, (SLOW,)))
+        world.coverage["a slow entry amid faults"] += 1
+    worker.client.close()
+
+
+def without_faults(world) -> None:
+    """Its proposer gets the verdict, and no write of any machine fails or is uncertain."""
+    is_done = False
+
+    def write(worker: Worker) -> None:
+        while not is_done:
+            worker.write_blindly()
+            sleep(0.2)
+        worker.client.close()
+
+    workers = [Worker(world, machine, 200 + at) for at, machine in enumerate(world.machines)]
+    threads = [Thread(target=write, args=(worker,)) for worker in workers]
+    for thread in threads:
+        thread.start()
+    worker = Worker(world, world.machines[-1], 0)
+    verdict = worker.propose(WriteSet(0, (SLOW,))).verdict
+    if verdict.kind is not VerdictKind.APPLIED:
+        raise Violation(f"a slow entry came to {verdict}")
+    worker.client.close()
+    is_done = True
+    for thread in threads:
+        thread.join()
+    world.coverage["all writes outlasted a slow entry"] += 1

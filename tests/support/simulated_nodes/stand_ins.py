@@ -1,0 +1,200 @@
+"""What the nodes' modules are given in place of clocks, threads, randomness and sockets."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import importlib
+import os
+import pkgutil
+import queue
+import random
+import shutil
+import sqlite3
+import sys
+import threading
+import time
+from pathlib import Path
+from types import ModuleType, SimpleNamespace
+
+import raftdjango.node
+from raftcore.storage.wal import WriteAheadLog
+from raftdjango.applier import Applier
+from raftdjango.client import proposal_ids
+from raftdjango.client import socket as client_socket
+from raftdjango.node import life_cycle, process
+from raftdjango.node.link import remote, transport
+from raftdjango.node.members import changes
+from raftdjango.node.raft import marks, opening
+from raftdjango.node.replica import uplink
+from tests.support import waiting
+from tests.support.simulated_nodes import clockwork
+from tests.support.simulated_nodes.clockwork import PROCESS, the_loop
+from tests.support.simulated_nodes.network import BlockingCalls, SimulatedLink, why_not_at
+from tests.support.simulated_nodes.streams import open_stream
+from tests.support.simulated_nodes.worker_socket import SimulatedStream, SimulatedWorkerSocket
+
+EPOCH_S = 1_700_000_000.0
+SEGMENT_BYTES = 64 * 1024
+DISK_BYTES = 200 << 30
+
+
+class Module(ModuleType):
+    """A module of which some names mean something else, but only in the simulator's real thread.
+
+    Threads of earlier tests may still run, such as the backend's watchdog.
+    """
+
+    def __init__(self, real: ModuleType, **names) -> None:
+        super().__init__(real.__name__)
+        self._real, self._names, self._thread = real, names, threading.get_ident()
+
+    def __getattr__(self, name):
+        if name in self._names and threading.get_ident() == self._thread:
+            return self._names[name]
+        return getattr(self._real, name)
+
+
+class NoHttpServer:
+    """In place of `HttpServer`: `network.py` calls what its views would."""
+
+    certificate = None
+
+    def __init__(self, settings, node) -> None:
+        self.settings = settings
+
+    async def start(self) -> None:
+        pass
+
+    async def stop(self) -> None:
+        pass
+
+
+class Connection(sqlite3.Connection):
+    """A connection whose backup waits for another's write lock on virtual time."""
+
+    def backup(self, target, *, progress=lambda *facts: None, sleep=0.25, **options) -> None:
+        def step(status: int, remaining: int, total: int) -> None:
+            progress(status, remaining, total)
+            if status in {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED}:
+                clockwork.sleep(sleep)
+
+        super().backup(target, progress=step, sleep=0, **options)
+
+
+def _modules(rng: random.Random) -> dict[str, ModuleType]:
+    """The stand-ins by the name of what they stand for."""
+
+    def now() -> float:
+        return the_loop().time()
+
+    def wall() -> float:
+        machine = getattr(PROCESS.get(), "machine", None)
+        return EPOCH_S + the_loop().now_s + getattr(machine, "clock_ahead_s", 0.0)
+
+    def fsync(descriptor: int) -> None:
+        running = PROCESS.get()
+        if running is not None:
+            path = Path(f"/proc/self/fd/{descriptor}").readlink()
+            running.machine.before_io(path)
+            running.machine.on_sync(path)
+
+    def connect(path, **options) -> sqlite3.Connection:
+        if (running := PROCESS.get()) is None or path == ":memory:":  # A module keeps one of these.
+            return sqlite3.connect(path, **options)
+        running.machine.before_io(Path(path))
+        connection = sqlite3.connect(path, **{"factory": Connection} | options)
+        running.connections.append(connection)
+        return connection
+
+    def disk_usage(folder):
+        if (running := PROCESS.get()) is None:
+            return shutil.disk_usage(folder)
+        return SimpleNamespace(total=DISK_BYTES, free=running.machine.free_bytes)
+
+    return {
+        "shutil": Module(shutil, disk_usage=disk_usage),
+        "sqlite3": Module(sqlite3, connect=connect),
+        "time": Module(
+            time,
+            monotonic=now,
+            monotonic_ns=lambda: int(now() * 1e9),
+            time=wall,
+            time_ns=lambda: int(wall() * 1e9),
+            sleep=clockwork.sleep,
+        ),
+        "threading": Module(threading, Thread=clockwork.Thread, Event=clockwork.Event),
+        "random": Module(
+            random,
+            Random=lambda *seed: random.Random(*(seed or [rng.getrandbits(64)])),
+            random=rng.random,
+        ),
+        "os": Module(os, urandom=rng.randbytes, fsync=fsync),
+    }
+
+
+def _open_log(folder, **options):
+    disk = PROCESS.get().machine.disk
+    return WriteAheadLog.open(
+        folder, segment_bytes=SEGMENT_BYTES, disk=disk, prepare_ahead=False, **options
+    )
+
+
+def _apply_batch(applier, entries, apply=Applier.apply_batch):
+    if before := PROCESS.get().machine.before_applying:
+        before()
+    return apply(applier, entries)
+
+
+def _apply_at_once(applier, entries, apply=Applier.apply_at_once):
+    # The event loop must not wait, so it leaves the entries to the applier's thread.
+    return None if PROCESS.get().machine.before_applying else apply(applier, entries)
+
+
+@functools.cache
+def _import_all() -> None:
+    for found in pkgutil.walk_packages(raftdjango.node.__path__, "raftdjango.node."):
+        importlib.import_module(found.name)
+
+
+@contextlib.contextmanager
+def installed(rng: random.Random):
+    """Within it the nodes' modules use the stand-ins."""
+    _import_all()
+    stand_ins = _modules(rng)
+    undo: list[tuple[object, str, object]] = []
+
+    def put(where, name: str, what) -> None:
+        undo.append((where, name, getattr(where, name)))
+        setattr(where, name, what)
+
+    for module in [each for name, each in sys.modules.items() if name.startswith("raftdjango.")]:
+        for name, stand_in in stand_ins.items():
+            if module.__dict__.get(name) is stand_in._real:
+                put(module, name, stand_in)
+        if module.__dict__.get("SimpleQueue") is queue.SimpleQueue:
+            put(module, "SimpleQueue", clockwork.SimpleQueue)
+    put(waiting, "time", stand_ins["time"])
+    # A look at the status costs more processor time than 50 ms of an idle cluster.
+    put(waiting, "PAUSE_S_MIN", 0.05)
+    put(waiting, "PAUSE_S_MAX", 1.0)
+    # Otherwise a run would depend on the seeds that its process has run before.
+    put(proposal_ids, "_pid", -1)
+    put(proposal_ids, "_counter", 0)
+    put(life_cycle, "WorkerSocket", SimulatedWorkerSocket)
+    put(process, "HttpServer", NoHttpServer)
+    put(uplink, "open_stream", open_stream)
+    put(client_socket, "group_of", lambda alias: alias)  # `DATABASES` need not have each group.
+    put(client_socket, "Stream", SimulatedStream)
+    put(transport, "PeerLink", SimulatedLink)
+    put(remote, "PostClient", BlockingCalls)
+    put(changes, "why_not_at", why_not_at)
+    put(opening, "WriteAheadLog", SimpleNamespace(open=_open_log))
+    put(Applier, "apply_batch", _apply_batch)
+    put(Applier, "apply_at_once", _apply_at_once)
+    put(marks, "boot_id", lambda: b"%36d" % PROCESS.get().machine.power_cuts)
+    try:
+        yield
+    finally:
+        for where, name, what in reversed(undo):
+            setattr(where, name, what)

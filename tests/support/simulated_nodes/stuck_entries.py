@@ -1,0 +1,84 @@
+"""Entries that fail or take long on some nodes or on all, and an operator who checks nothing.
+
+The operator also asks to reject entries that a member is about to apply, or has applied. All nodes
+must still reach one verdict, and a write that was confirmed must last.
+"""
+
+from __future__ import annotations
+
+import random
+
+from raftdjango.applier import statements
+from raftdjango.entries import Pins, Statement, VerdictKind, WriteSet
+from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
+from raftdjango.wire.peer_pb2 import StuckEntry
+from tests.support.simulated_nodes.clockwork import PROCESS, Thread, sleep
+from tests.support.simulated_nodes.workers import Worker
+
+INSERT = "INSERT INTO note VALUES (?, ?) -- stuck"
+PINS = Pins(bytes(16), "2026-01-01 00:00:00.000")
+KINDS = {
+    "failing": ("fail",),
+    "slow": ("slow",),
+    "mixed": ("fail", "slow", "slow", "work"),
+}
+"""What an entry of each kind may do on a node."""
+_execute = statements.execute_pinned
+
+
+def execute(connection, pinning, statement):
+    """In place of `execute_pinned`."""
+    machine = PROCESS.get().machine
+    if statement.sql == INSERT and not machine.cluster.is_quiet:
+        text = statement.parameters[1]
+        rng = random.Random(f"{machine.cluster.seed} {machine.name} {text}")
+        does = rng.choice(KINDS[text.split()[0]])
+        if does == "fail":
+            raise ValueError("nobody has foreseen this")
+        sleep(rng.uniform(0, 8) if does == "slow" else 0)
+    return _execute(connection, pinning, statement)
+
+
+def amid_faults(world) -> None:
+    """Propose such entries and reject at random. In the end, restart the nodes that have failed."""
+    rng = world.rng_of("stuck entries")
+    operator = Thread(target=_reject_at_random, args=(world,))
+    operator.start()
+    number = 0
+    while not world.is_quiet:
+        sleep(rng.uniform(0, 3))
+        number += 1
+        _propose(world, rng.choice(world.machines), -100 - number, rng.choice(list(KINDS)))
+    operator.join()
+    for machine in world.machines:
+        if machine.serves and machine.group().rejection.has_failed:
+            machine.stop()
+
+
+def _propose(world, machine, key: int, kind: str) -> None:
+    promises, text, worker = world.promises, f"{kind} {key}", Worker(world, machine, 0)
+    try:
+        verdict = worker.propose(WriteSet(0, (Statement(INSERT, (key, text), PINS),))).verdict
+    except CommitUncertain as doubt:
+        promises.doubtful[text] = doubt
+    except ClusterUnavailable:
+        promises.refused.add(text)
+    else:
+        (promises.written if verdict.kind is VerdictKind.APPLIED else promises.refused).add(text)
+    worker.client.close()
+
+
+def _reject_at_random(world) -> None:
+    rng = world.rng_of("operator")
+    while not world.is_quiet:
+        sleep(rng.uniform(0, 4))
+        machine = rng.choice(world.machines)
+        if not machine.serves or machine.process.paused:
+            continue
+        group = machine.group()
+        if current := group.state.opened.applier.current:
+            # As the manual says, the operator vouches only for machines that had no power cut.
+            restarted = [each.name for each in world.machines if current[0] not in world.applied]
+            request = StuckEntry(index=current[0], restarted=restarted)
+            machine.process.run(group.rejection.reject, request)
+            world.coverage["an operator asked to reject an entry"] += 1

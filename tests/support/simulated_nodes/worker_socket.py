@@ -1,0 +1,114 @@
+"""The way between a worker and its machine's raftnode, without a socket."""
+
+from __future__ import annotations
+
+from raftdjango.client.stream import ConnectionLost
+from raftdjango.node.workers.frames import parse_frame
+from raftdjango.wire import worker_pb2
+from tests.support.simulated_nodes.clockwork import PROCESS, Event, the_loop
+
+
+class SimulatedWorkerSocket:
+    """In place of `WorkerSocket`: a group's sessions."""
+
+    def __init__(self, path, *, command_bytes_max, session) -> None:
+        self._path = path
+        self._session = session
+        self.is_stopped = True
+        self.connections: set[SimulatedStream] = set()
+
+    def __len__(self) -> int:
+        return len(self.connections)
+
+    def start(self) -> None:
+        self.is_stopped = False
+        self._process = PROCESS.get()
+        self._path.touch()
+        the_loop().channels[self._path] = self
+
+    def stop(self) -> None:
+        self.is_stopped = True
+        self._path.unlink(missing_ok=True)
+        if the_loop().channels.get(self._path) is self:
+            del the_loop().channels[self._path]
+        for connection in list(self.connections):
+            connection.close()
+
+    @property
+    def is_served(self) -> bool:
+        return self._process.alive
+
+    def open_session(self, stream: SimulatedStream):
+        self.connections.add(stream)
+        return self._session(stream)
+
+    def call(self, function, *arguments) -> None:
+        """Have the raftnode do something, as when data came for it."""
+        self._process.after(the_loop().rng.expovariate(20_000), function, *arguments)
+
+
+class SimulatedStream:
+    """In place of `Stream`; to the session it is the `Connection`, too."""
+
+    is_ours = True
+
+    def __init__(self, path, deadline: float) -> None:
+        channel = the_loop().channels.get(path)
+        if channel is None or not channel.is_served:
+            raise ConnectionLost("no raftnode") from FileNotFoundError(str(path))
+        self._channel = channel
+        self._sequence = 0
+        self._answers: dict[int, worker_pb2.Answer] = {}
+        self._news = Event()
+        self._closed = False
+        self._session = channel._process.run(channel.open_session, self)
+
+    @property
+    def is_open(self) -> bool:
+        return not self._closed and self._channel.is_served
+
+    # -- the worker's end
+
+    def ask(self, request, deadline: float):
+        self._sequence += 1
+        request.sequence = self._sequence
+        self._channel.call(self._take, request.SerializeToString())
+        return self.next_answer(deadline)
+
+    def next_answer(self, deadline: float):
+        while (answer := self._answers.pop(self._sequence, None)) is None:
+            left = deadline - the_loop().time()
+            if not self.is_open:
+                raise ConnectionLost("the raftnode closed the connection")
+            if left <= 0:
+                raise ConnectionLost("the raftnode did not answer in time")
+            self._news = Event()
+            # A raftnode that dies says nothing; its kernel does, soon after.
+            self._news.wait(min(left, 0.01))
+        return answer
+
+    def close(self) -> None:
+        if not self._closed:
+            self._closed = True
+            self._channel.connections.discard(self)
+            self._channel.call(self._session.closed)
+
+    # -- the session's end
+
+    def _take(self, frame: bytes) -> None:
+        if not self._closed:
+            self._session.request(parse_frame(frame))
+
+    def answer(self, answer) -> None:
+        # By its bytes: what the node changes later must not change here.
+        self._answers[answer.sequence] = worker_pb2.Answer.FromString(answer.SerializeToString())
+        self._news.set()
+
+    def refuse(self, sequence: int, reason, message: str) -> None:
+        answer = worker_pb2.Answer(sequence=sequence)
+        answer.refusal.reason = reason
+        answer.refusal.message = message
+        self.answer(answer)
+
+    def malformed(self, sequence: int, message: str) -> None:
+        self.refuse(sequence, worker_pb2.Refusal.MALFORMED, message)

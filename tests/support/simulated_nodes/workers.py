@@ -1,0 +1,183 @@
+"""Workers that write by the product's own client, and what they were told."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing, suppress
+
+from raftdjango.client import LockedOut, proposal_ids
+from raftdjango.client.damage_report import report_damage
+from raftdjango.client.local_database import connect_read_only
+from raftdjango.client.socket import SocketClient
+from raftdjango.entries import (
+    BlindInsert,
+    Command,
+    InsertStaged,
+    Stage,
+    Update,
+    VerdictKind,
+    WriteSet,
+    encode_command,
+    row_digest,
+)
+from raftdjango.entries.commands import STAGED_LEVEL
+from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
+from raftdjango.sql.integrity import may_be_damage
+from tests.support.simulated_nodes.clockwork import Violation, sleep
+from tests.support.simulated_nodes.transactions import COUNTERS, NOTES, PATIENCE_S, Transaction
+
+KEYS_APART = 1_000_000
+
+
+class Promises:
+    """What all workers together were told; the databases have to agree in the end."""
+
+    def __init__(self) -> None:
+        self.version = 0
+        """Of the schema."""
+        self.written: set[str] = set()
+        self.doubtful: dict[str, CommitUncertain] = {}
+        self.refused: set[str] = set()
+        self.counted = 0
+        """Increments that were acknowledged."""
+        self.may_count = 0
+        """Others that may have been made."""
+        self.locked: dict[int, Transaction] = {}
+        """Who was told that it has a counter's row; under 0, that it has the write lock."""
+
+
+class Worker:
+    """One process that writes on one machine."""
+
+    def __init__(self, world, machine, number: int) -> None:
+        self._world = world
+        self._machine = machine
+        self._number = number
+        self._made = 0
+        self._rng = world.rng_of(f"worker {number}")
+        self.client = SocketClient("default", settings=machine.settings, database=machine.database)
+
+    def run(self) -> None:
+        while not self._world.is_quiet:
+            self.work()
+            sleep(self._rng.expovariate(self._world.plan.rate))
+        self.client.close()
+
+    def work(self) -> None:
+        """Do one thing."""
+        plain = self._insert, self._insert, self._count, self._read
+        try:
+            self._rng.choice(plain + (self.transact,) * 3)()
+        except LockedOut:
+            self._world.coverage["a write without the lock was sent back"] += 1
+        except ClusterUnavailable as refusal:
+            self._world.on_failed_write(self._machine, refusal)
+            self._world.coverage["a worker was refused"] += 1
+        except sqlite3.OperationalError:
+            # Its machine has a new disk, and no database yet.
+            self._world.coverage["a worker found no database"] += 1
+        except sqlite3.DatabaseError as error:
+            if not (self._world.is_damaged and may_be_damage(error)):
+                raise
+            self._world.coverage["a worker met damage"] += 1
+            report_damage(self._machine.settings.group_dir("default"))
+
+    def write_blindly(self) -> None:
+        """Insert a row, unless the write is sent back."""
+        with suppress(LockedOut):
+            self._insert(may_stage=False)
+
+    def transact(self) -> None:
+        Transaction(self._world, self._machine, self, self._rng).run()
+
+    def propose(self, body, proposal_id=b"", *, timeout_s=PATIENCE_S, may_send_back=False):
+        expires_at_ms = self.client.cluster_time_ms() + int(timeout_s * 1000)
+        proposal_id = proposal_id or proposal_ids.next()
+        command = encode_command(Command(proposal_id, expires_at_ms, body))
+        return self.client.propose(
+            proposal_id,
+            command,
+            timeout_s=timeout_s,
+            may_send_back=may_send_back,
+            patient=self._world.has_slow_entries,
+        )
+
+    def next_key(self) -> int:
+        self._made += 1
+        return self._number * KEYS_APART + self._made
+
+    def _insert(self, *, may_stage: bool = True) -> None:
+        promises, cuts = self._world.promises, self._machine.power_cuts
+        key = self.next_key()
+        text = f"{key} " + "x" * self._rng.choice((1, 10, 1000, 20_000))
+        promises.refused.add(text)
+        version, insert = promises.version, BlindInsert(NOTES, (0, 1), (key, text))
+        may_stage &= self._world.seed % 5 in {1, 4}
+        if may_stage and key % 3 == 0 and self.client.level() >= STAGED_LEVEL:
+            try:
+                self.propose(Stage(key, ((key, text),)))
+            except CommitUncertain:
+                return
+            insert = InsertStaged(NOTES, key, 1)
+            self._world.coverage["a row came as a piece"] += 1
+        write_set = WriteSet(version, (insert,))
+        try:
+            outcome = self.propose(write_set, may_send_back=self._rng.random() < 0.7)
+        except CommitUncertain as doubt:
+            promises.refused.discard(text)
+            promises.doubtful[text] = doubt
+            self._world.on_failed_write(self._machine, doubt)
+            self._world.coverage["an outcome was uncertain"] += 1
+            return
+        if write_set.schema_version != promises.version:
+            self._world.coverage["the schema changed meanwhile"] += 1
+            if outcome.verdict.kind is VerdictKind.CONFLICT:
+                return
+        if outcome.verdict.kind is not VerdictKind.APPLIED:
+            raise Violation(f"an insert of a new key came to {outcome.verdict}")
+        promises.refused.discard(text)
+        promises.written.add(text)
+        if cuts == self._machine.power_cuts and not self._has(text):
+            raise Violation(f"{self._machine.name} does not show its own write {text[:20]}")
+
+    def _has(self, text: str) -> bool:
+        with closing(connect_read_only(self._machine.database)) as connection:
+            found = connection.execute("SELECT 1 FROM note WHERE text = ?", (text,)).fetchone()
+        return found is not None
+
+    def _value(self) -> int:
+        with closing(connect_read_only(self._machine.database)) as connection:
+            rows = connection.execute("SELECT value FROM counter WHERE id = 1").fetchall()
+        return rows[0][0] if rows else 0
+
+    def _count(self) -> None:
+        """Add one to what is read: of two that read the same, one must fail."""
+        promises = self._world.promises
+        value = self._value()
+        sleep(self._rng.choice((0, 0.001, 0.05)))
+        update = Update(COUNTERS, (1,), row_digest((1, value)), ((1, value + 1),))
+        promises.may_count += 1
+        try:
+            outcome = self.propose(WriteSet(promises.version, (update,)), may_send_back=True)
+        except CommitUncertain as doubt:
+            self._world.on_failed_write(self._machine, doubt)
+            return
+        except (ClusterUnavailable, LockedOut):
+            promises.may_count -= 1
+            raise
+        promises.may_count -= 1
+        if outcome.verdict.kind is VerdictKind.APPLIED:
+            promises.counted += 1
+        else:
+            self._world.coverage["a conflict"] += 1
+
+    def _read(self) -> None:
+        """What is read after a refresh shows all that was acknowledged before."""
+        before = self._world.promises.counted
+        cuts = self._machine.power_cuts
+        self.client.refresh(timeout_s=PATIENCE_S)
+        value = self._value()
+        # A power cut ends workers, too.
+        if value < before and cuts == self._machine.power_cuts:
+            raise Violation(f"a fresh read gives {value}, {before} were acknowledged before")
+        self._world.coverage["a fresh read"] += 1

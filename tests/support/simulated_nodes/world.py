@@ -1,0 +1,509 @@
+"""A cluster, its workers and its faults, from one seed; and what has to be true of it."""
+
+from __future__ import annotations
+
+import logging
+import random
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass
+from unittest import mock
+
+from raftdjango.applier import statements
+from raftdjango.applier.digests import tables_digest
+from raftdjango.applier.state_machine import StateMachine
+from raftdjango.client.local_database import connect_read_only
+from raftdjango.entries import (
+    LEVEL,
+    BlindInsert,
+    ChangeMember,
+    MemberRole,
+    Pins,
+    Statement,
+    VerdictKind,
+    WriteSet,
+)
+from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
+from raftdjango.node.database import applier_runner
+from raftdjango.node.database.uploads import UploadedFiles
+from raftdjango.node.group import Group
+from raftdjango.node.raft import compaction, log_writer
+from raftdjango.write_lock.leader import SILENCE_S
+from tests.support.simulated_nodes import damage, files, slow_entries, strays, stuck_entries
+from tests.support.simulated_nodes.clockwork import PROCESS, Event, Thread, Violation, sleep
+from tests.support.simulated_nodes.cluster import Cluster
+from tests.support.simulated_nodes.damage import COMPARE_S
+from tests.support.simulated_nodes.machine import Machine
+from tests.support.simulated_nodes.transactions import COUNTERS
+from tests.support.simulated_nodes.workers import Promises, Worker
+
+FORMING_S = 60.0
+NODES_MAX = 9
+GENTLE = 0.1
+"""Of the seeds."""
+CALM_S = 120.0
+"""So long after the last fault all must be well."""
+
+
+@dataclass(frozen=True)
+class Plan:
+    """What a seed draws."""
+
+    nodes: int
+    workers: int
+    latency_s: float
+    loss: float
+    stall: float
+    rate: float
+    """Writes a second of each worker."""
+    fault_s: float
+    """Between two faults, on average."""
+    duration_s: float
+    wakes_s: float
+    """How long a thread takes to begin, on average: the scheduler's and the disk's time."""
+    by_threads: bool
+    """Whether the event loop leaves all writing and applying to threads."""
+
+    @classmethod
+    def draw(cls, rng: random.Random) -> Plan:
+        return cls(
+            nodes=rng.choice((1, 3, 3, 3, 5)),
+            workers=rng.randint(1, 4),
+            latency_s=rng.choice((0.0005, 0.002, 0.02)),
+            loss=rng.choice((0.0, 0.0, 0.01, 0.05)),
+            stall=rng.choice((0.0, 0.01, 0.1)),
+            rate=rng.choice((5, 20, 100)),
+            fault_s=rng.choice((0.5, 2.0, 5.0)),
+            duration_s=rng.uniform(5, 20),
+            wakes_s=rng.choice((0.0001, 0.001, 0.01)),
+            by_threads=rng.random() < 0.5,
+        )
+
+
+class Failed(AssertionError):
+    """A seed under which a promise is broken."""
+
+
+class World(Cluster):
+    """A cluster whose script a seed draws."""
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(0, seed=seed, verify_hours=COMPARE_S / 3600, auto_resync=True)
+        self.plan = plan = Plan.draw(self.rng_of("plan"))
+        self.loop.wakes_s = plan.wakes_s
+        self.network.latency_s, self.network.lossy = plan.latency_s, True
+        self.network.loss, self.network.stall = plan.loss, plan.stall
+        self.rng = self.rng_of("faults")
+        # A seed with few kinds gets deeper into each than one with all.
+        self.faults = self.rng.sample(FAULTS, self.rng.randint(1, len(FAULTS)))
+        self.is_gentle = self.rng.random() < GENTLE
+        """Machines come and go, and nothing else happens: no write may fail."""
+        if self.is_gentle:
+            self.faults = [World._add_a_machine, World._remove_a_machine]
+            self.network.lossy = False
+        self.is_undisturbed = self.is_gentle
+        """While this holds, no write may fail, no lock may be lost, and no holder may meet a conflict."""
+        self.has_slow_entries = seed % 8 == 3 and not self.is_gentle
+        self.has_stuck_entries = seed % 7 in {0, 5} and not (
+            self.is_gentle or self.has_slow_entries
+        )
+        self.has_damage = seed % 3 == 1 and not self.is_gentle
+        self.has_strays = (
+            seed % 5 == 4 and self.plan.nodes > 1 and not (self.is_gentle or self.has_stuck_entries)
+        )
+        if self.has_strays:
+            # The name of a member that has left is free for anyone.
+            kept = [fault for fault in self.faults if fault is not World._remove_a_machine]
+            self.faults = [*kept, World._kill]
+        self.is_damaged = False
+        """Whether a machine has yet to heal."""
+        self.promises = None
+        self.is_quiet = False
+        self.applied: dict[int, tuple] = {}
+        """What the first node to apply an entry made of it, by index."""
+
+    # -- a run
+
+    def run(self) -> None:
+        """Raises `Failed`."""
+        watched = {
+            (compaction, "LOG_COMPACT_BYTES"): 100_000,
+            (compaction, "LOG_HELD_UP_BYTES"): 200_000,
+            (compaction, "LOG_KEPT_BYTES"): 400_000,
+            (compaction, "AWAY_MS"): 2000,
+            (UploadedFiles, "find"): files.found,
+            (Group, "on_applied"): _watching(self.on_applied, "on_applied"),
+            (Group, "on_leader"): _watching(self.on_leader, "on_leader"),
+        }
+        if self.has_slow_entries:
+            watched[StateMachine, "apply"] = slow_entries.apply_slowly
+        if self.has_stuck_entries:
+            watched[statements, "execute_pinned"] = stuck_entries.execute
+        if self.plan.by_threads:
+            watched[log_writer, "LOG_INLINE_ENTRIES_MAX"] = 0
+            watched[applier_runner, "APPLY_INLINE_ENTRIES_MAX"] = 0
+        self.leaders: dict[int, str] = {}
+        try:
+            with ExitStack() as stack:
+                for (where, name), what in watched.items():
+                    stack.enter_context(mock.patch.object(where, name, what))
+                with self:
+                    self._run()
+        except Exception as error:
+            raise Failed(f"seed {self.seed}, {self.loop.now_s - 1000:.3f} s: {error!r}") from error
+
+    def _run(self) -> None:
+        plan = self.plan
+        self.promises = Promises()
+        nodes = {f"n{number + 1}": f"http://n{number + 1}" for number in range(plan.nodes)}
+        self.machines = [self.add(name, nodes=nodes) for name in nodes]
+        self.next_number = plan.nodes + 1
+        self.leaving: set[str] = set()
+        """Machines that were told to, and may not know."""
+        self.ended = 0
+        self._in_a_thread(self._form, FORMING_S)
+        threads = [Thread(target=self._work, args=(number,)) for number in range(plan.workers)]
+        if self.has_slow_entries:
+            threads.append(Thread(target=self._propose_slow_entry))
+        if self.has_stuck_entries:
+            threads.append(Thread(target=self._propose_stuck_entries))
+        if self.has_damage:
+            threads.append(Thread(target=self._damage_files))
+        if self.has_strays:
+            threads.append(Thread(target=self._start_strays))
+        self._started = threads
+        self._in_a_thread(self._disturb, plan.duration_s + 60)
+        self._in_a_thread(self._calm_down, 2 * CALM_S)
+        self._in_a_thread(self._take_turns, CALM_S)
+        self._check()
+
+    def _in_a_thread(self, work, timeout_s: float) -> None:
+        done = Event()
+
+        def run() -> None:
+            work()
+            done.set()
+
+        self.loop.in_the_world(0, lambda: Thread(target=run).start())
+        if not self.loop.run(done.is_set, timeout_s):
+            raise Violation(f"{work.__name__} takes more than {timeout_s:.0f} s: {self._states()}")
+
+    def _states(self) -> str:
+        return "; ".join(f"{m.name} {m.state()}" for m in self.machines)
+
+    def _form(self) -> None:
+        for machine in self.machines:
+            machine.start()
+        # It waits for its raftnode as any worker does.
+        worker = Worker(self, self.machines[0], 0)
+        pins = Pins(b"\0" * 16, "2026-01-01 00:00:00.000")
+        for sql in (
+            "CREATE TABLE note (id INTEGER PRIMARY KEY AUTOINCREMENT, text TEXT)",
+            "CREATE TABLE counter (id INTEGER PRIMARY KEY AUTOINCREMENT, value INTEGER)",
+            "CREATE TABLE ticket (id INTEGER PRIMARY KEY, number INTEGER)",
+        ):
+            self._propose(worker, WriteSet(0, (Statement(sql, (), pins),)))
+        first = BlindInsert(COUNTERS, (0, 1), (1, 0))
+        self._propose(worker, WriteSet(self.promises.version, (first,)))
+        worker.client.close()
+
+    def _propose(self, worker: Worker, write_set: WriteSet) -> None:
+        while True:
+            try:
+                outcome = worker.propose(write_set, timeout_s=20)
+            except ClusterUnavailable:
+                sleep(0.1)
+                continue
+            if outcome.verdict.kind is not VerdictKind.APPLIED:
+                raise Violation(f"{outcome.verdict}")
+            if isinstance(write_set.operations[0], Statement):
+                self.promises.version = outcome.log_index
+            return
+
+    def _work(self, number: int) -> None:
+        machine = self.machines[number % len(self.machines)]
+        Worker(self, machine, number + 1).run()
+        self.ended += 1
+
+    def _propose_slow_entry(self) -> None:
+        slow_entries.amid_faults(self)
+        self.ended += 1
+
+    def _propose_stuck_entries(self) -> None:
+        stuck_entries.amid_faults(self)
+        self.ended += 1
+
+    def _damage_files(self) -> None:
+        damage.amid_faults(self)
+        self.ended += 1
+
+    def _start_strays(self) -> None:
+        strays.amid_faults(self)
+        self.ended += 1
+
+    # -- faults
+
+    def _disturb(self) -> None:
+        for thread in self._started:
+            thread.start()
+        end_s = self.loop.now_s + self.plan.duration_s
+        while (left := end_s - self.loop.now_s) > 0:
+            sleep(min(left, self.rng.expovariate(1 / self.plan.fault_s)))
+            fault = self.rng.choice(self.faults)
+            self.coverage[fault.__name__.strip("_").replace("_", " ")] += 1
+            fault(self, self.rng.choice(self.machines))
+
+    def _kill(self, machine: Machine) -> None:
+        machine.kill()
+        self._later(machine.start)
+
+    def _cut_the_power(self, machine: Machine) -> None:
+        if machine.is_up:
+            machine.lose_power()
+        self._later(machine.start)
+
+    def _cut_the_power_of_all(self, machine: Machine) -> None:
+        for each in self.machines:
+            self._cut_the_power(each)
+
+    def _cut_the_power_during_a_write(self, machine: Machine) -> None:
+        machine.disk.operations = self.rng.randint(0, 20)
+
+    def _restart(self, machine: Machine) -> None:
+        machine.stop()
+
+    def _pause(self, machine: Machine) -> None:
+        if machine.is_up:
+            process = machine.process
+            process.paused = True
+            self._later(process.go_on)
+
+    def _isolate(self, machine: Machine) -> None:
+        self._cut(
+            {(a.name, b.name) for a in self.machines for b in self.machines if machine in (a, b)}
+        )
+
+    def _cut_one_way(self, machine: Machine) -> None:
+        self._cut({(machine.name, self.rng.choice(self.machines).name)})
+
+    def _lose_the_disk(self, machine: Machine) -> None:
+        """Its raftnode joins anew, under the same name."""
+        if len(self.machines) > 2 and self.are_settled():
+            self.coverage["a machine lost its disk"] += 1
+            machine.kill()
+            machine.wipe()
+            machine.joins = True
+            self._later(machine.start)
+
+    def _add_a_machine(self, away: Machine) -> None:
+        if len(self.machines) < NODES_MAX and self.are_settled():
+            self.coverage["a machine joined"] += 1
+            if len(self.machines) > 2 and not self.is_gentle and self.rng.random() < 0.5:
+                self.coverage["a member was away at a join"] += 1
+                away.kill()
+                self.loop.in_the_world(self.rng.uniform(3, 12), away.start)
+            name = f"n{self.next_number}"
+            self.next_number += 1
+            nodes = {m.name: m.settings.url for m in self.machines} | {name: f"http://{name}"}
+            self.machines.append(self.add(name, nodes=nodes, joins=True))
+            self.machines[-1].start()
+
+    def _remove_a_machine(self, machine: Machine) -> None:
+        # Of two that differ, only an operator can tell which is right.
+        fewest = 3 if self.coverage[files.BY_HAND] else 1
+        if len(self.machines) <= fewest or not self.are_settled():
+            return
+        member = next(
+            row["member"] for row in machine.status()["members"] if row["id"] == machine.name
+        )
+        worker = Worker(self, next(m for m in self.machines if m is not machine), 0)
+        self.leaving.add(machine.name)
+        with suppress(CommitUncertain, ClusterUnavailable):
+            worker.propose(ChangeMember(member, role=MemberRole.LEAVING))
+            self.coverage["a machine was removed"] += 1
+        worker.client.close()
+
+    def are_settled(self) -> bool:
+        """Whether every machine is a member like any other: another change can be made."""
+        if not self._is_level() or self.leaving or self.is_damaged:
+            return False
+        status = self.machines[0].status()
+        names = sorted(row["id"] for row in status["members"])
+        wanted = {(row["voter"], row["wanted"]) for row in status["members"]}
+        return (
+            status["level"] == LEVEL
+            and names == sorted(machine.name for machine in self.machines)
+            and wanted == {(True, "voter")}
+        )
+
+    def _cut(self, pairs: set[tuple[str, str]]) -> None:
+        self.network.cut |= pairs
+        self._later(lambda: self.network.cut.difference_update(pairs))
+
+    def _later(self, what) -> None:
+        self.loop.in_the_world(self.rng.choice((0.01, 0.3, 1.0, 4.0)) * self.rng.random(), what)
+
+    def on_end(self, machine: Machine) -> None:
+        """A raftnode has ended by itself or in good order; its supervisor starts it again."""
+        why = machine.failure
+        if machine.is_stray:
+            self.loop.error = Violation(f"the raftnode of {machine.name} ends: {why}")
+            return
+        if machine not in self.machines and "was removed" in why:
+            return  # An earlier fault has started it once more.
+        if machine.name in self.leaving and "was removed" in why:
+            self._is_gone(machine)
+            return
+        if why:
+            self.loop.error = Violation(f"the raftnode of {machine.name} ends: {why}")
+        self._later(machine.start)
+
+    def _is_gone(self, machine: Machine) -> None:
+        self.machines.remove(machine)
+        self.leaving.discard(machine.name)
+
+    # -- what has to be true
+
+    def on_applied(self, group, batch) -> None:
+        """Every node makes the same of every entry."""
+        self.promises.version = max(self.promises.version, batch.schema_version)
+        for other in (each.group().state for each in self.machines if each.serves):
+            if other.node_id == group.state.leader and other.commit_index < batch.last_index:
+                self.coverage["a follower applied what its leader had not committed"] += 1
+        for each in batch.applied:
+            made = each.proposal_id, each.verdict
+            if each.verdict and each.verdict.message.startswith("Nothing was written"):
+                self.coverage[f"a node rejected an entry: {each.verdict.message[19:42]}"] += 1
+            if self.applied.setdefault(each.index, made) != made:
+                raise Violation(
+                    f"{group.state.node_id} makes {made} of entry {each.index}, another node "
+                    f"{self.applied[each.index]}"
+                )
+
+    def on_leader(self, group) -> None:
+        """One leader a term."""
+        leader, term = group.state.leader, group.state.term
+        if leader and self.leaders.setdefault(term, leader) != leader:
+            raise Violation(f"{leader} leads in term {term}, and {self.leaders}")
+
+    def on_failed_write(self, machine: Machine, error: Exception) -> None:
+        """Only a machine that is no member any more may fail its workers, or one that is disturbed."""
+        if self.must_serve(machine):
+            raise Violation(f"a write failed on {machine.name}: {error}")
+
+    def must_serve(self, machine: Machine) -> bool:
+        return self.is_undisturbed and machine in self.machines and machine.name not in self.leaving
+
+    def _calm_down(self) -> None:
+        self.is_quiet = True
+        self.network.lossy = False
+        sleep(5)  # All that was to be mended is.
+        self.network.cut.clear()
+        for machine in self.machines:
+            machine.disk.operations = 1 << 60
+            machine.start()
+        while self.ended < len(self._started) or self.leaving:
+            sleep(0.1)
+        for text, doubt in self.promises.doubtful.items():
+            made = doubt.resolve(timeout_s=30)
+            if made is not None:
+                (self.promises.written if made else self.promises.refused).add(text)
+        if self.coverage[files.BY_HAND]:
+            # The node may have been stopped before it noticed: then the next comparison tells.
+            sleep(COMPARE_S)
+        while not self._is_level():
+            sleep(0.1)
+
+    def _take_turns(self) -> None:
+        """After the faults a worker of every machine gets the lock again, while the others ask for it too."""
+
+        def work(worker: Worker) -> None:
+            for _ in range(3):
+                worker.transact()
+                worker.work()
+            worker.client.close()
+
+        sleep(SILENCE_S + 1)  # The locks of dead processes end.
+        self.is_undisturbed = True
+        workers = [Worker(self, machine, 100 + at) for at, machine in enumerate(self.machines)]
+        threads = [Thread(target=work, args=(worker,)) for worker in workers]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+        if self.has_slow_entries:
+            slow_entries.without_faults(self)
+        while not self._is_level() or any(m.status()["turns"]["waiting"] for m in self.machines):
+            sleep(0.1)
+
+    def _is_level(self) -> bool:
+        statuses = [machine.status() for machine in self.machines if machine.serves]
+        indexes = {s["applied_index"] for s in statuses} | {s["last_index"] for s in statuses}
+        ready = all(status["ready"] and not status["suspect"] for status in statuses)
+        return len(statuses) == len(self.machines) and ready and len(indexes) == 1
+
+    def _check(self) -> None:
+        promises, digests = self.promises, {}
+        for machine in self.machines:
+            with closing(connect_read_only(machine.database)) as connection:
+                if (found := connection.execute("PRAGMA integrity_check").fetchone()) != ("ok",):
+                    raise Violation(f"the database of {machine.name} is damaged: {found}")
+                names = [
+                    name
+                    for (name,) in connection.execute(
+                        "SELECT name FROM sqlite_master WHERE type = 'table'"
+                    )
+                ]
+                for name in names:
+                    digests.setdefault(name, set()).add(tables_digest(connection, [name]))
+                notes = [text for (text,) in connection.execute("SELECT text FROM note")]
+                value = connection.execute("SELECT value FROM counter").fetchone()[0]
+                tickets = [number for (number,) in connection.execute("SELECT number FROM ticket")]
+            if sorted(tickets) != list(range(len(tickets))):
+                raise Violation(f"{machine.name} has tickets with the same number")
+            if lost := promises.written - set(notes):
+                raise Violation(f"{machine.name} has lost {sorted(lost)[0][:20]}, of {len(lost)}")
+            if wrong := promises.refused & set(notes):
+                raise Violation(f"{machine.name} has {sorted(wrong)[0][:20]}, which was refused")
+            if not promises.counted <= value <= promises.counted + promises.may_count:
+                raise Violation(
+                    f"{machine.name} counts {value}; {promises.counted} were acknowledged, "
+                    f"{promises.may_count} are uncertain"
+                )
+        if differ := [name for name, found in digests.items() if len(found) > 1]:
+            raise Violation(f"the databases differ in {', '.join(differ)}")
+        self.coverage["events"] += self.loop.events
+        self.coverage["writes acknowledged"] += len(promises.written) + promises.counted
+
+
+FAULTS = (
+    World._kill,
+    World._cut_the_power,
+    World._cut_the_power_of_all,
+    World._cut_the_power_during_a_write,
+    World._restart,
+    World._pause,
+    World._isolate,
+    World._cut_one_way,
+    World._lose_the_disk,
+    World._add_a_machine,
+    World._remove_a_machine,
+    files.restore,
+    files.write_by_hand,
+)
+
+
+def _watching(watch, name: str):
+    """A method of a group that tells `watch` first."""
+    method = getattr(Group, name)
+
+    def called(self, *arguments) -> None:
+        if not PROCESS.get().machine.is_stray:
+            watch(self, *arguments)
+        method(self, *arguments)
+
+    return called
+
+
+def quiet() -> None:
+    """Nodes say much while they are disturbed."""
+    logging.getLogger("raftdjango").setLevel(logging.CRITICAL + 1)

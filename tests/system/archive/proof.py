@@ -1,0 +1,282 @@
+"""`python -m tests.system.archive.proof` compares files from the archive with the database as it was.
+
+The workloads run with their faults, and the nodes archive to a real S3 server. Meanwhile a witness
+reads the nodes' files with plain SQLite. In the end all machines lose their disks, and
+`raftctl backup --as-of` must give what the witness saw.
+"""
+
+from __future__ import annotations
+
+import argparse
+import hashlib
+import json
+import os
+import random
+import shutil
+import signal
+import sqlite3
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple
+from unittest import mock
+
+import django
+
+from raftdjango.archive import Archive, Timeline
+from raftdjango.archive.reader import Choice
+from raftdjango.entries import entry_pb2
+from raftdjango.files.places import Folder, InStorage
+from tests.support.archive.s3 import S3Server
+from tests.support.harness import applied_index, dump
+from tests.support.waiting import wait_until
+from tests.system.workloads import nemesis
+from tests.system.workloads.cluster import WorkloadCluster
+
+LOOK_S = 0.2
+LATENESS_MS = 1500
+"""How much later than the witness the archive may date an entry, on a machine that is overloaded."""
+
+
+class Sighting(NamedTuple):
+    """What one node's file held at one time."""
+
+    cluster_id: bytes
+    index: int
+    time_ms: int
+    digests: dict[str, str]
+
+
+class ArchivingCluster(WorkloadCluster):
+    def __init__(self, folder: Path, server: S3Server | None) -> None:
+        super().__init__(folder)
+        self.server = server
+        self.django_settings = "tests.system.archive.settings"
+        self.settings["ARCHIVE"] = "archive" if server else str(folder / "archive")
+
+    def environment(self, name: str) -> dict[str, str]:
+        s3 = {"ARCHIVE_S3": json.dumps(self.server.options)} if self.server else {}
+        return super().environment(name) | s3
+
+
+def kill_writer(cluster: ArchivingCluster, rng: random.Random) -> str:
+    """The node that writes the archive is killed, and stays away until another has stepped in."""
+
+    def writer(name: str) -> str | None:
+        return (cluster.status(name).get("archive") or {}).get("writer")
+
+    victim = wait_until(lambda: writer(cluster.leader()), "a writer")
+    cluster.kill(victim)
+    other = rng.choice([name for name in cluster.names if name != victim])
+    next_one = wait_until(lambda: (name := writer(other)) != victim and name, "another writer")
+    cluster.start(victim)
+    return f"{next_one} took over from {victim}"
+
+
+def lose_storage(cluster: ArchivingCluster, rng: random.Random) -> str:
+    """The storage is away while writes go on and a node is killed."""
+    folder = cluster.folder / "archive"
+    if cluster.server:
+        cluster.server.kill()
+    else:
+        folder.rename(folder.with_name("away"))
+    nemesis.progress(cluster, *cluster.names)
+    cluster.kill(victim := rng.choice(cluster.names))
+    cluster.start(victim)
+    time.sleep(rng.uniform(2, 6))
+    nemesis.progress(cluster, *cluster.names)
+    if cluster.server:
+        cluster.server.start()
+    else:
+        folder.with_name("away").rename(folder)
+    return f"writes went on, and {victim} was killed"
+
+
+def pause_storage(cluster: ArchivingCluster, rng: random.Random) -> str:
+    """The server takes requests and answers none, while writes go on and a node is stopped."""
+    if cluster.server is None:
+        return "a folder cannot be paused"
+    cluster.server.signal(signal.SIGSTOP)
+    time.sleep(rng.uniform(4, 8))
+    nemesis.progress(cluster, *cluster.names)
+    victim = rng.choice(cluster.names)
+    assert cluster.stop(victim) == 0
+    cluster.start(victim)
+    cluster.server.signal(signal.SIGCONT)
+    return f"writes went on, and {victim} stopped cleanly"
+
+
+OWN_FAULTS = {
+    "kill-writer": kill_writer,
+    "lose-storage": lose_storage,
+    "pause-storage": pause_storage,
+}
+
+
+def digests(tables: dict[str, list[tuple[object, ...]]]) -> dict[str, str]:
+    """Return a digest of the schema and of each table, except of what a backup leaves out."""
+    own = ("raftdjango_", "sqlite_sequence")
+    tables["sqlite_master"] = [
+        row for row in tables["sqlite_master"] if not f"{row[2]}".startswith(own)
+    ]
+    return {
+        name: hashlib.sha256(repr(rows).encode()).hexdigest()
+        for name, rows in tables.items()
+        if not name.startswith(own)
+    }
+
+
+@contextmanager
+def witnessed(cluster: WorkloadCluster, rng: random.Random) -> Iterator[list[Sighting]]:
+    """Look at a random node's file again and again."""
+    seen: list[Sighting] = []
+    stop = threading.Event()
+
+    def look() -> None:
+        while not stop.wait(LOOK_S):
+            with suppress(sqlite3.Error, LookupError):  # Some faults damage or delete the file.
+                tables = dump(cluster.database(rng.choice(cluster.names)))
+                if tables.get("auth_group"):
+                    continue  # The fault `resync` has written this to one file, past the cluster.
+                _, _, index, _, _, _, cluster_id, _ = tables["raftdjango_state"][0]
+                seen.append(Sighting(cluster_id, index, time.time_ns() // 10**6, digests(tables)))
+
+    thread = threading.Thread(target=look)
+    thread.start()
+    try:
+        yield seen
+    finally:
+        stop.set()
+        thread.join()
+
+
+def prove(
+    folder: Path,
+    *,
+    workloads: Sequence[str],
+    faults: Sequence[str],
+    seconds: float,
+    moments: int,
+    seed: int,
+    has_s3: bool = True,
+) -> list[str]:
+    """Run the proof, and return lines that tell of it. Raise if anything is wrong."""
+    rng = random.Random(seed)
+    with ExitStack() as stack:
+        server = stack.enter_context(closing(S3Server(folder / "s3"))) if has_s3 else None
+        if server:
+            server.launch()
+            server.make_bucket()
+        else:
+            (folder / "archive").mkdir()
+        place = InStorage("S3", server.storage()) if server else Folder(folder / "archive")
+        archive = Archive(place, "default")
+        cluster = stack.enter_context(ArchivingCluster(folder, server))
+        stack.enter_context(mock.patch.dict(nemesis.FAULTS, OWN_FAULTS))
+        cluster.begin(workloads, 1, seed, seconds)
+        faulting = nemesis.Nemesis(cluster, tuple(faults), seed)
+        _wait_for(archive, lambda timeline: timeline.bases)
+        with witnessed(cluster, rng) as seen:
+            faulting.run(seconds, calm_s=0.5)
+            cluster.finish()
+        cluster.assert_equal()
+        last = applied_index(cluster.database("n1"))
+        _wait_for(archive, lambda timeline: timeline.bases_for(last))
+        cluster.dismiss_workers()
+        cluster.kill()
+        for name in cluster.names:
+            cluster.lose_disk(name)
+        timelines = {each.cluster_id: each for each in archive.timelines()}
+        assert len(timelines) == len(archive.names()), f"a history has forked: {archive.names()}"
+        kept = _kept(seen, list(timelines.values()))
+        chosen = rng.sample(kept, min(moments, len(kept)))
+        worker = cluster.worker("n1", ARCHIVE_SCRIPTS="tests.system.archive.scripts")
+        for each in chosen:
+            timeline, file = timelines[each.cluster_id], folder / "as-of.sqlite3"
+            options = "--as-of", str(each.index), "--timeline", timeline.name
+            worker.call("raftctl", "backup", str(file), *options)
+            wrong = {name for name, _ in digests(dump(file)).items() ^ each.digests.items()}
+            assert not wrong, f"entry {each.index} of {timeline.name} differs in {sorted(wrong)}"
+            _check_time(timeline, each)
+        cluster.assert_quiet_logs()
+        return [
+            *(f"{name}: {proof}" for name, _, _, proof in faulting.happened),
+            *map(_described, timelines.values()),
+            f"{len(chosen)} of {len(kept)} witnessed moments were made into files, and all are equal.",
+        ]
+
+
+def _wait_for(archive: Archive, condition: Callable[[Timeline], object]) -> None:
+    """Wait until the newest timeline meets a condition. Listing it often would load the server."""
+    wait_until(lambda: time.sleep(LOOK_S) or any(map(condition, archive.timelines()[-1:])), "it")
+
+
+def _kept(seen: list[Sighting], timelines: list[Timeline]) -> list[Sighting]:
+    """Return one sighting of each moment that the archive must have, and assert that it has no gap.
+
+    It lacks only the seconds around a recovery: the end of one cluster, and the start of the next.
+    """
+    kept: dict[tuple[bytes, int], Sighting] = {}
+    for timeline in timelines:
+        spans = timeline.spans()
+        assert len(spans) == 1 or (not spans and timeline is not timelines[-1]), spans
+        for each in seen:
+            if each.cluster_id == timeline.cluster_id and timeline.bases_for(each.index):
+                kept.setdefault((each.cluster_id, each.index), each)
+    if len(timelines) == 1:
+        assert len(kept) == len({each.index for each in seen if each.cluster_id})
+    return list(kept.values())
+
+
+def _check_time(timeline: Timeline, seen: Sighting) -> None:
+    """An entry is dated after its worker began it, and before the witness saw it."""
+    entry = next(timeline.entries(seen.index, seen.index))
+    assert Choice([timeline]).at_time(seen.time_ms + LATENESS_MS).index >= seen.index, (
+        seen[:3],
+        entry,
+    )
+    if entry.command:
+        begun_ns = int.from_bytes(entry_pb2.Command.FromString(entry.command).proposal_id[:8])
+        # The proposals of some faults have random ids.
+        if abs(begun_ns // 10**6 - seen.time_ms) < 10**6:
+            assert begun_ns // 10**6 <= entry.time_ms + 50, (seen[:3], entry)
+
+
+def _described(timeline: Timeline) -> str:
+    writers = ", ".join(sorted({each.machine for each in timeline.segments}))
+    reach = " and ".join(f"{span.first} to {span.last}" for span in timeline.spans())
+    return (
+        f"{timeline.name}: entries {reach}, in {len(timeline.bases)} bases and "
+        f"{len(timeline.segments)} segments by {writers}"
+    )
+
+
+def main() -> None:
+    os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.settings")
+    django.setup()
+    from tests.system.workloads.kinds import WORKLOADS
+
+    faults = [*nemesis.FAULTS, *OWN_FAULTS]
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.system.archive.proof", description=__doc__
+    )
+    parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=list(WORKLOADS))
+    parser.add_argument("--faults", nargs="+", choices=faults, default=faults)
+    parser.add_argument("--seconds", type=float, default=60)
+    parser.add_argument("--moments", type=int, default=100)
+    parser.add_argument("--seed", type=int, default=random.randrange(1_000_000))
+    parser.add_argument("--folder", dest="has_s3", action="store_false", help="in place of S3")
+    options = parser.parse_args()
+    folder = Path(tempfile.mkdtemp(prefix="archive-"))
+    sys.stdout.write(f"seed {options.seed}, in {folder}\n")
+    sys.stdout.flush()
+    sys.stdout.writelines(f"{line}\n" for line in prove(folder, **vars(options)))
+    shutil.rmtree(folder)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,122 @@
+"""On real nodes, another site in the archive and a wrong clock give no wrong rows."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import time
+from dataclasses import replace
+from datetime import UTC, datetime
+
+import pytest
+
+from raftdjango.archive.writing import write_segment
+from raftdjango.node.problems import Kind
+from tests.raftdjango.ops.databases import rows
+from tests.support.advice import await_health, await_problem, carries_out
+from tests.support.harness import Cluster
+from tests.support.waiting import wait_until
+from tests.system.archive.test_nodes import archived
+from tests.system.workloads import wrong_clock
+
+pytestmark = pytest.mark.cluster
+
+HOURS_S = 3 * 3600
+WRONG_CLOCK = "tests.system.archive.wrong_clock"
+
+
+def problem(cluster, words):
+    texts = [each["text"] for each in cluster.await_status("n1")["health"]["problems"]]
+    return next((text for text in texts if words in text), "")
+
+
+def restart(cluster):
+    """A node looks at the other timelines when it starts, and then only twice a minute."""
+    cluster.dismiss_workers()
+    assert cluster.stop("n1") == 0
+    cluster.start()
+
+
+def set_clock(cluster, name, ahead_s):
+    wrong_clock.set_clock(cluster.folder / name, ahead_s)
+
+
+def check_times(cluster, name, folder, began_ms):
+    timeline = archived(cluster, name, folder)
+    times = [each.time_ms for each in timeline.entries(1, timeline.end.last)]
+    assert times == sorted(times)
+    assert began_ms - 60_000 < times[0] <= times[-1] < time.time_ns() // 10**6 + 60_000
+
+
+@carries_out(Kind.ARCHIVE_HAS_THE_SITE, Kind.ARCHIVE_IS_SHARED)
+def test_a_second_site_and_an_empty_cluster_are_problems_whose_advice_works(tmp_path):
+    (folder := tmp_path / "archive").mkdir()
+    settings = {"size": 1, "COMMIT_TIMEOUT_S": 30, "ARCHIVE": str(folder)}
+    with Cluster(tmp_path / "a", **settings) as site, Cluster(tmp_path / "b", **settings) as new:
+        site.start_and_migrate()
+        site.worker("n1").call("create_item", "real")
+        own = archived(site, "n1", folder)
+
+        new.start()
+        advice = await_problem(Kind.ARCHIVE_HAS_THE_SITE, lambda: new.status("n1"))
+        new.raftctl("n1", *re.search(r"raftctl (restore .*?)\. ", advice)[1].split(), "--yes")
+        assert not problem(new, "has no data"), "it advises a second restore"
+        assert new.worker("n1").call("items") == {"real": 0}
+
+        def writes_later():
+            new.worker("n1").call("create_item", f"staging {time.monotonic()}")
+            return archived(new, "n1", folder).end.latest_ms > own.bases[0].latest_ms + 2000
+
+        wait_until(writes_later, "a write of the second site")
+        site.raftctl("n1", "restore", "--as-of", "latest", "--yes")
+        assert site.worker("n1").call("items") == {"real": 0}
+        advice = await_problem(Kind.ARCHIVE_IS_SHARED, lambda: site.status("n1"))
+
+        (elsewhere := tmp_path / "elsewhere" / "default").mkdir(parents=True)
+        new.settings["ARCHIVE"] = str(elsewhere.parent)
+        new.dismiss_workers()
+        assert new.stop("n1") == 0
+        shutil.move(folder / re.search(r"in (default/\S+)\. ", advice)[1], elsewhere)
+        new.start()
+        restart(site)
+        for each in (site, new):
+            wait_until(lambda e=each: e.status("n1").get("archive", {}).get("oldest_time"), "it")
+            await_health(lambda e=each: e.status("n1"))
+            each.assert_quiet_logs()
+
+
+@pytest.mark.slow
+def test_an_idle_site_leaves_the_timeline_that_a_copy_of_it_has_continued(tmp_path):
+    (folder := tmp_path / "archive").mkdir()
+    with Cluster(tmp_path, 1, COMMIT_TIMEOUT_S=30, ARCHIVE=str(folder)) as cluster:
+        cluster.start_and_migrate()
+        archived(cluster, "n1", folder)
+        timeline = archived(cluster, "n1", folder)  # This has the entry of the base too.
+        (last,) = timeline.entries(timeline.end.last, timeline.end.last)
+        foreign = replace(last, index=last.index + 1, cluster_ms=last.cluster_ms + 1)
+        write_segment(timeline, [foreign], after_ms=last.cluster_ms, machine="n1")
+        wait_until(lambda: list(folder.glob("default/*-2/bases/*.base")), "a fork")
+        told = cluster.raftctl("n1", "backup", str(tmp_path / "then"), "--as-of", "latest")
+        assert f"This is {timeline.cluster_id.hex()}-2" in told
+        assert not problem(cluster, "")
+
+
+def test_a_lone_clock_that_is_wrong_for_seconds_moves_no_time(tmp_path):
+    (folder := tmp_path / "archive").mkdir()
+    began_ms, settings = time.time_ns() // 10**6, {"COMMIT_TIMEOUT_S": 30, "ARCHIVE": str(folder)}
+    with Cluster(tmp_path, 1, django_settings=WRONG_CLOCK, **settings) as cluster:
+        cluster.start_and_migrate()
+        worker, moments = cluster.worker("n1"), []
+        archived(cluster, "n1", folder)
+        for ahead_s in (-HOURS_S, HOURS_S):
+            set_clock(cluster, "n1", ahead_s)
+            worker.call("create_item", str(ahead_s))
+            archived(cluster, "n1", folder)
+            moments.append(datetime.now(UTC).isoformat())
+            status = cluster.manage("n1", "raftctl", "status", "--timeout=60").stdout
+            assert f"clock, which is off by {ahead_s:+} s" in status
+        set_clock(cluster, "n1", 0)
+        check_times(cluster, "n1", folder, began_ms)
+        cluster.raftctl("n1", "backup", str(tmp_path / "then"), "--as-of", moments[0])
+        assert rows(tmp_path / "then", "SELECT name FROM project_item") == [(str(-HOURS_S),)]
+        cluster.assert_quiet_logs()

@@ -1,0 +1,188 @@
+"""Real nodes write the archive, whatever happens to the folder or to their own files."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import shutil
+import signal
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+from raftdjango.archive import open_archive
+from raftdjango.node.problems import Kind
+from tests.support.advice import await_health, await_problem, carries_out
+from tests.support.harness import Cluster, applied_index
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.cluster
+
+
+def archived(cluster, name, folder, first=None):
+    """Wait until the archive leads to a node's present state, and return its timeline."""
+    index = applied_index(cluster.database(name))
+
+    def reaching():
+        timelines = open_archive("default", folder).timelines()
+        spans = timelines[-1].spans() if timelines else []
+        is_whole = spans and spans[-1].last >= index and spans[-1].first <= (first or index + 9)
+        return is_whole and timelines[-1]
+
+    return wait_until(reaching, f"entry {index} in the archive")
+
+
+def items_in_base(timeline, index, path):
+    assert timeline.fetch_base(index, path) == index
+    with closing(sqlite3.connect(path)) as base:
+        return {name for (name,) in base.execute("SELECT name FROM project_item")}
+
+
+def test_a_missing_folder_loses_no_entry_and_a_node_that_differs_writes_no_base(tmp_path):
+    (folder := tmp_path / "archive").mkdir()
+    with Cluster(tmp_path, COMMIT_TIMEOUT_S=30) as cluster:
+        mounts = {name: tmp_path / name / "mount" for name in cluster.names}
+        cluster.own_settings = {name: {"ARCHIVE": str(path)} for name, path in mounts.items()}
+        cluster.start_and_migrate()
+        cluster.worker("n1").call("create_item", "without a folder")
+        for name in cluster.names:
+            wait_until(
+                lambda n=name: "does not exist" in cluster.await_status(n)["archive"]["error"], "it"
+            )
+        # No node knows that a value in this one's file has changed. It is the first to write.
+        wrong, _ = cluster.followers()
+        cluster.assert_equal()
+        assert cluster.stop(wrong) == 0
+        with closing(sqlite3.connect(cluster.database(wrong), isolation_level=None)) as file:
+            assert file.execute("UPDATE project_item SET name = 'wrong'").rowcount == 1
+        cluster.start(wrong)
+        cluster.await_ready(wrong)
+        mounts.pop(wrong).symlink_to(folder)
+        wait_until(lambda: cluster.await_status(wrong)["differs"], "the comparison for its base")
+        for path in mounts.values():
+            path.symlink_to(folder)
+        right = cluster.leader()
+        timeline = archived(cluster, right, folder)
+        for each in timeline.bases:
+            assert items_in_base(timeline, each.last, tmp_path / "base") == {"without a folder"}
+        last = timeline.segments[-1].last
+        assert len(list(timeline.entries(1, last))) == last
+        assert timeline.segments[0].machine == wrong
+        writer = timeline.bases[0].machine
+        wait_until(lambda: cluster.await_status(writer)["archive"]["oldest_time"], "its survey")
+        assert "archive: back to 2" in cluster.raftctl(writer, "status")
+        cluster.assert_quiet_logs()
+
+
+def test_one_node_archives_a_restore_its_last_write_and_a_disk_that_was_put_back(tmp_path):
+    (folder := tmp_path / "archive").mkdir()
+    with Cluster(tmp_path, size=1, COMMIT_TIMEOUT_S=30, ARCHIVE=str(folder)) as cluster:
+        cluster.start_and_migrate()
+        worker = cluster.worker("n1")
+        worker.call("create_item", "kept")
+        first = archived(cluster, "n1", folder).bases[0].last
+        cluster.raftctl("n1", "backup", str(backup := tmp_path / "backup"))
+        worker.call("create_item", "undone")
+        cluster.raftctl("n1", "restore", str(backup), "--yes")
+        worker.call("create_item", "after the restore")
+        timeline = archived(cluster, "n1", folder, first)
+        (restore,) = [each.last for each in timeline.segments if each.kind == "restore"]
+        assert items_in_base(timeline, restore, tmp_path / "base") == {"kept"}
+        wait_until(lambda: not [*cluster.data_dir("n1").glob("default/archive/*")], "no file")
+
+        cluster.dismiss_workers()
+        assert cluster.stop("n1") == 0
+        shutil.copytree(tmp_path / "n1", tmp_path / "image")
+        cluster.start()
+        cluster.worker("n1").call("tour", "lost")
+        cluster.dismiss_workers()
+        assert cluster.stop("n1") == 0
+        end = archived(cluster, "n1", folder, first).latest().index
+        shutil.rmtree(tmp_path / "n1")
+        (tmp_path / "image").rename(tmp_path / "n1")
+        cluster.start()
+        cluster.worker("n1").call("create_item", "in another history")
+        archive = open_archive("default", folder)
+        wait_until(
+            lambda: len([*filter(None, (t.bases for t in archive.timelines()))]) == 2, "a fork"
+        )
+        former, present = archive.timelines()
+        assert (former.latest().index, present.name[-2:]) == (end, "-2")
+        cluster.assert_quiet_logs()
+
+
+def test_a_node_drops_its_verdicts_with_its_database_and_keeps_none_without_an_archive(tmp_path):
+    (folder := tmp_path / "archive").mkdir()
+    with Cluster(tmp_path, size=2, COMMIT_TIMEOUT_S=30) as cluster:
+        cluster.own_settings = {name: {"ARCHIVE": str(folder)} for name in cluster.names}
+        cluster.start_and_migrate()
+        cluster.assert_equal()
+        assert cluster.stop("n2") == 0
+        notes = cluster.data_dir("n2") / "default" / "feed.sqlite3"
+        with notes.open("rb") as former:
+            cluster.database("n2").unlink()
+            cluster.start("n2")
+            cluster.await_ready("n2")
+            assert os.fstat(former.fileno()).st_nlink == 0
+        cluster.worker("n2").call("create_item", "noted")
+        wait_until(notes.exists, "new notes")
+
+        assert cluster.stop("n2") == 0
+        cluster.own_settings["n2"] = {}
+        cluster.start("n2")
+        cluster.await_ready("n2")
+        cluster.worker("n2").call("create_item", "not noted")
+        assert cluster.stop("n2") == 0
+        assert not list(notes.parent.glob("feed*"))
+
+
+@pytest.mark.slow
+@carries_out(Kind.ARCHIVE)
+def test_a_long_outage_is_a_problem_and_the_log_is_kept_for_it(tmp_path):
+    (folder := tmp_path / "archive").mkdir()
+    with Cluster(tmp_path, COMMIT_TIMEOUT_S=30, ARCHIVE=str(folder)) as cluster:
+        cluster.start_and_migrate()
+        first = archived(cluster, "n2", folder).bases[0].last
+        folder.rename(tmp_path / "away")
+        cluster.worker("n2").call("large_blocks", ["a", "b", "c"], 150, 100_000)
+        # A new machine lacks the entries, and is the first to step in.
+        cluster.kill("n1")
+        cluster.lose_disk("n1")
+        cluster.start("n1", options=["--join"])
+        cluster.await_ready("n1")
+        cluster.worker("n1").call("create_item", "on the new machine")
+
+        def status():
+            return cluster.await_status("n1")
+
+        wait_until(
+            lambda: "archive. The folder" in await_problem(Kind.ARCHIVE, status), "the cause"
+        )
+        assert not cluster.await_status("n2")["log_compacted"]
+        cluster.signal(signal.SIGSTOP, "n2", "n3")
+        (tmp_path / "away").rename(folder)
+        wait_until(lambda: "has a gap there" in cluster.log_of("n1"), "n1 to go on")
+        cluster.signal(signal.SIGCONT, "n2", "n3")
+        archived(cluster, "n2", folder, first)
+        wait_until(lambda: cluster.await_status("n2")["log_compacted"], "a compaction")
+        await_health(status)
+        cluster.assert_quiet_logs()
+
+
+@pytest.mark.slow
+def test_machines_with_folders_of_their_own_each_keep_a_whole_archive_and_prune_it(tmp_path):
+    with Cluster(tmp_path, COMMIT_TIMEOUT_S=30, ARCHIVE_DAYS=10 / 86400) as cluster:
+        folders = {name: tmp_path / name / "archive" for name in cluster.names}
+        for name, folder in folders.items():
+            folder.mkdir()
+            cluster.own_settings[name] = {"ARCHIVE": str(folder)}
+        cluster.start_and_migrate()
+        worker, names = cluster.worker("n1"), map(str, itertools.count())
+        for name, folder in folders.items():
+            first = archived(cluster, name, folder).bases[0].last
+            while (timeline := archived(cluster, name, folder)).bases[0].last == first:
+                worker.call("create_item", next(names))
+            assert len(timeline.spans()) == 1
+            assert {each.machine for each in timeline.segments} == {name}
+        cluster.assert_quiet_logs()

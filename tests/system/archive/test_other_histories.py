@@ -1,0 +1,98 @@
+"""On real nodes, no command takes entries that have the cluster's id but are not the cluster's."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import signal
+
+import pytest
+
+from raftdjango.archive import open_archive
+from tests.raftdjango.ops.databases import rows
+from tests.support.harness import Cluster
+from tests.support.waiting import wait_until
+from tests.system.archive.test_nodes import archived
+
+pytestmark = pytest.mark.cluster
+
+
+def copy_disk(cluster, name, target):
+    cluster.signal(signal.SIGSTOP, name)
+    ignore = shutil.ignore_patterns("*.sock", "*.log")
+    shutil.copytree(cluster.folder / name, target, ignore=ignore, dirs_exist_ok=True)
+    cluster.signal(signal.SIGCONT, name)
+
+
+def items(cluster, name, *options):
+    """Return the items of the archive's latest moment, or the refusal."""
+    file = cluster.folder / "then"
+    done = cluster.manage(name, "raftctl", "backup", str(file), "--as-of=latest", *options)
+    if done.returncode:
+        return done.stderr
+    return {item for (item,) in rows(file, "SELECT name FROM project_item")}
+
+
+def await_new_timeline(cluster, name, folder):
+    def is_whole():
+        index = cluster.await_status(name)["applied_index"]
+        return any(
+            each.number > 1 and each.bases_for(index)
+            for each in open_archive("default", folder).timelines()
+        )
+
+    wait_until(is_whole, "a new timeline")
+
+
+def test_an_idle_site_does_not_take_what_a_copy_has_added_to_its_timeline(tmp_path):
+    (folder := tmp_path / "archive").mkdir()
+    settings = {"size": 1, "COMMIT_TIMEOUT_S": 30, "ARCHIVE": str(folder)}
+    with Cluster(tmp_path / "a", **settings) as site, Cluster(tmp_path / "b", **settings) as copy:
+        site.start_and_migrate()
+        site.worker("n1").call("create_item", "real")
+        first = archived(site, "n1", folder).name
+        assert site.stop("n1") == 0  # The copy begins while the site is out of its reach.
+        copy_disk(site, "n1", copy.folder / "n1")
+        copy.start()
+        copy.worker("n1").call("create_item", "staging")
+        assert archived(copy, "n1", folder).name == first
+        assert copy.stop("n1") == 0
+        site.start()
+
+        site.leader()
+        done = site.manage("n1", "raftctl", "restore", "--as-of=latest", "--yes", "--timeout=60")
+        assert site.worker("n1").call("items") == {"real": 0}, done.stdout
+        await_new_timeline(site, "n1", folder)
+        assert items(site, "n1") == {"real"}
+        assert items(site, "n1", "--timeline", first) == {"real", "staging"}
+        site.assert_quiet_logs()
+
+
+@pytest.mark.slow
+def test_writes_that_the_cluster_has_lost_are_taken_only_by_name_and_unmixed(tmp_path):
+    (folder := tmp_path / "archive").mkdir()
+    with Cluster(tmp_path, COMMIT_TIMEOUT_S=30, ARCHIVE=str(folder)) as cluster:
+        cluster.start_and_migrate()
+        cluster.worker("n1").call("create_item", "early")
+        archived(cluster, "n1", folder)
+        cluster.kill("n3")
+        copy_disk(cluster, "n2", tmp_path / "image")
+        lost = {f"lost {number}" for number in range(10)}
+        worker = cluster.worker("n1")
+        for item in lost:
+            worker.call("create_item", item)
+        first = archived(cluster, "n1", folder).name
+        cluster.kill("n1", "n2")
+        cluster.lose_disk("n2")
+        shutil.copytree(tmp_path / "image", tmp_path / "n2", dirs_exist_ok=True)
+        cluster.start("n2", "n3")
+        cluster.worker("n2").call("create_item", "new")
+
+        found = items(cluster, "n2")
+        assert found == {"early", "new"} or re.search(r"timeline|base copy", str(found)), found
+        await_new_timeline(cluster, "n2", folder)
+        cluster.start("n1")
+        wait_until(lambda: "has lost" in str(cluster.status("n1").get("not_ready_reason")), "n1")
+        assert items(cluster, "n2") == {"early", "new"}
+        assert items(cluster, "n2", "--timeline", first) == {"early", *lost}
+        cluster.assert_quiet_logs()

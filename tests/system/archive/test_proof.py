@@ -1,0 +1,23 @@
+"""A short form of `make archive`: files from a real S3 server equal the database as it was."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from tests.system.archive.proof import prove
+
+pytestmark = [pytest.mark.cluster, pytest.mark.needs("weed")]
+
+
+def test_files_from_the_archive_equal_the_database_as_it_was(tmp_path):
+    told = prove(
+        tmp_path,
+        workloads=("bank", "unique", "parents"),
+        faults=("kill-writer", "change-schema", "restore"),
+        seconds=0,
+        moments=10,
+        seed=random.randrange(1_000_000),
+    )
+    assert told[-1].startswith("10 of ")

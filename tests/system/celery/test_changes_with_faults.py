@@ -1,0 +1,135 @@
+"""On real nodes with faults, tasks and watchers are told of exactly the rows that clients changed."""
+
+from __future__ import annotations
+
+import random
+import signal
+from collections import Counter
+from collections.abc import Callable, Iterable
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from raftdjango.node.limits import LOG_COMPACT_BYTES
+from tests.support.harness import applied_index
+from tests.support.waiting import wait_until
+from tests.system.celery.brokers import Broker, RabbitMQ, Redis
+from tests.system.celery.machines import Machines
+
+pytestmark = pytest.mark.cluster
+
+Fault = Callable[[Machines], None]
+
+
+def go_on(machines: Machines, *names: str) -> None:
+    """Wait until the clients have written some more on one of these nodes."""
+
+    def index() -> int:
+        return max(applied_index(machines.database(name)) for name in names or machines.names)
+
+    before = index()
+    wait_until(lambda: index() > before + 20, "more writes")
+
+
+def others(machines: Machines, name: str) -> list[str]:
+    return [each for each in machines.names if each != name]
+
+
+def kill_leader(machines: Machines) -> None:
+    machines.kill(leader := machines.leader())
+    go_on(machines, *others(machines, leader))
+    machines.start(leader)
+
+
+def stall_leader(machines: Machines) -> None:
+    machines.signal(signal.SIGSTOP, leader := machines.leader())
+    go_on(machines, *others(machines, leader))
+    machines.signal(signal.SIGCONT, leader)
+
+
+def kill_all_nodes(machines: Machines) -> None:
+    machines.kill()
+    machines.start()
+
+
+def kill_scheduler(machines: Machines) -> None:
+    machines.kill_process("beat", active := machines.active())
+    machines.run("beat", active)
+
+
+def copy_while_the_broker_is_down(machines: Machines) -> None:
+    """The entries of unsent changes leave the log, and n3 gets those changes with a snapshot."""
+    machines.broker.kill()
+    go_on(machines)
+    machines.call("n1", "ballast", LOG_COMPACT_BYTES * 5 // 4)
+    # With its whole log, n3 would need no snapshot.
+    wait_until(
+        lambda: all(machines.await_status(name)["log_first_index"] > 1 for name in machines.names),
+        "all nodes to compact their logs",
+    )
+    copies = machines.log_of("n3").count("Took a copy")
+    machines.kill("n3")
+    machines.lose_database("n3")
+    machines.start("n3")
+    wait_until(lambda: machines.log_of("n3").count("Took a copy") > copies, "n3 to take a copy")
+    machines.broker.start()
+
+
+def count_changes(folder: Path, broker: Broker, faults: Iterable[Fault]) -> None:
+    stop, last = folder / "stop", folder / "last"
+    with closing(broker), Machines(folder, broker, COMMIT_TIMEOUT_S=30) as machines:
+        broker.start()
+        machines.start_and_migrate()
+        machines.run("beat")
+        start = machines.call("n1", "begin_watching")
+        watcher = machines.worker("n2").begin("watch_until", str(last), start)
+        clients = [machines.worker(n).begin("change_until", str(stop), n) for n in ("n1", "n2")]
+        for fault in faults:
+            go_on(machines)
+            fault(machines)
+            for name in machines.names:
+                machines.await_ready(name)
+        stop.touch()
+        changed = Counter(tuple(change) for client in clients for change in client.result())
+        # Redis may lose the task that it hands over as it is killed, so workers begin only now.
+        machines.run("worker", "n3")
+        wait_until(
+            lambda: len({each["id"] for each in machines.notes("change")}) >= changed.total(),
+            "a task for each change",
+            timeout_s=180 + changed.total() / 2,
+        )
+        tasks = {each["id"]: each for each in machines.notes("change")}.values()
+        assert Counter((each["model"], each["action"], each["pk"]) for each in tasks) == changed
+        sent = machines.notes("change sent")
+        indexes = list({each["id"]: each["index"] for each in sent}.values())
+        assert indexes == sorted(indexes)
+
+        last.write_text(str(indexes[-1]))
+        of_notes = [each for each in tasks if each["model"].endswith("Note")]
+        expected = sorted(
+            ([each["action"], each["pk"], each["index"]] for each in of_notes),
+            key=lambda each: (each[2], each[1]),
+        )
+        assert watcher.result() == expected
+        assert machines.call("n3", "watch_until", str(last), start) == expected
+        for name in machines.names:
+            machines.kill_process("beat", name)
+        machines.assert_equal()
+        machines.assert_quiet_logs()
+        print(f"{changed.total()} changes, {len(sent) - len(indexes)} sent again")  # noqa: T201
+
+
+def test_no_change_is_lost(tmp_path: Path) -> None:
+    faults = [kill_leader, copy_while_the_broker_is_down]
+    count_changes(tmp_path, Redis(tmp_path / "broker"), faults)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("broker", [Redis, RabbitMQ])
+def test_no_change_is_lost_in_many_faults(tmp_path: Path, broker: Callable[[Path], Broker]) -> None:
+    faults = [copy_while_the_broker_is_down]
+    faults += [kill_leader, stall_leader, kill_all_nodes, kill_scheduler] * 3
+    random.Random(broker.__name__).shuffle(faults)
+    count_changes(tmp_path, broker(tmp_path / "broker"), faults)

@@ -1,0 +1,10 @@
+"""The cluster tests' settings, with an application that needs the database to start."""
+
+from __future__ import annotations
+
+from tests.support.project.settings import *  # noqa: F403
+from tests.support.project.settings import INSTALLED_APPS as USUAL
+
+# One before, one behind the product's own.
+INSTALLED_APPS = ["tests.system.cluster.eager", *USUAL]
+ROOT_URLCONF = "tests.system.cluster.eager.urls"

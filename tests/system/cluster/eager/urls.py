@@ -1,0 +1,11 @@
+"""Views whose forms query the database when they are imported."""
+
+from __future__ import annotations
+
+from raftdjango.consistency import linearizable
+from tests.support.project.models import Item
+
+with linearizable():
+    choices = list(Item.objects.values_list("pk", "name"))
+
+urlpatterns: list[object] = []

@@ -1,0 +1,81 @@
+"""What the workers of the tests of long migrations do."""
+
+from __future__ import annotations
+
+import io
+import re
+from pathlib import Path
+from unittest import mock
+
+from django.contrib.auth.models import User, update_last_login
+from django.core.management import call_command
+from django.db import connection, transaction
+
+from raftdjango import locks
+from raftdjango.backends.sqlite3 import write_lock
+from raftdjango.management import migration_lease, migration_progress
+from raftdjango.transaction import transaction_mode
+from tests.support.project.models import Item
+
+
+def migrate(target: str, lease_ms: int = migration_lease.LEASE_MS) -> str:
+    """Migrate, and return the output. With a short lease, the next one soon follows a killed one."""
+    output = io.StringIO()
+    lease = {"LEASE_MS": lease_ms, "RENEW_S": lease_ms / 6000, "ANSWER_S": lease_ms / 6000}
+    with (
+        mock.patch.multiple(migration_lease, **lease),
+        mock.patch.object(migration_progress, "QUIET_S", 0.5),
+    ):
+        call_command("migrate", "growing", target, stdout=output, stderr=output)
+    return output.getvalue()
+
+
+def growth_of_memory(target: str) -> int:
+    """Migrate, and return by how many MiB that has raised the peak of this process' memory."""
+
+    def peak() -> int:
+        return int(re.findall(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())[0]) // 1024
+
+    before = peak()
+    migrate(target)
+    return peak() - before
+
+
+def rows(sql: str) -> list[tuple[object, ...]]:
+    with connection.cursor() as cursor:
+        return cursor.execute(sql).fetchall()
+
+
+def read_in_transaction() -> int:
+    """Read as a GET does under `ATOMIC_REQUESTS`."""
+    with transaction_mode("DEFERRED"), transaction.atomic():
+        return len(rows("SELECT * FROM growing_gate"))
+
+
+def write_blindly(name: str) -> None:
+    Item.objects.create(name=name)
+
+
+def write_or_give_up(name: str) -> None:
+    connection.ensure_connection()
+    connection.replication.transaction.lock.timeout_s = 0
+    with mock.patch.object(write_lock, "WAIT_S", 0.1):
+        write_blindly(name)
+
+
+def write_in_transaction(name: str) -> None:
+    with transaction.atomic():
+        Item.objects.create(name=name, value=Item.objects.count())
+
+
+def write_under_named_lock(name: str) -> None:
+    with locks.lock(name):
+        write_blindly(name)
+
+
+def create_users(count: int) -> None:
+    User.objects.bulk_create(User(username=f"user {number}") for number in range(count))
+
+
+def log_in(name: str) -> None:
+    update_last_login(None, User.objects.get(username=name))

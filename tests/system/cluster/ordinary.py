@@ -1,0 +1,409 @@
+"""Worker scripts and views in ordinary Django code, which knows neither conflicts nor retries.
+
+The functions under "actions" are written as for any other database. Workers call them through
+`at_once`, which begins each round at the same moment in all workers.
+"""
+
+from __future__ import annotations
+
+import mmap
+import time
+from collections import Counter
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+from django.contrib.sessions.models import Session
+from django.db import connection, models, transaction
+from django.db.models import F
+from django.http import HttpRequest, HttpResponse
+from django.test import Client
+from django.urls import path
+from django.utils import timezone
+
+from raftdjango.consistency import linearizable
+from raftdjango.transaction import atomic_retry, transaction_mode
+from tests.support.project.models import Account, Item, Tag
+from tests.system.cluster.holding import *  # noqa: F403
+from tests.system.cluster.hot_clients import *  # noqa: F403
+from tests.system.cluster.racing import *  # noqa: F403
+from tests.system.cluster.scripts import *  # noqa: F403
+
+MEET_S_MAX = 150.0
+"""Longer than any write may take, shorter than the harness waits for a script."""
+
+
+class Meeting:
+    """Where processes wait for each other, so that they do the next thing at the same moment."""
+
+    def __init__(self, file: str, number: int, processes: int) -> None:
+        with Path(file).open("r+b") as shared:
+            self._rounds = memoryview(mmap.mmap(shared.fileno(), 8 * processes)).cast("Q")
+        self._number = number
+
+    def wait(self) -> None:
+        self._rounds[self._number] += 1
+        mine = self._rounds[self._number]
+        # `wait_until` polls too seldom to let the processes go on at the same moment.
+        deadline = time.monotonic() + MEET_S_MAX
+        while min(self._rounds) < mine:
+            if time.monotonic() > deadline:
+                raise TimeoutError("another process did not come")
+            time.sleep(0.0002)
+
+
+def catch_up() -> None:
+    """Have this machine show what others have written before."""
+    with linearizable():
+        Account.objects.exists()
+
+
+def at_once(
+    action: str, case: str, rounds: int, file: str, number: int, processes: int
+) -> dict[str, Any]:
+    """Do something in every round, when all have come to it; what it gave, and what reached the code."""
+    meeting = Meeting(file, number, processes)
+    errors: Counter[str] = Counter()
+    examples: dict[str, str] = {}
+    gave = []
+    catch_up()
+    for n in range(rounds):
+        meeting.wait()
+        try:
+            gave.append(globals()[action](case, n))
+        except Exception as error:
+            errors[type(error).__name__] += 1
+            examples.setdefault(type(error).__name__, str(error))
+    return {"gave": gave, "errors": errors, "examples": examples}
+
+
+def traffic(stop_file: str, prefix: str) -> dict[str, Any]:
+    """Ten new rows a second until a file appears; how many, and what went wrong."""
+    created, errors = 0, []
+    while not Path(stop_file).exists():
+        began = time.monotonic()
+        try:
+            Item.objects.create(name=f"{prefix}-{created}")
+            created += 1
+        except Exception as error:
+            errors.append(f"{type(error).__name__}: {error}")
+        time.sleep(max(0.0, began + 0.1 - time.monotonic()))
+    return {"created": created, "errors": errors}
+
+
+# -- what tests prepare, and look at afterwards ---------------------------------------------------
+
+
+@atomic_retry
+def prepare_accounts(case: str, count: int, tags: list[str]) -> None:
+    """Accounts that have these of the case's two tags."""
+    both = {name: Tag.objects.create(name=f"{case}-{name}") for name in ("first", "second")}
+    accounts = Account.objects.bulk_create(Account(name=f"{case}-{n}") for n in range(count))
+    Account.tags.through.objects.bulk_create(
+        Account.tags.through(account=account, tag=both[name])
+        for account in accounts
+        for name in tags
+    )
+
+
+def tags_of(case: str) -> list[list[str]]:
+    """The tags of each account of the case."""
+    return [
+        [tag.name.removeprefix(f"{case}-") for tag in account.tags.order_by("name")]
+        for account in Account.objects.filter(name__startswith=f"{case}-").order_by("pk")
+    ]
+
+
+def balance(name: str) -> int:
+    return Account.objects.get(name=name).balance
+
+
+@atomic_retry
+def add_sessions(case: str, start: int, stop: int) -> None:
+    """Sessions that ran out long ago."""
+    long_ago = timezone.now() - timedelta(days=30)
+    Session.objects.bulk_create(
+        Session(session_key=f"{case}-{n}", session_data="x" * 200, expire_date=long_ago)
+        for n in range(start, stop)
+    )
+
+
+def count_sessions() -> int:
+    return Session.objects.count()
+
+
+def make_tags(case: str, count: int) -> list[int]:
+    return [
+        tag.pk for tag in Tag.objects.bulk_create(Tag(name=f"{case}-{n}") for n in range(count))
+    ]
+
+
+# -- actions: blocks ------------------------------------------------------------------------------
+
+
+def take_one(case: str, _: int) -> None:
+    with transaction.atomic():
+        account = Account.objects.select_for_update().get(name=case)
+        account.balance -= 1
+        account.save()
+
+
+def take_one_by_statement(case: str, _: int) -> None:
+    with transaction.atomic():
+        Account.objects.filter(name=case).update(balance=F("balance") - 1)
+
+
+def take_one_unasked(case: str, _: int) -> None:
+    with transaction.atomic():
+        account = Account.objects.get(name=case)
+        account.balance -= 1
+        account.save()
+
+
+def take_one_either_way(case: str, n: int) -> None:
+    (take_one_unasked if n % 2 else take_one_by_statement)(case, n)
+
+
+def create_many(case: str, rows: int) -> None:
+    Item.objects.bulk_create(Item(name=f"{case}-{n}") for n in range(rows))
+
+
+def delete_items(case: str) -> int:
+    return Item.objects.filter(name__startswith=f"{case}-").delete()[0]
+
+
+def delete_accounts(case: str) -> dict[str, int]:
+    """With what hangs on them."""
+    return Account.objects.filter(name__startswith=f"{case}-").delete()[1]
+
+
+def import_rows(case: str, rows: int) -> None:
+    """As libraries for imports do: each row is looked at and saved, and all of it is one block."""
+    with transaction.atomic():
+        for n in range(rows):
+            item = Item.objects.filter(name=f"{case}-{n}").first() or Item(name=f"{case}-{n}")
+            item.value = n
+            time.sleep(0.01)  # Reads its cells, validates them.
+            item.save()
+
+
+def update_regardless(case: str, n: int) -> list[str]:
+    """Run a block on a new connection that goes on after every error, and return the errors.
+
+    Twice it is idle for about `LOCK_YIELD_MS`, so that it loses the lock just as it goes on.
+    """
+    errors = []
+    connection.close()
+    with transaction_mode("DEFERRED"), transaction.atomic():
+        Item.objects.create(name=f"{case} round {n}")
+        for place, item in enumerate(Item.objects.filter(name__startswith=f"{case}-")):
+            time.sleep(0.196 + n * 0.002 if place in {5, 15} else 0.002)
+            try:
+                Item.objects.filter(name=item.name).update(value=F("value") + 1)
+            except Exception as error:
+                errors.append(repr(error))
+    return errors
+
+
+def change_schema(times: int) -> None:
+    """Make and undo changes that running code can live with, as migrations do."""
+    field = models.IntegerField(null=True)
+    field.set_attributes_from_name("more")
+    index = models.Index(fields=["balance"], name="by_balance")
+    steps = [("add_field", Item, field), ("add_index", Account, index), ("add_field", Tag, field)]
+    steps += [(step.replace("add", "remove"), model, what) for step, model, what in steps]
+    for step, model, what in steps * times:
+        with connection.schema_editor() as editor:
+            getattr(editor, step)(model, what)
+
+
+# -- actions: the same new row --------------------------------------------------------------------
+
+
+def ignore_conflicts(case: str, n: int) -> None:
+    Item.objects.bulk_create([Item(name=f"{case}-{n}", value=1)], ignore_conflicts=True)
+
+
+def update_conflicts(case: str, n: int) -> None:
+    Item.objects.bulk_create(
+        [Item(name=f"{case}-{n}", value=1)],
+        update_conflicts=True,
+        unique_fields=["name"],
+        update_fields=["value"],
+    )
+
+
+def get_or_create_one(case: str, n: int) -> int:
+    return Item.objects.get_or_create(name=f"{case}-{n}", defaults={"value": 1})[0].pk
+
+
+def update_or_create_one(case: str, n: int) -> int:
+    return Item.objects.update_or_create(name=f"{case}-{n}", defaults={"value": 1})[0].pk
+
+
+def count_or_create(case: str, n: int) -> int:
+    return Item.objects.update_or_create(
+        name=f"{case}-{n}", defaults={"value": F("value") + 1}, create_defaults={"value": 1}
+    )[0].pk
+
+
+def ignore_conflicts_in_block(case: str, n: int) -> None:
+    with transaction.atomic():
+        ignore_conflicts(case, n)
+
+
+def update_conflicts_in_block(case: str, n: int) -> None:
+    with transaction.atomic():
+        update_conflicts(case, n)
+
+
+def get_or_create_one_in_block(case: str, n: int) -> int:
+    with transaction.atomic():
+        return get_or_create_one(case, n)
+
+
+def update_or_create_one_in_block(case: str, n: int) -> int:
+    with transaction.atomic():
+        return update_or_create_one(case, n)
+
+
+def count_or_create_in_block(case: str, n: int) -> int:
+    with transaction.atomic():
+        return count_or_create(case, n)
+
+
+# -- actions: many to many ------------------------------------------------------------------------
+
+
+def add_tag(case: str, n: int) -> None:
+    Account.objects.get(name=f"{case}-{n}").tags.add(Tag.objects.get(name=f"{case}-first"))
+
+
+def remove_tag(case: str, n: int) -> None:
+    Account.objects.get(name=f"{case}-{n}").tags.remove(Tag.objects.get(name=f"{case}-first"))
+
+
+def set_tags(case: str, n: int) -> None:
+    Account.objects.get(name=f"{case}-{n}").tags.set([Tag.objects.get(name=f"{case}-second")])
+
+
+def clear_tags(case: str, n: int) -> None:
+    Account.objects.get(name=f"{case}-{n}").tags.clear()
+
+
+# -- actions: rows that others have ---------------------------------------------------------------
+
+
+def next_job(case: str) -> str:
+    jobs = Item.objects.filter(name__startswith=f"{case}-", value=0).order_by("name")
+    return jobs.select_for_update(skip_locked=True)[0].name
+
+
+def take_next(case: str, _: int) -> str | None:
+    """The next job of a queue; None where there is none that another worker does not have."""
+    with transaction.atomic():
+        jobs = Item.objects.filter(name__startswith=f"{case}-", value=0).order_by("name")
+        for job in jobs.select_for_update(skip_locked=True)[:1]:
+            job.value = 1
+            job.save()
+            return job.name
+    return None
+
+
+def try_to_take(name: str) -> int:
+    """Lock an account unless another has it, and return its balance."""
+    with transaction.atomic():
+        return read_for_update(name, {"nowait": True})
+
+
+def read_for_update(name: str, how: dict[str, bool] | None = None) -> int:
+    return Account.objects.select_for_update(**how or {}).get(name=name).balance
+
+
+def take_one_bare(case: str, key: int) -> None:
+    Account.objects.filter(pk=key).update(balance=F("balance") - 1)
+
+
+def take_one_by_key(case: str, key: int) -> None:
+    with transaction.atomic():
+        take_one_bare(case, key)
+
+
+def take_one_with_a_lock(case: str, key: int) -> None:
+    with transaction.atomic():
+        Item.objects.select_for_update().get(name=f"{case} other")
+        take_one_bare(case, key)
+
+
+# -- the site -------------------------------------------------------------------------------------
+
+ran: list[str] = []
+"""Each time that the body of a view ran here."""
+
+
+def count(request: HttpRequest, name: str) -> HttpResponse:
+    Account.objects.filter(name=name).update(balance=F("balance") - 1)
+    return HttpResponse(name)
+
+
+def count_by_hand(request: HttpRequest, name: str) -> HttpResponse:
+    account = Account.objects.select_for_update().get(name=name)
+    account.balance -= 1
+    account.save()
+    return HttpResponse(name)
+
+
+def order(request: HttpRequest, name: str) -> HttpResponse:
+    """Write a row, then wait for a slow mail server."""
+    ran.append(name)
+    Item.objects.create(name=name)
+    time.sleep(0.8)
+    return HttpResponse(name)
+
+
+def show(request: HttpRequest, name: str) -> HttpResponse:
+    return HttpResponse(headers={"Balance": balance(name)})
+
+
+def buy(request: HttpRequest, name: str) -> HttpResponse:
+    Item.objects.create(name=request.GET["item"])
+    return count_by_hand(request, name)
+
+
+urlpatterns = [
+    path(f"{view.__name__}/<str:name>", view) for view in (count, count_by_hand, order, show, buy)
+]
+
+
+def shown(method: str, name: str) -> int:
+    return int(Client().generic(method, f"/show/{name}").headers["Balance"])
+
+
+def serve_until(stop_file: str, name: str, prefix: str) -> int:
+    """Serve pages and purchases until a file appears, and return the number of purchases."""
+    client, bought = Client(), 0
+    while not bought or not Path(stop_file).exists():
+        shown("GET", name)
+        client.generic(["POST", "GET"][bought % 2], f"/buy/{name}?item={prefix}-{bought}")
+        bought += 1
+    return bought
+
+
+def get_count(case: str, _: int) -> int:
+    return Client().get(f"/count/{case}").status_code
+
+
+def post_count(case: str, _: int) -> int:
+    return Client().post(f"/count/{case}").status_code
+
+
+def get_count_by_hand(case: str, _: int) -> int:
+    return Client().get(f"/count_by_hand/{case}").status_code
+
+
+def post_order(case: str, n: int) -> int:
+    return Client().post(f"/order/{case}-{n}").status_code
+
+
+def count_runs(case: str) -> int:
+    return sum(name.startswith(f"{case}-") for name in ran)

@@ -1,0 +1,26 @@
+"""What the workers do beside a slow disk."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+from raftdjango.transaction import atomic_retry
+from tests.support.project.models import Item
+from tests.system.cluster.scripts import count_items, items  # noqa: F401
+
+
+@atomic_retry
+def count() -> None:
+    """Add an item that has the number of those before it."""
+    number = Item.objects.count()
+    Item.objects.create(name=f"item {number}", value=number)
+
+
+def count_until(stop_file: str, pause_s: float) -> int:
+    done = 0
+    while not Path(stop_file).exists():
+        count()
+        done += 1
+        time.sleep(pause_s)
+    return done

@@ -1,0 +1,178 @@
+"""Each raftnode knows what the workers of all machines do with the write lock, and has metrics."""
+
+from __future__ import annotations
+
+import json
+import re
+from contextlib import closing
+from typing import TYPE_CHECKING
+
+import pytest
+import requests
+
+from raftdjango.ops import lock_advice
+from raftdjango.ops.activity import Activity, activity_of
+from tests.support.harness import STEADY, WorkerError
+from tests.support.harness.prometheus import FOLDER, promtool, samples
+from tests.support.waiting import TIMEOUT_S, wait_until
+from tests.system.cluster.sites import NEVER_S, Site
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+TOKEN = "the-token-of-the-tests-prometheus"
+SETTINGS = STEADY | {"MONITORING_TOKEN": TOKEN}
+RELEASED = """
+    term commit_index applied_index last_index log_first_index log_bytes log_disk_bytes is_leader
+    has_leader ready disk_low differs turns_waiting turns_held turns_rows turns_longest_s
+    turns_granted_total turns_timed_out_total member_lag member_match_index member_last_contact_ms
+"""
+
+
+def facts(site: Site, name: str) -> dict[str, object]:
+    with closing(site.cluster.client(name)) as client:
+        return client.activity(timeout_s=TIMEOUT_S)
+
+
+def seen_everywhere(site: Site, what: str, holds: Callable[[Activity], object]) -> Activity:
+    """Wait until all nodes give figures of which something holds, and return those of the last."""
+
+    def seen() -> Activity | None:
+        all_seen = [activity_of(facts(site, name)) for name in site.cluster.names]
+        return all_seen[-1] if all(each and holds(each) for each in all_seen) else None
+
+    return wait_until(seen, what)
+
+
+def scrape(site: Site, name: str, query: str = "") -> str:
+    url = f"{site.cluster.urls[name]}/raft/v1/metrics{query}"
+    response = requests.get(url, headers={"Authorization": f"Bearer {TOKEN}"}, timeout=TIMEOUT_S)
+    assert response.status_code == 200
+    return response.text
+
+
+def metric(site: Site, node: str, name: str, labels: str = "") -> float:
+    return samples(scrape(site, node))[f'raftdjango_{name}{{group="default"{labels}}}']
+
+
+def test_every_machine_names_the_holder_and_the_waiter(site: Site, case: str) -> None:
+    first, second, view = site.name(0), site.name(1), "view POST /count/<str:name>"
+    site.prepare("create_account", case)
+    commits, waits = "commit_duration_seconds_count", "lock_wait_seconds_count"
+    before = [metric(site, second, name) for name in (commits, waits)]
+    holder = site.worker(0, mode="IMMEDIATE", timeout=NEVER_S)
+    holder.call("enter")
+    waiter = site.worker(1).begin("post_count", case, 0)
+    seen = seen_everywhere(
+        site, "a long wait", lambda each: each.holder and each.waiters and each.waiters[0][-1] > 0.5
+    )
+    assert seen.holder
+    assert (seen.holder.node, seen.holder.caller.split()[0]) == (first, "program")
+    assert str(holder.process.pid) in seen.holder.process
+    assert [each[:2] for each in seen.waiters] == [(second, view)]
+    holder.call("leave")
+    assert waiter.result() == 200
+
+    program = seen.holder.caller
+    seen = seen_everywhere(
+        site,
+        "the account",
+        lambda each: (
+            not each.holder
+            and {view, program} <= each.callers.keys()
+            and each.callers[view].holds
+            and each.callers[program].longest_s > 0.5
+            and each.callers[view].waited_s > 0.5
+            and any((point.wait_longest_us or 0) > 500_000 for point in each.points)
+            and any(point.writes for point in each.points)
+        ),
+    )
+    assert lock_advice.IDLE in lock_advice.advise(program, seen.callers[program], 60)
+    assert case not in json.dumps(facts(site, first))
+    assert metric(site, second, commits) == before[0] + 1
+    assert metric(site, second, waits) > before[1]
+
+
+def test_a_lost_lock_and_a_conflict_are_counted(site: Site, case: str) -> None:
+    site.prepare("create_account", case)
+    holder, other = site.worker(0), site.worker(1)
+    holder.call("enter")
+    holder.call("balance", case)
+    other.call("take_one_unasked", case, 0)
+    for script, *arguments in (("create_item", case), ("leave",)):
+        with pytest.raises(WorkerError, match="TransactionConflict"):
+            holder.call(script, *arguments)
+    seen_everywhere(
+        site,
+        "the conflict",
+        lambda each: any(tally.events["conflict_no_mode"] for tally in each.callers.values()),
+    )
+    assert metric(site, site.name(0), "conflicts_total", ',cause="no_mode"') == 1
+    assert metric(site, site.name(0), "locks_lost_total", ',cause="idle"') >= 1
+    assert metric(site, site.name(1), "conflicts_total", ',cause="no_mode"') == 0
+
+
+def test_every_metric_of_the_releases_the_rules_and_the_dashboard_exists(site: Site) -> None:
+    leader = site.name(2)
+    site.cluster.raftctl(leader, "backup", str(site.folder / "backup.sqlite3"))
+    used = (FOLDER / "alerts.yml").read_text() + (FOLDER / "dashboard.json").read_text()
+    # tests/raftdjango/node/link/http/test_tls.py looks for this one, which only a node with TLS has.
+    named = set(re.findall(r"raftdjango_(\w+)", used)) - {"certificate_seconds_left"}
+
+    def exported(query: str) -> set[str]:
+        return set(re.findall(r"^raftdjango_(\w+)", scrape(site, leader, query), re.MULTILINE))
+
+    wait_until(lambda: not named - exported("?deprecated=no"), "the metrics of the files")
+    wait_until(lambda: not set(RELEASED.split()) - exported(""), "the released metrics")
+    page = scrape(site, leader)
+    states = set(re.findall(r'state=~?\\?"([\w|-]+)', used))
+    assert {each for some in states for each in some.split("|")} <= set(
+        re.findall(r'state="([\w-]+)"', page)
+    )
+    assert promtool("check", "metrics", stdin=scrape(site, leader, "?deprecated=no")) == ""
+    assert re.findall(r"raftdjango_\w+", promtool("check", "metrics", stdin=page)) == [
+        "raftdjango_member_last_contact_ms",
+        "raftdjango_turns_longest_s",
+    ]
+
+
+def test_a_dead_leader_stays_in_the_metrics_and_in_the_figures(site: Site, case: str) -> None:
+    cluster, leader, others = site.cluster, site.name(2), site.cluster.followers()
+    site.prepare("create_account", case)
+    view = "view GET /count/<str:name>"
+    assert site.worker(2).call("get_count", case, 0) == 200
+    seen_everywhere(site, "the leader's view", lambda each: view in each.callers)
+    cluster.settle()
+    dead = f',member="{leader}"'
+    series = {name: set(samples(scrape(site, name))) for name in others}
+    elections = {name: metric(site, name, "elections_total") for name in others}
+
+    cluster.kill(leader)
+    try:
+        cluster.leader(*others)
+        for name in others:
+            wait_until(
+                lambda name=name: metric(site, name, "member_state", f'{dead},state="down"'), "down"
+            )
+            assert metric(site, name, "health", ',state="degraded"') == 1
+            assert metric(site, name, "tolerated_failures") == 0
+            assert metric(site, name, "elections_total") > elections[name]
+            gone = {
+                each for each in series[name] - set(samples(scrape(site, name))) if dead in each
+            }
+            # These three are unknown now, and the status never guesses.
+            assert {each.partition("{")[0].removeprefix("raftdjango_member_") for each in gone} <= {
+                "match_index",
+                "round_trip_seconds",
+                "uptime_seconds",
+            }
+        # The dead leader's own machine asks the others.
+        code = (
+            "from raftdjango.ops.activity import get_activity; "
+            "activity = get_activity('default'); activity and print(*activity.callers, sep='|')"
+        )
+        wait_until(lambda: view in cluster.manage(leader, "shell", "-c", code).stdout, "figures")
+    finally:
+        cluster.start(leader)
+    seen_everywhere(site, "the restarted node's past", lambda each: view in each.callers)
+    cluster.settle()

@@ -1,0 +1,79 @@
+"""`make bench` still runs, notices wrong data, and can fill in the manual."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import sqlite3
+import subprocess
+import sys
+import xml.etree.ElementTree as ET
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from unittest import mock
+
+import pytest
+
+from benchmarks.pages import manual, measuring
+from benchmarks.pages.results import Results, Run
+from benchmarks.pages.sites import MACHINES, Setup, StockSQLite
+from tests.support.harness import ROOT
+
+
+@pytest.mark.slow
+def test_a_very_short_run(tmp_path: Path) -> None:
+    options = (
+        "--systems postgresql-local raftdjango --workloads admin create mix:3 "
+        "--delays 1 --rounds 1 --seconds 0.2 --settings COMMIT_TIMEOUT_S=60"
+    )
+    command = ["-m", "benchmarks.pages", *options.split(), f"--output={tmp_path}/results"]
+    printed = subprocess.check_output([sys.executable, *command], cwd=ROOT, text=True)
+    assert "No page failed." in printed
+    runs = Results.read(tmp_path / "results").runs
+    assert sum(run.system == "raftdjango" for run in runs) == 3 + 3 + 1
+    assert all(run.pages_per_s > 0 for run in runs)
+
+
+@pytest.fixture
+def stock() -> Iterator[StockSQLite]:
+    with TemporaryDirectory() as folder:  # The path of a socket must be short.
+        site = StockSQLite("sqlite", Setup(Path(folder), mock.Mock(), 1, None))
+        try:
+            site.start()
+            yield site
+        finally:
+            site.stop()
+
+
+def test_failed_pages_and_a_lost_write_are_noticed(
+    stock: StockSQLite, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(measuring, "CATCH_UP_MAX_S", 0)
+    customers = measuring.Customers(stock)
+    asyncio.run(customers.warm_up({"checkout"}))
+    asyncio.run(customers.check_data())
+    path = stock.settings("n1")["DATABASES"]["default"]["NAME"]
+    with closing(sqlite3.connect(path, isolation_level=None)) as database:
+        database.execute("DELETE FROM django_session")
+        run = asyncio.run(customers.alone("checkout", "n1", 0))
+        assert (run.errors, run.pages_per_s) == (1, 0)
+        database.execute("UPDATE shop_product SET stock = stock + 3 WHERE id = 1")
+    with pytest.raises(measuring.WrongData, match="`stock` is"):
+        asyncio.run(customers.check_data())
+
+
+def test_the_manual_gets_every_table_and_the_least_favourable_figure() -> None:
+    results = Results("the command", "the versions", 0, pings_ms=[(1, 1), (20, 20)])
+    workloads = [("list", 1), ("checkout", 1), ("mix", 6)]
+    for system, (name, users), delay in itertools.product(manual.SYSTEMS, workloads, (1, 20)):
+        rate = 7 if (system, users, delay) == ("raftdjango", 6, 20) else 100
+        times = {machine: [5.0] for machine in MACHINES}
+        results.runs.append(Run(system, name, users, rate, times, 0, delay))
+    files = manual.files(results)
+    assert "(the least favourable figure) | 20 ms | 7.0 a second | 100 a" in files["README.md"]
+    assert files["docs/benchmarks.md"].count("| `list` | 20 | 5.0 | 5.0 | 5.0 | 1.00 |") == 2
+    assert "| `mix` | 6 | 20 | 7.0 (5.0) | 100 (5.0) |" in files["docs/benchmarks.md"]
+    assert "`the command`" in files["docs/benchmarks.md"]
+    assert ET.fromstring(files[manual.PLOT]).tag.endswith("svg")

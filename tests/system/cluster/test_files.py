@@ -1,0 +1,277 @@
+"""An operator moves the database out of a cluster and into it as one file.
+
+All tests share one cluster, which begins by adopting a project's database. Each test must leave
+three members with equal databases.
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+import sqlite3
+import subprocess
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from tests.support.harness import ROOT, Cluster, WorkerError
+from tests.support.waiting import wait_until
+
+STOCK = """
+import django
+from django.conf import settings
+settings.configure(
+    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": %r}},
+    INSTALLED_APPS=["django.contrib.contenttypes", "django.contrib.auth", "tests.support.project"],
+    DEFAULT_AUTO_FIELD="django.db.models.BigAutoField",
+)
+django.setup()
+from django.core.management import call_command
+from tests.support.project.models import Item
+"""
+FILL = """
+call_command("migrate", run_syncdb=True, verbosity=0)
+for n in range(10):
+    Item.objects.create(name=f"stock-{n}")
+Item.objects.filter(pk__gt=2).delete()
+"""
+USE = "print(Item.objects.count(), Item.objects.create(name='by stock Django').pk)"
+
+
+def stock_django(database: Path, script: str) -> str:
+    """Run a script with Django's own backend; what it prints."""
+    done = subprocess.run(
+        [sys.executable, "-c", STOCK % str(database) + script],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def raftctl(cluster: Cluster, name: str, *arguments: str) -> subprocess.CompletedProcess[str]:
+    """Run a verb that may fail, but not because a busy raftnode needs more than three seconds."""
+    return cluster.manage(name, "raftctl", *arguments, "--timeout=60")
+
+
+@pytest.fixture(scope="module")
+def adopted(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """The way that the messages lead: from a project's file in its place to three nodes that have it."""
+    with Cluster(
+        tmp_path_factory.mktemp("files"),
+        COMMIT_TIMEOUT_S=30,
+        django_settings="tests.support.project.with_migrations",
+    ) as cluster:
+        file = cluster.database("n1")
+        before = file.with_name(f"{file.name}.before")
+        stock_django(file, FILL)
+        for command in ("migrate", "raftnode"):
+            refused = cluster.manage("n1", command)
+            assert refused.returncode
+            assert f"manage.py raftctl adopt {before}" in refused.stdout + refused.stderr
+        file.rename(before)
+        cluster.start()
+        cluster.leader()
+        done = raftctl(cluster, "n1", "adopt", str(before))
+        assert done.returncode == 0, done.stderr
+        assert cluster.manage("n2", "migrate").returncode == 0
+        yield cluster
+        cluster.assert_quiet_logs()
+
+
+@pytest.fixture
+def cluster(adopted: Cluster) -> Iterator[Cluster]:
+    adopted.settle()
+    yield adopted
+    adopted.dismiss_workers()
+    adopted.assert_equal()
+
+
+def test_a_project_s_rows_are_there_and_its_keys_go_on(cluster: Cluster) -> None:
+    worker = cluster.worker("n3")
+    assert set(worker.call("items", "stock")) == {"stock-0", "stock-1"}
+    # Of ten, eight were deleted.
+    assert worker.call("create_item", "the next") > 10
+
+
+def test_a_backup_is_made_beside_writers_and_opens_with_stock_django(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    follower = cluster.followers()[0]
+    writer = cluster.worker(follower)
+    key, count = writer.call("create_item", "the first"), writer.call("count_items")
+    stop, backup = tmp_path / "stop", tmp_path / "backup.sqlite3"
+    writer.begin("write_until", str(stop), "meanwhile")
+    done = raftctl(cluster, follower, "backup", str(backup))
+    stop.touch()
+    result = writer.result()
+    assert done.returncode == 0, done.stderr
+    assert "the database as of index" in done.stdout
+    assert not result["failed"]
+    found, new_key = map(int, stock_django(backup, USE).split())
+    assert count <= found <= count + len(result["acknowledged"])
+    assert new_key > key
+    assert [path.name for path in tmp_path.glob("backup*")] == ["backup.sqlite3"]
+    assert "replaced" not in done.stdout
+    assert "has replaced the earlier file" in cluster.raftctl(follower, "backup", str(backup))
+
+
+def test_a_backup_is_put_back_under_running_workers(cluster: Cluster) -> None:
+    """One member is away, and takes the others' copy when it is back."""
+    away, here = cluster.followers()
+    worker = cluster.worker(here)
+    worker.call("create_item", "put-kept")
+    worker.call("create_item", "put-removed")
+    count = worker.call("count_items")
+    backup = "weekly/put.sqlite3"
+    there = ["backup", "--storage", "backups", backup]
+    made = raftctl(cluster, here, *there)
+    assert made.returncode == 0, made.stderr
+    assert f"{backup}: the database as of index" in made.stdout
+    assert "there already" in raftctl(cluster, here, *there).stderr
+    worker.call("delete_item", "put-removed")
+    late = worker.call("create_item", "put-later")
+    cluster.stop(away)
+
+    restore = ["restore", "--storage", "backups", backup]
+    asked = raftctl(cluster, here, *restore)
+    assert asked.returncode == 1
+    assert "add --yes" in asked.stderr
+    (line,) = [line for line in asked.stdout.splitlines() if line.startswith("project_item ")]
+    assert line.split()[1:] == [str(count), str(count), "1", "1", "0"]
+    assert set(worker.call("items", "put")) == {"put-kept", "put-later"}
+
+    done = raftctl(cluster, here, *restore, "--yes")
+    assert done.returncode == 0, done.stderr
+    assert re.search(rf"{away}: not reachable .*. It will take another member.s copy.", done.stdout)
+    # The same connections go on.
+    assert set(worker.call("items", "put")) == {"put-kept", "put-removed"}
+    assert worker.call("create_item", "put-new") > late
+    cluster.start(away)
+    cluster.assert_equal()
+    wait_until(
+        lambda: not list(cluster.folder.glob("*/raft/default/given/*.sqlite3")),
+        "the files to be removed",
+    )
+    # The log goes on from there: a new node no longer needs the file.
+    cluster.kill()
+    cluster.start()
+    cluster.leader()
+    assert cluster.worker(here).call("create_item", "put-restarted")
+
+
+def test_of_what_writers_do_meanwhile_all_before_it_goes_and_all_behind_it_stays(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    """A node is killed amid that."""
+    here, killed = cluster.followers()
+    backup, stop = str(tmp_path / "backup"), tmp_path / "stop"
+    assert raftctl(cluster, here, "backup", backup).returncode == 0
+    writers = {name: cluster.worker(name) for name in cluster.names}
+    for name, writer in writers.items():
+        writer.begin("write_until", str(stop), f"amid-{name}")
+    reader = cluster.worker(here)
+
+    def all_write() -> bool:
+        found = " ".join(reader.call("items", "amid"))
+        return all(f"amid-{name}-" in found for name in cluster.names)
+
+    wait_until(all_write, "rows of all")
+    with ThreadPoolExecutor() as pool:
+        restored = pool.submit(raftctl, cluster, here, "restore", backup, "--yes")
+        wait_until(lambda: list(cluster.data_dir(killed).glob("default/given/*")), "the file")
+        cluster.kill(killed)
+        cluster.start(killed)
+        assert restored.result().returncode == 0, restored.result().stderr
+    wait_until(all_write, "new rows of all")
+    stop.touch()
+    told = {name: writer.result()["acknowledged"] for name, writer in writers.items()}
+    cluster.assert_equal()
+    left = reader.call("items", "amid")
+    for name, acknowledged in told.items():
+        stayed = [each for each in acknowledged if each in left]
+        assert 0 < len(stayed) < len(acknowledged), name
+        assert stayed == acknowledged[-len(stayed) :], name
+
+
+def test_a_row_changed_by_another_program_is_noticed_and_mended(cluster: Cluster) -> None:
+    victim, other = cluster.followers()
+    worker = cluster.worker(victim)
+    worker.call("create_item", "row-a", 1)
+    same = raftctl(cluster, other, "verify")
+    assert same.returncode == 0, same.stderr
+    assert same.stdout.count("as the others") == 3
+    with closing(sqlite3.connect(cluster.database(victim))) as shell:
+        shell.execute("UPDATE project_item SET value = 7 WHERE name = 'row-a'")
+        shell.commit()
+    cluster.worker(other).call("create_item", "row-b")
+    status = wait_until(
+        lambda: (found := cluster.status(victim)) and not found["ready"] and found,
+        "it to leave service",
+    )
+    assert "differs from the other nodes' in project_item" in status["not_ready_reason"]
+    with pytest.raises(WorkerError, match="raftctl resync"):
+        worker.call("create_item", "row-c")
+    refused = raftctl(cluster, victim, "backup", str(cluster.folder / "wrong"))
+    assert "on another machine" in refused.stderr
+    told = raftctl(cluster, other, "verify")
+    assert told.returncode == 1
+    assert f"{victim}: differs in project_item\n" in told.stdout
+    mended = raftctl(cluster, victim, "resync", "--yes")
+    assert mended.returncode == 0, mended.stderr
+    assert worker.call("items", "row") == {"row-a": 1, "row-b": 0}
+    worker.call("create_item", "row-c")
+    assert raftctl(cluster, victim, "verify").returncode == 0
+    for name in cluster.names:
+        assert cluster.log_of(name).count("another program") == (name == victim)
+
+
+def test_one_machine_that_is_left_goes_on_and_others_join(cluster: Cluster) -> None:
+    left, gone = cluster.followers()[0], list(cluster.names)
+    gone.remove(left)
+    cluster.worker(left).call("create_item", "left-before")
+    cluster.assert_equal()
+    running = raftctl(cluster, left, "recover", "--yes")
+    assert running.returncode == 1
+    assert "the raftnode of this machine is running" in running.stderr
+    cluster.dismiss_workers()
+    cluster.kill(left)
+    answered = raftctl(cluster, left, "recover", "--yes")
+    assert answered.returncode == 1
+    assert "so it is not gone" in answered.stderr
+    cluster.kill(*gone)
+    asked = raftctl(cluster, left, "recover")
+    assert asked.returncode == 1
+    assert f"which do not answer: {', '.join(gone)}" in asked.stdout
+    assert raftctl(cluster, left, "recover", "--yes").returncode == 0
+    # And once more, of the database file alone.
+    shutil.rmtree(cluster.data_dir(left))
+    alone = raftctl(cluster, left, "recover", "--yes")
+    assert alone.returncode == 0, alone.stderr
+    cluster.start(left)
+    worker = cluster.worker(left)
+    worker.call("create_item", "left-alone")
+    # The former members return, and are a majority of their cluster, which has missed that write.
+    cluster.start(*gone)
+    for name in gone:
+        wait_until(
+            lambda name=name: (
+                "since raftctl recover" in cluster.status(name).get("not_ready_reason", "")
+            ),
+            f"{name} to yield",
+        )
+    assert cluster.await_status(left)["ready"]
+    cluster.kill(*gone)
+    for name in gone:
+        cluster.lose_disk(name)
+    cluster.start(*gone)
+    cluster.leader()
+    cluster.worker(gone[0]).call("create_item", "left-together")
+    cluster.assert_equal()
+    assert set(worker.call("items", "left")) == {"left-before", "left-alone", "left-together"}

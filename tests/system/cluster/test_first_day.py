@@ -1,0 +1,210 @@
+"""A typical mistake of a project's first day does no harm, or its error says how to mend it."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sqlite3
+import tempfile
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from raftdjango.node.errors import StartRefused
+from raftdjango.node.startup_checks import check_rights
+from tests.support.harness import Cluster
+from tests.support.waiting import TIMEOUT_S, wait_until, wait_while
+
+NOBODY = 65534
+as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
+
+
+@pytest.fixture
+def folder() -> Iterator[Path]:
+    """One that every user may enter, unlike pytest's."""
+    folder = Path(tempfile.mkdtemp(prefix="fd"))
+    folder.chmod(0o755)
+    yield folder
+    shutil.rmtree(folder)
+
+
+@pytest.fixture
+def machine(folder: Path) -> Iterator[Cluster]:
+    """One node with the project's tables. What fails there fails at once, or no test would live to see it."""
+    with Cluster(folder, size=1, COMMIT_TIMEOUT_S=10 * TIMEOUT_S) as cluster:
+        if os.geteuid() == 0:  # As the manual says, so that this group can read the database.
+            os.chown(folder / "n1", -1, NOBODY)
+            (folder / "n1").chmod(0o2755)
+        cluster.start_and_migrate()
+        yield cluster
+
+
+@as_root
+def test_a_worker_of_another_user_hears_so_at_once(machine: Cluster) -> None:
+    worker = machine.worker("n1")
+    worker.call("become_nobody")
+    assert worker.call("count_items") == 1
+    for script in (["create_plain", "x"], ["create_in_block", "x"], ["update_all"], ["ask_status"]):
+        kind, message = worker.call("failure", *script)
+        assert kind == ("CommandError" if script == ["ask_status"] else "ClusterUnavailable")
+        assert "this process runs as nobody, the raftnode as root: run both as one" in message
+        assert "manage.py raftnode" not in message
+
+
+@as_root
+@pytest.mark.parametrize("closed", ["n1", "n1/db.sqlite3"])
+def test_a_database_of_another_user_is_named(machine: Cluster, closed: str) -> None:
+    """Homes are closed to others on many systems."""
+    worker = machine.worker("n1")
+    worker.call("become_nobody")
+    (machine.folder / closed).chmod(0o700)
+    kind, message = worker.call("failure", "create_plain", "x")
+    assert kind == "OperationalError"
+    assert f"{machine.folder / closed} belongs to root, and this process runs as nobody" in message
+
+
+def as_nobody(database: Path) -> str:
+    """What a raftnode of that user says of the files it is to use; empty if it may use them."""
+    reader, writer = os.pipe()
+    if not (child := os.fork()):
+        said = ""
+        try:
+            os.setgroups([])
+            os.setgid(NOBODY)
+            os.setuid(NOBODY)
+            check_rights(database.parent / "raft" / "default", database)
+        except BaseException as error:
+            said = f"{'' if isinstance(error, StartRefused) else repr(error)}{error}"
+        finally:
+            os.write(writer, said.encode())
+            os._exit(0)
+    os.close(writer)
+    os.waitpid(child, 0)
+    said = os.read(reader, 10_000).decode()
+    os.close(reader)
+    return said
+
+
+def give(path: Path) -> None:
+    """All of a folder to that user."""
+    for each in (path, *path.rglob("*")):
+        os.chown(each, NOBODY, NOBODY)
+
+
+@as_root
+@pytest.mark.parametrize(
+    "left", ["raft", "raft/lock", "raft/default", "raft/default/log/lock", "db.sqlite3", "."]
+)
+def test_what_a_first_start_as_root_left_is_named(folder: Path, left: str) -> None:
+    with Cluster(folder, size=1) as cluster:
+        cluster.start()
+        cluster.leader()
+        cluster.stop("n1")
+    files = folder / "n1"
+    give(files)
+    assert as_nobody(files / "db.sqlite3") == ""
+    os.chown(files / left, 0, 0)
+    (files / left).chmod(0o700)
+    said = as_nobody(files / "db.sqlite3")
+    assert said.startswith(f"{files / left} belongs to root, and this process runs as nobody.")
+    assert f"nobody has to own what the raftnode uses: all of {files / 'raft'}" in said
+
+
+@as_root
+def test_a_write_protected_file_is_told_from_another_users(folder: Path) -> None:
+    database = folder / "db.sqlite3"
+    database.touch(mode=0o444)
+    os.chown(database, NOBODY, NOBODY)
+    os.chown(folder, NOBODY, NOBODY)
+    assert "db.sqlite3 is write-protected, also for nobody, its owner" in as_nobody(database)
+
+
+def test_nodes_start_although_an_application_writes_when_it_is_ready(tmp_path: Path) -> None:
+    """After a stop of all, each would wait for itself."""
+    with Cluster(
+        tmp_path, django_settings="tests.system.cluster.eager.settings", COMMIT_TIMEOUT_S=30
+    ) as cluster:
+        cluster.start()  # for the first time: there is no table yet
+        cluster.leader()
+        cluster.django_settings = "tests.support.project.settings"
+        cluster.worker("n1").call("migrate")
+        cluster.django_settings = "tests.system.cluster.eager.settings"
+        cluster.kill()  # which leaves sockets that seem to be of living nodes
+        cluster.start()
+        cluster.leader()
+        for name in cluster.names:
+            cluster.stop(name)
+        cluster.start()
+        cluster.leader()
+        assert cluster.worker("n2").call("items", "started") == {"started": 0}
+        assert "AppConfig.ready() of tests.system.cluster.eager was broken off" in cluster.log_of(
+            "n1"
+        )
+        assert "this is the raftnode's own process" in cluster.log_of("n1")
+        cluster.assert_quiet_logs()
+
+
+def test_a_session_that_cannot_be_saved_is_503_and_lives_on(tmp_path: Path) -> None:
+    with Cluster(tmp_path, COMMIT_TIMEOUT_S=30) as cluster:
+        cluster.start_and_migrate()
+        worker = cluster.worker("n1")
+        with mock.patch.dict(cluster.settings, COMMIT_TIMEOUT_S=2):
+            impatient = cluster.worker("n1")
+        status, _, _, cookie = worker.call("remember", "first")
+        assert status == 200
+        cluster.kill("n2", "n3")
+        for session in (cookie, ""):  # one that is there, and a new one
+            status, retry_after, said, _ = impatient.call("remember", "lost", session)
+            assert (status, retry_after) == (503, "5")
+            assert "try again in a few seconds" in said
+        log = (tmp_path / "n1" / "worker.log").read_text()
+        assert "/remember/lost is answered 503, since saving its session failed: " in log
+        assert "session was deleted" not in log
+        cluster.start("n2", "n3")
+        cluster.leader()
+        status, _, value, same = worker.call("remember", "second", cookie)
+        # If n1 led, it may have the write in its log, and make it now.
+        assert (status, same) == (200, cookie)
+        assert value in {"first", "lost"}
+
+
+def test_an_asynchronous_server_does_not_run_out_of_files(machine: Cluster) -> None:
+    """With `CONN_MAX_AGE: None`, which is right for other servers."""
+    statuses, files = machine.worker("n1").call("serve_asgi", 20, 10)
+    assert statuses == [200], (machine.folder / "n1" / "worker.log").read_text()[-3000:]
+    assert files < 100
+
+
+def test_a_node_that_stopped_applying_is_seen_from_the_others(tmp_path: Path) -> None:
+    with Cluster(tmp_path, COMMIT_TIMEOUT_S=30) as cluster:
+        cluster.start_and_migrate()
+        worker = cluster.worker("n1")
+        worker.call("create_item", "before")
+        cluster.assert_equal()
+        with closing(sqlite3.connect(cluster.database("n3"))) as connection:
+            connection.execute("DROP TABLE raftdjango_state")
+        worker.call("create_item", "after")
+        wait_until(lambda: "has stopped applying" in cluster.log_of("n3"), "n3 to stop applying")
+
+        def why_unreported() -> str:
+            said = cluster.raftctl("n1", "status")
+            rows = [line.endswith("not ready") for line in said.splitlines() if "http://" in line]
+            is_named = "n3 is not ready: stopped applying: " in said
+            return "" if is_named and rows == [False, False, True] else f"the status is\n{said}"
+
+        wait_while(why_unreported, "n3 to be the only node that is not ready")
+
+
+def test_a_node_is_ready_when_it_has_caught_up(tmp_path: Path) -> None:
+    """Its load balancer would send users to a site without tables."""
+    with Cluster(tmp_path, COMMIT_TIMEOUT_S=30) as cluster:
+        cluster.start_and_migrate()
+        cluster.kill("n3")
+        cluster.lose_database("n3")
+        cluster.worker("n1").call("given", "away", 800)
+        committed = cluster.await_status("n1")["commit_index"]
+        cluster.start("n3")
+        assert cluster.await_ready("n3")["applied_index"] >= committed

@@ -1,0 +1,167 @@
+"""Django's workers follow a node to its new database, and commands show that it heals.
+
+The kinds of damage are in `tests/raftdjango/node`: `database/test_damage.py` for the database, and
+`members/test_successor.py` for the log.
+"""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import requests
+
+from tests.support.harness import Cluster, WorkerError, damage
+from tests.support.waiting import TIMEOUT_S, wait_until
+
+SETTINGS: dict[str, Any] = {
+    "django_settings": "tests.system.cluster.settings.healing",
+    "COMMIT_TIMEOUT_S": 60,
+}
+
+
+@pytest.fixture(scope="module")
+def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with Cluster(tmp_path_factory.mktemp("healing"), **SETTINGS) as cluster:
+        cluster.start_and_migrate()
+        cluster.worker("n1").call("bulk", "first", 300, 1)
+        cluster.settle()
+        yield cluster
+        cluster.assert_quiet_logs()
+
+
+@pytest.fixture
+def cluster(running: Cluster) -> Iterator[Cluster]:
+    """Three voters with equal databases, before and after the test."""
+    yield running
+
+    def has_all_voters(name: str) -> bool:
+        votes = [(each["id"], each["voter"]) for each in running.status(name).get("members", ())]
+        return sorted(votes) == [(each, True) for each in running.names]
+
+    wait_until(lambda: all(map(has_all_voters, running.names)), "three voters")
+    running.settle(*running.names)
+    running.assert_equal()
+    running.dismiss_workers()
+
+
+def healings(cluster: Cluster, name: str) -> int:
+    return cluster.log_of(name).count("healed with a copy")
+
+
+def await_healing(cluster: Cluster, name: str, before: int) -> str:
+    """Wait until a node has healed once more and is ready. Return the line in its status."""
+    wait_until(lambda: healings(cluster, name) > before, f"{name} to heal")
+    return wait_until(
+        lambda: (status := cluster.status(name)).get("ready") and status["healed"],
+        f"{name} to be ready",
+    )
+
+
+@pytest.mark.smoke
+def test_a_worker_meets_a_damaged_page_and_all_workers_end_on_the_new_file(
+    cluster: Cluster, case: str, tmp_path: Path
+) -> None:
+    victim, other = cluster.followers()
+    before = healings(cluster, victim)
+    reader, iterator, with_cursor, in_block = (cluster.worker(victim) for _ in range(4))
+    reader.call("count_items")
+    iterator.call("iterate_over_items")
+    with_cursor.call("count_on_a_kept_cursor")
+    started, go = tmp_path / "started", tmp_path / "go"
+    in_block.begin("create_in_a_paused_block", f"{case} block", str(started), str(go))
+    wait_until(started.exists, "the block to begin")
+
+    damage.overwrite_root(cluster.database(victim), "project_note")
+    with pytest.raises(WorkerError, match="malformed"):
+        cluster.worker(victim).call("read_notes")
+    healed = await_healing(cluster, victim, before)
+
+    assert "its database is damaged" in healed
+    assert healed in cluster.manage(victim, "raftctl", "status", "--timeout=60").stdout
+    cluster.worker(other).call("create_item", f"{case} later")
+    cluster.assert_equal()
+    assert reader.call("items", case) == {f"{case} later": 0}
+    assert f"{case} later" in iterator.call("iterate_over_items")
+    # What cannot move to the new file fails, and does not show the old one.
+    with pytest.raises(WorkerError, match="removed or replaced"):
+        with_cursor.call("count_on_a_kept_cursor")
+    go.touch()
+    with pytest.raises(WorkerError, match="Nothing was written"):
+        in_block.result()
+    in_block.call("create_item", f"{case} again")
+    assert set(in_block.call("items", case)) == {f"{case} later", f"{case} again"}
+
+
+def test_verify_fails_at_a_damaged_index_and_the_node_heals(cluster: Cluster) -> None:
+    before = healings(cluster, "n1")
+    damage.overwrite_root(cluster.database("n1"), "django_session_expire_date_a5c62663")
+    assert cluster.manage("n2", "raftctl", "verify", "--timeout=60").returncode == 1
+    assert "its database is damaged" in await_healing(cluster, "n1", before)
+
+
+def test_a_worker_goes_on_after_the_files_were_deleted(cluster: Cluster, case: str) -> None:
+    before, worker = healings(cluster, "n3"), cluster.worker("n3")
+    worker.call("create_item", f"{case} before")
+    cluster.signal(signal.SIGSTOP, "n3")  # Else it might heal between two of the files.
+    for end in ("", "-wal", "-shm"):
+        damage.beside(cluster.database("n3"), end).unlink()
+    cluster.signal(signal.SIGCONT, "n3")
+    assert "was deleted" in await_healing(cluster, "n3", before)
+    worker.call("create_item", f"{case} after")
+    assert len(worker.call("items", case)) == 2
+
+
+@pytest.mark.parametrize(
+    "harm", [Path.unlink, lambda path: damage.truncate(path, 0)], ids=["rm", "empty"]
+)
+def test_the_file_is_lost_while_the_node_is_down(
+    cluster: Cluster, case: str, harm: Callable[[Path], None]
+) -> None:
+    """A worker keeps SQLite's files beside it open, and the new database must not share them."""
+    victim, other = cluster.followers()
+    worker = cluster.worker(victim)
+    worker.call("create_item", f"{case} before")
+    cluster.kill(victim)
+    harm(cluster.database(victim))
+    with pytest.raises(WorkerError, match="is lost or was damaged"):
+        cluster.worker(victim).call("count_items")
+    cluster.worker(other).call("create_item", f"{case} meanwhile")
+    cluster.start(victim)
+    cluster.await_ready(victim)
+    worker.call("create_item", f"{case} after")
+    assert len(worker.call("items", case)) == 3
+
+
+def test_a_node_that_waits_with_a_damaged_log_says_so(cluster: Cluster, case: str) -> None:
+    before, log = healings(cluster, "n2"), cluster.data_dir("n2") / "default" / "log"
+    cluster.worker("n2").call("create_item", case)
+    cluster.kill()
+    damage.drop_unacknowledged(log)
+    damage.zero_the_last_record(log)
+    cluster.start("n2")
+    assert "its log has lost its end" in cluster.await_status("n2")["not_ready_reason"]
+    shown = cluster.manage("n2", "raftctl", "status", "--timeout=60").stdout
+    assert "its log has lost its end" in shown
+    ready = requests.get(f"{cluster.urls['n2']}/raft/v1/health/ready", timeout=TIMEOUT_S)
+    assert (ready.status_code, "lost its end" in ready.text) == (503, True)
+
+    cluster.start("n1", "n3")
+    await_healing(cluster, "n2", before)
+    assert cluster.worker("n2").call("items", case) == {case: 0}
+
+
+def test_a_worker_of_the_only_node_goes_on_after_the_file_was_deleted(tmp_path: Path) -> None:
+    with Cluster(tmp_path, 1, **SETTINGS) as cluster:
+        cluster.start_and_migrate()
+        worker = cluster.worker("n1")
+        worker.call("create_item", "first")
+        cluster.signal(signal.SIGSTOP)
+        cluster.lose_database("n1")
+        cluster.signal(signal.SIGCONT)
+        wait_until(lambda: cluster.log_of("n1").count("is ready at") > 1, "the file to be back")
+        worker.call("create_item", "second")
+        assert len(worker.call("items")) == 2

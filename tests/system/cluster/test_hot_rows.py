@@ -1,0 +1,16 @@
+"""A short run of `python -m tests.system.cluster.hot_rows`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from tests.support.harness import STEADY
+from tests.system.cluster.hot_rows import run
+from tests.system.cluster.sites import SLOW_TO_YIELD
+
+
+def test_no_conflict_reaches_clients_of_hot_rows_and_each_count_is_kept(tmp_path: Path) -> None:
+    report = run(tmp_path, seconds=8, clients=18, seed=7, **STEADY, **SLOW_TO_YIELD)
+    assert not report.failures, f"{dict(report.failures)}\n{report}"
+    assert not report.uncertain, f"{dict(report.uncertain)}\n{report}"
+    assert not report.miscounted, f"{report.miscounted}\n{report}"

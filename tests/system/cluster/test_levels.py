@@ -1,0 +1,31 @@
+"""A cluster rises to the newest level only when all its members have said that they know it."""
+
+from __future__ import annotations
+
+import json
+
+from raftdjango.node.data_dir import open_identity
+from tests.support.harness import Cluster
+
+
+def test_what_needs_a_higher_level_waits_for_the_last_member(bare_cluster: Cluster) -> None:
+    cluster = bare_cluster
+    # n3 has run before, just long enough for the others to note its data directory.
+    n3 = open_identity(cluster.data_dir("n3") / "default", group="default", node_id="n3")
+    for name in ("n1", "n2"):
+        (folder := cluster.data_dir(name) / "default").mkdir(parents=True)
+        seen = {"seen": {"n3": n3.incarnation.hex()}, "told": ""}
+        (folder / "peers.json").write_text(json.dumps(seen))
+    cluster.start("n1", "n2")
+    cluster.leader("n1", "n2")
+    worker = cluster.worker("n1")
+    worker.call("migrate")
+    assert "Upgrade or start" in worker.call("make_trigger")
+    assert cluster.await_status("n1")["level"] == 1
+
+    cluster.start("n3")
+    for name in cluster.names:
+        cluster.await_level(name)
+    assert worker.call("make_trigger") == ""
+    cluster.assert_equal()
+    cluster.assert_quiet_logs()

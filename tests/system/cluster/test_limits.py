@@ -1,0 +1,109 @@
+"""A cluster copes with entries of the largest size, and with files that cannot grow."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+from raftcore.storage.segment_folder import FIRST_SEGMENT_BYTES
+from raftcore.storage.wal import SEGMENT_BYTES
+from tests.support.harness import Cluster
+from tests.support.waiting import TIMEOUT_S, wait_until
+
+MIB = 1024 * 1024
+
+
+@pytest.mark.slow
+def test_the_largest_entry_holds_no_writer_up(bare_cluster: Cluster, tmp_path: Path) -> None:
+    """60 MiB are on their way while others write, and no node takes the leader for dead meanwhile."""
+    cluster = bare_cluster
+    # Behind it in the log others wait for it, and so does its own node's applier: how long that takes
+    # where a dozen busy processes share a processor is not the matter here.
+    cluster.settings.update(COMMIT_TIMEOUT_S=60, LOCK_YIELD_MS=30_000)
+    cluster.start()
+    leader = cluster.leader()
+    follower, other = cluster.followers()
+    large = cluster.worker(follower)
+    large.call("migrate")
+    cluster.await_level(follower)
+    stop = tmp_path / "stop"
+    small = [cluster.worker(name).begin("write_until", str(stop), name) for name in (leader, other)]
+    before = cluster.await_status(leader)
+    large.call("large_block", "large", 60, MIB, timeout_s=2 * TIMEOUT_S)
+    stop.touch()
+    written = [worker.result() for worker in small]
+    after = cluster.await_status(leader)
+    assert (after["term"], after["leader"]) == (before["term"], leader)
+    assert [each["failed"] for each in written] == [[], []]
+    assert all(each["acknowledged"] for each in written)
+    cluster.assert_equal()
+    # It may be compacted already.
+    assert after["log_bytes"] - before["log_bytes"] < 64 * MIB
+    assert after["log_disk_bytes"] > after["log_bytes"]
+    cluster.assert_quiet_logs()
+
+
+def test_pieces_outlive_the_death_of_all_nodes(bare_cluster: Cluster, tmp_path: Path) -> None:
+    def notes_and_staged() -> tuple[int, int]:
+        cluster.assert_equal()
+        with closing(sqlite3.connect(cluster.database("n2"))) as raw:
+            return raw.execute(
+                "SELECT count(*), (SELECT count(*) FROM raftdjango_staged) FROM project_note"
+            ).fetchone()
+
+    cluster, pause = bare_cluster, tmp_path / "pause"
+    cluster.start_and_migrate()
+    large = cluster.worker("n1")
+    large.begin("in_pieces", "large", 60, 100_000, str(pause))
+    wait_until(pause.exists, "two pieces")
+    cluster.worker("n1").call("hooks")  # Others write meanwhile.
+    assert notes_and_staged() == (0, 42)
+    cluster.kill("n1", "n2", "n3")
+    cluster.start()
+    cluster.leader()
+    pause.unlink()
+    large.result()
+    assert notes_and_staged()[0] == 60
+
+
+def test_a_node_without_room_loses_nothing(bare_cluster: Cluster) -> None:
+    """At its start, in its database, in its log: each time it says so, and room is all it needs.
+
+    The system refuses it larger files, which only a restart can change.
+    """
+    cluster = bare_cluster
+    cluster.start("n1", "n2")
+    cluster.start("n3", file_bytes_max=FIRST_SEGMENT_BYTES - 1)
+    assert cluster.nodes["n3"].wait(TIMEOUT_S) == 1
+    assert "n3/raft/default/log cannot go on: opening it failed" in cluster.log_of("n3")
+
+    cluster.start("n3", file_bytes_max=SEGMENT_BYTES)
+    cluster.leader()
+    writer = cluster.worker("n1")
+    writer.call("migrate")
+    numbers = count()
+
+    def stopped_applying() -> str:
+        writer.call("large_block", f"large-{next(numbers)}", 4, MIB)
+        status = cluster.status("n3")
+        reason = str(status["not_ready_reason"]) if status else ""
+        # On a busy machine there may be others before.
+        return reason if reason.startswith("stopped applying") else ""
+
+    reason = wait_until(stopped_applying, "the node to go out of service")
+    assert "stopped applying: The database failed" in reason
+
+    writer.call("large_block", "too large for a segment", 17, MIB)
+    assert cluster.nodes["n3"].wait(TIMEOUT_S) == 1
+    assert "n3/raft/default/log cannot go on: writing failed" in cluster.log_of("n3")
+    writer.call("create_item", "after")
+
+    cluster.start("n3")
+    cluster.leader()
+    cluster.assert_equal()
+    assert cluster.worker("n3").call("items") == {"after": 0}
+    cluster.assert_quiet_logs()

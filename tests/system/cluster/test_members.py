@@ -1,0 +1,91 @@
+"""An operator changes the members with `raftctl`, and a member serves behind a firewall."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from raftdjango.entries import HandOver
+from tests.support.harness import STEADY, Cluster, free_ports
+from tests.support.node.nodes import command, member
+from tests.support.waiting import TIMEOUT_S, wait_until
+from tests.system.cluster.writers import Writers
+
+
+def await_three_voters(cluster: Cluster, *, without: str = "") -> None:
+    """Wait until every node has three voters, none of which has the member id `without`."""
+
+    def voters(name: str) -> set[str]:
+        return {row["member"] for row in cluster.status(name).get("members", ()) if row["voter"]}
+
+    wait_until(lambda: all(len(voters(n) - {without}) == 3 for n in cluster.names), "three voters")
+
+
+@pytest.mark.smoke
+def test_from_one_machine_to_three_and_back_while_no_write_fails(tmp_path: Path) -> None:
+    with Cluster(tmp_path, COMMIT_TIMEOUT_S=120, **STEADY) as cluster:
+        cluster.nodes_setting["n1"] = {"n1": cluster.urls["n1"]}
+        cluster.start("n1")
+        cluster.await_level("n1")
+        cluster.worker("n1").call("migrate")
+        cluster.start("n2", options=["--join"])
+        assert "n3 may join" in cluster.raftctl("n1", "add", "n3", cluster.urls["n3"])
+        cluster.start("n3")
+        await_three_voters(cluster)
+        assert cluster.settle() == "n1"
+        assert "n3 leads now" in cluster.raftctl("n2", "transfer", "n3")
+
+        writers = Writers(cluster, tmp_path, ["n1"])
+        writers.progress()
+        cluster.kill("n2")
+        cluster.lose_disk("n2")
+        # The new machine has another address, so only the operator knows that it is the successor.
+        cluster.nodes_setting["n2"] = cluster.urls | {"n2": f"http://127.0.0.1:{free_ports(1)[0]}"}
+        cluster.start("n2")
+        wait_until(lambda: "raftctl replace n2" in cluster.log_of("n2"), "n2 to say what to do")
+        wait_until(lambda: member(cluster.await_status("n1"), "n2")["state"] == "down", "its loss")
+        refused = cluster.manage("n1", "raftctl", "remove", "n1", "--timeout=60")
+        assert refused.returncode == 1
+        assert "no majority" in refused.stderr
+        former = member(cluster.await_status("n1"), "n2")["member"]
+        cluster.raftctl("n3", "replace", "n2")
+        await_three_voters(cluster, without=former)
+        writers.progress()
+        acknowledged, failed = writers.finish()
+        assert failed == []
+
+        # A member that is behind does not count for the majority that has to remain.
+        cluster.settle()
+        cluster.assert_equal()
+        for name in ("n2", "n3"):
+            assert "no member any more" in cluster.raftctl("n1", "remove", name)
+            assert cluster.nodes[name].wait(TIMEOUT_S) == 1
+            assert "was removed from the cluster" in cluster.log_of(name)
+        worker = cluster.worker("n1")
+        worker.call("create_item", "alone")
+        assert {*acknowledged, "alone"} == set(worker.call("items"))
+        cluster.assert_quiet_logs()
+
+
+def test_a_machine_that_can_call_and_not_be_called(bare_cluster: Cluster) -> None:
+    """Whether it leads or follows, all can write."""
+    cluster = bare_cluster
+    cluster.move_behind_proxy("n1")  # No proxy runs, so nothing answers at its address.
+    cluster.start_and_migrate()
+    workers = {name: cluster.worker(name) for name in cluster.names}
+
+    def leads(name: str) -> bool:
+        if cluster.settle() == name:
+            return True
+        # The leader withdraws its offer after an election timeout, so it may have to be repeated.
+        with closing(cluster.client("n3")) as client:
+            client.propose(*command(HandOver(name), client=client), timeout_s=TIMEOUT_S)
+        return False
+
+    for leader in ("n1", "n2"):
+        wait_until(lambda name=leader: leads(name), f"{leader} to lead")
+        for name, worker in workers.items():
+            worker.call("create_item", f"through {name} under {leader}")
+    cluster.assert_equal()

@@ -1,0 +1,385 @@
+"""A project without `NODES` needs no second terminal: its raftnode comes and goes by itself."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import os
+import shutil
+import signal
+import sqlite3
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+import requests
+from django.test import override_settings
+
+from raftdjango.client import starter
+from raftdjango.client.local_database import not_adopted
+from raftdjango.client.on_demand_files import RUNNING, claim, is_locked, on_demand_port, read_report
+from raftdjango.conf import Settings
+from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.node.errors import StartRefused
+from raftdjango.node.raft.opening import open_group
+from raftdjango.node.sole_member import check_logs
+from tests.support.harness import Cluster
+from tests.support.harness.forked import ROOT
+from tests.support.harness.ports import free_ports
+from tests.support.waiting import TIMEOUT_S, wait_until
+
+SCRIPT = Path(__file__).with_name("lone_project.py")
+
+
+class User(subprocess.Popen[str]):
+    """A process of the project, in a terminal of its own."""
+
+    def begin(self, expression: str) -> None:
+        self.stdin.write(f"{expression}\n")
+        self.stdin.flush()
+
+    def result(self) -> Any:
+        line = self.stdout.readline()
+        assert line, self.stderr.read()
+        return json.loads(line)
+
+    def call(self, expression: str) -> Any:
+        self.begin(expression)
+        return self.result()
+
+
+class Project:
+    """A folder with a database, and the processes that were started for it."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder, self.data_dir = folder, folder / "raft"
+        self.database = folder / "db.sqlite3"
+        self.files = {"default": "db.sqlite3"}
+        self._users: list[User] = []
+
+    def user(self, *command: str, **raftdjango: Any) -> User:
+        user = User(
+            [sys.executable, "-P", SCRIPT, self.folder, *command],
+            env={
+                **os.environ,
+                "PYTHONPATH": str(ROOT),
+                "LONE_FILES": json.dumps(self.files),
+                "LONE_SETTINGS": json.dumps({"COMMIT_TIMEOUT_S": 60, **raftdjango}),
+            },
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+            start_new_session=True,
+        )
+        self._users.append(user)
+        return user
+
+    def is_running(self) -> bool:
+        return is_locked(self.data_dir / RUNNING)
+
+    def pid(self) -> int:
+        return int((self.data_dir / "lock").read_text())
+
+    def log(self) -> str:
+        return (self.data_dir / "raftnode.log").read_text()
+
+    def rows(self, file: Path | None = None) -> int:
+        with closing(sqlite3.connect(file or self.database, timeout=TIMEOUT_S)) as connection:
+            return connection.execute("SELECT count(*) FROM note").fetchone()[0]
+
+    def make_ordinary(self, page_size: int = 4096) -> None:
+        """Give the project the database of stock Django, with one row and two used keys."""
+        with closing(sqlite3.connect(self.database)) as connection:
+            connection.executescript(
+                f"PRAGMA page_size = {page_size};"
+                "CREATE TABLE note (id integer PRIMARY KEY AUTOINCREMENT, text text);"
+                "INSERT INTO note (text) VALUES ('old'), ('deleted');"
+                "DELETE FROM note WHERE id = 2"
+            )
+
+    def close(self) -> None:
+        for user in self._users:
+            with suppress(BrokenPipeError), user:
+                user.kill()
+        if self.data_dir.exists() and (claimed := claim(self.data_dir)):
+            claimed.release()
+        assert not self.is_running()
+
+
+@pytest.fixture
+def new_project() -> Iterator[Callable[..., Project]]:
+    projects: list[Project] = []
+    # The paths of pytest's own folders may be too long for the node's socket.
+    with tempfile.TemporaryDirectory(prefix="lone") as parent:
+
+        def make(folder: Path | None = None) -> Project:
+            projects.append(Project(folder or Path(tempfile.mkdtemp(dir=parent))))
+            return projects[-1]
+
+        yield make
+        for project in projects:
+            project.close()
+
+
+@pytest.fixture
+def project(new_project: Callable[..., Project]) -> Project:
+    return new_project()
+
+
+def test_a_node_comes_with_the_first_user_and_goes_after_the_last(
+    project: Project, new_project: Callable[..., Project]
+) -> None:
+    users, neighbour = [project.user() for _ in range(3)], new_project()
+    migrate = neighbour.user("migrate")
+    assert users[0].call("manage('check')").startswith("System check identified no issues")
+    assert users[1].call("sql('SELECT 1')") == [[1]]
+    assert "one starts when a write needs it" in users[2].call("manage('raftctl', 'status')")
+    assert not project.data_dir.exists()
+
+    for user in users:
+        user.begin("create_table() or write()")
+    assert [user.result() for user in users] == [None] * 3
+    assert project.rows() == 3
+    assert on_demand_port(project.data_dir) not in {0, 7001}
+    status_url = f"http://127.0.0.1:{on_demand_port(project.data_dir)}/raft/v1/default/status"
+    assert requests.get(status_url, timeout=TIMEOUT_S).status_code == 401, "for other local users"
+    assert "n1: as the others" in users[0].call("manage('raftctl', 'verify')")
+
+    # Ctrl-C in two terminals. Their pipes close although the node runs.
+    for user in users[:2]:
+        os.killpg(user.pid, signal.SIGINT)
+        user.communicate(timeout=TIMEOUT_S)
+    # The last user keeps only a pooled connection, which holds the node for longer than it lingers.
+    users[2].call("connection.close()")
+    output, errors = migrate.communicate(timeout=TIMEOUT_S)
+    assert "Applying auth.0001_initial... OK" in output, errors
+    wait_until(lambda: not neighbour.is_running(), "the end of the neighbour's node")
+    assert users[2].call("write() or count()") == 4
+    users[2].kill()
+    wait_until(lambda: not project.is_running(), "the end of the node")
+    assert project.log().count("started on demand") == 1
+    assert project.log().endswith("raftnode n1 has stopped\n")
+
+
+def test_no_write_fails_while_nodes_end_and_take_over(project: Project) -> None:
+    writer = project.user()
+    writer.call("create_table()")
+    writer.begin("write_until('stop')")
+
+    def wait_for_writes() -> None:
+        rows = project.rows()
+        wait_until(lambda: project.rows() > rows + 4, "more rows")
+
+    for starts, number in enumerate((signal.SIGTERM, signal.SIGKILL), 1):
+        wait_for_writes()
+        os.kill(project.pid(), number)
+        wait_until(lambda n=starts: project.log().count("on demand") > n, "the next node")
+    wait_for_writes()
+    raftnode = project.user("raftnode", "-v0", LISTEN=f"127.0.0.1:{free_ports(1)[0]}")
+    assert "raftnode n1 ready\n" in raftnode.stdout
+    assert project.pid() == raftnode.pid
+    assert not project.is_running()
+    wait_for_writes()
+    raftnode.terminate()
+    assert raftnode.wait() == 0
+    wait_for_writes()
+    (project.folder / "stop").touch()
+    assert writer.result() == project.rows()
+    assert "Traceback" not in project.log()
+
+
+def test_the_node_follows_what_a_developer_does_to_the_project(project: Project) -> None:
+    first = project.user()
+    project.files["other"] = "other.sqlite3"
+    second = project.user()
+    assert first.call("create_table() or write()") is None
+    assert second.call("sql('CREATE TABLE t (id integer PRIMARY KEY)', 'other')") == []
+    assert first.call("write() or count()") == 2
+
+    # A power cut takes the latest writes from the database, but not from the log.
+    with closing(sqlite3.connect(project.database)) as connection:
+        connection.execute("VACUUM INTO ?", [str(project.folder / "older")])
+    assert first.call("write() or connections.close_all()") is None
+    second.call("connections.close_all()")
+    os.kill(project.pid(), signal.SIGKILL)
+    wait_until(lambda: not project.is_running(), "the end of the node")
+    for file in project.folder.glob("db.sqlite3*"):
+        file.unlink()
+    (project.folder / "older").rename(project.database)
+    assert second.call("count()") == 3
+
+    # Starting afresh while the node still runs.
+    second.call("write() or connections.close_all()")
+    with (project.data_dir / RUNNING).open() as old:
+        shutil.rmtree(project.data_dir)
+        for file in project.folder.glob("*.sqlite3*"):
+            file.unlink()
+        wait_until(lambda: not is_locked(Path(f"/dev/fd/{old.fileno()}")), "the old node's end")
+    assert not project.data_dir.exists()
+
+
+def test_a_developer_who_deletes_the_file_is_told_why_its_rows_are_back(project: Project) -> None:
+    def delete_the_file() -> None:
+        claim(project.data_dir).release()
+        for file in project.folder.glob("db.sqlite3*"):
+            file.unlink()
+
+    user = project.user()
+    assert user.call("create_table() or write() or connections.close_all()") is None
+    delete_the_file()
+    assert user.call("count()") == 1
+    user.call("connections.close_all()")
+    delete_the_file()
+    shutil.rmtree(project.data_dir)
+    assert user.call("create_table() or count()") == 0
+    assert user.communicate()[1].count("To begin with nothing, delete that folder") == 1
+
+
+def test_a_backup_after_a_power_cut_has_all_writes(project: Project) -> None:
+    user, older, backup = project.user(), project.folder / "older", project.folder / "backup"
+    user.call("create_table()")
+    with closing(sqlite3.connect(project.database)) as connection:
+        connection.execute("VACUUM INTO ?", [str(older)])
+    assert user.call("write() or connections.close_all()") is None
+    os.kill(project.pid(), signal.SIGKILL)
+    wait_until(lambda: not project.is_running(), "the end of the node")
+    for file in project.folder.glob("db.sqlite3*"):
+        file.unlink()
+    older.rename(project.database)
+    assert "checked" in user.call(f"manage('raftctl', 'backup', '{backup}')")
+    assert project.rows(backup) == 1
+
+
+def test_a_member_of_a_larger_cluster_is_not_started(new_project: Callable[..., Project]) -> None:
+    folder = new_project().folder
+    with Cluster(folder, size=2) as cluster:
+        cluster.start()
+        cluster.await_ready("n1")
+    member = new_project(folder / "n1")
+    user, create = member.user(), "sql('CREATE TABLE t (id integer PRIMARY KEY)')"
+    log = {path: path.read_bytes() for path in member.data_dir.glob("default/log/*.wal")}
+    assert f"{member.database} belongs to a cluster with n2, but" in user.call(create)
+    user.call("connection.close()")
+    for file in member.folder.glob("db.sqlite3*"):
+        file.unlink()
+    assert f"{member.data_dir / 'default'} belongs to a cluster with n2, but" in user.call(create)
+    assert read_report(member.data_dir).phase == "failed"
+
+    user.call("connection.close()")
+    member.make_ordinary()
+    assert "belongs to a cluster with n2" in user.call("manage('raftctl', 'adopt')")
+    assert log == {path: path.read_bytes() for path in log} != {}
+
+    # A node that has only met the others may have voted.
+    shutil.rmtree(member.data_dir / "default" / "log")
+    with pytest.raises(StartRefused, match="belongs to a cluster with n2"):
+        check_logs(Settings(data_dir=member.data_dir), ["default"])
+
+
+def test_with_nodes_nothing_starts() -> None:
+    assert starter.starter_for("default") is not None
+    with override_settings(RAFTDJANGO={"NODES": {"n1": "http://127.0.0.1:7001"}}):
+        assert starter.starter_for("default") is None
+
+
+def test_a_start_that_fails_says_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(starter, "replicated_aliases", list)
+    start = starter.Starter(Settings(data_dir=tmp_path), "default").start
+    monkeypatch.setattr(sys, "executable", "/usr/bin/uwsgi")  # Its environment has a Python.
+    monkeypatch.setattr(starter, "PROGRAM", "import missing")
+    with pytest.raises(ClusterUnavailable, match="ends with: ModuleNotFoundError: No module"):
+        start()
+    monkeypatch.setattr(sys, "prefix", str(tmp_path))
+    with pytest.raises(ClusterUnavailable, match=r"no python3\.\d+ to run it with"):
+        start()
+    assert not is_locked(tmp_path / RUNNING)
+
+
+def test_a_database_is_adopted_in_place(project: Project) -> None:
+    project.make_ordinary(page_size=1024)
+    user, earlier = project.user(), project.folder / "db.sqlite3.before"
+    earlier.write_text("a file of the user's")
+    user.call("leave_in_wal()")
+    for use in ("write()", "create_table()", "manage('migrate')"):
+        assert "make it the cluster's: manage.py raftctl adopt." in user.call(use)
+    assert not project.data_dir.exists()
+
+    with closing(sqlite3.connect(project.database, isolation_level=None)) as other:
+        other.execute("CREATE TABLE keyless (a)")
+        assert "holds what cannot be replicated" in user.call("manage('raftctl', 'adopt')")
+        other.execute("DROP TABLE keyless")
+        assert "another program uses" in user.call("manage('raftctl', 'adopt')")
+    user.call("leave_in_wal()")
+    assert f"kept as {earlier}-2." in user.call(f"manage('raftctl', 'adopt', '{project.database}')")
+    assert "nothing to adopt" in user.call("manage('raftctl', 'adopt')")
+    assert user.call("write() or sql('SELECT * FROM note')") == [
+        [1, "old"],
+        [3, "late"],
+        [4, "late"],
+        [5, "new"],
+    ]
+    assert project.rows(project.folder / "db.sqlite3.before-2") == 3
+    assert earlier.read_text() == "a file of the user's"
+
+
+def test_adopting_notices_a_site_that_still_runs(project: Project) -> None:
+    project.make_ordinary()
+    with closing(sqlite3.connect(project.database)) as connection:
+        connection.execute("PRAGMA journal_mode = WAL")
+    assert "another program uses" in project.user().call("adopt_beside_requests()")
+    assert project.rows() == 2
+
+
+def test_a_database_and_its_log_stay_together(project: Project) -> None:
+    user = project.user()
+    assert user.call("create_table() or write() or connections.close_all()") is None
+    claim(project.data_dir).release()
+
+    # Writes to a scratch copy would reach the real database through the log.
+    project.files["default"] = "scratch.sqlite3"
+    shutil.copy(project.database, project.folder / "scratch.sqlite3")
+    assert f"has the log of {project.database.resolve()}" in project.user().call("write()")
+
+    shutil.rmtree(project.data_dir)
+    assert "raftctl recover" in user.call("write()")
+    user.call("manage('raftctl', 'recover', '--yes')")
+    assert user.call("write() or count()") == 2
+
+
+def test_adopting_survives_a_kill_at_every_step(project: Project) -> None:
+    user, kept = project.user(), project.folder / "db.sqlite3.before"
+    settings = Settings(nodes={"n1": "http://127.0.0.1:7001"}, data_dir=project.data_dir)
+    for point in itertools.count(1):
+        shutil.rmtree(project.folder)
+        project.folder.mkdir()
+        project.make_ordinary()
+        original = project.database.read_bytes()
+        if not (code := user.call(f"adopt_and_die({point})")):
+            break
+        assert code == -signal.SIGKILL
+        assert project.rows() == 1
+        assert original in [file.read_bytes() for file in (project.database, kept) if file.exists()]
+        assert user.call("adopt_and_die(0)") == 0
+        assert list(project.folder.glob("*.before*")) == [kept]
+        assert kept.read_bytes() == original
+        open_group(settings, "default", project.database).close()
+        assert project.rows() == 1
+    assert point > 7
+
+
+def test_a_file_that_was_left_half_replaced_names_the_command(
+    project: Project, tmp_path: Path
+) -> None:
+    project.make_ordinary()
+    with closing(sqlite3.connect(project.database, isolation_level=None)) as connection:
+        connection.executescript(
+            "PRAGMA cache_size = 1; BEGIN; INSERT INTO note (text) VALUES (zeroblob(1000000))"
+        )
+        shutil.copytree(project.folder, tmp_path, dirs_exist_ok=True)
+    assert "manage.py raftctl adopt" in not_adopted(tmp_path / "db.sqlite3")

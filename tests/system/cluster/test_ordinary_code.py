@@ -1,0 +1,134 @@
+"""Ordinary Django code waits for other writers instead of failing.
+
+Several processes run code without any retry at the same moment, on one machine and on several,
+while a process on another machine creates ten rows a second. No conflict may reach the code, and
+none of its writes may be lost.
+"""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from tests.support.harness import STEADY
+from tests.system.cluster.sites import NEVER_S, ROUNDS, THREE, Site
+
+SETTINGS = STEADY
+pytestmark = pytest.mark.usefixtures("traffic")
+
+
+# -- many rows ------------------------------------------------------------------------------------
+
+
+def test_clearsessions_removes_many_in_one_go(site: Site, case: str) -> None:
+    worker = site.worker(0)
+    for start in range(0, 40_000, 4_000):
+        worker.call("add_sessions", case, start, start + 4_000)
+    site.see_traffic(case)
+    worker.call("command", "clearsessions")
+    assert worker.call("count_sessions") == 0
+
+
+# `loaddata` never yields. A writer with the default timeout would assert that it ends in 35 s.
+@pytest.mark.parametrize("traffic", [{"timeout": NEVER_S}], indirect=True, ids=["patient"])
+@pytest.mark.parametrize(("rows", "tags_each"), [(100, 30), (1_500, 1)])
+def test_loaddata_loads_a_fixture(site: Site, case: str, rows: int, tags_each: int) -> None:
+    worker = site.worker(0)
+    tags = worker.call("make_tags", case, tags_each)
+    fixture = site.folder / f"{case}.json"
+    fixture.write_text(
+        json.dumps(
+            [
+                {"model": "project.account", "fields": {"name": f"{case}-{n}", "tags": tags}}
+                for n in range(rows)
+            ]
+        )
+    )
+    site.see_traffic(case)
+    worker.call("command", "loaddata", str(fixture))
+    assert [len(tags) for tags in worker.call("tags_of", case)] == [tags_each] * rows
+
+
+def test_a_bare_bulk_create_and_delete_of_many_get_through(site: Site, case: str) -> None:
+    worker = site.worker(0)
+    site.see_traffic(case)
+    worker.call("create_many", case, 20_000)
+    assert len(worker.call("items", f"{case}-")) == 20_000
+    assert worker.call("delete_items", case) == 20_000
+    assert worker.call("items", f"{case}-") == {}
+
+
+def test_a_bare_delete_takes_along_all_that_hangs_on_many(site: Site, case: str) -> None:
+    worker = site.worker(0)
+    for part in range(4):
+        worker.call("prepare_accounts", f"{case}-{part}", 2_500, ["first", "second"])
+    site.see_traffic(case)
+    deleted = worker.call("delete_accounts", case)
+    assert deleted == {"project.Account": 10_000, "project.Account_tags": 20_000}
+
+
+def test_an_import_that_a_library_makes_one_block_gets_through(site: Site, case: str) -> None:
+    worker = site.worker(0)
+    site.see_traffic(case)
+    worker.call("import_rows", case, 100)
+    assert worker.call("items", f"{case}-") == {f"{case}-{n}": n for n in range(100)}
+
+
+def test_a_block_that_catches_every_error_is_saved_although_it_loses_the_lock(
+    site: Site, case: str
+) -> None:
+    rounds, rows, worker = 8, 20, site.worker(0)
+    worker.call("create_many", case, rows)
+    for n in range(rounds):
+        assert worker.call("update_regardless", case, n) == []
+    assert worker.call("items", f"{case}-") == {f"{case}-{n}": rounds for n in range(rows)}
+    assert len(worker.call("items", f"{case} round")) == rounds
+
+
+# -- requests -------------------------------------------------------------------------------------
+
+
+def test_a_slow_request_is_answered_and_its_view_runs_once(site: Site, case: str) -> None:
+    requests = 4
+    site.see_traffic(case)
+    assert site.at_once((0,), "post_order", case, requests) == [[200] * requests]
+    worker = site.worker(0)
+    assert worker.call("count_runs", case) == requests
+    assert len(worker.call("items", f"{case}-")) == requests
+
+
+@pytest.mark.parametrize("request_", ["get_count", "post_count", "get_count_by_hand"])
+def test_a_page_that_counts_its_calls_counts_each(site: Site, case: str, request_: str) -> None:
+    rounds, processes = ROUNDS, 6
+    site.worker(0).call("create_account", case)
+    answers = site.at_once((0,) * processes, request_, case, rounds)
+    assert answers == [[200] * rounds] * processes
+    assert site.worker(0).call("balance", case) == -rounds * processes
+
+
+def test_requests_are_served_while_the_schema_changes(site: Site, case: str) -> None:
+    stop = site.folder / f"{case} served"
+    site.worker(0).call("create_account", case)
+    servers = [site.worker(machine, number=1) for machine in range(3)]
+    for number, server in enumerate(servers):
+        server.call("catch_up")
+        server.begin("serve_until", str(stop), case, f"{case}-{number}")
+    try:
+        site.new_worker(site.name(0)).call("change_schema", 2)
+    finally:
+        stop.touch()
+        served = [server.result() for server in servers]
+    assert all(served)
+    assert site.look("balance", case) == -sum(served)
+    assert len(site.look("items", f"{case}-")) == sum(served)
+
+
+# -- the same row ---------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("action", ["take_one", "take_one_by_statement"])
+def test_blocks_that_change_one_row_wait_for_each_other(site: Site, case: str, action: str) -> None:
+    site.worker(0).call("create_account", case)
+    site.at_once(THREE, action, case)
+    assert site.look("balance", case) == -ROUNDS * len(THREE)

@@ -1,0 +1,51 @@
+"""Without a majority a site is read-only: pages answer, and writes are refused without waiting."""
+
+from __future__ import annotations
+
+import pytest
+import requests
+
+from tests.support.harness import Cluster, WorkerError
+from tests.support.waiting import wait_until
+
+NOT_SAVED = [503, "Nothing was saved. Please try again in a moment.", "5"]
+
+
+def health(cluster, name, check):
+    return requests.get(f"{cluster.urls[name]}/raft/v1/health/{check}", timeout=60).status_code
+
+
+def test_the_last_machine_serves_reads(tmp_path):
+    settings = "tests.system.cluster.settings.cached"
+    with Cluster(tmp_path, django_settings=settings, COMMIT_TIMEOUT_S=1) as cluster:
+        cluster.start("n1")
+        cluster.await_status("n1")
+        assert health(cluster, "n1", "reads") == 503, "it has no data yet"
+        cluster.start("n2", "n3")
+        cluster.leader()
+        # Only the raftnodes have the short timeout. A worker that waited would hang this test.
+        cluster.settings["COMMIT_TIMEOUT_S"] = 3600
+        for command in (["migrate", "--run-syncdb", "--skip-checks"], ["createcachetable"]):
+            assert cluster.manage("n1", *command).returncode == 0
+        worker = cluster.worker("n1")
+        worker.call("create_item", "one")
+        assert worker.call("get", "/cached")[:2] == worker.call("get", "/cached-outside")[:2]
+        assert worker.call("expire_cache") > 2, "so that the cache also wants to cull"
+
+        cluster.kill("n2", "n3")
+        wait_until(lambda: cluster.status("n1").get("read_only"), "n1 to know of the outage")
+        assert (health(cluster, "n1", "ready"), health(cluster, "n1", "reads")) == (503, 200)
+        for url in ("/cached", "/cached-outside", "/cached?new"):
+            assert worker.call("get", url) == [200, "1", None]
+        assert worker.call("read_in_a_transaction") == 1
+        for url in ("/write?name=no", "/write-outside?name=no"):
+            assert worker.call("get", url) == NOT_SAVED
+        for script in ("delete_from_cache", "read_fresh"):
+            with pytest.raises(WorkerError, match=r"ClusterUnavailable.*no majority"):
+                worker.call(script)
+
+        cluster.start("n2")
+        cluster.await_ready("n1")
+        assert worker.call("get", "/write?name=yes")[0] == 200
+        assert worker.call("get", "/cached")[:2] == [200, "2"]
+        cluster.assert_equal("n1", "n2")

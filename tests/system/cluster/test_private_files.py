@@ -1,0 +1,148 @@
+"""A database file is one node's, and every file with the site's rows is for its owner alone."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import stat
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+from tests.raftdjango.ops.databases import with_a_changed_index
+from tests.support.harness import Cluster, damage
+from tests.support.waiting import wait_until
+
+ROW = "a secret of the site"
+BEGINNINGS = (b"SQLite format 3", b"\x37\x7f\x06", b"\x1f\x8b")
+"""Of a database, of its `-wal`, and of what is compressed."""
+
+
+def files_in(folder: Path) -> list[Path]:
+    return [Path(place, name) for place, _, names in os.walk(folder) for name in names]
+
+
+def has_rows(path: Path) -> bool:
+    content = path.read_bytes()
+    return content.startswith(BEGINNINGS) or ROW.encode() in content or "archive" in path.parts
+
+
+@contextmanager
+def no_leaks_in(folder: Path) -> Iterator[None]:
+    """Walk over all files again and again, since most exist only while a command runs."""
+    leaks, is_over = set(), threading.Event()
+
+    def walk() -> None:
+        for path in files_in(folder):
+            with suppress(FileNotFoundError):
+                mode = path.lstat().st_mode
+                if stat.S_ISREG(mode) and mode & 0o077 and has_rows(path):
+                    leaks.add(f"{path.relative_to(folder)}")
+
+    def watch() -> None:
+        while not is_over.wait(0.01):
+            walk()
+
+    (thread := threading.Thread(target=watch)).start()
+    try:
+        yield
+    finally:
+        is_over.set()
+        thread.join()
+    walk()
+    assert not leaks, "\n".join(sorted(leaks))
+
+
+@pytest.fixture(autouse=True)
+def usual_umask() -> Iterator[None]:
+    before = os.umask(0o022)
+    yield
+    os.umask(before)
+
+
+def test_no_operation_lets_other_users_read_rows(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    archive, scratch, backup = tmp_path / "archive", tmp_path / "tmp", f"{tmp_path}/backup"
+    archive.mkdir()
+    scratch.mkdir()
+    monkeypatch.setenv("TMPDIR", str(scratch))
+    with (
+        no_leaks_in(tmp_path),
+        Cluster(tmp_path, COMMIT_TIMEOUT_S=60, ARCHIVE=str(archive)) as cluster,
+    ):
+        cluster.start_and_migrate()
+        cluster.add_replica("r1", "n1")
+        cluster.worker("n1").call("create_item", ROW)
+        wait_until(lambda: list(archive.glob("**/*.base")), "the first base copy")
+        cluster.await_ready("r1")
+        cluster.raftctl("r1", "backup", f"{tmp_path}/all", "--all")
+        cluster.raftctl("n1", "backup", backup)
+        cluster.raftctl("n2", "backup", f"{tmp_path}/latest", "--as-of", "latest")
+        cluster.raftctl("n2", "history")
+        cluster.worker("n1").call("delete_item", ROW)
+        cluster.raftctl("n1", "restore", backup, "--missing-rows", "project.Item", "--yes")
+        cluster.own_settings["n1"] = {"ARCHIVE": ""}  # So the command keeps a backup.
+        cluster.raftctl("n1", "restore", backup, "--yes")
+        cluster.assert_equal()
+
+        cluster.dismiss_workers()
+        cluster.stop("n3")
+        damage.overwrite_page(cluster.database("n3"), 1)
+        damage.flip_a_bit_in_the_header(cluster.data_dir("n3") / "default/log")
+        cluster.start("n3")
+        cluster.await_ready("n3")
+
+        cluster.kill()
+        cluster.raftctl("n2", "vacuum")
+        cluster.raftctl("n2", "recover", "--yes")
+    for kind in ("before-restore-*", "db.sqlite3.damaged-1", "log.damaged-1", "default.before-*"):
+        assert list(tmp_path.rglob(kind)), kind
+
+
+def test_a_project_without_nodes(tmp_path: Path) -> None:
+    """A worker makes the file of `n1`, and `n2` adopts one of stock Django once it is mended."""
+    with Cluster(tmp_path, size=2, NODES={}, COMMIT_TIMEOUT_S=60) as cluster:
+        with no_leaks_in(tmp_path / "n1"):
+            worker = cluster.worker("n1")
+            assert cluster.manage("n1", "migrate", "--run-syncdb").returncode == 0
+            worker.call("create_item", ROW)
+
+        cluster.database("n2").symlink_to(cluster.database("n1"))
+        refused = cluster.manage("n2", "raftctl", "verify", "--timeout=60")
+        assert refused.returncode, refused.stdout
+        assert "n1 is using this file" in refused.stderr
+        worker.call("create_item", "later")
+        cluster.dismiss_workers()
+
+        cluster.database("n2").unlink()
+        with_a_changed_index(cluster.database("n2"))
+        refused = cluster.manage("n2", "raftctl", "adopt")
+        assert "is damaged: row 1 missing from index by_name" in refused.stderr
+        _, *rebuild = shlex.split(refused.stderr.splitlines()[-1].replace("FILE", "db.sqlite3"))
+        subprocess.run([sys.executable, *rebuild], cwd=tmp_path / "n2", check=True)
+        with no_leaks_in(cluster.data_dir("n2")):
+            cluster.raftctl("n2", "adopt")
+        assert (tmp_path / "n2/db.sqlite3.before").stat().st_mode & 0o777 == 0o600
+        assert cluster.database("n2").stat().st_mode & 0o777 == 0o644
+        for name in cluster.names:  # The nodes that were started on demand end.
+            cluster.raftctl(name, "vacuum")
+
+
+def test_a_raftnode_on_the_file_of_another_is_refused(tmp_path: Path) -> None:
+    with Cluster(tmp_path, size=2) as cluster:
+        cluster.database("n2").symlink_to(cluster.database("n1"))
+        cluster.start("n1")
+        cluster.await_status("n1")
+        refused = cluster.manage("n2", "raftnode")
+        assert refused.returncode == 1
+        assert "n1 is using this file" in refused.stderr
+        assert f"process {cluster.nodes['n1'].pid}," in refused.stderr
+        cluster.database("n2").unlink()
+        cluster.start("n2")
+        cluster.leader()

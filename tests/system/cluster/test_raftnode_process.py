@@ -1,0 +1,399 @@
+"""`manage.py raftnode` as an operator meets it: real processes, one node."""
+
+from __future__ import annotations
+
+import datetime as dt
+import json
+import os
+import re
+import shutil
+import signal
+import socket
+import sqlite3
+import subprocess
+import tempfile
+import threading
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+import requests
+from django.db import OperationalError
+
+from raftdjango.client.socket import SocketClient
+from raftdjango.conf import Settings
+from raftdjango.entries import LEVEL, VerdictKind
+from tests.support.harness import ROOT, Process, free_ports
+from tests.support.harness.forked import run_module
+from tests.support.node.nodes import NODE_TIMEOUT_S, command, insert, make_table
+from tests.support.waiting import TIMEOUT_S, wait_until
+
+pytestmark = pytest.mark.cluster
+
+
+class Machine:
+    """A folder with one node's files, and its raftnode."""
+
+    def __init__(self) -> None:
+        self.folder = Path(tempfile.mkdtemp(prefix="rn"))
+        self.database = self.folder / "db.sqlite3"
+        self.data_dir = self.folder / "raft"
+        self.output = self.folder / "output.log"
+        self.process: Process | None = None
+        self.clients: list[SocketClient] = []
+        self.url = f"http://127.0.0.1:{free_ports(1)[0]}"
+
+    def environment(self, settings: dict[str, Any]) -> dict[str, str]:
+        return {
+            **os.environ,
+            "DJANGO_SETTINGS_MODULE": "tests.support.node.process_settings",
+            "NODE_TEST_FOLDER": str(self.folder),
+            "NODE_TEST_SETTINGS": json.dumps({"NODES": {"n1": self.url}, **settings}),
+        }
+
+    def launch(self, arguments: Sequence[str], settings: dict[str, Any], **streams: Any) -> Process:
+        return run_module(
+            ["django", "raftnode", *arguments],
+            ROOT,
+            env=self.environment(settings),
+            stdin=subprocess.DEVNULL,
+            **streams,
+        )
+
+    def start(self, **settings: Any) -> None:
+        """Start the raftnode and wait until it is ready."""
+        lives = self.log().count("n1 ready\n")
+        with self.output.open("ab") as output:
+            self.process = self.launch((), settings, stdout=output, stderr=output)
+        wait_until(lambda: self.log().count("n1 ready\n") > lives or self.died(), "ready")
+        assert not self.died(), self.log()
+
+    def died(self) -> bool:
+        return self.process is not None and self.process.poll() is not None
+
+    def log(self) -> str:
+        return self.output.read_text() if self.output.exists() else ""
+
+    def end(self, number: int) -> int:
+        """Send a signal and wait for the exit code."""
+        assert self.process is not None
+        self.process.send_signal(number)
+        return self.process.wait(TIMEOUT_S)
+
+    def run(self, *arguments: str, **settings: Any) -> subprocess.CompletedProcess[str]:
+        """Run a raftnode to its end."""
+        with tempfile.TemporaryFile("w+") as errors:
+            process = self.launch(arguments, settings, stdout=subprocess.DEVNULL, stderr=errors)
+            try:
+                code = process.wait(TIMEOUT_S)
+            finally:
+                process.kill()
+            errors.seek(0)
+            return subprocess.CompletedProcess(arguments, code, stderr=errors.read())
+
+    def refusal(self, *arguments: str, **settings: Any) -> str:
+        """Start a node that must not: the one line that it says."""
+        process = self.run(*arguments, **settings)
+        assert process.returncode == 1, process
+        assert "Traceback" not in process.stderr
+        line, *more = process.stderr.strip().splitlines()
+        assert not more, process.stderr
+        return line
+
+    def client(self) -> SocketClient:
+        settings = Settings(nodes={"n1": self.url}, data_dir=self.data_dir)
+        client = SocketClient("default", settings=settings, database=self.database)
+        self.clients.append(client)
+        return client
+
+    def keys(self) -> list[int]:
+        with closing(sqlite3.connect(self.database)) as connection:
+            return [key for (key,) in connection.execute("SELECT id FROM note ORDER BY id")]
+
+    def close(self) -> None:
+        for client in self.clients:
+            client.close()
+        if self.process is not None and self.process.poll() is None:
+            self.process.kill()
+            self.process.wait()
+        shutil.rmtree(self.folder)
+
+
+@pytest.fixture
+def machine() -> Iterator[Machine]:
+    machine = Machine()
+    try:
+        yield machine
+    finally:
+        machine.close()
+
+
+def write(client: SocketClient, version: int, key: int, text: str = "x") -> None:
+    proposal = command(insert(version, key, text), client=client, expires_in_ms=600_000)
+    outcome = client.propose(*proposal, timeout_s=TIMEOUT_S)
+    assert outcome.verdict.kind is VerdictKind.APPLIED
+
+
+@pytest.mark.smoke
+def test_nothing_acknowledged_is_lost_by_kill_9_and_writers_wait(machine):
+    machine.start()
+    client = machine.client()
+    version = make_table(client)
+    acknowledged: list[int] = []
+    enough = threading.Event()
+
+    def writer() -> None:
+        key = 1
+        while not enough.is_set():
+            write(client, version, key)
+            acknowledged.append(key)
+            key += 1
+
+    def await_writes(count: int) -> None:
+        goal = len(acknowledged) + count
+        wait_until(lambda: len(acknowledged) > goal or writing.done(), "writes")
+
+    with ThreadPoolExecutor(1) as thread:
+        writing = thread.submit(writer)
+        try:
+            for _ in range(2):
+                await_writes(20)
+                machine.end(signal.SIGKILL)
+                machine.start()
+            await_writes(1)
+        finally:
+            enough.set()
+        writing.result()
+    assert machine.keys() == acknowledged
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.smoke
+def test_a_polite_signal_stops_in_good_order(machine, number):
+    machine.start()
+    write(machine.client(), make_table(machine.client()), 1)
+    assert machine.end(number) == 0
+    assert "n1 has stopped" in machine.log()
+    assert "Traceback" not in machine.log()
+    assert not (machine.data_dir / "default" / "node.sock").exists()
+
+
+def test_lines_of_the_log_have_date_and_time_in_utc_whatever_the_time_zone(machine):
+    before = dt.datetime.now(dt.UTC)
+    machine.start()
+    machine.end(signal.SIGTERM)
+    lines = [line for line in machine.log().splitlines() if line != "raftnode n1 ready"]
+    stamps = [line.split(" ", 1)[0] for line in lines]
+    assert all(re.fullmatch(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z", s) for s in stamps), lines
+    times = list(map(dt.datetime.fromisoformat, stamps))
+    assert before - dt.timedelta(seconds=1) <= min(times) <= max(times) <= dt.datetime.now(dt.UTC)
+
+
+def test_started_again_it_is_the_same_cluster(machine):
+    machine.start()
+    before = machine.client().status(timeout_s=NODE_TIMEOUT_S)["cluster_id"]
+    machine.end(signal.SIGTERM)
+    machine.start()
+    assert machine.client().status(timeout_s=NODE_TIMEOUT_S)["cluster_id"] == before
+
+
+@pytest.mark.smoke
+def test_a_second_raftnode_on_the_same_directory_is_refused(machine):
+    machine.start()
+    assert machine.process is not None
+    line = machine.refusal()
+    assert f"Another raftnode (process {machine.process.pid}) runs on this data dir" in line
+    machine.client().refresh(timeout_s=NODE_TIMEOUT_S)
+
+
+def test_a_socket_left_by_a_dead_node_is_replaced(machine):
+    machine.start()
+    machine.end(signal.SIGKILL)
+    assert (machine.data_dir / "default" / "node.sock").exists()
+    machine.start()
+    machine.client().refresh(timeout_s=NODE_TIMEOUT_S)
+
+
+def test_a_lost_database_is_made_again_from_the_log(machine):
+    machine.start()
+    version = make_table(machine.client())
+    for key in (1, 2, 3):
+        write(machine.client(), version, key)
+    machine.end(signal.SIGTERM)
+    for path in machine.folder.glob("db.sqlite3*"):
+        path.unlink()
+    machine.start()
+    machine.client().refresh(timeout_s=NODE_TIMEOUT_S)
+    assert machine.keys() == [1, 2, 3]
+
+
+def test_a_lost_log_is_refused(machine):
+    machine.start()
+    machine.end(signal.SIGTERM)
+    shutil.rmtree(machine.data_dir)
+    assert "the log was lost" in machine.refusal()
+
+
+def test_a_log_without_identity_is_refused(machine):
+    machine.start()
+    machine.end(signal.SIGTERM)
+    (machine.data_dir / "default" / "identity.json").unlink()
+    assert "identity.json is missing" in machine.refusal()
+
+
+def test_a_data_directory_of_another_node_is_refused(machine):
+    machine.start()
+    machine.end(signal.SIGTERM)
+    line = machine.refusal(NODE_ID="n2", NODES={"n2": machine.url})
+    assert "belongs to node 'n1', and this is node 'n2'" in line
+
+
+def test_a_database_of_another_cluster_is_refused(machine):
+    machine.start()
+    machine.end(signal.SIGTERM)
+    other = Machine()
+    try:
+        other.start()
+        other.end(signal.SIGTERM)
+        for path in machine.folder.glob("db.sqlite3*"):
+            path.unlink()
+        shutil.copy(other.database, machine.database)
+        assert "belongs to cluster" in machine.refusal()
+    finally:
+        other.close()
+
+
+def test_a_database_with_foreign_tables_is_refused_and_unchanged(machine):
+    with closing(sqlite3.connect(machine.database)) as connection:
+        connection.execute("CREATE TABLE precious (id INTEGER PRIMARY KEY)")
+    before = machine.database.read_bytes()
+    assert "holds tables (precious)" in machine.refusal()
+    assert machine.database.read_bytes() == before
+    assert [path.name for path in machine.folder.iterdir()] == ["db.sqlite3"]
+
+
+def test_a_damaged_log_is_refused_naming_file_and_offset(machine):
+    machine.start()
+    version = make_table(machine.client())
+    for key in range(1, 20):
+        write(machine.client(), version, key)
+    machine.end(signal.SIGTERM)
+    segment = min(
+        path
+        for path in (machine.data_dir / "default" / "log").iterdir()
+        if path.stat().st_size > 4096
+    )
+    content = bytearray(segment.read_bytes())
+    for place in range(1000, 1008):  # Four bytes of each record only help to tell a torn one.
+        content[place] ^= 0xFF
+    segment.write_bytes(content)
+    line = machine.refusal()
+    assert "is damaged" in line
+    assert segment.name in line
+
+
+def test_a_port_in_use_is_one_line(machine):
+    with socket.socket() as taken:
+        taken.bind(("127.0.0.1", 0))
+        taken.listen()
+        port = taken.getsockname()[1]
+        line = machine.refusal(NODES={"n1": f"http://127.0.0.1:{port}"})
+    assert f"127.0.0.1:{port}: the port is in use" in line
+
+
+@pytest.mark.parametrize(
+    ("settings", "words"),
+    [
+        ({"NODE_ID": "n9"}, "n9"),
+        ({"UNKNOWN": 1}, "UNKNOWN"),
+        ({"HEARTBEAT_MS": 5000}, "HEARTBEAT_MS"),
+        ({"NODES": {"n1": "http://192.0.2.1:7001"}}, "SECRET"),
+        ({"DATA_DIR": "/tmp/" + "deep" * 40}, "DATA_DIR"),
+    ],
+)
+def test_a_mistake_in_the_settings_is_told_before_anything_is_written(machine, settings, words):
+    process = machine.run(**settings)
+    assert process.returncode == 1
+    assert words in process.stderr
+    assert "Traceback" not in process.stderr
+    assert list(machine.folder.iterdir()) == []
+
+
+def test_health_is_503_with_the_reason_while_the_node_cannot_apply(machine):
+    machine.start()
+    client = machine.client()
+    version = make_table(client)
+    url = machine.url + "/raft/v1/health/ready"
+    assert requests.get(url, timeout=NODE_TIMEOUT_S).status_code == 200
+
+    def refusal() -> dict[str, str]:
+        answer = requests.get(url, timeout=NODE_TIMEOUT_S)
+        return answer.json() if answer.status_code == 503 else {}
+
+    with (
+        ThreadPoolExecutor(1) as thread,
+        closing(sqlite3.connect(machine.database, TIMEOUT_S, isolation_level=None)) as intruder,
+    ):
+        intruder.execute("BEGIN IMMEDIATE")
+        writing = thread.submit(write, client, version, 1)
+        reason = "the database's write lock is held by"
+        wait_until(lambda: reason in refusal().get("detail", ""), "a node that is not ready")
+        assert refusal()["leader"] == "n1", "it leads, and yet is not ready"
+    writing.result()
+    wait_until(lambda: not refusal(), "readiness")
+
+
+def test_an_unknown_alias_is_told(machine):
+    assert "no replicated database; replicated are: default" in machine.refusal(
+        "--database", "other"
+    )
+
+
+def test_a_log_that_cannot_be_written_stops_the_node_with_a_message(machine):
+    """Here by a limit for the size of files, for which waiting is no help."""
+    machine.start()
+    client = machine.client()
+    version = make_table(client)
+    # One of the node's own first entries could else be in the log, and fail in the database.
+    wait_until(lambda: client.status(timeout_s=NODE_TIMEOUT_S)["level"] == LEVEL, "the level")
+    # The limit is below the size of the log, but leaves room for what the raftnode prints.
+    write(client, version, 0, "x" * 100_000)
+    assert machine.process is not None
+    subprocess.run(["prlimit", f"--pid={machine.process.pid}", "--fsize=65536"], check=True)
+    with pytest.raises(Exception, match=r"may or may not|raftnode"):
+        client.propose(*command(insert(version, 1, "x"), client=client), timeout_s=2.0)
+    assert machine.process.wait(TIMEOUT_S) == 1
+    assert "The log of group default could not be written" in machine.log()
+    machine.start()
+    write(machine.client(), version, 2)
+
+
+def test_a_signal_handler_that_uses_a_waiting_connection_does_not_hang(machine):
+    machine.start()
+    client = machine.client()
+    client.status(timeout_s=NODE_TIMEOUT_S)
+    read, errors = client._stream._read, []
+
+    def handler(*_):
+        with pytest.raises(OperationalError, match="signal handler") as caught:
+            client.status(timeout_s=NODE_TIMEOUT_S)
+        errors.append(caught.value)
+        client.close()
+
+    def interrupted(*arguments):
+        signal.raise_signal(signal.SIGUSR1)
+        return read(*arguments)
+
+    client._stream._read = interrupted
+    before = signal.signal(signal.SIGUSR1, handler)
+    try:
+        assert make_table(client)
+        read, client._stream._read = client._stream._read, interrupted
+        with pytest.raises(OperationalError, match="signal handler"):
+            client.refresh(timeout_s=NODE_TIMEOUT_S)
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+    assert len(errors) == 2

@@ -1,0 +1,98 @@
+"""A raftnode needs no temporary folder, and no number of workers takes its descriptors away."""
+
+from __future__ import annotations
+
+import resource
+import signal
+import socket
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import pytest
+
+from raftdjango.node.resources import OPEN_FILES_RESERVED
+from tests.support.harness import Cluster
+from tests.support.waiting import TIMEOUT_S, wait_until
+
+
+@pytest.mark.parametrize(("variable", "is_used"), [("TMPDIR", False), ("SQLITE_TMPDIR", True)])
+def test_temporary_files_are_in_the_data_folder(tmp_path, monkeypatch, variable, is_used):
+    elsewhere = tmp_path / "temporary"
+    elsewhere.mkdir()
+    monkeypatch.setenv(variable, str(elsewhere))
+    # A forked process would have read the environment before the variable was set.
+    with Cluster(tmp_path / "it's", size=1, forks=False, COMMIT_TIMEOUT_S=30) as cluster:
+        cluster.start_and_migrate()
+        worker = cluster.worker("n1")
+        worker.call("large_block", "notes", 300, 500)
+        folders = elsewhere, cluster.data_dir("n1")
+        before = [folder.stat().st_mtime_ns for folder in folders]
+        assert worker.call("set_notes", "y" * 500) == 300
+        # SQLite unlinks such a file at once, which leaves only the folder's time as a trace.
+        after = [folder.stat().st_mtime_ns for folder in folders]
+    assert [old != new for old, new in zip(before, after, strict=True)] == [is_used, not is_used]
+
+
+def connect(cluster: Cluster, count: int, stack: ExitStack) -> None:
+    (path,) = cluster.data_dir("n1").rglob("*.sock")
+    for _ in range(count):
+        each = stack.enter_context(socket.socket(socket.AF_UNIX))
+        each.connect(str(path))
+
+
+def start(cluster: Cluster, soft: int, hard: int) -> None:
+    limit = partial(resource.setrlimit, resource.RLIMIT_NOFILE, (soft, hard))
+    command = ["django", "raftnode"]
+    cluster.nodes["n1"] = cluster.spawn("n1", command, log="raftnode.log", preexec_fn=limit)
+    cluster.leader()
+
+
+def test_the_soft_limit_of_open_files_is_raised(tmp_path):
+    with Cluster(tmp_path, size=1, COMMIT_TIMEOUT_S=30) as cluster, ExitStack() as idle:
+        start(cluster, 200, 1000)
+        connect(cluster, 300, idle)
+        cluster.worker("n1").call("migrate")
+        cluster.assert_quiet_logs()
+
+
+def test_workers_beyond_the_hard_limit_are_refused_and_the_others_go_on(tmp_path):
+    with Cluster(tmp_path, size=1, COMMIT_TIMEOUT_S=30) as cluster:
+        start(cluster, 2 * OPEN_FILES_RESERVED, 2 * OPEN_FILES_RESERVED)
+        early = cluster.worker("n1")
+        early.call("migrate")
+        early.call("create_item", "before")
+        with ExitStack() as idle:
+            connect(cluster, 3 * OPEN_FILES_RESERVED, idle)
+            cluster.settings["COMMIT_TIMEOUT_S"] = 5
+            with pytest.raises(Exception, match="limit of open files; raise the hard limit"):
+                cluster.worker("n1").call("create_item", "refused", timeout_s=TIMEOUT_S)
+            # The log has to open a new segment for this.
+            early.call("large_block", "meanwhile", 20, 1024 * 1024)
+        cluster.settings["COMMIT_TIMEOUT_S"] = 30
+        wait_until(lambda: cluster.status("n1"), "the node")
+        cluster.worker("n1").call("create_item", "after")
+        assert early.call("items") == {"before": 0, "after": 0}
+
+
+def test_http_connections_never_take_the_last_descriptors(tmp_path):
+    limit = 2 * OPEN_FILES_RESERVED
+    with Cluster(tmp_path, size=1, COMMIT_TIMEOUT_S=30) as cluster:
+        # Linux doubles its table of descriptors when one is needed beyond it, and never shrinks it.
+        start(cluster, limit + 8, limit + 8)
+        early = cluster.worker("n1")
+        early.call("migrate")
+        early.call("create_item", "before")
+        url = urlsplit(cluster.urls["n1"])
+        with ExitStack() as idle:
+            cluster.signal(signal.SIGSTOP)
+            for _ in range(limit + 50):
+                idle.enter_context(socket.create_connection((url.hostname, url.port)))
+            cluster.signal(signal.SIGCONT)
+            # The log has to open a new segment for this.
+            early.call("large_block", "meanwhile", 20, 1024 * 1024)
+        status = Path(f"/proc/{cluster.nodes['n1'].pid}/status").read_text()
+        assert f"FDSize:\t{limit}\n" in status
+        wait_until(lambda: cluster.status("n1"), "the node")
+        cluster.assert_quiet_logs()

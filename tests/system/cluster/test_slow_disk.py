@@ -1,0 +1,34 @@
+"""Django's transactions on a real node whose log syncs slowly, while the others write."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from tests.support.harness import Cluster
+from tests.support.waiting import wait_until
+from tests.system.workloads.slow_syncs import slow_syncs
+
+
+def test_a_slow_node_gets_its_turn_and_leaves_service_when_it_needs_more(tmp_path: Path) -> None:
+    with Cluster(
+        tmp_path, django_settings="tests.system.cluster.slow.settings", COMMIT_TIMEOUT_S=30
+    ) as cluster:
+        cluster.start_and_migrate()
+        slow, stop = cluster.followers()[0], str(tmp_path / "stop")
+        others = [cluster.worker(name) for name in cluster.names if name != slow]
+        own, second = cluster.worker(slow), cluster.worker(slow)
+        with slow_syncs(tmp_path / slow, 0.5):
+            for worker in others:
+                worker.begin("count_until", stop, 0.1)
+            wait_until(lambda: others[0].has_answered or own.call("count_items") > 10, "traffic")
+            own.call("count")
+
+            for worker in (own, second):
+                worker.begin("count_until", stop, 0)
+            wait_until(
+                lambda: "it is slow" in cluster.await_status(slow)["not_ready_reason"], "slowness"
+            )
+            Path(stop).touch()
+        counted = 1 + sum(worker.result() for worker in [own, second, *others])
+        others[0].call("count")
+        assert sorted(others[0].call("items").values()) == list(range(counted + 1))

@@ -1,0 +1,100 @@
+"""A running cluster changes to TLS, and its status names what a node has wrong."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.harness import Cluster, encryption
+from tests.support.waiting import wait_until
+
+
+def change_to_tls(cluster: Cluster, *names: str) -> None:
+    for name in names:
+        cluster.own_settings[name] = encryption.tls_settings(cluster, name)
+
+
+def await_https(cluster: Cluster, *names: str) -> None:
+    """Wait until each node's table of members has `https` addresses for just these nodes."""
+
+    def encrypted(asked: str) -> set[str]:
+        members = cluster.status(asked).get("members", ())
+        return {each["id"] for each in members if each["address"].startswith("https:")}
+
+    wait_until(lambda: all(encrypted(n) == set(names) for n in cluster.names), "the new addresses")
+
+
+@pytest.mark.smoke
+def test_one_machine_at_a_time(bare_cluster: Cluster) -> None:
+    cluster = bare_cluster
+    cluster.start()
+    cluster.leader()
+    assert cluster.manage("n1", "migrate", "--run-syncdb").returncode == 0
+    encryption.make_certificates(cluster)
+    worker = cluster.worker("n1")
+    for number, name in enumerate(cluster.names, 1):
+        # The nodes whose turn has not come have no CA_FILE, so they cannot call this one.
+        change_to_tls(cluster, name)
+        cluster.restart_with(name, cluster.roots[name])
+        await_https(cluster, *cluster.names[:number])
+        worker.call("create_item", name)
+        cluster.assert_equal()
+    wait_until(
+        lambda: not any(cluster.await_status(n)["peer_faults"] for n in cluster.names), "no faults"
+    )
+    cluster.assert_quiet_logs()
+
+
+def test_all_machines_at_once_and_with_mistakes(bare_cluster: Cluster) -> None:
+    cluster = bare_cluster
+    cluster.start()
+    cluster.settle()
+    folder = encryption.make_certificates(cluster)
+    cluster.kill()
+    change_to_tls(cluster, *cluster.names)
+
+    def await_said(name: str, peer: str, text: str) -> None:
+        wait_until(lambda: text in cluster.await_status(name)["peer_faults"].get(peer, ""), text)
+
+    # A certificate is missing, and the others have no CA_FILE.
+    (folder / "n3.crt").rename(folder / "elsewhere")
+    for name in ("n1", "n2"):
+        del cluster.own_settings[name]["CA_FILE"]
+    cluster.start()
+    assert cluster.nodes["n3"].wait() == 1
+    assert "n3.crt, cannot be read: No such file" in cluster.log_of("n3")
+    await_said("n1", "n2", "CA_FILE")
+    lines = cluster.raftctl("n1", "status").splitlines()
+    assert lines[0].startswith(("Read-only:", "Down:"))
+    (line,) = [each for each in lines if "calls n2" in each]
+    assert line.startswith("n1 calls n2 at ")
+    assert "its certificate is refused (unable to get local issuer certificate)" in line
+
+    # One machine has another secret.
+    cluster.kill()
+    (folder / "elsewhere").rename(folder / "n3.crt")
+    change_to_tls(cluster, "n1", "n2")
+    cluster.own_settings["n3"]["SECRET"] = "what somebody has mistyped"
+    cluster.start()
+    pairs = ("n1", "n3"), ("n3", "n1")
+    for name, other in pairs:
+        await_said(name, other, "SECRET")
+    cluster.settle("n1", "n2")
+    for name, other in pairs:
+        assert f"calls {other} at " in (printed := cluster.raftctl(name, "status"))
+        assert "Set the same RAFTDJANGO['SECRET']" in printed
+        assert "most likely no majority" not in printed
+
+    cluster.kill("n3")
+    change_to_tls(cluster, "n3")
+    cluster.start("n3")
+    await_https(cluster, *cluster.names)
+    cluster.assert_equal()
+
+    # `recover` must not take members for gone because it cannot verify their certificates.
+    cluster.kill("n3")
+    for ca_file, said in ((folder / "ca.crt", "so it is not gone"), ("", "may not be gone")):
+        cluster.own_settings["n3"]["CA_FILE"] = str(ca_file)
+        refused = cluster.manage("n3", "raftctl", "recover", "--yes")
+        assert refused.returncode == 1
+        assert said in refused.stderr
+    cluster.assert_quiet_logs()

@@ -1,0 +1,239 @@
+"""A running cluster is upgraded from the release before, and older releases are refused."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from raftdjango.wire.old_releases import OLD_NODE, OLD_PEER, OLD_WORKER
+from tests.support.harness import ROOT, Cluster, Worker, WorkerError, releases
+from tests.support.harness.ports import free_ports
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.needs("git")
+
+
+@pytest.fixture(scope="module")
+def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The sources of 0.3, with today's scripts for the load."""
+    root = releases.unpack("0.3", tmp_path_factory.mktemp("previous"))
+    shutil.copy(Path(__file__).with_name("upgrading.py"), root / "tests/cluster")
+    return root
+
+
+class Load:
+    """One worker on each machine runs `upgrading.work_until`."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._reader = cluster.worker("n1")
+        self._running: dict[str, tuple[str, Worker]] = {}
+        self.keys: dict[str, list[int]] = {}
+
+    def start(self, machine: str, age: str) -> None:
+        name = f"{age} {machine}"
+        stop = str(self._cluster.folder / name)
+        self._running[machine] = name, self._cluster.worker(machine).begin("work_until", stop, name)
+
+    def stop(self, machine: str) -> None:
+        name, worker = self._running.pop(machine)
+        (self._cluster.folder / name).touch()
+        self.keys[name] = worker.result()
+
+    def upgrade(self, machine: str, *, worker_first: bool = False) -> None:
+        """Upgrade a machine's raftnode and its worker, and let all write in between."""
+        cluster = self._cluster
+        cluster.roots[machine] = ROOT
+        for is_worker in (worker_first, not worker_first):
+            if is_worker:
+                self.stop(machine)
+                self.start(machine, "new")
+            else:
+                cluster.restart_with(machine, ROOT)
+                cluster.await_ready(machine)
+            self.progress()
+
+    def progress(self) -> None:
+        """Wait until every worker has done some more rounds."""
+        workers = self._running.values()
+        goals = {name: len(self._reader.call("work_of", name)) + 3 for name, _ in workers}
+
+        def reached() -> bool:
+            for _, worker in workers:
+                assert not worker.has_answered, worker.result()
+            return all(len(self._reader.call("work_of", name)) >= n for name, n in goals.items())
+
+        wait_until(reached, "progress of all workers")
+
+
+def test_no_write_fails_during_an_upgrade(bare_cluster: Cluster, previous: Path) -> None:
+    cluster = bare_cluster
+    cluster.django_settings = "tests.system.cluster.settings.replicas"
+    cluster.files.append("ledger.sqlite3")
+    cluster.add_replica("r1", follow="n1", start=False)
+    cluster.add_replica("r2", follow="n2", start=False)
+    cluster.roots = dict.fromkeys(cluster.machines, previous)
+    cluster.start(*cluster.machines)
+    cluster.await_level("n1")
+    first = cluster.worker("n1")
+    for alias in cluster.databases:
+        first.call("command", "migrate", "--run-syncdb", "--skip-checks", "--database", alias)
+    first.call("create_item", "shared")
+    first.call("make_accounts", ["shared"], 0)
+    cluster.settle()
+    load = Load(cluster)
+    for name in cluster.machines:
+        load.start(name, "old")
+    load.progress()
+
+    # Replicas, raftnodes and workers of each release meet those of the other, in both directions.
+    load.upgrade("r1")
+    load.upgrade("n1")
+    for leader in ("n1", "n3"):
+        if cluster.leader() != leader:
+            cluster.raftctl("n1", "transfer", leader, "--database", "default")
+        load.progress()
+    load.upgrade("n2", worker_first=True)
+    load.upgrade("n3")
+    load.upgrade("r2", worker_first=True)
+    first.call("create_item", "by an old worker that was idle meanwhile")
+
+    for name in cluster.machines:
+        load.stop(name)
+    cluster.settle()
+    cluster.assert_equal(*cluster.machines)
+    reader, rounds = cluster.worker("n1"), sum(map(len, load.keys.values()))
+    for name, keys in load.keys.items():
+        assert reader.call("work_of", name) == sorted(keys)
+        assert reader.call("balances", name) == [len(keys)]
+        assert len(reader.call("items", name)) == len(keys)
+        assert reader.call("count_in_ledger", name) == len(keys)
+    assert reader.call("items", "shared") == {"shared": rounds}
+    assert reader.call("balances", "shared") == [rounds]
+    assert "0.1 or 0.2" not in "".join(map(cluster.log_of, cluster.machines))
+    cluster.assert_quiet_logs()
+
+
+def test_both_releases_give_and_take_files_of_many_chunks(
+    bare_cluster: Cluster, previous: Path
+) -> None:
+    cluster, file = bare_cluster, bare_cluster.folder / "file.sqlite3"
+    with closing(sqlite3.connect(file)) as connection:
+        connection.execute("CREATE TABLE large (id INTEGER PRIMARY KEY, data BLOB)")
+        connection.execute("INSERT INTO large VALUES (1, randomblob(7000000))")
+        connection.commit()
+    cluster.roots["n1"] = previous
+    cluster.start()
+    for name in cluster.names:
+        cluster.await_level(name)
+    for name in ("n1", "n2"):
+        assert "another member's copy" not in cluster.raftctl(name, "restore", str(file), "--yes")
+    cluster.settle()
+    for name, other in (("n1", "n[23]"), ("n2", "n1")):
+        cluster.raftctl("n3", "resync", name, "--yes")
+        assert re.search(f"Took a copy of the database from {other}", cluster.log_of(name))
+        cluster.settle()
+    cluster.assert_equal()
+    cluster.assert_quiet_logs()
+
+
+def go_through_0_3(cluster: Cluster, previous: Path) -> None:
+    for root in (previous, ROOT):
+        for name in cluster.names:
+            assert cluster.stop(name) == 0
+            cluster.roots[name] = root
+            cluster.start(name)
+            cluster.await_ready(name)
+            cluster.worker(name).call("create_item", f"advice {name} {root.name}")
+            cluster.dismiss_workers()
+
+
+def stop_all(cluster: Cluster, previous: Path) -> None:
+    for name in cluster.names:
+        assert cluster.stop(name) == 0
+    cluster.roots |= dict.fromkeys(cluster.names, ROOT)
+    cluster.start()
+
+
+def ask_to_join(cluster: Cluster, name: str, root: Path, answer: str) -> None:
+    """Start a further machine with `--join`, until its log has this answer."""
+    (cluster.folder / name).mkdir()
+    cluster.nodes_setting[name] = cluster.urls | {name: f"http://127.0.0.1:{free_ports(1)[0]}"}
+    cluster.roots[name] = root
+    cluster.start(name, options=["--join"])
+    wait_until(lambda: answer in cluster.log_of(name), f"{name} to be refused")
+    cluster.kill(name)
+
+
+def refusal_of(worker: Worker, *script: object) -> str:
+    with pytest.raises(WorkerError) as refused:
+        worker.call(*script)
+    assert refused.value.kind == "ClusterUnavailable"
+    return refused.value.message
+
+
+@pytest.mark.parametrize(("release", "advice"), [("0.1", stop_all), ("0.2", go_through_0_3)])
+def test_older_releases_are_refused_and_the_advice_works(
+    bare_cluster: Cluster, tmp_path_factory: pytest.TempPathFactory, previous: Path, release, advice
+) -> None:
+    cluster, old = bare_cluster, releases.unpack(release, tmp_path_factory.mktemp("old"))
+    cluster.roots = dict.fromkeys(cluster.names, old)
+    cluster.start()
+    at_n1, at_n2 = cluster.worker("n1"), cluster.worker("n2")
+    wait_until(lambda: "is ready" in cluster.log_of("n1"), "n1 to be ready")
+    at_n1.call("migrate")
+    at_n1.call("create_item", "kept 1")
+    cluster.assert_equal()
+
+    # The release is installed, and the raftnode is not restarted yet.
+    cluster.roots["n3"] = ROOT
+    assert OLD_NODE in refusal_of(cluster.worker("n3"), "create_item", "refused")
+    assert OLD_NODE in cluster.manage("n3", "raftctl", "status").stderr
+    ask_to_join(cluster, "n4", ROOT, OLD_PEER)
+
+    def upgrade(name: str) -> None:
+        assert cluster.stop(name) == 0
+        cluster.roots[name] = ROOT
+        cluster.start(name)
+        wait_until(
+            lambda: OLD_PEER in cluster.await_status(name)["peer_faults"].get("n1", ""),
+            f"{name} to refuse n1",
+        )
+        assert OLD_PEER in cluster.log_of(name)
+
+    # The old cluster goes on without the node that is upgraded too far.
+    upgrade("n3")
+    last_index = cluster.await_status("n3")["last_index"]
+    at_n1.call("create_item", "kept 2")
+    assert OLD_PEER in cluster.raftctl("n3", "status")
+    status = cluster.await_status("n3")
+    assert (status["leader"], status["last_index"]) == (None, last_index)
+
+    # A majority of upgraded nodes goes on without the old one, and serves no old worker.
+    upgrade("n2")
+    cluster.await_ready("n2")
+    assert OLD_WORKER in refusal_of(at_n2, "create_item", "refused")
+    assert OLD_WORKER in refusal_of(at_n2, "four_tables", "refused")
+    assert OLD_WORKER in cluster.log_of("n2")
+    assert OLD_WORKER in cluster.raftctl("n2", "status")
+    cluster.worker("n2").call("create_item", "kept 3")
+
+    cluster.dismiss_workers()
+    advice(cluster, previous)
+    for name in cluster.names:
+        cluster.await_level(name)
+    cluster.settle()
+    if release == "0.2":  # No machine could join a cluster of 0.1.
+        ask_to_join(cluster, "n5", old, "install the release that the members have")
+    worker = cluster.worker("n1")
+    worker.call("create_item", "kept 4")
+    assert sorted(worker.call("items", "kept")) == [f"kept {n}" for n in (1, 2, 3, 4)]
+    assert worker.call("items", "refused") == {}
+    assert [row["id"] for row in cluster.await_status("n1")["members"]] == cluster.names
+    cluster.assert_equal()
+    cluster.assert_quiet_logs()

@@ -1,0 +1,113 @@
+"""Django's workers go on after the loss of the write lock's holder, the leader or the majority.
+
+`tests/raftdjango/write_lock` has the nodes' side of these cases, with the holder on each kind of machine.
+"""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Iterator
+
+import pytest
+
+from tests.support.harness import Worker
+from tests.support.harness.cluster import STEADY
+from tests.support.waiting import wait_until
+from tests.system.cluster.sites import NEVER_S, Site
+
+MODES = ["", "IMMEDIATE", "DEFERRED"]
+SETTINGS = STEADY
+
+
+@pytest.fixture(autouse=True)
+def healed(site: Site) -> Iterator[None]:
+    """The next test gets three running nodes."""
+    yield
+    cluster = site.cluster
+    cluster.signal(signal.SIGCONT)
+    for name, node in list(cluster.nodes.items()):
+        if node.poll() is not None:
+            cluster.start(name)
+    cluster.settle(*cluster.names)
+
+
+def write_both_ways(worker: Worker, case: str) -> None:
+    worker.call("create_item", f"{case} single")
+    worker.call("given_in_blocks", f"{case} block", 1)
+
+
+def test_a_holder_that_is_killed_loses_the_lock(site: Site, case: str) -> None:
+    holder, other = site.new_worker(site.name(0), "IMMEDIATE", timeout=NEVER_S), site.worker(1)
+    holder.call("enter")
+    holder.call("create_item", f"{case} lost")
+    holder.signal(signal.SIGKILL)
+    write_both_ways(other, case)
+    assert other.call("items", case) == {f"{case} single": 0, f"{case} block-0": 0}
+
+
+def test_a_stopped_holder_loses_the_lock_and_commits_later(site: Site, case: str) -> None:
+    site.prepare("create_account", case)
+    holder, other = site.worker(0), site.worker(1)
+    holder.call("enter")
+    holder.call("set_balance", case, 7)
+    holder.signal(signal.SIGSTOP)
+    write_both_ways(other, case)
+    holder.signal(signal.SIGCONT)
+    holder.call("leave")
+    assert site.look("balance", case) == 7
+
+
+def test_a_holder_commits_under_the_next_leader(site: Site, case: str) -> None:
+    site.prepare("create_account", case)
+    holder, other = site.worker(0, mode="IMMEDIATE"), site.worker(1)
+    holder.call("enter")
+    holder.call("take_one_unasked", case, 0)
+    site.cluster.kill(site.name(2))
+    write_both_ways(other, case)
+    holder.call("leave")
+    assert holder.call("balance", case) == -1
+
+
+@pytest.mark.parametrize("lost", ["majority", "majority, silently", "raftnode"])
+def test_blocks_that_only_read_need_no_lock(site: Site, case: str, lost: str) -> None:
+    site.prepare("create_account", case)
+    name, *others = (site.name(machine) for machine in range(3))
+    readers = [site.worker(0, mode=mode, commit_timeout_s=NEVER_S) for mode in MODES]
+    for reader in readers:
+        assert reader.call("shown", "POST", case) == 0
+    if lost == "majority, silently":
+        site.cluster.signal(signal.SIGSTOP, *others)
+    else:
+        site.cluster.kill(*others if lost == "majority" else [name])
+    readers.append(site.new_worker(name, "IMMEDIATE", commit_timeout_s=NEVER_S))
+    for reader in readers:
+        reader.begin("shown", "POST", case)
+    assert [reader.result() for reader in readers] == [0] * len(readers)
+
+
+@pytest.mark.parametrize("how", ["transfer", "stop"])
+def test_a_planned_change_of_leader_fails_no_block(site: Site, case: str, how: str) -> None:
+    """Any two of these blocks conflict unless they take turns."""
+    cluster, stop = site.cluster, site.folder / f"{case} stops"
+    first, second, leader = (site.name(machine) for machine in range(3))
+    machines = (0, 0, 1, 2) if how == "transfer" else (0, 0, 1, 1)
+    writers = [site.worker(machine, n, "IMMEDIATE") for n, machine in enumerate(machines)]
+    reader = site.worker(0)
+
+    def progress() -> None:
+        goal = reader.call("count_items") + 20
+        wait_until(lambda: reader.call("count_items") > goal, "more invoices")
+
+    for writer in writers:
+        writer.begin("number_invoices_until", str(stop), case)
+    progress()
+    if how == "stop":
+        assert cluster.stop(leader) == 0
+    else:
+        for name in (first, second):
+            assert f"{name} leads now" in cluster.raftctl(first, "transfer", name)
+    progress()
+    stop.touch()
+    made = sum(writer.result() for writer in writers)
+    reader.call("catch_up")
+    assert sorted(reader.call("items", case).values()) == list(range(1, made + 1))

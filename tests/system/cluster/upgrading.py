@@ -1,0 +1,50 @@
+"""The load during an upgrade. Release 0.3 runs this file too, so it uses only what 0.3 has."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from django.db import transaction
+from django.db.models import F
+
+from raftdjango.consistency import linearizable
+from raftdjango.transaction import atomic_retry
+from tests.support.project.models import Account, Item, Note
+
+
+@atomic_retry(attempts=50)
+def _add_note(name: str) -> int:
+    """This has a shared row and an automatic key, so it may conflict if a raftnode takes the lock
+    with it. The manual says to retry such blocks.
+    """
+    account = Account.objects.select_for_update().get(name="shared")
+    account.balance += 1
+    account.save()
+    return Note.objects.create(account=account, text=name).pk
+
+
+def work_until(stop_file: str, name: str) -> list[int]:
+    """Write in all ways until a file appears, and return the keys of the notes, one for each round."""
+    mine = Account.objects.create(name=name)
+    keys: list[int] = []
+    while not Path(stop_file).exists():
+        with transaction.atomic():  # Even a replay cannot fail, since the row is this worker's.
+            account = Account.objects.get(pk=mine.pk)
+            account.balance += 1
+            account.save()
+        Item.objects.create(name=f"{name} {len(keys)}")
+        Item.objects.filter(name="shared").update(value=F("value") + 1)
+        Item.objects.using("ledger").create(name=f"{name} {len(keys)}")
+        keys.append(_add_note(name))
+        with linearizable():
+            assert Account.objects.get(name="shared").balance >= len(keys)
+    return keys
+
+
+def work_of(name: str) -> list[int]:
+    """Return the keys of a worker's notes."""
+    return list(Note.objects.filter(text=name).order_by("pk").values_list("pk", flat=True))
+
+
+def count_in_ledger(name: str) -> int:
+    return Item.objects.using("ledger").filter(name__startswith=name).count()

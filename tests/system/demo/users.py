@@ -1,0 +1,151 @@
+"""A user of each example, who notes what it should hold by now, and compares a node with that.
+
+`step()` may run in several threads at once. It is given a node that stays alive.
+"""
+
+from __future__ import annotations
+
+import random
+import statistics
+from collections import defaultdict
+from datetime import UTC, datetime, timedelta
+from typing import Any
+from uuid import uuid4
+
+import pytest
+
+from tests.system.demo.site import Site
+
+
+class Keys:
+    """Appends to a few keys by compare-and-set. The oracle is a dict."""
+
+    KEYS = ("log/a", "log/b")
+
+    def __init__(self, site: Site) -> None:
+        self.site = site
+        self.done: list[tuple[int, str, str, str]] = []
+        self.uncertain: set[str] = set()
+        for key in self.KEYS:
+            site.insist("n1", "PUT", f"kv/{key}", data="")
+
+    def step(self, node: str) -> None:
+        key, word = random.choice(self.KEYS), uuid4().hex[:12]
+        old = self.site.insist(node, "GET", f"kv/{key}?consistent=true")
+        headers = {"If-Match": old.headers["ETag"]}
+        new = self.site.ask(node, "PUT", f"kv/{key}", data=f"{old.text} {word}", headers=headers)
+        if new.ok:
+            self.done.append((int(new.headers["ETag"].strip('"')), key, old.text, word))
+        elif new.status_code == 503 and new.json()["error"] == "CommitUncertain":
+            self.uncertain.add(word)
+        else:
+            assert new.status_code in {412, 503}
+
+    def check(self, node: str) -> None:
+        def certain(text: str) -> list[str]:
+            return [word for word in text.split() if word not in self.uncertain]
+
+        assert len({version for version, *_ in self.done}) == len(self.done)
+        oracle: dict[str, list[str]] = {key: [] for key in self.KEYS}
+        for _, key, old, word in sorted(self.done):
+            assert certain(old) == oracle[key], "a write succeeded although its key had changed"
+            oracle[key].append(word)
+        pairs = self.site.insist(node, "GET", "watch/log/").json()["pairs"]
+        assert {pair["key"]: certain(pair["value"]) for pair in pairs} == oracle
+
+
+class Services:
+    """Registers instances, moves some and removes others."""
+
+    def __init__(self, site: Site) -> None:
+        self.site = site
+        self.done: dict[str, tuple[str, int]] = {}
+
+    def step(self, node: str) -> None:
+        name = uuid4().hex[:12]
+        for _ in range(2):
+            address, port = f"10.1.{random.randrange(256)}.1", random.randint(1, 65535)
+            lease = {"address": address, "port": port, "ttl": 3600}
+            assert self.site.insist(node, "PUT", f"services/busy/{name}", json=lease).ok
+        if random.random() < 0.3 or len(self.done) > 200:
+            self.site.insist(node, "DELETE", f"services/busy/{name}")
+        else:
+            self.done[f"{name}.busy.demo.test."] = (address, port)
+
+    def check(self, node: str) -> None:
+        response = self.site.resolve(node, "_busy._tcp.demo.test", "SRV")
+        hosts = {each.name: each[0].address for each in response.additional}
+        found = {str(srv.target): (hosts[srv.target], srv.port) for srv in response.answer[0]}
+        assert found == self.done
+        addresses = {a.address for a in self.site.resolve(node, "busy.demo.test", "A").answer[0]}
+        assert addresses == {address for address, _ in self.done.values()}
+
+
+class Measurements:
+    """Sends batches to series in both shards, each twice. The oracle is `statistics.mean`."""
+
+    START = datetime(2026, 3, 31, 22, tzinfo=UTC)
+    CITIES = ("Oslo", "São Paulo", "null", "1", '"', "[]")
+
+    def __init__(self, site: Site) -> None:
+        self.site = site
+        self.done: dict[str, list[dict[str, Any]]] = {}
+        shards: set[str] = set()
+        while len(shards) < 2:
+            name = f"busy-{len(self.done)}"
+            made = site.insist("n1", "PUT", f"series/{name}", json={"keep_days": None})
+            shards.add(made.json()["shard"])
+            self.done[name] = []
+
+    def step(self, node: str) -> None:
+        for name, sent in self.done.items():
+            path, points = f"series/{name}/{uuid4().hex}", [self._point() for _ in range(20)]
+            for _ in range(2):
+                assert self.site.insist(node, "PUT", path, json=points).ok
+            sent.extend(points)
+
+    def _point(self) -> dict[str, Any]:
+        time = self.START + timedelta(minutes=random.randrange(0, 240, 10))
+        return {
+            "time": time.strftime("%Y-%m-%dT%H:%M:%SZ"),
+            "value": random.choice([None, 0, random.uniform(-50, 50)]),
+            "properties": random.choice([{}, *({"city": city} for city in self.CITIES)]),
+        }
+
+    def check(self, node: str) -> None:
+        since, until = "2026-03-31T22:30:00Z", "2026-04-01T01:30:00Z"
+        question = {"by": "city", "every": "hour", "since": since, "until": until}
+        for name, sent in self.done.items():
+            groups = defaultdict(list)
+            for point in (each for each in sent if since <= each["time"] < until):
+                hour = point["time"][:13] + ":00:00Z"
+                groups[hour, point["properties"].get("city")].append(point["value"])
+            rows = self.site.insist(node, "GET", f"series/{name}", params=question).json()
+            found = {(row.pop("start"), row.pop("property")): row for row in rows}
+            assert found == {group: _figures(values) for group, values in groups.items()}
+            whole = self.site.insist(node, "GET", f"series/{name}").json()
+            assert whole == [_figures([point["value"] for point in sent])]
+
+
+def _figures(values: list[float | None]) -> dict[str, Any]:
+    numbers = [value for value in values if value is not None]
+    mean = pytest.approx(statistics.mean(numbers), abs=1e-9) if numbers else None
+    return {"count": len(values), "mean": mean}
+
+
+class Files:
+    """Uploads files of none, one and several pieces. The oracle is their bytes."""
+
+    def __init__(self, site: Site) -> None:
+        self.site = site
+        self.done: dict[str, bytes] = {}
+
+    def step(self, node: str) -> None:
+        content = random.randbytes(random.choice([0, 1000, 300_000]))
+        stored = self.site.insist(node, "POST", "files/", files={"file": ("a.bin", content)})
+        self.done[stored.json()["id"]] = content
+
+    def check(self, node: str) -> None:
+        for file_id, content in self.done.items():
+            fetched = self.site.insist(node, "GET", f"files/{file_id}")
+            assert (fetched.status_code, fetched.content) == (200, content)

@@ -1,0 +1,173 @@
+"""The page on disaster recovery works as written. `--yes` answers its question.
+
+One site is lost twice, so the second recovery finds two earlier sites in the archive.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from raftdjango.archive import Archive
+from raftdjango.files.places import InStorage
+from tests.raftdjango.ops.databases import rows, stock_database
+from tests.support.archive.s3 import S3Server
+from tests.support.harness import ROOT, STEADY, Cluster
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.cluster
+
+PAGE = (ROOT / "docs/disaster-recovery.md").read_text()
+WRITE = """
+from django.contrib.auth.models import User
+from django.core.files.base import ContentFile
+from django.core.files.storage import default_storage
+from raftdjango.celery.models import Message
+from tests.raftdjango.shards.site.scripts import order
+User.objects.create(username="ann")
+Message.objects.using("default").create(task="mail")
+default_storage.save("a.txt", ContentFile(b"uploaded"))
+assert len(set(order("acme", "bolt"))) == 2
+"""
+READ = """
+from django.contrib.auth.models import User
+from django.core.files.storage import default_storage
+from raftdjango.celery.models import Message
+from tests.raftdjango.shards.site.scripts import find, orders
+assert User.objects.get().username == "ann"
+assert Message.objects.using("default").get().task == "mail"
+assert default_storage.open("a.txt").read() == b"uploaded"
+assert all(orders(key) == {find(key): 1} for key in ("acme", "bolt"))
+"""
+
+
+@pytest.fixture
+def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[S3Server]:
+    with closing(S3Server(tmp_path / "s3")) as server:
+        server.launch()
+        server.make_bucket()
+        monkeypatch.setenv("ARCHIVE_S3", json.dumps(server.options))
+        yield server
+
+
+def empty_machines(folder: Path) -> Cluster:
+    settings = {"django_settings": "tests.system.manual.recovered_site", "COMMIT_TIMEOUT_S": 60}
+    cluster = Cluster(folder, ARCHIVE="archive", **settings, **STEADY)
+    cluster.files += [f"{alias}.sqlite3" for alias in ("files", "shard_keys", "shard_0", "shard_1")]
+    for name in cluster.names:
+        (folder / name / "count").write_text("2")
+    return cluster
+
+
+def manage(cluster: Cluster, name: str, *arguments: str, code: int = 0) -> str:
+    done = cluster.manage(name, *arguments)
+    assert done.returncode == code, done.stdout + done.stderr
+    return done.stdout + done.stderr
+
+
+def follow(heading: str, cluster: Cluster) -> None:
+    block = re.search(rf"^### {heading}\n.*?^```sh\n# (.*?)\n(.*?)^```", PAGE, re.M | re.DOTALL)
+    for name in {"On one machine": ["n2"], "On each machine": ["n3", "n2", "n1"]}[block[1]]:
+        for line in block[2].splitlines():
+            match line.split():
+                case ["python", "manage.py", "raftnode"]:
+                    cluster.start(name)
+                case ["python", "manage.py", "raftctl", *arguments] if name in cluster.running:
+                    cluster.raftctl(name, *arguments, "--yes")
+                case ["python", "manage.py", "raftctl", *arguments]:
+                    manage(cluster, name, "raftctl", *arguments, "--yes", code=2 * (name != "n1"))
+                case ["python", "manage.py", "migrate"]:
+                    manage(cluster, name, "migrate")
+                case _:
+                    pytest.fail(f"This test cannot type: {line}")
+
+
+def await_archive(cluster: Cluster, s3: S3Server) -> None:
+    """Wait until each database's timeline has all entries, and knows its site."""
+    cluster.settle()
+    place = InStorage("archive", s3.storage())
+    statuses = {alias: cluster.await_status("n1", alias) for alias in cluster.databases}
+    main = bytes.fromhex(statuses["default"]["cluster_id"])
+
+    def has_all(alias: str) -> bool:
+        status = statuses[alias]
+        return any(
+            each.bases and each.bases_for(max(status["applied_index"], each.end.last))
+            for each in Archive(place, alias).timelines(status["cluster_id"])
+            if alias == "default" or each.marks() == {main}
+        )
+
+    for alias in statuses:
+        wait_until(lambda alias=alias: has_all(alias), f"the archive of {alias}")
+
+
+def voters(cluster: Cluster, alias: str) -> int:
+    return sum(bool(row["voter"]) for row in cluster.status("n1", alias).get("members", ()))
+
+
+def assert_is_back(cluster: Cluster) -> None:
+    wait_until(lambda: all(voters(cluster, each) == 3 for each in cluster.databases), "all voters")
+    cluster.settle()
+    follow("Then", cluster)
+    manage(cluster, "n3", "shell", "-c", READ)
+    cluster.assert_equal()
+    cluster.assert_quiet_logs()
+
+
+@pytest.mark.needs("weed")
+def test_the_site_comes_back_after_and_before_its_raftnodes_start(
+    s3: S3Server, tmp_path: Path
+) -> None:
+    with empty_machines(tmp_path / "a") as lost:
+        lost.start()
+        lost.settle()
+        manage(lost, "n1", "migrate", "--run-syncdb")
+        manage(lost, "n1", "shell", "-c", WRITE)
+        await_archive(lost, s3)
+
+    with empty_machines(tmp_path / "b") as started:
+        started.start()
+        started.settle()
+        manage(started, "n1", "migrate", "--run-syncdb")
+        await_archive(started, s3)
+        command = re.search(r"^python (manage.py raftctl restore .*)", PAGE, re.MULTILINE)[1]
+        wait_until(lambda: command in json.dumps(started.status("n2")), "the status to advise it")
+        follow("If the raftnodes run", started)
+        assert_is_back(started)
+        await_archive(started, s3)
+
+    with empty_machines(tmp_path / "c") as unstarted:
+        follow("If they have not been started", unstarted)
+        assert_is_back(unstarted)
+        verified = json.loads(unstarted.raftctl("n1", "verify", "--all", "--json"))
+        assert set(verified) == set(unstarted.databases)
+
+
+INTERRUPT = """
+from unittest import mock
+from django.core.management import call_command
+with mock.patch("raftdjango.ops.clone.copy_into", side_effect=KeyboardInterrupt):
+    call_command("raftctl", "restore", {folder!r}, "--all", "--yes")
+"""
+
+
+def test_an_interrupted_restore_from_a_folder_is_finished_by_the_next(tmp_path: Path) -> None:
+    (folder := tmp_path / "backups").mkdir()
+    stock_database(folder / "default.sqlite3")
+    restore = ("raftctl", "restore", str(folder), "--all", "--yes")
+    with Cluster(tmp_path, 2) as cluster:
+        manage(cluster, "n1", "shell", "-c", INTERRUPT.format(folder=str(folder)), code=1)
+        assert "Run it again" in manage(cluster, "n1", "raftnode", code=1)
+        assert "The site is back" in manage(cluster, "n1", *restore)
+        assert "manage.py raftnode" in manage(cluster, "n1", *restore, code=2)
+        cluster.start("n1")
+        cluster.await_ready("n1")
+        assert "have a cluster already" in manage(cluster, "n2", *restore, code=2)
+        cluster.start("n2")
+        cluster.await_ready("n2")
+        assert rows(cluster.database("n2"), "SELECT id FROM shop_item") == [(1,), (2,)]

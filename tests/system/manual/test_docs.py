@@ -1,0 +1,167 @@
+"""The reference names all that there is, and nothing that there is not."""
+
+from __future__ import annotations
+
+import ast
+import importlib
+import inspect
+import re
+from dataclasses import fields
+from pathlib import Path
+
+import pytest
+
+from raftdjango import conf, exceptions
+from raftdjango.api.urls import urlpatterns
+from raftdjango.node.problems import Kind, manual_entry
+from raftdjango.node.status.summary import Cause
+from raftdjango.ops.status import remarks
+from raftdjango.ops.verbs import BY_VERB
+from raftdjango.ops.verbs.operation import Dialog
+from tests import ROOT
+
+DOCS = ROOT / "docs"
+PAGES = [ROOT / "README.md", *sorted(DOCS.rglob("*.md"))]
+LINKING = [*PAGES, *(ROOT / f"{name}.md" for name in ("CHANGELOG", "CONTRIBUTING", "SECURITY"))]
+LINKING += sorted((ROOT / "tests").rglob("README.md"))
+
+
+def sections(page: str, level: str = "###") -> dict[str, str]:
+    """Text below each heading that is one name in backticks, by the name."""
+    parts = re.split(rf"^{level} `([^`]+)`$", (DOCS / page).read_text(), flags=re.MULTILINE)
+    names, texts = parts[1::2], parts[2::2]
+    assert len(names) == len(set(names))
+    return dict(zip(names, texts, strict=True))
+
+
+def test_every_setting() -> None:
+    assert sorted(sections("ref/settings.md")) == sorted(conf.KEYS)
+
+
+def test_defaults_of_settings() -> None:
+    found = sections("ref/settings.md")
+    for field in fields(conf.Settings):
+        if isinstance(field.default, int | float):
+            assert f"Default `{field.default}`" in found[field.name.upper()], field.name
+
+
+def test_every_exception() -> None:
+    known = {
+        name
+        for name, kind in inspect.getmembers(exceptions, inspect.isclass)
+        if kind.__module__ == exceptions.__name__
+    }
+    text = (DOCS / "ref/exceptions.md").read_text()
+    named = re.findall(r"^\| \[?`([A-Z]\w+)`", text, re.MULTILINE)
+    assert sorted(named) == sorted(known - {"ReplicationError"})
+
+
+def test_every_command() -> None:
+    ours = {p.stem for p in (ROOT / "raftdjango/management/commands").glob("[a-z]*.py")}
+    assert set(sections("ref/commands.md", "##")) == ours | {"dbshell"}
+    text = (DOCS / "ref/commands.md").read_text()
+    for path in (ROOT / "demo_site/booking/management/commands").glob("[a-z]*.py"):
+        assert f"`{path.stem}`" in text
+
+
+def test_what_each_verb_covers() -> None:
+    text = (DOCS / "ref/commands.md").read_text().partition("### Several databases and replicas")[2]
+    rows = re.findall(r"^\| (\[?`.+) \| (.+) \| (.+) \| (.+) \|$", text, re.MULTILINE)
+    told = {verb: facts for verbs, *facts in rows for verb in re.findall(r"`(\w+)`", verbs)}
+    assert told.keys() == BY_VERB.keys()
+    for verb, (covers, with_all, on_replica) in told.items():
+        kind = BY_VERB[verb]
+        operation = kind("default", Dialog())
+        assert covers.startswith("all") == (operation.for_all is None), verb
+        assert (with_all != "no") == hasattr(operation.options, "all"), verb
+        assert (on_replica == "yes") == (kind.works_on_replica or not kind.needs_settings), verb
+
+
+def test_every_url() -> None:
+    served = {"/" + str(each.pattern).replace("<str:", "<") for each in urlpatterns}
+    text = (DOCS / "ref/urls.md").read_text()
+    assert set(re.findall(r"^\| `(?:GET|POST) ([^`]+)` \|", text, re.MULTILINE)) == served
+
+
+def test_every_problem_has_an_entry_in_troubleshooting() -> None:
+    notes = ["local", *re.findall(r'found\["(\w+)"\]', inspect.getsource(remarks))]
+    codes = [each.name.lower() for each in (*Kind, *Cause)] + notes
+    page = manual_entry("")
+    entries = re.findall(r"^(<a .+)\n\n### ", (ROOT / page).read_text(), re.MULTILINE)
+    named = [f"{page}#{name}" for name in re.findall(r'<a name="(\w+)"></a>', "".join(entries))]
+    assert sorted(named) == sorted(map(manual_entry, codes))
+
+
+def test_the_pages_that_the_code_names_exist() -> None:
+    files = [file for kind in ("py", "proto", "yml") for file in ROOT.glob(f"raft*/**/*.{kind}")]
+    named = {page for file in files for page in re.findall(r"docs/[\w/-]+\.md", file.read_text())}
+    assert "docs/archive.md" in named
+    assert [page for page in named if not (ROOT / page).exists()] == []
+
+
+def prose(page: Path) -> str:
+    """A page without its code, which may hold comments and brackets."""
+    return re.sub(r"^```.*?^```$", "", page.read_text(), flags=re.MULTILINE | re.DOTALL)
+
+
+def anchors(page: Path) -> set[str]:
+    """The anchors that GitHub gives to the headings of a page."""
+    headings = re.findall(r"^#+ (.+)$", prose(page), re.MULTILINE)
+    return {re.sub(r"[^\w\- ]", "", h.lower()).replace(" ", "-") for h in headings}
+
+
+@pytest.mark.parametrize("page", LINKING, ids=lambda page: str(page.relative_to(ROOT)))
+def test_relative_links_and_anchors_exist(page: Path) -> None:
+    for link in re.findall(r"\]\(([^)\s]+)\)", prose(page)):
+        if "://" in link:
+            continue
+        path, _, anchor = link.partition("#")
+        target = (page.parent / path) if path else page
+        assert target.exists(), link
+        assert not anchor or anchor in anchors(target), link
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
+def test_examples_are_python_and_import_what_exists(page: Path) -> None:
+    for code in re.findall(r"^```python\n(.*?)^```$", page.read_text(), re.MULTILINE | re.DOTALL):
+        for node in ast.walk(ast.parse(code)):
+            if isinstance(node, ast.ImportFrom) and str(node.module).startswith("raft"):
+                module = importlib.import_module(str(node.module))
+                assert [each.name for each in node.names if not hasattr(module, each.name)] == []
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
+def test_names_of_the_code_exist(page: Path) -> None:
+    """A class or function is written as `name` (`folder/file.py`)."""
+    text = prose(page)
+    for name, file in re.findall(r"`([\w.]+)` \(`([\w/]+/\w+\.py)`\)", text):
+        code = source(file).read_text()
+        for part in name.split("."):
+            assert re.search(rf"^\s*(class|def|async def) {part}\b", code, re.MULTILINE), (
+                f"{name} ({file})"
+            )
+    for place in re.findall(r"`((?:\w+/)+(?:\w+\.(?:py|proto))?)`", text):
+        # `mysite` is the reader's project.
+        assert place.startswith("mysite/") or source(place).exists(), place
+
+
+def source(place: str) -> Path:
+    """A file or folder of the code; those of the packages are named without these."""
+    found = [ROOT / folder / place for folder in (".", "raftdjango", "raftcore", "tests/raftcore")]
+    return next((path for path in found if path.exists()), found[0])
+
+
+@pytest.mark.parametrize("page", LINKING, ids=lambda page: str(page.relative_to(ROOT)))
+def test_commands_of_this_repository_exist(page: Path) -> None:
+    text = page.read_text()
+    targets = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
+    assert set(re.findall(r"(?:`|^    )make ([a-z-]+)", text, re.MULTILINE)) <= targets
+    for module in re.findall(r"python -m ((?:tests|benchmarks)[\w.]*)", text):
+        path = ROOT / module.replace(".", "/")
+        assert path.with_suffix(".py").exists() or (path / "__main__.py").exists(), module
+
+
+def test_every_directory_of_system_tests_and_harnesses_is_described() -> None:
+    named = re.findall(r"`((?:system|support)/\w+)`", (ROOT / "tests/README.md").read_text())
+    packages = [*ROOT.glob("tests/system/*/__init__.py"), *ROOT.glob("tests/support/*/__init__.py")]
+    assert set(named) == {str(path.parent.relative_to(ROOT / "tests")) for path in packages}

@@ -1,0 +1,163 @@
+"""The recipes for a staging site work as written, beside a production that keeps writing.
+
+Only the paths are replaced, and `--yes` answers the question. Against the page's advice, all sites
+have one `SECRET`, and the copied disks also keep production's `ARCHIVE`.
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+import signal
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from raftdjango.archive import open_archive
+from tests.support.harness import ROOT, Cluster
+from tests.support.waiting import wait_until
+from tests.system.cluster.writers import Writers
+
+pytestmark = pytest.mark.cluster
+
+
+def site(folder: Path, size: int, **settings: object) -> Cluster:
+    settings |= {"django_settings": "tests.system.cluster.several.writing", "COMMIT_TIMEOUT_S": 60}
+    cluster = Cluster(folder, size, **settings)
+    cluster.files.append("ledger.sqlite3")
+    return cluster
+
+
+@pytest.fixture(scope="module")
+def production(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    folder = tmp_path_factory.mktemp("live")
+    for name in ("archive", "backups"):
+        (folder / name).mkdir()
+    with site(folder, 3, ARCHIVE=str(folder / "archive")) as cluster:
+        cluster.start_and_migrate()
+        cluster.worker("n1").call("command", "migrate", "--database=ledger", "--run-syncdb", "-v0")
+        write(cluster, "before")
+        for alias in cluster.databases:
+            await_archive(cluster, alias)
+        yield cluster
+        cluster.assert_quiet_logs()
+
+
+def await_archive(cluster: Cluster, alias: str) -> None:
+    """Wait until a timeline of this cluster leads to all that its first machine has applied."""
+    status, archive = (
+        cluster.await_status("n1", alias),
+        open_archive(alias, cluster.settings["ARCHIVE"]),
+    )
+
+    def has_all() -> bool:
+        timelines = archive.timelines(status["cluster_id"])
+        return any(each.bases_for(status["applied_index"]) for each in timelines)
+
+    wait_until(has_all, f"the archive of {alias}")
+
+
+def write(cluster: Cluster, name: str) -> None:
+    """Write a row to each database, on the last machine."""
+    code = (
+        "from tests.system.cluster.several.views import write_replicated; "
+        f"write_replicated({name!r}); Item.objects.create(name={name!r})"
+    )
+    done = cluster.manage(cluster.names[-1], "shell", "-c", code)
+    assert done.returncode == 0, done.stderr
+    cluster.assert_equal()
+
+
+def names(folder: Path, file: str, table: str) -> set[str]:
+    uri = f"{(folder / 'n1' / file).as_uri()}?mode=ro"
+    with closing(sqlite3.connect(uri, uri=True)) as database:
+        return {name for (name,) in database.execute(f"SELECT name FROM {table}")}
+
+
+def follow(heading: str, production: Cluster, staging: Cluster) -> None:
+    page = (ROOT / "docs/staging.md").read_text().replace("/mnt", str(production.folder))
+    block = re.search(rf"^## {heading}\n.*?^```sh\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
+    places = {
+        "On one machine of production": (production, ["n2"]),
+        "On each machine of staging": (staging, staging.names[::-1]),
+    }
+    for place, commands in re.findall(r"# (.+)\n([^#]+)", block[1]):
+        cluster, machines = places[place]
+        for name in machines:
+            for line in commands.splitlines():
+                match line.split():
+                    case ["python", "manage.py", "raftnode"]:
+                        cluster.start(name)
+                    case ["python", "manage.py", "raftctl", "clone", *arguments]:
+                        cluster.raftctl(name, "clone", *arguments, "--yes")
+                    case ["python", "manage.py", "raftctl", *arguments]:
+                        cluster.raftctl(name, *arguments)
+                    case _:
+                        pytest.fail(f"This test cannot type: {line}")
+
+
+def copy_disks(production: Cluster, staging: Cluster, writers: Writers) -> None:
+    """Take a snapshot of one running machine after the other."""
+    for name in staging.names:
+        writers.progress(3)
+        production.signal(signal.SIGSTOP, name)
+        shutil.copytree(
+            production.folder / name,
+            staging.folder / name,
+            ignore=shutil.ignore_patterns("*.sock", "*.log"),
+            dirs_exist_ok=True,
+        )
+        production.signal(signal.SIGCONT, name)
+
+
+def test_the_recipes(production: Cluster, tmp_path: Path) -> None:
+    writers = Writers(production, tmp_path, ["n1"])
+    shared = {"ARCHIVE": production.settings["ARCHIVE"]}
+    with (
+        site(tmp_path / "a", 1) as from_archive,
+        site(tmp_path / "b", 2) as from_backup,
+        site(tmp_path / "c", 3, **shared) as from_disks,
+    ):
+        follow("From the archive", production, from_archive)
+        follow("From a backup", production, from_backup)
+        copy_disks(production, from_disks, writers)
+        follow("From copied disks", production, from_disks)
+        sites = {"a": from_archive, "b": from_backup, "c": from_disks}
+        copied = {}
+        for mark, staging in sites.items():
+            for name in staging.names:
+                for alias in staging.databases:
+                    wait_until(
+                        lambda s=staging, n=name, a=alias: s.status(n, a).get("ready"), "staging"
+                    )
+            copied[mark] = names(staging.folder, "db.sqlite3", "project_item")
+            write(staging, mark)
+        write(production, "after")
+        await_archive(from_disks, "default")
+        acknowledged, failed = writers.finish()
+        production.settle()
+
+        assert not failed
+        assert names(production.folder, "db.sqlite3", "project_item") == {
+            *acknowledged,
+            "before",
+            "after",
+        }
+        assert names(production.folder, "ledger.sqlite3", "several_entry") == {"before", "after"}
+        for mark, staging in sites.items():
+            assert "before" in copied[mark]
+            assert names(staging.folder, "db.sqlite3", "project_item") == {*copied[mark], mark}
+            assert names(staging.folder, "ledger.sqlite3", "several_entry") == {"before", mark}
+            staging.assert_quiet_logs()
+            for one, other in ((staging, production), (production, staging)):
+                logs = "".join(map(one.log_of, one.names))
+                assert not any(url in logs for url in other.urls.values())
+        await_archive(production, "default")
+        saved = tmp_path / "n1" / "db.sqlite3"
+        saved.parent.mkdir()
+        own = production.await_status("n1")["cluster_id"]
+        production.raftctl("n1", "backup", str(saved), "--as-of", "latest", "--timeline", own)
+        assert names(tmp_path, "db.sqlite3", "project_item") == {*acknowledged, "before", "after"}

@@ -1,0 +1,137 @@
+"""The tutorial works as written: its blocks run in order, and print what the page shows.
+
+A `sh` block is typed into one shell, and a `text` block after it lists lines that it must print.
+A `python` block is appended to the file that its first line names. Only the ports are replaced,
+and the Python that runs the tests stands in for the installation.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from tests import ROOT
+from tests.support.harness.ports import free_ports
+from tests.support.waiting import wait_until
+
+PORTS = ("7001", "7002", "7003")
+VARYING = re.compile(r"\b([0-9a-f]{32}|\d+( m?s\b)?)")
+"""The cluster id, terms, log indexes and times that `raftctl` prints."""
+
+
+class Terminal:
+    """A bash that ends at the first failing command, and what it and its jobs have printed."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self._screen = folder / "screen"
+        self._seen = 0
+        environment = {
+            "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+            "PYTHONPATH": str(ROOT),
+        }
+        with self._screen.open("wb") as screen:
+            self._bash = subprocess.Popen(
+                ["bash", "-e"],
+                cwd=folder,
+                env=environment,
+                stdin=subprocess.PIPE,
+                stdout=screen,
+                stderr=screen,
+                bufsize=0,
+                start_new_session=True,
+            )
+
+    def run(self, commands: str) -> None:
+        """Type the commands, and wait for the prompt."""
+        self._seen = len(self.everything())
+        self._bash.stdin.write(f'{{\n{commands}}} </dev/null\necho "prompt $PWD"\n'.encode())
+        self.folder = Path(wait_until(self._prompt, f"the end of {commands}")[1])
+
+    def _prompt(self) -> re.Match[str] | None:
+        assert self._bash.poll() is None, "a command has failed"
+        return re.search(r"^prompt (.+)\n", self.output(), re.MULTILINE)
+
+    def output(self) -> str:
+        """Return what was printed since the last commands were typed."""
+        return self.everything()[self._seen :]
+
+    def everything(self) -> str:
+        return self._screen.read_text()
+
+    def close(self) -> None:
+        with suppress(ProcessLookupError):
+            os.killpg(self._bash.pid, signal.SIGKILL)
+        self._bash.communicate()
+
+
+@pytest.fixture
+def terminal() -> Iterator[Terminal]:
+    # The paths of pytest's own folders are too long for the nodes' sockets.
+    with tempfile.TemporaryDirectory(prefix="tutorial") as folder:
+        terminal = Terminal(Path(folder))
+        yield terminal
+        terminal.close()
+        sys.stdout.write(terminal.everything())  # pytest shows this if the test has failed.
+
+
+def missing_lines(shown: str, output: str, commands: str) -> list[str]:
+    """Return the lines that the page shows and the commands have not printed."""
+
+    def words(line: str) -> list[str]:
+        return (VARYING.sub("#", line) if "raftctl" in commands else line).split()
+
+    printed = [words(line) for line in output.splitlines()]
+    return [line for line in shown.splitlines() if line != "..." and words(line) not in printed]
+
+
+def check_output(terminal: Terminal, commands: str, shown: str) -> None:
+    def is_shown() -> bool:
+        return not missing_lines(shown, terminal.output(), commands)
+
+    def is_shown_next_time() -> bool:
+        terminal.run(commands)
+        return is_shown()
+
+    if commands.endswith("&\n"):
+        wait_until(is_shown, shown)
+    elif commands.endswith("raftctl status\n") and not is_shown():
+        # A reader types slowly enough for the last heartbeat to arrive; a test may not.
+        wait_until(is_shown_next_time, shown, 60)
+    else:
+        assert missing_lines(shown, terminal.output(), commands) == []
+
+
+@pytest.mark.cluster
+@pytest.mark.smoke
+def test_the_tutorial(terminal: Terminal) -> None:
+    page = (ROOT / "docs/tutorial.md").read_text()
+    ports = dict(zip(PORTS, free_ports(len(PORTS)), strict=True))
+    page = re.sub("|".join(PORTS), lambda port: str(ports[port[0]]), page)
+    installation, *blocks = re.findall(r"^```(\w*)\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
+    assert installation[1].endswith("pip install path/to/raftdjango\n")
+
+    commands = ""
+    for language, text in blocks:
+        if language == "sh":
+            commands = text
+            terminal.run(commands)
+        elif language == "text":
+            check_output(terminal, commands, text)
+        else:
+            name = re.match(r"# Add to the end of (\S+)\n", text)
+            assert name, f"The page does not say what to do with:\n{text}"
+            file = terminal.folder / name[1]
+            file.write_text(file.read_text() + text)
+
+    assert commands.endswith("wait\n"), "the page must end with stopping the nodes"
+    assert "Traceback" not in terminal.everything()

@@ -1,0 +1,142 @@
+"""The scripts of a client, a worker that runs programs on its node and keeps a journal of them."""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+import time
+from collections.abc import Callable
+from contextlib import closing, nullcontext, suppress
+from itertools import count
+from random import Random
+from typing import Any
+from unittest import mock
+
+from django.conf import settings
+from django.db import connection
+from django.test import override_settings
+
+from raftdjango import transaction
+from raftdjango.backends.sqlite3 import large_inserts
+from raftdjango.client.own_writes import recording
+from raftdjango.client.socket import SocketClient
+from raftdjango.consistency import last_write, linearizable
+from raftdjango.entries import WriteSet, decode_command
+from raftdjango.exceptions import NotReplicable
+from raftdjango.models import Outcome
+from raftdjango.wire.commit_token import CommitToken
+from tests.support.waiting import TIMEOUT_S
+from tests.system.oracle import schema
+from tests.system.oracle.faults import STALL_S, Faults
+from tests.system.oracle.history import Record, Round
+from tests.system.oracle.mistakes import MISTAKES
+from tests.system.oracle.program import Program
+
+HINTED = {f"oracle_{name}": "id" for name in ("author", "book", "booking", "note", "sample")}
+HINTED["oracle_novel"] = "book_ptr_id"
+SETTINGS = {
+    # A busy machine is neither to cost a holder its lock, nor to have a worker begin without it.
+    "none": {"LOCK_YIELD_MS": 5000, "ELECTION_TIMEOUT_MS": 5000},
+    "lock": {},
+    "kill": {"COMMIT_TIMEOUT_S": 1.0},  # An election outlasts this, so outcomes are uncertain.
+}
+
+
+def create() -> bool:
+    """Create the tables; that is refused until the leader has heard from every node."""
+    with suppress(NotReplicable):
+        catch_up()
+        schema.create()
+        return True
+    return False
+
+
+def catch_up() -> None:
+    with linearizable(timeout_s=TIMEOUT_S):
+        Outcome.objects.exists()
+
+
+def decide(proposal: str, expires_at_ms: int) -> int | None:
+    """Answer the log index of a proposal, or None if it will never be applied."""
+    catch_up()
+    uncertain = CommitToken("default", bytes.fromhex(proposal), expires_at_ms)
+    made = transaction.resolve(str(uncertain), TIMEOUT_S)
+    assert made is not None
+    return Outcome.objects.get(pk=uncertain.proposal_id).log_index if made else None
+
+
+def work(conditions: dict[str, Any], name: str, journal: str, until: float) -> None:
+    """Run programs until that time of the machine's monotonic clock."""
+    round_ = Round(**conditions)
+    if round_.mistake:
+        MISTAKES[round_.mistake]()
+    connection.close()
+    mode = None if round_.mode == "mixed" else round_.mode
+    timeout_s = STALL_S - 0.05 if round_.faults == "lock" else 5
+    connection.settings_dict["OPTIONS"].update(transaction_mode=mode, timeout=timeout_s)
+    file = f"file:{connection.settings_dict['NAME']}?mode=ro"
+    with (
+        override_settings(RAFTDJANGO=settings.RAFTDJANGO | SETTINGS[round_.faults]),
+        # Small inserts travel in pieces too; but not where keys have to be in commit order.
+        nullcontext()
+        if round_.faults == "none"
+        else mock.patch.object(large_inserts, "PIECE_ROWS", 25),
+        closing(sqlite3.connect(file, uri=True)) as local,
+        open(journal, "a", buffering=1) as lines,  # noqa: PTH123
+    ):
+        for number in count():
+            if time.monotonic() > until:
+                break
+            seed = f"{round_.name}/{name}/{number}"
+            _run(seed, round_, local, lambda record: lines.write(json.dumps(vars(record)) + "\n"))
+
+
+def _run(
+    seed: str, round_: Round, local: sqlite3.Connection, note: Callable[[Record], Any]
+) -> None:
+    random = Random(f"conditions of {seed}")
+    record = Record(seed, _hints(local, random), _applied(local))
+    program = Program(record, round_)
+    settings.DEBUG = random.random() < 0.3
+    mode = random.choice([None, "IMMEDIATE", "DEFERRED"]) if round_.mode == "mixed" else None
+    record.conditions = f"{mode or round_.mode}, DEBUG={settings.DEBUG}"
+    if random.random() < 0.03:
+        connection.close()
+    connection.ensure_connection()
+    faults = Faults(random, record.faults, may_die=round_.faults == "kill")
+    propose = SocketClient.propose
+
+    def noting(client: SocketClient, proposal_id: bytes, command: bytes, **options: Any) -> Any:
+        """Write down all that the judge needs, since this process may not live to see the outcome."""
+        decoded = decode_command(command)
+        if isinstance(decoded.body, WriteSet):
+            record.answers, record.keys = program.answers, program.keys
+            record.proposal = proposal_id.hex(), decoded.expires_at_ms
+            note(record)
+            faults.before_proposal()
+        return propose(client, proposal_id, command, **options)
+
+    with (
+        mock.patch.object(SocketClient, "propose", noting),
+        recording() as written,
+        transaction.transaction_mode(mode) if mode else nullcontext(),
+        nullcontext() if round_.faults == "none" else faults.happening(),
+    ):
+        program.run()
+    record.answers, record.keys, record.refusal = program.answers, program.keys, program.refusal
+    record.index, record.last = last_write() if written.committed else None, _applied(local)
+    if not record.refusal.startswith("CommitUncertain"):
+        record.proposal = None
+    note(record)
+
+
+def _applied(local: sqlite3.Connection) -> int:
+    return local.execute("SELECT applied_index FROM raftdjango_state").fetchall()[0][0]
+
+
+def _hints(local: sqlite3.Connection, random: Random) -> dict[str, list[int]]:
+    hints = {}
+    for table, column in HINTED.items():
+        keys = [key for (key,) in local.execute(f"SELECT {column} FROM {table} ORDER BY 1")]
+        hints[table] = random.sample(keys, min(3, len(keys)))
+    return hints

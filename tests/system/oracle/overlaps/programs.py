@@ -1,0 +1,103 @@
+"""The scripts of a worker, which runs random programs and notes when each step happened."""
+
+from __future__ import annotations
+
+import time
+from contextlib import ExitStack, contextmanager
+from random import Random
+
+from django.conf import settings
+from django.db import Error, connections, transaction
+from django.test import override_settings
+
+from raftdjango.consistency import last_write, linearizable
+from tests.system.oracle.overlaps.judge import ALIASES, KEYS, LOCKS
+from tests.system.oracle.overlaps.models import Cell
+
+PAUSES_S = 0, 0, 0, 0.02, 0.3
+"""The longest is more than a reader may be idle."""
+
+
+def create():
+    for alias in ALIASES:
+        with connections[alias].schema_editor() as editor:
+            editor.create_model(Cell)
+        Cell.objects.using(alias).bulk_create(Cell(pk=key) for key in KEYS)
+
+
+def cells():
+    with linearizable(timeout_s=60):
+        return {each: list(Cell.objects.using(each).values_list("pk", "value")) for each in ALIASES}
+
+
+def work(name, mode, with_row_locks, extra_settings, until):
+    """Run programs until that time of the machine's monotonic clock, and return their steps."""
+    for alias in ALIASES:
+        connections[alias].close()
+        connections[alias].settings_dict["OPTIONS"]["transaction_mode"] = mode
+    cells()
+    programs = []
+    with override_settings(RAFTDJANGO=settings.RAFTDJANGO | extra_settings):
+        while not programs or time.monotonic() < until:
+            programs.append(Program(f"{name}/{len(programs)}").run(with_row_locks))
+    return programs
+
+
+class Program:
+    def __init__(self, name):
+        self.name, self.random, self.steps = name, Random(name), []
+
+    def run(self, with_row_locks):
+        """Rows are locked in one database only, so in the other no failure has that excuse."""
+        random, error = self.random, ""
+        aliases = random.sample(ALIASES, random.choice((1, 2)))
+        locks = [random.choice([*LOCKS])] * 2 * (random.random() < 0.3)
+        try:
+            with ExitStack() as blocks:
+                for number in range(random.randint(2, 5)):
+                    alias = random.choice(aliases)
+                    if not connections[alias].in_atomic_block:
+                        blocks.enter_context(self.block(alias))
+                    actions = ["read", "write"] * 2 + locks * (alias == with_row_locks)
+                    self.act(alias, random.choice(actions), random.choice(KEYS), number)
+                    time.sleep(random.choice(PAUSES_S))
+        except Error as failure:
+            error = f"{type(failure).__name__}: {failure}"
+        return {"name": self.name, "steps": self.steps, "error": error}
+
+    @contextmanager
+    def block(self, alias):
+        before = last_write(alias)
+        with ExitStack() as atomic:
+            with self.step(alias, "begin"):
+                atomic.enter_context(transaction.atomic(alias))
+            try:
+                yield
+            except Error:
+                with self.step(alias, "rollback"):
+                    raise
+            with self.step(alias, "commit") as step:
+                atomic.close()
+                step["index"] = last_write(alias) * (last_write(alias) != before)
+
+    def act(self, alias, action, key, number):
+        rows = Cell.objects.using(alias).filter(pk=key)
+        with self.step(alias, action, key) as step:
+            if action == "write":
+                step["value"] = f"{self.name}/{number}"
+                rows.update(value=step["value"])
+            else:
+                found = rows.select_for_update(**LOCKS[action]) if action in LOCKS else rows
+                step["value"] = next((cell.value for cell in found), None)
+
+    @contextmanager
+    def step(self, alias, action, key=None):
+        step = {"alias": alias, "action": action, "key": key, "began": time.monotonic()}
+        self.steps.append(step)
+        try:
+            yield step
+        except Error:
+            step["failed"] = action != "rollback"
+            raise
+        finally:
+            step["ended"] = time.monotonic()

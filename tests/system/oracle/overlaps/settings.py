@@ -1,0 +1,14 @@
+"""The oracle's settings, with a second database. A busy machine must not cost a writer its lock."""
+
+from pathlib import Path
+
+from tests.system.oracle.settings import *  # noqa: F403
+
+INSTALLED_APPS = ["rest_framework", "raftdjango", "tests.system.oracle.overlaps"]
+_first = DATABASES["default"]  # noqa: F405
+DATABASES = {
+    "default": _first | {"OPTIONS": {"timeout": 30}},
+    "other": _first
+    | {"NAME": Path(_first["NAME"]).with_name("other.sqlite3"), "OPTIONS": {"timeout": 30}},
+}
+SCRIPTS = "tests.system.oracle.overlaps.programs"

@@ -1,0 +1,60 @@
+"""No transaction fails here that stock SQLite lets through, and the oracle notices if one does."""
+
+from __future__ import annotations
+
+import os
+import random
+import time
+from collections import Counter
+from itertools import cycle, islice
+
+import pytest
+
+from tests.support.harness import STEADY, Cluster
+from tests.system.oracle.overlaps.judge import ALIASES, Judge
+
+pytestmark = pytest.mark.cluster
+
+MODES = [None, "DEFERRED", "IMMEDIATE"]
+ROUND_S, ROUNDS_MAX = 3, 60
+ROUNDS = int(os.environ.get("ORACLE_ROUNDS", len(MODES)))
+
+
+@pytest.fixture(scope="module")
+def play(tmp_path_factory):
+    """Run one round on six workers. Return what was wrong in it, and how the programs ended."""
+    folder, settings = tmp_path_factory.mktemp("overlaps"), "tests.system.oracle.overlaps.settings"
+    with Cluster(folder, COMMIT_TIMEOUT_S=60, django_settings=settings, **STEADY) as cluster:
+        cluster.start()
+        cluster.leader()
+        workers = [cluster.worker(name) for name in [*cluster.names] * 2]
+        workers[0].call("create")
+
+        def play(mode, **extra):
+            seed, before = random.randrange(1_000_000), workers[0].call("cells")
+            until = time.monotonic() + ROUND_S
+            for number, worker in enumerate(workers):
+                worker.begin("work", f"{seed}/{number}", mode, ALIASES[seed % 2], extra, until)
+            programs = [each for worker in workers for each in worker.result()]
+            judge = Judge(
+                folder / "stock.sqlite3", mode, programs, before, workers[0].call("cells")
+            )
+            return list(judge.find_wrong()), judge.counts
+
+        yield play
+
+
+def test_only_those_fail_that_fail_on_sqlite(play):
+    counts = Counter()
+    for number, mode in enumerate(islice(cycle(MODES), ROUNDS + ROUNDS_MAX), 1):
+        wrong, ended = play(mode)
+        assert not wrong, f"With the mode {mode}:\n" + "\n".join(wrong)
+        counts += ended
+        if number >= ROUNDS and counts["committed"] and counts["fails on SQLite too"]:
+            return
+    pytest.fail(f"Too little has happened: {counts}")
+
+
+def test_a_writer_that_yields_as_soon_as_a_reader_is_caught(play):
+    rounds = (play(None, LOCK_YIELD_MS=200) for _ in range(ROUNDS_MAX))
+    assert any("lets this program through" in each for wrong, _ in rounds for each in wrong)

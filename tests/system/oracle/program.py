@@ -1,0 +1,151 @@
+"""A program is one transaction. Its seed and the answers that it gets decide all that it does."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from hashlib import blake2b
+from random import Random
+from typing import Any
+
+from django.db import connection, transaction
+from django.db.models import Model
+
+from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
+from tests.system.oracle import schema
+from tests.system.oracle.history import Record, Round
+from tests.system.oracle.models import Key
+from tests.system.oracle.steps import COMPOUND, CREATING, SINGLE
+
+REFUSALS = (TransactionConflict, ClusterUnavailable, CommitUncertain)
+STEPS = CREATING | SINGLE | COMPOUND
+IN_BLOCKS = [*SINGLE, *2 * [*CREATING, *COMPOUND]]
+WORDS = "a b B c d e f g h k m n p".split()  # noqa: SIM905
+SHOWN_MAX = 600
+
+
+class Abandon(Exception):
+    """The program changes its mind, which rolls a block or a savepoint back."""
+
+
+class Program:
+    def __init__(self, record: Record, round_: Round, *, keys_given: bool = False) -> None:
+        self.random = Random(record.seed)
+        self.answers: list[str] = []
+        self.refusal = ""
+        self._is_abandoned = False
+        self._hints = record.hints
+        self._given = iter(record.keys if keys_given else ())
+        self._new: list[Model] = []
+        # A statement outside of blocks tells its key after the commit: a kill would lose it.
+        self._alone = [*SINGLE] if round_.faults == "kill" else [*SINGLE, *2 * [*CREATING]]
+
+    def n(self, below: int) -> int:
+        return self.random.randrange(below)
+
+    def one(self, *choices: Any) -> Any:
+        return self.random.choice(choices)
+
+    def word(self) -> str:
+        return self.one(*WORDS)
+
+    def name(self) -> str:
+        """Choose among enough names that a unique column takes about every second one."""
+        return self.word() + self.one("", "", "1", "2", "3")
+
+    def words(self) -> str:
+        return f"{self.word()} {self.word()}"
+
+    def key(self, model: type[Model]) -> int:
+        """Choose a key that has most likely a row."""
+        return self.one(*self._hints[model._meta.db_table] or [1])
+
+    def give(self, new: Model) -> int | None:
+        """Note an object that gets an automatic key, and answer the key if it is given."""
+        self._new.append(new)
+        return next(self._given, None)
+
+    @property
+    def keys(self) -> list[int | None]:
+        return [new.id for new in self._new]
+
+    def run(self) -> None:
+        Key.give = self.give
+        shapes = {self._block: 60, self._statement: 33, self._manual: 4, self._migration: 3}
+        (shape,) = self.random.choices(list(shapes), list(shapes.values()))
+        try:
+            shape()
+        except Exception as error:
+            self._failed("end", error)
+        else:
+            if self.refusal and not self._is_abandoned:
+                self.refusal = ""
+                self.answers.append("end: it returned, though it had been refused")
+            else:
+                self._tell("end", "returned")
+
+    def _statement(self) -> None:
+        self._step(self.one(*self._alone))
+
+    def _migration(self) -> None:
+        with connection.schema_editor() as editor:
+            self._tell("migrate", schema.migrate(editor, self.random))
+
+    def _manual(self) -> None:
+        transaction.set_autocommit(False)
+        try:
+            self._step("spend")  # Python's driver begins a transaction only for a write.
+            self._catching("savepoint", lambda: self._block(depth=1))
+            transaction.commit()
+        finally:
+            transaction.rollback()
+            transaction.set_autocommit(True)
+
+    def _block(self, depth: int = 0) -> None:
+        with transaction.atomic(savepoint=bool(self.n(8))):
+            for _ in range(self.one(1, 1, 2, 3, 4, 6)):
+                if depth < 2 and not self.n(6):
+                    self._catching("savepoint", lambda: self._block(depth + 1))
+                    continue
+                name = self.one(*IN_BLOCKS)
+                way = self.n(10)
+                if way < 5:
+                    self._catching(name, lambda name=name: self._in_savepoint(name))
+                elif way < 7:
+                    self._catching(name, lambda name=name: self._step(name))
+                else:
+                    self._step(name)
+            end = self.n(8 if depth else 30)
+            if end == 0:
+                raise Abandon
+            if end == 1:
+                self._is_abandoned = True
+                transaction.set_rollback(True)
+
+    def _in_savepoint(self, name: str) -> None:
+        with transaction.atomic():
+            self._step(name)
+
+    def _step(self, name: str) -> None:
+        self._tell(name, STEPS[name](self))
+
+    def _catching(self, name: str, action: Callable[[], None]) -> None:
+        """Go on after an error, even after a conflict: that block must not seem to commit."""
+        try:
+            action()
+        except ClusterUnavailable:
+            raise
+        except Exception as error:
+            self._failed(name, error)
+
+    def _failed(self, name: str, error: Exception) -> None:
+        said = f"{type(error).__name__}: {error.args[0] if error.args else ''}"
+        if isinstance(error, REFUSALS):
+            self.refusal = self.refusal or said
+        self._tell(name, said)
+
+    def _tell(self, name: str, answer: Any) -> None:
+        if not self.refusal:
+            text = ascii(answer)
+            if len(text) > SHOWN_MAX:
+                text = f"{text[:SHOWN_MAX]}... {blake2b(text.encode(), digest_size=8).hexdigest()}"
+            self.answers.append(f"{name}: {text}")

@@ -1,0 +1,19 @@
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from tests.system.recipes.machines import Network, why_impossible
+
+
+@pytest.fixture
+def network(tmp_path: Path) -> Iterator[Network]:
+    """Three machines on which nothing runs yet."""
+    if reason := why_impossible():
+        pytest.skip(reason)
+    with closing(Network(tmp_path)) as network:
+        network.connect()
+        yield network

@@ -1,0 +1,191 @@
+"""Machines made of Linux namespaces, on a network that has no way out.
+
+Each process has a user, mount and PID namespace of its own, made by bubblewrap. It sees this
+computer's files read-only, the project at `/srv/mysite`, and its machine's own `/etc`.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from tests.support.harness.forked import ROOT
+from tests.support.waiting import TIMEOUT_S, wait_until
+
+PROGRAMS = ("unshare", "nsenter", "ip", "bwrap", "curl")
+PATH = f"{Path(sys.executable).parent}:/usr/sbin:/usr/bin:/sbin:/bin"
+HOME = "/srv/mysite"
+USER_ID = 1000
+OUTSIDE = "10.0.0.9"
+"""The address of the clients, the load balancer and the broker."""
+
+
+def why_impossible() -> str:
+    """Return why this computer cannot make such machines, or an empty string."""
+    if missing := [name for name in PROGRAMS if not shutil.which(name, path=PATH)]:
+        return f"needs {', '.join(missing)}"
+    tried = subprocess.run(["unshare", "-Urnm", "true"], capture_output=True, text=True)
+    return f"needs user namespaces: {tried.stderr}" if tried.returncode else ""
+
+
+@dataclass
+class Sandbox:
+    """What a process gets, as a unit or a container describes it."""
+
+    environment: Mapping[str, str] = field(default_factory=dict)
+    writable: Sequence[str] = ()
+    """The folders that it may write to, each of which its machine keeps."""
+    user: int = USER_ID
+    folder: str = HOME
+
+
+class Service:
+    """A process that was started on a machine."""
+
+    def __init__(self, command: Sequence[str], log: Path) -> None:
+        self.log = log
+        with log.open("wb") as file:
+            self.process = subprocess.Popen(
+                command, stdin=subprocess.DEVNULL, stdout=file, stderr=file, env={"PATH": PATH}
+            )
+
+    def wait_for(self, condition: Callable[[], object], what: str) -> None:
+        """Wait for a condition, and fail at once if the process has ended."""
+
+        def is_met() -> object:
+            assert self.process.poll() is None, self.log.read_text()[-3000:]
+            return condition()
+
+        wait_until(is_met, f"{what}; see {self.log}")
+
+    def finish(self) -> str:
+        """Wait until the process has ended, assert that it succeeded, and return its output."""
+        assert self.process.wait(TIMEOUT_S) == 0, self.log.read_text()[-3000:]
+        return self.log.read_text()
+
+    def stop(self) -> str:
+        """Send SIGTERM to the command's main process alone, and `finish`."""
+        pid = self.process.pid
+        for _ in ("bubblewrap's init", "the command"):
+            pid = int(Path(f"/proc/{pid}/task/{pid}/children").read_text().split()[0])
+        os.kill(pid, signal.SIGTERM)
+        return self.finish()
+
+    def kill(self) -> None:
+        """Kill the process, and so everything in its PID namespace."""
+        self.process.kill()
+        self.process.wait()
+
+
+class Machine:
+    """A network namespace with one address, and a folder that stands for its disk."""
+
+    def __init__(self, network: Network, address: str, enter: list[str]) -> None:
+        self.address, self.enter = address, enter
+        self.disk = network.folder / address
+        self._network = network
+        for name in ("etc", "srv/mysite/data", "archive", "backup", "tmp"):
+            (self.disk / name).mkdir(parents=True)
+        self.path("/etc/passwd").write_text(f"mysite:x:{USER_ID}:{USER_ID}::{HOME}:/bin/sh\n")
+        self.path("/etc/hosts").write_text("127.0.0.1 localhost\n")
+
+    def path(self, inside: str) -> Path:
+        """Return where a file that the machine sees at `inside` really is."""
+        return self.disk / inside.lstrip("/")
+
+    def start(self, command: Sequence[str], sandbox: Sandbox) -> Service:
+        """Start a command without waiting for it."""
+        options = ["--unshare-user", "--unshare-pid", "--die-with-parent", "--cap-drop", "ALL"]
+        options += ["--uid", str(sandbox.user), "--gid", str(sandbox.user)]
+        shared = ["/usr", "/bin", "/sbin", "/lib", "/lib64", sys.base_prefix, sys.prefix, str(ROOT)]
+        mounts = {path: ("--ro-bind-try", path) for path in shared}
+        mounts[HOME] = ("--ro-bind", str(self._network.project))
+        for path in ("/etc", "/archive", "/backup", f"{HOME}/data", *sandbox.writable):
+            mounts[path] = ("--bind" if path in sandbox.writable else "--ro-bind", self.path(path))
+        if HOME in sandbox.writable:
+            mounts[HOME] = ("--bind", str(self._network.project))
+        for path in sorted(mounts):
+            options += [*map(str, mounts[path]), path]
+        options += ["--proc", "/proc", "--dev", "/dev", "--remount-ro", "/"]
+        for name, value in {"PYTHONPATH": str(ROOT), **sandbox.environment}.items():
+            options += ["--setenv", name, value]
+        log = self.disk / f"{len(self._network.services)}.log"
+        service = Service(
+            [*self.enter, "bwrap", *options, "--chdir", sandbox.folder, *command], log
+        )
+        self._network.services.append(service)
+        return service
+
+    def run(self, line: str, sandbox: Sandbox) -> str:
+        """Run a line in a shell, assert that it succeeds, and return its output."""
+        return self.start(["sh", "-ec", line], sandbox).finish()
+
+
+class Network:
+    """Three machines at 10.0.0.1 to 10.0.0.3, and `outside`, which has their switch."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder, self.project = folder, folder / "project"
+        (self.project / "data").mkdir(parents=True)
+        self.services: list[Service] = []
+        self.machines: list[Machine] = []
+        self._holders: list[subprocess.Popen[bytes]] = []
+
+    def connect(self) -> None:
+        """Make the machines."""
+        self.outside = Machine(self, OUTSIDE, self._hold(["unshare", "-Urn"]))
+        self._ip(self.outside, "link add eth0 type bridge")
+        for number in (1, 2, 3):
+            enter = self._hold([*self.outside.enter, "unshare", "-n"])
+            self.machines.append(Machine(self, f"10.0.0.{number}", enter))
+            self._ip(
+                self.outside,
+                f"link add port{number} type veth peer name eth0 netns {self._holders[-1].pid}",
+                f"link set port{number} master eth0 up",
+            )
+        for machine in (self.outside, *self.machines):
+            address = f"address add {machine.address}/24 dev eth0"
+            self._ip(machine, address, "link set eth0 up", "link set lo up")
+
+    def close(self) -> None:
+        """Kill all processes, which ends the namespaces."""
+        for service in self.services:
+            service.kill()
+        for holder in self._holders:
+            holder.communicate()
+
+    def request(self, url: str, **form: str) -> tuple[int, Any]:
+        """Get a URL from `outside`, or post a form. Return the status, 0 if none, and the JSON."""
+        command = ["curl", "-qsk", "--max-time", "60", "--write-out", "\n%{http_code}", url]
+        command += [f"-d{name}={value}" for name, value in form.items()]
+        done = subprocess.run(
+            [*self.outside.enter, *command], capture_output=True, text=True, env={"PATH": PATH}
+        )
+        body, _, status = done.stdout.rpartition("\n")
+        with suppress(ValueError):
+            return int(status), json.loads(body)
+        return int(status), body
+
+    def _hold(self, command: list[str]) -> list[str]:
+        """Keep new namespaces until `close`, and return the command that enters them."""
+        holder = subprocess.Popen(
+            [*command, "sh", "-c", "echo; exec cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        )
+        self._holders.append(holder)
+        assert holder.stdout
+        assert holder.stdout.readline(), f"{shlex.join(command)} has failed"
+        return ["nsenter", f"--target={holder.pid}", "--user", "--net", "--preserve-credentials"]
+
+    def _ip(self, machine: Machine, *lines: str) -> None:
+        command = [*machine.enter, "ip", "-batch", "-"]
+        subprocess.run(command, input="\n".join(lines), text=True, check=True, env={"PATH": PATH})

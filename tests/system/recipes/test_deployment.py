@@ -1,0 +1,175 @@
+"""A project is deployed by the checklist of docs/deployment.md, and restored as docs/backups.md says."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import shutil
+from configparser import RawConfigParser
+from functools import partial
+
+import pytest
+
+from tests.raftdjango.ops.databases import rows
+from tests.support.waiting import wait_until
+from tests.system.recipes.machines import HOME, OUTSIDE, PATH, Machine, Network, Sandbox, Service
+from tests.system.recipes.page import Page
+from tests.system.recipes.project import await_archived, write_project
+
+pytestmark = pytest.mark.cluster
+
+SITE = f"http://{OUTSIDE}/"
+ANYWHERE = [HOME, f"{HOME}/data", "/archive", "/backup", "/tmp"]
+
+
+def start_unit(machine: Machine, service: str) -> Service:
+    """Start a unit's command with its environment and its view of the files, as systemd would."""
+    unit = RawConfigParser()
+    unit.read_string(machine.path(f"/etc/systemd/system/mysite-{service}.service").read_text())
+    keys = unit["Service"]
+    assert keys["User"] == "mysite"
+    lines = shlex.split(machine.path(keys["EnvironmentFile"]).read_text(), comments=True)
+    variables = dict(line.split("=", 1) for line in lines)
+    writable = ANYWHERE
+    if keys["ProtectSystem"] == "strict":
+        writable = [each.removeprefix("-") for each in shlex.split(keys["ReadWritePaths"])]
+        writable += ["/tmp"] * ("PrivateTmp" in keys)
+    sandbox = Sandbox(variables, writable, folder=keys["WorkingDirectory"])
+    return machine.start(shlex.split(keys["ExecStart"]), sandbox)
+
+
+def shell(page: Page, machine: Machine, *lines: str) -> str:
+    """Run commands in the shell that the manual sets up."""
+    script = "\n".join([page.command("cd /srv/mysite; "), *lines])
+    return machine.run(script, Sandbox(writable=ANYWHERE))
+
+
+def install_units(page: Page, network: Network) -> None:
+    """Run `raftctl systemd` on one machine, and on each what it prints, except `systemctl`."""
+    (network.project / ".venv/bin").mkdir(parents=True)
+    (network.project / ".venv/bin/activate").write_text(f"PATH={PATH}\n")
+    printed = network.machines[0].run(page.take("raftctl systemd"), Sandbox(writable=ANYWHERE))
+    script = "\n".join(re.findall(r"^    (?!systemctl)(.*)$", printed, re.MULTILINE))
+    for number, machine in enumerate(network.machines, 1):
+        machine.path("/etc/systemd/system").mkdir(parents=True)
+        machine.run(script.replace("n1", f"n{number}"), Sandbox(writable=[*ANYWHERE, "/etc"]))
+        assert machine.path("/etc/mysite.env").stat().st_mode & 0o777 == 0o600
+
+
+def start_load_balancer(network: Network, block: str) -> Service:
+    network.outside.path("/etc/haproxy.cfg").write_text(block)
+    # In a real machine HAProxy starts as root, which may bind port 80.
+    allow = "echo 80 > /proc/sys/net/ipv4/ip_unprivileged_port_start"
+    Service([*network.outside.enter, "sh", "-c", allow], network.folder / "sysctl.log").finish()
+    haproxy = network.outside.start(["haproxy", "-db", "-f", "/etc/haproxy.cfg"], Sandbox())
+    haproxy.wait_for(lambda: network.request(SITE)[0], "the load balancer")
+    return haproxy
+
+
+def await_site(network: Network, nodes: set[str], orders: list[str]) -> None:
+    """Wait until six requests in a row show these orders, and just these nodes have served them."""
+
+    def is_so() -> bool:
+        served = set()
+        for _ in range(6):
+            status, body = network.request(SITE)
+            if status != 200 or body["orders"] != orders:
+                return False
+            served.add(body["node"])
+        return served == nodes
+
+    wait_until(is_so, f"{nodes} to serve {orders}")
+
+
+def await_raftnodes(network: Network, raftnodes: list[Service], scheme: str = "http") -> None:
+    for machine, raftnode in zip(network.machines, raftnodes, strict=True):
+        url = f"{scheme}://{machine.address}:7001/raft/v1/health/ready"
+        raftnode.wait_for(lambda url=url: network.request(url)[0] == 200, "a ready raftnode")
+
+
+@pytest.mark.needs("haproxy")
+def test_the_way_to_production(network: Network) -> None:
+    page, (first, second, _) = Page("deployment.md"), network.machines
+    write_project(network.project, page.take("DATABASES = {"))
+    install_units(page, network)
+    raftnodes = [start_unit(machine, "raftnode") for machine in network.machines]
+    haproxy = start_load_balancer(network, balancer := page.take("frontend mysite"))
+    await_raftnodes(network, raftnodes)
+    check, status = page.take("check --deploy").splitlines()
+    assert re.findall(r"\(raftdjango\.(\w+)\)", shell(page, first, check)) == ["W041"]
+    shell(page, first, f"until {status}; do :; done")
+    shell(page, first, page.take("py migrate"))
+    webs = [start_unit(machine, "web") for machine in network.machines]
+    await_site(network, {"n1", "n2", "n3"}, [])
+
+    assert network.request(SITE, name="kept")[0] == 200
+    await_site(network, {"n1", "n2", "n3"}, ["kept"])
+    await_archived("kept", second, partial(shell, page, second))
+    # The line for cron has to set up its environment by itself.
+    nightly = page.take("/etc/cron.d").splitlines()[1].split(maxsplit=6)[-1].replace(r"\%", "%")
+    second.run(nightly, Sandbox(writable=ANYWHERE))
+    shell(page, second, page.take("rehearsal"))
+    (backup,) = second.path("/backup").glob("*/default.sqlite3")
+    for file in (backup, second.path("/backup/rehearsal.sqlite3")):
+        assert rows(file, "SELECT name FROM shop_order") == [("kept",)]
+    assert not page.untaken, "the page has a block that this test does not run"
+
+    backups = Page("backups.md")
+    shutil.copy(
+        backup, second.path(backups.command("python manage.py raftctl backup /").split()[-1])
+    )
+    assert network.request(SITE, name="undone")[0] == 200
+    restore, bring_back = backups.commands("python manage.py raftctl restore ")
+    shell(page, second, f"{restore} --yes --timeout 60")
+    await_site(network, {"n1", "n2", "n3"}, ["kept"])
+
+    with (network.project / "mysite/settings.py").open("a") as settings:
+        settings.write(backups.take('DATABASES["backup"]'))
+    delete = "python manage.py shell -c 'assert Order.objects.all().delete()[0] == 1'"
+    shell(page, second, delete, f"{bring_back} --yes --timeout 60")
+    loading = [backups.command(f"python manage.py {name} ") for name in ("dumpdata", "loaddata")]
+    assert "Installed 1 object" in shell(page, second, delete, *loading)
+
+    # The load balancer leaves out a machine without a raftnode, and keeps the last one.
+    assert "Traceback" not in raftnodes[2].stop()
+    await_site(network, {"n1", "n2"}, ["kept"])
+    shell(page, first, f"while {status}; do :; done")
+    assert "Traceback" not in webs[1].stop() + raftnodes[1].stop()
+    ready = f"http://{first.address}:7001/raft/v1/health/ready"
+    raftnodes[0].wait_for(lambda: network.request(ready)[0] == 503, "the loss of the leader")
+    # A new HAProxy acts on each server's first check, and checks `reads/n3` last.
+    haproxy.kill()
+    wait_until(lambda: network.request(SITE)[0] == 0, "port 80 to be free")
+    haproxy = start_load_balancer(network, balancer)
+    down = {"ready/n1", "reads/n3"}
+    haproxy.wait_for(
+        lambda: down <= set(re.findall(r"(\S+) is DOWN", haproxy.log.read_text())), "all checks"
+    )
+    await_site(network, {"n1"}, ["kept"])
+
+
+@pytest.mark.slow
+@pytest.mark.needs("haproxy", "redis-server")
+def test_with_tls_and_celery(network: Network) -> None:
+    page, first = Page("deployment.md"), network.machines[0]
+    settings = page.take("DATABASES = {") + Page("security.md").take("CA_FILE")
+    write_project(network.project, settings, celery=True)
+    install_units(page, network)
+    shell(page, first, "python manage.py raftcerts tls")
+    for machine in (network.outside, *network.machines):
+        shutil.copytree(network.project / "tls", machine.path("/etc/mysite/tls"))
+    balancer = page.take("frontend mysite")
+    balancer = balancer.replace("connect port 7001", page.command("connect port 7001 "))
+    start_load_balancer(
+        network, balancer.replace("check inter", page.command("ca-file ") + " check inter")
+    )
+    network.outside.start(["redis-server", "--save", "", "--protected-mode", "no"], Sandbox())
+
+    raftnodes = [start_unit(machine, "raftnode") for machine in network.machines]
+    await_raftnodes(network, raftnodes, "https")
+    shell(page, first, "python manage.py migrate")
+    workers = [start_unit(first, service) for service in ("web", "celery", "beat")]
+    # The load balancer leaves out the machines without a web server.
+    await_site(network, {"n1"}, ["by a periodic task"])
+    for service in (*reversed(workers), *raftnodes):
+        assert "Traceback" not in service.stop()

@@ -1,0 +1,141 @@
+"""Makes the stored files with the releases' own code: `python -m tests.system.releases 0.3`.
+
+It needs the repository's history. The nodes are killed in the end, and `n3` has then applied
+only the first part of its log.
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+import sqlite3
+import sys
+import tempfile
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+from tests.support.harness import ROOT, Cluster, applied_index, dump, releases
+from tests.support.harness.forked import run_module
+from tests.support.waiting import wait_until
+from tests.system.releases.stored import ANY_FOLDER, DATABASE_PATH, SETTINGS, archived_index, pack
+
+LEVELS = {"0.1": 1, "0.2": 7, "0.3": 9}
+RACES = ("update", "locked read", "query", "deleted row", "row count", "keys", "keys alone")
+FEW_ROWS = {"PIECE_BYTES, PIECE_ROWS": "2**21, 10", "ROWS_MIN": "20", "DELETED_ROWS_MIN": "20"}
+EARLY_COMPACTION = {"LOG_COMPACT_BYTES": "4096", "FIRST_SEGMENT_BYTES": "8192"}
+NOT_STORED = ("raftnode.log", "worker.log")
+
+
+def sources(release: str, folder: Path, limits: dict[str, str]) -> Path:
+    """Unpack a release and add the project. Lower limits let little data reach them."""
+    folder.mkdir()
+    releases.unpack(release, folder)
+    shutil.copytree(ROOT / "tests/system/releases/shop", folder / "tests/system/releases/shop")
+    shutil.copy(ROOT / "tests/support/harness/worker_main.py", folder / "tests/support/harness")
+    for path in folder.glob("raft*/**/*.py"):
+        for name, value in limits.items():
+            path.write_text(re.sub(rf"(?m)^{name} = .*", f"{name} = {value}", path.read_text()))
+    return folder
+
+
+def start(cluster: Cluster, release: str) -> None:
+    """Start the nodes and make the tables. Today's client cannot ask them for their status."""
+
+    def level() -> int:
+        rows = dump(cluster.database("n1"))["raftdjango_lock"]
+        return next((until for name, _, until in rows if name == "level"), 1)
+
+    cluster.start()
+    wait_until(lambda: all(" ready" in cluster.log_of(name) for name in cluster.names), "the nodes")
+    wait_until(lambda: level() == LEVELS[release], "the release's level")
+    migrated = cluster.manage("n1", "migrate", "--run-syncdb", "--skip-checks")
+    assert migrated.returncode == 0, migrated.stderr
+
+
+def back_up(cluster: Cluster) -> None:
+    """Take a backup through standard output, so that the audit trail names no path."""
+    with (cluster.folder / "backup.sqlite3").open("wb") as file:
+        command, root = ["django", "raftctl", "backup", "-"], cluster.roots["n1"]
+        assert run_module(command, root, env=cluster.environment("n1"), stdout=file).wait() == 0
+
+
+def work(cluster: Cluster, release: str) -> None:
+    """Write in all ways, kill the nodes, and store their files."""
+    facts: dict[str, Any] = {}
+    first, second = cluster.worker("n1"), cluster.worker("n2")
+    if release == "0.3":
+        cluster.add_replica("r1", "n1", start=False)
+        cluster.roots["r1"] = cluster.roots["n1"]
+        cluster.start("r1")
+        facts["watched_from"], _ = first.call("changes", None)
+    second.call("write_rows", "early")
+    cluster.assert_equal()
+    facts["earlier_rows"] = first.call("read_all")
+    facts["earlier_index"] = applied_index(cluster.database("n1"))
+    if release != "0.1":
+        back_up(cluster)
+        cluster.raftctl("n1", "verify")
+        for name in ("n2", "n1"):
+            cluster.manage("n1", "raftctl", "transfer", name)  # It fails for the leader itself.
+
+    # While this connection has SQLite's lock, n3 adds to its log but applies nothing.
+    with closing(sqlite3.connect(cluster.database("n3"), timeout=60)) as blocking:
+        blocking.execute("BEGIN IMMEDIATE")
+        first.call("write_rows", "late")
+        first.call("write_many_rows")
+        for race in RACES:
+            first.call("prepare_race", race)
+            cluster.assert_equal("n1", "n2")
+            second.call("begin_race", race)
+            first.call("win_race", race)
+            second.call("end_race")
+        cluster.assert_equal("n1", "n2")
+        first.call("change_schema", release != "0.1")
+        cluster.assert_equal("n1", "n2")
+        second.call("insert", "last")
+        cluster.assert_equal("n1", "n2", *cluster.replicas)
+        facts["rows"] = first.call("read_all")
+        facts["index"] = applied_index(cluster.database("n1"))
+        if release == "0.3":
+            wait_until(lambda: not any(cluster.data_dir("n2").rglob("*01.wal")), "a compaction")
+            _, facts["changes"] = first.call("changes", facts["watched_from"])
+            archive = cluster.folder / "archive"
+            wait_until(lambda: archived_index(archive) == facts["index"], "the archive")
+        cluster.dismiss_workers()
+        cluster.kill(*cluster.machines)
+        # Closing the last connection would move the -wal file into the database.
+        files = {
+            str(path.relative_to(cluster.folder)): path.read_bytes()
+            for path in cluster.folder.rglob("*")
+            if path.is_file() and path.name not in NOT_STORED
+        }
+    for name in files:
+        if name.endswith(DATABASE_PATH):
+            files[name] = files[name].replace(bytes(cluster.folder), ANY_FOLDER)
+        assert bytes(cluster.folder.parent) not in files[name], f"{name} has a path of this machine"
+    pack(release, files, facts)
+
+
+def make(release: str, folder: Path) -> None:
+    settings = {"SECRET": "of the stored files", "COMMIT_TIMEOUT_S": 60}
+    if release == "0.3":
+        (folder / "nodes/archive").mkdir(parents=True)
+        settings["ARCHIVE"] = str(folder / "nodes/archive")
+    else:
+        # An open block then keeps its node from applying, and loses its race only in the log.
+        settings["LOCK_YIELD_MS"] = 30_000
+    with Cluster(folder / "nodes", django_settings=SETTINGS, **settings) as cluster:
+        # Nodes that start on the files try these addresses, where no other test listens.
+        for name, url in cluster.urls.items():
+            cluster.urls[name] = url.replace("127.0.0.1", "127.0.3.1")
+        cluster.roots = dict.fromkeys(cluster.names, sources(release, folder / "a", FEW_ROWS))
+        cluster.roots["n2"] = sources(release, folder / "b", FEW_ROWS | EARLY_COMPACTION)
+        start(cluster, release)
+        work(cluster, release)
+
+
+if __name__ == "__main__":
+    for each in sys.argv[1:]:
+        with tempfile.TemporaryDirectory() as temporary:
+            make(each, Path(temporary))

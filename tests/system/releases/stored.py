@@ -1,0 +1,52 @@
+"""Packs and unpacks the files that the nodes of an earlier release left on disk."""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import tarfile
+from pathlib import Path
+from typing import Any
+
+SETTINGS = "tests.system.releases.shop.settings"
+FACTS = "facts.json"
+"""What the release itself has read from its database, and at which log indexes."""
+DATABASE_PATH, ANY_FOLDER = "database-path", b"/srv"
+"""The only file that names the nodes' folder, and what it names while it is stored."""
+WHOLE_SIZE = "RAFTDJANGO.size"
+"""The header with the size that a file has with the zeros at its end."""
+
+
+def archive_of(release: str) -> Path:
+    return Path(__file__).with_name("files") / f"{release}.tar.xz"
+
+
+def pack(release: str, files: dict[str, bytes], facts: dict[str, Any]) -> None:
+    files = files | {FACTS: json.dumps(facts, indent=1).encode()}
+    archive_of(release).parent.mkdir(exist_ok=True)
+    with tarfile.open(archive_of(release), "w:xz") as archive:
+        # The nodes' copies of one file compress best side by side.
+        for name in sorted(files, key=lambda name: name.split("/")[::-1]):
+            # Most of a log is reserved space, which would take seconds to unpack.
+            member, content = tarfile.TarInfo(name), files[name].rstrip(b"\0")
+            member.size, member.pax_headers = len(content), {WHOLE_SIZE: str(len(files[name]))}
+            archive.addfile(member, io.BytesIO(content))
+
+
+def unpack(release: str, folder: Path) -> dict[str, Any]:
+    """Write a release's files into `folder`, and return its facts."""
+    with tarfile.open(archive_of(release)) as archive:
+        for member in archive:
+            path = folder / member.name
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(archive.extractfile(member).read())
+            os.truncate(path, int(member.pax_headers[WHOLE_SIZE]))
+            if path.name == DATABASE_PATH:
+                path.write_bytes(path.read_bytes().replace(ANY_FOLDER, bytes(folder)))
+    return json.loads((folder / FACTS).read_text())
+
+
+def archived_index(archive: Path) -> int:
+    """Return the last log index in the folder of an `ARCHIVE`, which the files' names tell."""
+    return max((int(path.name.split("_")[1]) for path in archive.rglob("*.entries")), default=0)

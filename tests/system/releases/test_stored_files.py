@@ -1,0 +1,146 @@
+"""What the nodes of each earlier release left on disk opens whole. No test here needs git."""
+
+from __future__ import annotations
+
+import re
+from contextlib import closing
+
+import pytest
+
+from raftcore.storage import WriteAheadLog
+from raftcore.types import EntryKind
+from raftdjango.applier import Applier, LogEntry, open_database
+from raftdjango.entries import decode_verdict
+from tests.support.harness import Cluster, applied_index, dump
+from tests.support.harness.releases import COMMITS
+from tests.support.waiting import wait_until
+from tests.system.releases.stored import SETTINGS, archived_index, unpack
+
+each_release = pytest.mark.parametrize("release", COMMITS)
+
+OPTIMISTIC_CONFLICTS = {"changed", "gone", "read", "keys"}
+CONFLICTS = {"0.1": OPTIMISTIC_CONFLICTS, "0.2": OPTIMISTIC_CONFLICTS | {"rows"}, "0.3": set()}
+"""The reasons for which each release rejected entries. No worker of today causes most of them."""
+
+
+def read_log(node):
+    """Return the entries of a node's log."""
+    with closing(WriteAheadLog.open(node / "raft/default/log", prepare_ahead=False)) as log:
+        indexes = range(log.first_index, log.last_index + 1)
+        entries = [log.entries(index, index, 1)[0] for index in indexes]
+    return [
+        LogEntry(e.index, e.term, e.time_ms, e.data if e.kind is EntryKind.COMMAND else None)
+        for e in entries
+    ]
+
+
+@each_release
+def test_the_files_have_what_the_other_tests_rely_on(release, tmp_path):
+    facts = unpack(release, tmp_path)
+    applied = applied_index(tmp_path / "n3/db.sqlite3")
+    assert applied < read_log(tmp_path / "n3")[-1].index == facts["index"]
+    outcomes = dump(tmp_path / "n1/db.sqlite3")["raftdjango_outcome"]
+    unapplied = [decode_verdict(verdict) for _, _, index, verdict in outcomes if index > applied]
+    assert CONFLICTS[release] <= {verdict.message for verdict in unapplied}
+    assert (read_log(tmp_path / "n2")[0].index > 1) == (release == "0.3"), "a compacted log"
+
+
+@each_release
+@pytest.mark.parametrize("batch", [1, 1000])
+def test_the_whole_log_gives_the_rows_and_verdicts_that_it_gave_then(release, batch, tmp_path):
+    unpack(release, tmp_path)
+    entries = read_log(tmp_path / "n3")
+    with closing(open_database(tmp_path / "again.sqlite3")) as connection:
+        applier = Applier(connection)
+        applier.prepare()
+        for first in range(0, len(entries), batch):
+            applier.apply_batch(entries[first : first + batch])
+        applier.finish_checkpoint()
+    # The system tables are compared too, and one of them has each entry's verdict.
+    assert dump(tmp_path / "again.sqlite3") == dump(tmp_path / "n1/db.sqlite3")
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    """Three nodes with new addresses in `NODES`, as when all machines move at once."""
+    with Cluster(tmp_path, django_settings=SETTINGS, COMMIT_TIMEOUT_S=30) as cluster:
+        yield cluster
+
+
+def assert_takes_writes(cluster, rows):
+    """Insert on each machine. Every old row stays, and no key is given a second time."""
+    before = dump(cluster.database("n1"))
+    highest = dict(before["sqlite_sequence"])
+    workers = {name: cluster.worker(name) for name in cluster.machines}
+    for name, worker in workers.items():
+        for keys in worker.call("insert", name):
+            for table, key in keys.items():
+                assert key > highest[table], table
+                highest[table] = key
+    cluster.assert_equal(*cluster.machines)
+    now = workers["n1"].call("read_all")
+    added = dict.fromkeys(keys, 2 * len(workers))
+    for table, old in rows.items():
+        assert (now[table][: len(old)], len(now[table])) == (old, len(old) + added.get(table, 0))
+
+
+@pytest.mark.cluster
+@pytest.mark.smoke
+@each_release
+def test_nodes_start_on_the_files_and_go_on(release, cluster):
+    if release == "0.3":
+        cluster.add_replica("r1", "n2", start=False)
+    facts = unpack(release, cluster.folder)
+    cluster.start(*cluster.machines)
+    cluster.await_level("n1")
+    cluster.settle(*cluster.machines)
+
+    for name in cluster.machines:
+        assert cluster.worker(name).call("read_all") == facts["rows"], name
+        # A node that took a copy would show the rows without having opened its own files.
+        assert not re.search("Took a copy|Copying", cluster.log_of(name))
+    wait_until(lambda: cluster.await_status("n3")["health"]["state"] == "healthy", "health")
+    assert_takes_writes(cluster, facts["rows"])
+    migrated = cluster.manage("n2", "migrate", "--skip-checks")
+    assert migrated.returncode == 0, migrated.stderr
+    cluster.assert_quiet_logs()
+
+
+@pytest.mark.cluster
+def test_the_subscription_and_the_archive_of_0_3_go_on(cluster):
+    facts = unpack("0.3", cluster.folder)
+    # The stored archive gets older every day.
+    cluster.settings |= {"ARCHIVE": str(cluster.folder / "archive"), "ARCHIVE_DAYS": 36500}
+    cluster.start()
+    cluster.settle()
+    worker = cluster.worker("n3")
+    keys = [each["shop_account"] for each in worker.call("insert", "new")]
+
+    index, seen = worker.call("changes", facts["watched_from"])
+    assert seen[:-2] == facts["changes"] != []
+    assert [change[1:] for change in seen[-2:]] == [["insert", key] for key in keys]
+
+    rows, archive = worker.call("read_all"), cluster.folder / "archive"
+    wait_until(lambda: archived_index(archive) >= index, "the new entries in the archive")
+    for moment, then in [(facts["earlier_index"], facts["earlier_rows"]), (index, rows)]:
+        cluster.raftctl("n3", "restore", "--as-of", str(moment), "--yes")
+        assert worker.call("read_all") == then
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize(
+    ("release", "source"), [("0.2", "backup"), ("0.3", "backup"), ("0.3", "archive")]
+)
+def test_a_new_cluster_restores(release, source, tmp_path):
+    facts = unpack(release, tmp_path / "old")
+    if source == "backup":
+        rows, arguments = facts["earlier_rows"], [tmp_path / "old/backup.sqlite3"]
+    else:
+        rows = facts["rows"]
+        arguments = ["--archive", tmp_path / "old/archive", "--as-of", facts["index"]]
+    with Cluster(tmp_path, 1, django_settings=SETTINGS, COMMIT_TIMEOUT_S=30) as cluster:
+        cluster.start()
+        cluster.await_level("n1")
+        cluster.raftctl("n1", "restore", *map(str, arguments), "--yes")
+        assert cluster.worker("n1").call("read_all") == rows
+        assert_takes_writes(cluster, rows)

@@ -1,0 +1,77 @@
+"""`python -m tests.system.workloads` runs workloads on a new cluster of three nodes, with faults."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import random
+import shutil
+import sys
+import tempfile
+import traceback
+from pathlib import Path
+
+import django
+
+
+def main(arguments: list[str] | None = None) -> int:
+    os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.settings")
+    django.setup()
+    from tests.system.workloads.kinds import WORKLOADS
+    from tests.system.workloads.nemesis import FAULTS, REPLICA_FAULTS
+    from tests.system.workloads.runner import HISTORY, Plan, again, narrate, run
+
+    parser = argparse.ArgumentParser(prog="python -m tests.system.workloads", description=__doc__)
+    parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, help="default: all")
+    parser.add_argument(
+        "--faults",
+        nargs="+",
+        choices=[*FAULTS, *REPLICA_FAULTS, "none"],
+        help="each happens at least once",
+    )
+    parser.add_argument("--seconds", type=float, default=60)
+    parser.add_argument("--clients", type=int, default=2, help="of each workload, on each node")
+    parser.add_argument("--replicas", action="store_true", help="add three, with clients")
+    parser.add_argument("--seed", type=int)
+    parser.add_argument("--judge", type=Path, help="no run: judge what one has left in a folder")
+    options = parser.parse_args(arguments)
+    if options.judge:
+        report = again(options.judge)
+        tell(narrate(report))
+        return int(report.wrong)
+    if not options.replicas and REPLICA_FAULTS.keys() & set(options.faults or ()):
+        parser.error("these faults need --replicas")
+    faults = options.faults or [*FAULTS, *(REPLICA_FAULTS if options.replicas else ())]
+    plan = Plan(
+        workloads=tuple(options.workloads or WORKLOADS),
+        faults=tuple(f for f in faults if f != "none"),
+        seed=random.randrange(1_000_000) if options.seed is None else options.seed,
+        seconds=options.seconds,
+        clients=options.clients,
+        replicas=options.replicas,
+    )
+    folder = Path(tempfile.mkdtemp(prefix="workloads-"))
+    tell(f"seed {plan.seed}, in {folder}")
+    try:
+        report = run(plan, folder)
+    except Exception:
+        traceback.print_exc()
+        return 1
+    tell(narrate(report))
+    if report.wrong:
+        tell(f"What clients were told: {folder / HISTORY}")
+        tell(f"Judge it again: python -m tests.system.workloads --judge {folder}")
+    else:
+        shutil.rmtree(folder)
+        tell("All databases are equal, row for row.")
+    tell(f"Run it again: {plan.line()}")
+    return int(report.wrong)
+
+
+def tell(text: str) -> None:
+    sys.stdout.write(text + "\n")
+    sys.stdout.flush()
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,54 @@
+"""Faults that damage a node's files. The node has to heal by itself while its clients go on."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+
+from tests.support.harness import damage
+from tests.support.waiting import wait_until
+from tests.system.workloads.cluster import WorkloadCluster
+
+HEALED = "healed with a copy"
+
+
+def damage_log(cluster: WorkloadCluster, rng: random.Random) -> str:
+    """A node is killed, and its log or its identity is damaged before it starts again."""
+    harm = rng.choice(damage.OF_THE_LOG)
+
+    def act(name: str) -> None:
+        cluster.kill(name)
+        harm(cluster.data_dir(name) / "default" / "log")
+        cluster.start(name)
+
+    return _healed(cluster, rng.choice(cluster.names), act)
+
+
+def damage_page(cluster: WorkloadCluster, rng: random.Random) -> str:
+    """A page that no client reads is overwritten, and a comparison meets it."""
+
+    def act(name: str) -> None:
+        database = cluster.database(name)
+        damage.overwrite_page(database, damage.root_page(database, "django_admin_log"))
+        cluster.manage(name, "raftctl", "verify")
+
+    return _healed(cluster, rng.choice(cluster.names), act)
+
+
+def delete_database(cluster: WorkloadCluster, rng: random.Random) -> str:
+    """The file is deleted under a running node and its clients."""
+    return _healed(cluster, rng.choice(cluster.names), lambda n: cluster.database(n).unlink())
+
+
+def _healed(cluster: WorkloadCluster, name: str, act: Callable[[str], None]) -> str:
+    before = cluster.log_of(name).count(HEALED)
+    act(name)
+    wait_until(lambda: cluster.log_of(name).count(HEALED) > before, f"{name} to heal")
+
+    def has_all_voters() -> bool:
+        members = cluster.status(name).get("members", ())
+        return sorted((m["id"], m["voter"]) for m in members) == [(n, True) for n in cluster.names]
+
+    healed = cluster.await_ready(name)["healed"]
+    wait_until(has_all_voters, f"a vote for {name}")
+    return f"{name} has {healed.partition(';')[0]}"

@@ -1,0 +1,406 @@
+"""The faults of a run, which happen one after the other.
+
+Each fault checks that it has really happened, and returns a sentence with the evidence. It ends
+with all nodes up and agreeing on a leader.
+"""
+
+from __future__ import annotations
+
+import random
+import signal
+import sqlite3
+import time
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+
+from tests.support.waiting import wait_until
+from tests.system.workloads.cluster import WorkloadCluster
+from tests.system.workloads.damage import damage_log, damage_page, delete_database
+from tests.system.workloads.long_migration import long_migration
+from tests.system.workloads.slow_syncs import slow_syncs
+from tests.system.workloads.snapshots import copy_disk, put_disk_back
+from tests.system.workloads.stuck_entry import stuck_entry
+from tests.system.workloads.wrong_clock import set_clock
+
+Fault = Callable[[WorkloadCluster, random.Random], str]
+
+MORE_ENTRIES = 30
+"""How many entries make progress."""
+SLOW_S = 15
+"""For how long a disk is slow: long enough for its node to leave service."""
+WRONG_S = (3 * 3600, 400 * 86400)
+"""By how much a clock may be wrong."""
+
+
+def term(cluster: WorkloadCluster, name: str) -> int:
+    return int(cluster.await_status(name)["term"])
+
+
+def committed(cluster: WorkloadCluster, name: str) -> int:
+    return int(cluster.await_status(name)["commit_index"])
+
+
+def schema_version(database: Path) -> int:
+    """The log index of the last schema change that a node has applied."""
+    with closing(sqlite3.connect(f"file:{database}?mode=ro", uri=True)) as connection:
+        return int(connection.execute("SELECT schema_version FROM raftdjango_state").fetchone()[0])
+
+
+def progress(cluster: WorkloadCluster, *names: str) -> None:
+    """Wait until nodes have applied more entries, which only clients make so many of."""
+    for name in names:
+        before = cluster.await_status(name)["applied_index"]
+        wait_until(
+            lambda n=name, b=before: (
+                (status := cluster.status(n)) and status["applied_index"] >= b + MORE_ENTRIES
+            ),
+            f"progress on {name}",
+        )
+
+
+def kill_leader(cluster: WorkloadCluster, rng: random.Random) -> str:
+    """`kill -9` of the leader; the others elect one and go on before it is started again."""
+    leader = cluster.leader()
+    before = term(cluster, leader)
+    others = [name for name in cluster.names if name != leader]
+    cluster.kill(leader)
+    successor = cluster.leader(*others)
+    after = term(cluster, successor)
+    assert after > before, f"no election followed: term {before}, then {after}"
+    progress(cluster, *others)
+    cluster.start(leader)
+    return f"{leader} was killed in term {before}, {successor} led in term {after}"
+
+
+def pause_leader(cluster: WorkloadCluster, rng: random.Random) -> str:
+    """The leader stands still until another has been elected, then wakes and believes it leads."""
+    leader = cluster.leader()
+    before = term(cluster, leader)
+    others = [name for name in cluster.names if name != leader]
+    cluster.signal(signal.SIGSTOP, leader)
+    try:
+        successor = cluster.leader(*others)
+        progress(cluster, *others)
+    finally:
+        cluster.signal(signal.SIGCONT, leader)
+    after = term(cluster, successor)
+    assert after > before, f"no election followed: term {before}, then {after}"
+    return f"{leader} stood still in term {before}, {successor} led in term {after}"
+
+
+def kill_follower(cluster: WorkloadCluster, rng: random.Random) -> str:
+    """`kill -9` of a follower, and a start at once: its clients propose again what is in doubt."""
+    leader = cluster.leader()
+    name = rng.choice([name for name in cluster.names if name != leader])
+    cluster.kill(name)
+    cluster.start(name)
+    progress(cluster, leader)
+    return f"{name} was killed, {leader} led on"
+
+
+def stop_leader(cluster: WorkloadCluster, rng: random.Random) -> str:
+    """A clean stop, which hands leadership over."""
+    leader = cluster.leader()
+    said = cluster.log_of(leader).count("handed")
+    code = cluster.stop(leader)
+    assert code == 0, f"{leader} ended with {code}"
+    assert cluster.log_of(leader).count("handed") > said, f"{leader} did not hand over"
+    cluster.start(leader)
+    return f"{leader} stopped and handed leadership over"
+
+
+def no_majority(cluster: WorkloadCluster, rng: random.Random) -> str:
+    """Both followers stand still for longer than a write waits: its outcome is unknown."""
+    leader = cluster.leader()
+    others = [name for name in cluster.names if name != leader]
+    cluster.signal(signal.SIGSTOP, *others)
+    try:
+        # Pauses of a length, not for a condition: together they outlast the deadline of every write.
+        time.sleep(cluster.settings["COMMIT_TIMEOUT_S"] * 0.5)
+        before = committed(cluster, leader)
+        time.sleep(cluster.settings["COMMIT_TIMEOUT_S"] * 0.7)
+        after = committed(cluster, leader)
+    finally:
+        cluster.signal(signal.SIGCONT, *others)
+    assert after == before, f"{leader} committed {after - before} entries alone"
+    return f"{', '.join(others)} stood still, {leader} committed nothing after {after}"
+
+
+def isolate_leader(cluster: WorkloadCluster, rng: random.Random) -> str:
+    """The leader is cut off, and its clients with it; it must not serve them from what it has."""
+    leader = cluster.leader()
+    before = term(cluster, leader)
+    others = [name for name in cluster.names if name != leader]
+    cluster.links.cut((leader, other) for other in others)
+    try:
+        successor = cluster.leader(*others)
+        alone = committed(cluster, leader)
+        progress(cluster, *others)
+        after = term(cluster, successor)
+        assert after > before, f"no election followed: term {before}, then {after}"
+        more = committed(cluster, leader) - alone
+        assert not more, f"{leader} committed {more} entries alone"
+    finally:
+        cluster.links.heal()
+    return f"{leader} was cut off in term {before}, {successor} led in term {after}"
+
+
+def isolate_follower(cluster: WorkloadCluster, rng: random.Random) -> str:
+    """A follower is cut off, and its clients with it; the others go on."""
+    leader = cluster.leader()
+    name = rng.choice([name for name in cluster.names if name != leader])
+    others = [other for other in cluster.names if other != name]
+    cluster.links.cut((name, other) for other in others)
+    try:
+        wait_until(lambda: len(cluster.links.held) == 2, f"{name} to be missed")
+        progress(cluster, *others)
+        alone = committed(cluster, name)
+        progress(cluster, *others)
+        more = committed(cluster, name) - alone
+        assert not more, f"{name} heard of {more} entries"
+    finally:
+        cluster.links.heal()
+    return f"{name} was cut off and heard of nothing after {alone}"
+
+
+def slow_disk(cluster: WorkloadCluster, rng: random.Random) -> str:
+    """Each sync of one node's log takes long; its clients keep asking, and the others go on."""
+    name, seconds = rng.choice(cluster.names), rng.choice((0.1, 0.5, 2))
+    others = [other for other in cluster.names if other != name]
+    with slow_syncs(cluster.folder / name, seconds):
+        began, before = time.monotonic(), cluster.await_status(name)["log_syncs"]
+        while time.monotonic() - began < SLOW_S:
+            progress(cluster, *others)
+        status = cluster.await_status(name)
+        syncs, took_s = status["log_syncs"] - before, time.monotonic() - began
+    assert syncs <= took_s / seconds + 2, f"{name} synced {syncs} times in {took_s:.0f} s"
+    state = "ready" if status["ready"] else f"not ready: {status['not_ready_reason']}"
+    return f"{name} synced {syncs} times, for {seconds} s each, and was {state}"
+
+
+def wrong_clock(cluster: WorkloadCluster, rng: random.Random) -> str:
+    """The clock of a node and its clients jumps, and jumps back once the others have named it."""
+    name, ahead_s = rng.choice(cluster.names), rng.choice((-1, 1)) * rng.choice(WRONG_S)
+    other = rng.choice([each for each in cluster.names if each != name])
+
+    def warning() -> str:
+        problems = cluster.status(other).get("health", {}).get("problems", ())
+        return next((p["text"] for p in problems if f"The clock of {name} " in p["text"]), "")
+
+    set_clock(cluster.folder / name, ahead_s)
+    try:
+        if restarts := rng.random() < 0.5:
+            cluster.kill(name)
+            cluster.start(name)
+        said = wait_until(warning, f"{other} to name the clock of {name}")
+        progress(cluster, *cluster.names)
+    finally:
+        set_clock(cluster.folder / name, 0)
+    wait_until(lambda: not warning(), "the end of that warning")
+    return f"{name} {'started' if restarts else 'went on'} with a wrong clock: {said}"
+
+
+def kill_all(cluster: WorkloadCluster, rng: random.Random) -> str:
+    """`kill -9` of all nodes at the same moment."""
+    leader = cluster.leader()
+    before = term(cluster, leader)
+    cluster.kill()
+    cluster.start()
+    after = term(cluster, cluster.leader())
+    assert after > before, f"no election followed: term {before}, then {after}"
+    return f"all were killed in term {before}, led again in term {after}"
+
+
+def kill_clients(cluster: WorkloadCluster, rng: random.Random) -> str:
+    """`kill -9` of a process with clients, amid whatever they were doing; others take their place."""
+    name = rng.choice(cluster.names)
+    cluster.replace_clients(name)
+    progress(cluster, name)
+    return f"the clients of {name} were killed"
+
+
+def pause_clients(cluster: WorkloadCluster, rng: random.Random) -> str:
+    """A process with clients stands still, some of them amid a block; the other nodes go on."""
+    name = rng.choice(cluster.names)
+    others = [other for other in cluster.names if other != name]
+    process = cluster.processes[name]
+    process.signal(signal.SIGSTOP)
+    try:
+        progress(cluster, *others)
+        progress(cluster, *others)
+    finally:
+        process.signal(signal.SIGCONT)
+    return f"the clients of {name} stood still"
+
+
+def change_schema(cluster: WorkloadCluster, rng: random.Random) -> str:
+    """A column and an index come, and the column goes again, amid everything, from some node."""
+    name = rng.choice(cluster.names)
+    before = {n: schema_version(cluster.database(n)) for n in cluster.names}
+    changed = cluster.change_schema(name)
+    for other in cluster.names:
+        wait_until(
+            lambda n=other: schema_version(cluster.database(n)) > before[n],
+            f"another schema on {other}",
+        )
+    return f"{name} changed the schema {changed} times"
+
+
+def replace_machine(cluster: WorkloadCluster, rng: random.Random) -> str:
+    """A follower's machine is lost for good; another takes its place, and has a vote in the end."""
+    leader = cluster.leader()
+    name = rng.choice([name for name in cluster.names if name != leader])
+
+    def member() -> str:
+        status = cluster.await_status(leader)
+        found = [row["member"] for row in status["members"] if row["id"] == name and row["voter"]]
+        return str(found[0]) if len(found) == 1 else ""
+
+    before = member()
+    cluster.replace_machine(name)
+    leader = cluster.leader()
+    after = wait_until(lambda: (found := member()) != before and found, f"a vote for {name}")
+    return f"{name} was lost as {before} and came back as {after}"
+
+
+def resync(cluster: WorkloadCluster, rng: random.Random) -> str:
+    """Another program writes to a follower's database, which leaves service until it is another's copy."""
+    name = rng.choice([name for name in cluster.names if name != cluster.leader()])
+    with closing(sqlite3.connect(cluster.database(name), timeout=60)) as shell:
+        shell.execute("INSERT INTO auth_group (name) VALUES ('by hand')")
+        shell.commit()
+
+    def differs() -> str:
+        status = wait_until(
+            lambda: (found := cluster.status(name)) and found["differs"] and found,
+            f"{name} to notice",
+        )
+        return str(status["differs"])
+
+    why = differs()
+    if rng.random() < 0.5:
+        cluster.kill(name)
+        cluster.start(name)
+        assert "auth_group" in differs()
+    cluster.raftctl(name, "resync", "--yes")
+    with closing(sqlite3.connect(f"file:{cluster.database(name)}?mode=ro", uri=True)) as found:
+        assert not found.execute("SELECT * FROM auth_group").fetchall()
+    return f"{name} took another's copy, since {why.partition(';')[0]}"
+
+
+def restore(cluster: WorkloadCluster, rng: random.Random) -> str:
+    """A backup is put back, and a node is killed amid that."""
+    name, killed = rng.sample(cluster.names, 2)
+    before = {n: schema_version(cluster.database(n)) for n in cluster.names}
+    tries = cluster.restore(name, killed, rng.uniform(0, 5))
+    for other in cluster.names:
+        wait_until(
+            lambda n=other: schema_version(cluster.database(n)) > before[n],
+            f"the backup on {other}",
+        )
+    return f"{name} put a backup back in {tries} tries, {killed} was killed"
+
+
+def recover(cluster: WorkloadCluster, rng: random.Random) -> str:
+    """All machines fail; one goes on alone, and others join it."""
+    before = cluster.status(cluster.leader())
+    left = cluster.recover()
+    after = cluster.await_status(left)
+    assert before is not None
+    assert after["cluster_id"] != before["cluster_id"], "it is the same cluster"
+    return f"{left} went on as the cluster {after['cluster_id'][:8]}"
+
+
+def kill_replica(cluster: WorkloadCluster, rng: random.Random) -> str:
+    """Kill a replica's raftnode while its clients go on, and start it again."""
+    name = rng.choice([*cluster.replicas])
+    cluster.kill(name)
+    progress(cluster, *(other for other in cluster.machines if other != name))
+    cluster.start(name)
+    return f"the others went on without {name}"
+
+
+def pause_replica(cluster: WorkloadCluster, rng: random.Random) -> str:
+    """Freeze a replica's raftnode until all other machines have gone on without it."""
+    name = rng.choice([*cluster.replicas])
+    cluster.signal(signal.SIGSTOP, name)
+    try:
+        progress(cluster, *(other for other in cluster.machines if other != name))
+    finally:
+        cluster.signal(signal.SIGCONT, name)
+    return f"the others went on while {name} was frozen"
+
+
+def kill_source(cluster: WorkloadCluster, rng: random.Random) -> str:
+    """Kill the node that a replica follows, until the replica has gone on through another."""
+    name = rng.choice([*cluster.replicas])
+    source = wait_until(lambda: cluster.await_ready(name)["replica"]["source"], "a source")
+    cluster.kill(source)
+    progress(cluster, name)
+    cluster.start(source)
+    return f"{name} went on without {source}"
+
+
+REPLICA_FAULTS: dict[str, Fault] = {
+    "kill-replica": kill_replica,
+    "pause-replica": pause_replica,
+    "kill-source": kill_source,
+}
+FAULTS: dict[str, Fault] = {
+    "kill-leader": kill_leader,
+    "pause-leader": pause_leader,
+    "kill-follower": kill_follower,
+    "stop-leader": stop_leader,
+    "no-majority": no_majority,
+    "isolate-leader": isolate_leader,
+    "isolate-follower": isolate_follower,
+    "slow-disk": slow_disk,
+    "wrong-clock": wrong_clock,
+    "kill-all": kill_all,
+    "kill-clients": kill_clients,
+    "pause-clients": pause_clients,
+    "change-schema": change_schema,
+    "long-migration": long_migration,
+    "stuck-entry": stuck_entry,
+    "replace-machine": replace_machine,
+    "damage-log": damage_log,
+    "damage-page": damage_page,
+    "delete-database": delete_database,
+    "copy-disk": copy_disk,
+    "put-disk-back": put_disk_back,
+    "resync": resync,
+    "restore": restore,
+    "recover": recover,
+}
+
+
+class Nemesis:
+    """Runs demanded faults in an order and at moments that a seed decides."""
+
+    def __init__(self, cluster: WorkloadCluster, faults: tuple[str, ...], seed: int) -> None:
+        self.cluster = cluster
+        self.left = list(faults)
+        self.rng = random.Random(f"{seed} nemesis")
+        self.rng.shuffle(self.left)
+        self.happened: list[tuple[str, float, float, str]] = []
+        """Name, from when to when, and what proves it."""
+
+    def run(self, seconds: float, calm_s: float = 1.0) -> None:
+        """Each demanded fault once, then any of them until the time is up, then a while of calm."""
+        deadline = time.monotonic() + seconds
+        demanded = list(self.left)
+        while self.left or time.monotonic() < deadline:
+            time.sleep(self.rng.uniform(0.5, 1) * calm_s)
+            if not self.left:
+                if time.monotonic() >= deadline or not demanded:
+                    continue
+                self.left.append(self.rng.choice(demanded))
+            name = self.left[0]
+            began = time.monotonic()
+            proof = (FAULTS | REPLICA_FAULTS)[name](self.cluster, self.rng)
+            self.cluster.leader()
+            progress(self.cluster, *self.cluster.names, *self.cluster.replicas)
+            self.left.pop(0)
+            self.happened.append((name, began, time.monotonic(), proof))
+        time.sleep(calm_s)

@@ -1,0 +1,41 @@
+"""All workloads run briefly on one cluster with faults, and each is judged by itself."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from tests.system.workloads.kinds import WORKLOADS
+from tests.system.workloads.runner import HISTORY, Plan, Report, run
+
+pytestmark = pytest.mark.cluster
+
+FAULTS = (
+    "kill-leader",
+    "kill-follower",
+    "pause-leader",
+    "isolate-follower",
+    "no-majority",
+    "replace-machine",
+    "damage-log",
+)
+
+
+@pytest.fixture(scope="module")
+def report(tmp_path_factory: pytest.TempPathFactory) -> Report:
+    plan = Plan(tuple(WORKLOADS), FAULTS, seed=random.randrange(1_000_000), seconds=10)
+    return run(plan, tmp_path_factory.mktemp("workloads"))
+
+
+@pytest.mark.parametrize("name", WORKLOADS)
+def test_a_workload_shows_no_violation(report: Report, name: str) -> None:
+    wrong = report.explain(name)
+    assert not wrong, (
+        f"{name} ({report.counts(name)}):\n{wrong}\n"
+        f"What clients were told: {report.folder / HISTORY}\nRun it again: {report.plan.line()}"
+    )
+
+
+def test_the_faults_happened(report: Report) -> None:
+    assert {name for name, *_ in report.faults} == set(FAULTS)

@@ -177,7 +177,9 @@ class PeerLink:
 
     def accept_stream(self, request: Envelope, lane: str, writer: asyncio.StreamWriter) -> None:
         """Give a stream that the peer has opened to the lane that it names."""
-        if lane in self.lanes:
+        # The transport has checked for a cloned disk already, but the original may have answered
+        # at the peer's address since then. The clone would displace the original's stream.
+        if lane in self.lanes and not self.reaches_another(request.boot):
             self.lanes[lane].accept_stream(request, writer)
         else:
             writer.transport.abort()

@@ -25,7 +25,7 @@ from raftdjango.node.link.transport import Transport
 from raftdjango.wire.peer_pb2 import MemberFacts
 from tests.raftdjango.node.link.test_roster import bind
 from tests.support.harness import free_ports
-from tests.support.peers.nodes import make_node, nowhere, running
+from tests.support.peers.nodes import make_node, nowhere, running, send_until
 from tests.support.waiting import await_until
 
 
@@ -348,12 +348,42 @@ def test_of_two_raftnodes_with_one_identity_the_one_at_the_address_is_heard(copy
             await await_until(
                 lambda: "is a copy of n2" in copy.transport.faults().get("n1", ""), "the refusal"
             )
-            copy.transport.send("n1", HeartbeatResponse(1, "n2", 1))
-            await await_until(lambda: copy.group.lost, "the loss")
-            n2.transport.send("n1", HeartbeatResponse(1, "n2", 2))
-            await await_until(lambda: n1.group.items, "the items")
-            assert n1.group.items == [HeartbeatResponse(1, "n2", 2)]
+            await send_until(copy, "n1", HeartbeatResponse(1, "n2", 1), lambda: copy.group.lost)
+            await send_until(n2, "n1", HeartbeatResponse(1, "n2", 2), lambda: n1.group.items)
+            assert set(n1.group.items) == {HeartbeatResponse(1, "n2", 2)}
         finally:
+            for node in (n1, n2, copy):
+                await node.stop()
+
+    asyncio.run(main())
+
+
+def test_a_copy_gets_no_stream_if_the_original_answers_during_the_handshake() -> None:
+    async def main() -> None:
+        n1, copy = make_node("n1"), make_node("n2")
+        n2 = make_node("n2", listen=f"127.0.0.1:{free_ports(1)[0]}")
+        await n1.listen()
+        await copy.listen()
+        urls = {"n1": n1.url, "n2": f"http://{n2.settings.listen}"}
+        await n1.join(urls)
+        lanes = n1.transport._links["n2"].lanes.values()
+        finish_handshake, handshakes = n1.transport.open, []
+        n1.transport.open = lambda *arguments: handshakes.append(arguments)
+        try:
+            await copy.join(urls)
+            await await_until(lambda: len(handshakes) >= 2, "the admission of the copy")
+            of_the_copy = handshakes[:2]
+            await n2.listen()
+            await n2.join(urls)
+            await await_until(
+                lambda: all(lane.outgoing for lane in lanes), "the original's streams"
+            )
+            for arguments in of_the_copy:
+                finish_handshake(*arguments)
+            assert not any(lane.incoming for lane in lanes)
+        finally:
+            for *_, writer in handshakes:
+                writer.transport.abort()
             for node in (n1, n2, copy):
                 await node.stop()
 

@@ -82,23 +82,23 @@ class TestRouter:
 
     @pytest.fixture
     def shop(self) -> Any:
-        with isolate_apps("tests.operator"):
+        with isolate_apps("tests.raftdjango.checks"):
 
             class Customer(models.Model):
                 class Meta:
-                    app_label = "operator"
+                    app_label = "checks"
 
             class Order(ReplicatedModel):
                 tags = models.ManyToManyField("self")
 
                 class Meta:
-                    app_label = "operator"
+                    app_label = "checks"
 
             class Invoice(ReplicatedModel):
                 replicated_alias = "second"
 
                 class Meta:
-                    app_label = "operator"
+                    app_label = "checks"
 
             yield Customer, Order, Invoice
 
@@ -128,7 +128,7 @@ class TestRouter:
         monkeypatch.setattr(apps, "get_model", lambda label, name: by_name[name])
         allowed = {
             name: [
-                self.router.allow_migrate(alias, "operator", name)
+                self.router.allow_migrate(alias, "checks", name)
                 for alias in ("default", "shared", "second")
             ]
             for name in by_name
@@ -141,8 +141,8 @@ class TestRouter:
 
     @pytest.mark.usefixtures("_two_databases")
     def test_no_opinion_about_data_migrations_and_lost_models(self) -> None:
-        assert self.router.allow_migrate("shared", "operator") is None
-        assert self.router.allow_migrate("shared", "operator", "gone") is None
+        assert self.router.allow_migrate("shared", "checks") is None
+        assert self.router.allow_migrate("shared", "checks", "gone") is None
 
     def test_no_opinion_where_default_is_replicated(self, settings: Any) -> None:
         settings.DATABASES = {"default": REPLICATED}

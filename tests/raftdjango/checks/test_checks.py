@@ -210,11 +210,11 @@ class TestDatabases:
                 with pytest.raises(ImproperlyConfigured, match=r"DATABASES\['default'\]\['NAME'\]"):
                     ask()
 
-    @isolate_apps("tests.operator")
+    @isolate_apps("tests.raftdjango.checks")
     def test_foreign_key_that_crosses(self, settings: Any) -> None:
         class Local(models.Model):
             class Meta:
-                app_label = "operator"
+                app_label = "checks"
 
         class Order(ReplicatedModel):
             local = models.ForeignKey(Local, on_delete=models.CASCADE)
@@ -224,7 +224,7 @@ class TestDatabases:
             many = models.ManyToManyField(Local, related_name="+")
 
             class Meta:
-                app_label = "operator"
+                app_label = "checks"
 
         settings.DATABASE_ROUTERS = ["raftdjango.routers.ReplicatedRouter"]
         plain = {"ENGINE": "django.db.backends.sqlite3", "NAME": "plain"}
@@ -232,21 +232,21 @@ class TestDatabases:
             messages = self.messages_about([Local, Order, Order.many.through])
         assert {m.id for m in messages} == {"raftdjango.E024"}
         assert {str(m.msg).split()[0] for m in messages} == {
-            "operator.Order.local",
-            "operator.Order_many.local",
+            "checks.Order.local",
+            "checks.Order_many.local",
         }
 
-    @isolate_apps("tests.operator")
+    @isolate_apps("tests.raftdjango.checks")
     def test_product_table_names_are_taken(self) -> None:
         class Mine(models.Model):
             class Meta:
-                app_label = "operator"
+                app_label = "checks"
                 db_table = "raftdjango_mine"
 
         with override_settings(DATABASES={"default": replicated()}):
             assert [m.id for m in self.messages_about([Mine])] == ["raftdjango.E025"]
 
-    @isolate_apps("tests.operator")
+    @isolate_apps("tests.raftdjango.checks")
     def test_geodjango_needs_another_database(self, settings: Any) -> None:
         class PointField(models.Field):  # GeoDjango's own cannot be imported without GDAL.
             geom_type = "POINT"
@@ -255,13 +255,13 @@ class TestDatabases:
             place = PointField()
 
             class Meta:
-                app_label = "operator"
+                app_label = "checks"
 
         class OnlyWithGis(models.Model):
             place = PointField()
 
             class Meta:
-                app_label, required_db_features = "operator", ["gis_enabled"]
+                app_label, required_db_features = "checks", ["gis_enabled"]
 
         with override_settings(DATABASES={"default": replicated()}):
             (message,) = self.messages_about([Shop, OnlyWithGis])

@@ -1,7 +1,7 @@
-"""For the whole suite: with `RAFTDJANGO_SKIP_NOTHING` set, a test that would be skipped fails.
+"""Hooks for the whole suite.
 
-No test fails for taking long: Hypothesis' deadline per example is off.  A failure shows the end of the logs
-of the test's cluster.
+If `RAFTDJANGO_SKIP_NOTHING` is set, a test that would be skipped fails. Hypothesis has no deadline,
+so that no test fails for taking long. A failure shows the end of its cluster's logs.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from django.apps import apps
 
 from tests.support.flushing import quick_flush
 from tests.support.needs import find
+from tests.support.timing import function_name, read_extended
 
 __all__ = ["quick_flush"]
 
@@ -41,6 +42,15 @@ def pytest_collection() -> Generator[None, object, object]:
     finally:
         gc.freeze()
         gc.enable()
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Mark the tests that are too long for `make test`, before `-m` selects by marker."""
+    extended = read_extended()
+    for item in items:
+        if function_name(item.nodeid) in extended:
+            item.add_marker(pytest.mark.extended)
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -20,8 +20,8 @@ from pathlib import Path
 
 from tests import ROOT
 from tests.support import needs, stages
+from tests.support.timing import LOGS
 
-LOGS = ROOT / "artifacts/logs"
 LANES_AT_ONCE = 2
 """Real clusters often wait for a timer. A second stage uses the processors meanwhile."""
 

@@ -6,6 +6,8 @@ import os
 import shlex
 import sys
 
+from tests.support.timing import LOGS
+
 PROCESSORS = os.cpu_count() or 1
 PYTHON = shlex.quote(sys.executable)
 NEWER_VENV = ".venv-newer"
@@ -48,29 +50,39 @@ def _pytest(seed: int, python: str = PYTHON) -> str:
     return f"{python} -m pytest --durations=15 {_seeds(seed)}"
 
 
+def _selection(stage: str, seed: int, markers: str, options: str) -> Lane:
+    """Return a stage that runs the tests with these markers, and logs the time of each."""
+    report = shlex.quote(str(LOGS / f"{stage}.xml"))
+    return {stage: f"{_pytest(seed)} --junitxml={report} -m '({markers}) and not slow' {options}"}
+
+
 def basic(seed: int) -> list[Lane]:
-    """Return the stages that need only Python and make. Long lanes come first."""
-    pytest = _pytest(seed)
+    """Return the quick stages, which need only Python and make. Long lanes come first."""
+    in_process = "not (cluster or needs or extended)"
+    smoke = "cluster and smoke and not needs"
     return [
-        {"in-process": f"{pytest} -n {PROCESSORS + 1} -m 'not (cluster or needs or slow)'"},
+        _selection("in-process", seed, in_process, f"-n {PROCESSORS}"),
         {"check": "make check"},
-        {"django": f"{PYTHON} -m tests.system.django_suite"},
-        {"clusters-smoke": f"{pytest} -n 2 --dist loadfile -m 'smoke and not (needs or slow)'"},
+        _selection("clusters-smoke", seed, smoke, "-n 2 --dist loadfile tests/system"),
+        {"django": f"{PYTHON} -m tests.system.django_suite quick"},
     ]
 
 
 def further(seed: int) -> list[Lane]:
-    """Return the stages that need services, a browser, other projects or other versions."""
-    chosen = "(needs or (cluster and not smoke)) and not slow"
+    """Return the stages that take long, or need services, other projects or other versions."""
+    clusters = "needs or (cluster and not smoke)"
+    extended = "extended and not (cluster or needs)"
     unverified = "backends basic bulk_create get_or_create transactions update"
     return [
-        {"clusters": f"{_pytest(seed)} -n 3 --dist loadfile -m '{chosen}'"},
+        _selection("clusters", seed, clusters, "-n 3 --dist loadfile"),
+        _selection("in-process-extended", seed, extended, f"-n {PROCESSORS}"),
         _newest_django(seed),
         {
             "sites": f"{PYTHON} -m tests.system.sites brief",
             "django-live": f"{PYTHON} -m tests.system.django_suite --live brief",
             "third-party": f"{PYTHON} -m tests.system.third_party brief",
         },
+        {"django-rest": f"{PYTHON} -m tests.system.django_suite rest"},
         {"lowest-versions": f"make test-lowest PYTHON={PYTHON}"},
         {"old-sqlite": f"make test-old-sqlite ARGS='{_seeds(seed)}'"},
         {"celery": f"{PYTHON} -m tests.system.celery_suite brief"},

@@ -108,7 +108,7 @@ def test_twine_accepts_both_files(dist: Path) -> None:
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize("file", [pytest.param(WHEEL, marks=pytest.mark.smoke), SDIST])
+@pytest.mark.parametrize("file", [WHEEL, SDIST])
 def test_a_new_project_writes_a_row_with_what_pip_installs(
     file: str, dist: Path, tmp_path: Path
 ) -> None:

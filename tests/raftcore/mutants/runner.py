@@ -120,7 +120,7 @@ def failing_tests(
         for file in ("__init__.py", "conftest.py"):
             shutil.copy(ROOT / "tests" / file, folder / "tests" / file)
         # None of the project's own settings, among them Django's. A mistake may make a test hang.
-        (folder / "pytest.ini").write_text("[pytest]\ntimeout = 180\n")
+        (folder / "pytest.ini").write_text("[pytest]\ntimeout = 180\nmarkers = extended\n")
         done = subprocess.run(
             [
                 *(sys.executable, "-c", _TESTING, str(folder), "-q", "--tb=no", "-rfE"),

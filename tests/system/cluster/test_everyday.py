@@ -10,9 +10,8 @@ import pytest
 from tests.support.harness import STEADY, Cluster
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.smoke
 
-
+@pytest.mark.smoke
 def test_every_kind_of_write_on_every_node_shows_on_the_others(shared: Cluster) -> None:
     workers = {name: shared.worker(name) for name in shared.names}
     for name, worker in workers.items():

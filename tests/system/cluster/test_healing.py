@@ -61,7 +61,6 @@ def await_healing(cluster: Cluster, name: str, before: int) -> str:
     )
 
 
-@pytest.mark.smoke
 def test_a_worker_meets_a_damaged_page_and_all_workers_end_on_the_new_file(
     cluster: Cluster, case: str, tmp_path: Path
 ) -> None:

@@ -5,8 +5,6 @@ from __future__ import annotations
 from contextlib import closing
 from pathlib import Path
 
-import pytest
-
 from raftdjango.entries import HandOver
 from tests.support.harness import STEADY, Cluster, free_ports
 from tests.support.node.nodes import command, member
@@ -23,7 +21,6 @@ def await_three_voters(cluster: Cluster, *, without: str = "") -> None:
     wait_until(lambda: all(len(voters(n) - {without}) == 3 for n in cluster.names), "three voters")
 
 
-@pytest.mark.smoke
 def test_from_one_machine_to_three_and_back_while_no_write_fails(tmp_path: Path) -> None:
     with Cluster(tmp_path, COMMIT_TIMEOUT_S=120, **STEADY) as cluster:
         cluster.nodes_setting["n1"] = {"n1": cluster.urls["n1"]}

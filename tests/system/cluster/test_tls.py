@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
 from tests.support.harness import Cluster, encryption
 from tests.support.waiting import wait_until
 
@@ -23,7 +21,6 @@ def await_https(cluster: Cluster, *names: str) -> None:
     wait_until(lambda: all(encrypted(n) == set(names) for n in cluster.names), "the new addresses")
 
 
-@pytest.mark.smoke
 def test_one_machine_at_a_time(bare_cluster: Cluster) -> None:
     cluster = bare_cluster
     cluster.start()

@@ -1,6 +1,6 @@
 """Run Django's own tests: `python -m tests.system.django_suite [labels and options of runtests.py]`.
 
-Without labels it runs the labels whose tests write. `timed` and `untimed` are the two parts of
+Without labels it runs the labels whose tests write. `quick` and `rest` are the two parts of
 those, and `all` runs Django's whole suite in one database. The tests are only in Django's source
 distribution, which pip fetches into a cache outside the repository.
 
@@ -70,9 +70,9 @@ LABELS = [
     "update_only_fields",
 ]
 
-TIMED = ["cache", "get_or_create", "select_for_update", "servers", "transactions"]
-"""The labels whose tests depend on real time, and so must not run at low priority."""
-GROUPS = {"timed": TIMED, "untimed": [label for label in LABELS if label not in TIMED]}
+QUICK = ["basic", "bulk_create", "delete_regress", "transaction_hooks", "update"]
+"""The labels that `make test` runs."""
+GROUPS = {"quick": QUICK, "rest": [label for label in LABELS if label not in QUICK]}
 LONGEST = ["cache", "migrations", "serializers", "servers", "schema", "delete"]
 PROCESSES = {"cache": 6}
 """More processes run the labels whose tests mostly wait, for example for cache entries to expire.

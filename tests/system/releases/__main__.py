@@ -1,4 +1,4 @@
-"""Makes the stored files with the releases' own code: `python -m tests.system.releases 0.3`.
+"""Makes the stored files with the releases' own code: `python -m tests.system.releases 0.4`.
 
 It needs the repository's history. The nodes are killed in the end, and `n3` has then applied
 only the first part of its log.
@@ -18,9 +18,17 @@ from typing import Any
 from tests.support.harness import ROOT, Cluster, applied_index, dump, releases
 from tests.support.harness.forked import run_module
 from tests.support.waiting import wait_until
-from tests.system.releases.stored import ANY_FOLDER, DATABASE_PATH, SETTINGS, archived_index, pack
+from tests.system.releases.stored import (
+    ANY_FOLDER,
+    BROKER_SETTINGS,
+    FILES_WITH_PATHS,
+    SETTINGS,
+    archived_index,
+    has,
+    pack,
+)
 
-LEVELS = {"0.1": 1, "0.2": 7, "0.3": 9}
+LEVELS = {"0.1": 1, "0.2": 7, "0.3": 9, "0.4": 9}
 RACES = ("update", "locked read", "query", "deleted row", "row count", "keys", "keys alone")
 FEW_ROWS = {"PIECE_BYTES, PIECE_ROWS": "2**21, 10", "ROWS_MIN": "20", "DELETED_ROWS_MIN": "20"}
 EARLY_COMPACTION = {"LOG_COMPACT_BYTES": "4096", "FIRST_SEGMENT_BYTES": "8192"}
@@ -64,7 +72,7 @@ def work(cluster: Cluster, release: str) -> None:
     """Write in all ways, kill the nodes, and store their files."""
     facts: dict[str, Any] = {}
     first, second = cluster.worker("n1"), cluster.worker("n2")
-    if release == "0.3":
+    if has(release, "0.3"):
         cluster.add_replica("r1", "n1", start=False)
         cluster.roots["r1"] = cluster.roots["n1"]
         cluster.start("r1")
@@ -93,11 +101,13 @@ def work(cluster: Cluster, release: str) -> None:
         cluster.assert_equal("n1", "n2")
         first.call("change_schema", release != "0.1")
         cluster.assert_equal("n1", "n2")
+        if has(release, "0.4"):
+            facts["tasks"] = first.call("send_tasks")
         second.call("insert", "last")
         cluster.assert_equal("n1", "n2", *cluster.replicas)
         facts["rows"] = first.call("read_all")
         facts["index"] = applied_index(cluster.database("n1"))
-        if release == "0.3":
+        if has(release, "0.3"):
             wait_until(lambda: not any(cluster.data_dir("n2").rglob("*01.wal")), "a compaction")
             _, facts["changes"] = first.call("changes", facts["watched_from"])
             archive = cluster.folder / "archive"
@@ -111,7 +121,7 @@ def work(cluster: Cluster, release: str) -> None:
             if path.is_file() and path.name not in NOT_STORED
         }
     for name in files:
-        if name.endswith(DATABASE_PATH):
+        if name.endswith(FILES_WITH_PATHS):
             files[name] = files[name].replace(bytes(cluster.folder), ANY_FOLDER)
         assert bytes(cluster.folder.parent) not in files[name], f"{name} has a path of this machine"
     pack(release, files, facts)
@@ -119,13 +129,14 @@ def work(cluster: Cluster, release: str) -> None:
 
 def make(release: str, folder: Path) -> None:
     settings = {"SECRET": "of the stored files", "COMMIT_TIMEOUT_S": 60}
-    if release == "0.3":
+    if has(release, "0.3"):
         (folder / "nodes/archive").mkdir(parents=True)
         settings["ARCHIVE"] = str(folder / "nodes/archive")
     else:
         # An open block then keeps its node from applying, and loses its race only in the log.
         settings["LOCK_YIELD_MS"] = 30_000
-    with Cluster(folder / "nodes", django_settings=SETTINGS, **settings) as cluster:
+    module = BROKER_SETTINGS if has(release, "0.4") else SETTINGS
+    with Cluster(folder / "nodes", django_settings=module, **settings) as cluster:
         # Nodes that start on the files try these addresses, where no other test listens.
         for name, url in cluster.urls.items():
             cluster.urls[name] = url.replace("127.0.0.1", "127.0.3.1")

@@ -10,12 +10,20 @@ from pathlib import Path
 from typing import Any
 
 SETTINGS = "tests.system.releases.shop.settings"
+BROKER_SETTINGS = "tests.system.releases.shop.broker_settings"
 FACTS = "facts.json"
 """What the release itself has read from its database, and at which log indexes."""
-DATABASE_PATH, ANY_FOLDER = "database-path", b"/srv"
-"""The only file that names the nodes' folder, and what it names while it is stored."""
+FILES_WITH_PATHS = ("database-path", ".lock")
+"""The endings of the files that name the nodes' directory."""
+ANY_FOLDER = b"/srv"
+"""The directory that these files name while they are stored."""
 WHOLE_SIZE = "RAFTDJANGO.size"
 """The header with the size that a file has with the zeros at its end."""
+
+
+def has(release: str, since: str) -> bool:
+    """Return whether a release has the features that were added in release `since`."""
+    return [*map(int, release.split("."))] >= [*map(int, since.split("."))]
 
 
 def archive_of(release: str) -> Path:
@@ -42,7 +50,7 @@ def unpack(release: str, folder: Path) -> dict[str, Any]:
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_bytes(archive.extractfile(member).read())
             os.truncate(path, int(member.pax_headers[WHOLE_SIZE]))
-            if path.name == DATABASE_PATH:
+            if path.name.endswith(FILES_WITH_PATHS):
                 path.write_bytes(path.read_bytes().replace(ANY_FOLDER, bytes(folder)))
     return json.loads((folder / FACTS).read_text())
 

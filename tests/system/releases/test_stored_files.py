@@ -14,12 +14,17 @@ from raftdjango.entries import decode_verdict
 from tests.support.harness import Cluster, applied_index, dump
 from tests.support.harness.releases import COMMITS
 from tests.support.waiting import wait_until
-from tests.system.releases.stored import SETTINGS, archived_index, unpack
+from tests.system.releases.stored import BROKER_SETTINGS, SETTINGS, archived_index, has, unpack
 
 each_release = pytest.mark.parametrize("release", COMMITS)
 
 OPTIMISTIC_CONFLICTS = {"changed", "gone", "read", "keys"}
-CONFLICTS = {"0.1": OPTIMISTIC_CONFLICTS, "0.2": OPTIMISTIC_CONFLICTS | {"rows"}, "0.3": set()}
+CONFLICTS = {
+    "0.1": OPTIMISTIC_CONFLICTS,
+    "0.2": OPTIMISTIC_CONFLICTS | {"rows"},
+    "0.3": set(),
+    "0.4": set(),
+}
 """The reasons for which each release rejected entries. No worker of today causes most of them."""
 
 
@@ -42,7 +47,7 @@ def test_the_files_have_what_the_other_tests_rely_on(release, tmp_path):
     outcomes = dump(tmp_path / "n1/db.sqlite3")["raftdjango_outcome"]
     unapplied = [decode_verdict(verdict) for _, _, index, verdict in outcomes if index > applied]
     assert CONFLICTS[release] <= {verdict.message for verdict in unapplied}
-    assert (read_log(tmp_path / "n2")[0].index > 1) == (release == "0.3"), "a compacted log"
+    assert (read_log(tmp_path / "n2")[0].index > 1) == has(release, "0.3"), "a compacted log"
 
 
 @each_release
@@ -88,7 +93,7 @@ def assert_takes_writes(cluster, rows):
 @pytest.mark.smoke
 @each_release
 def test_nodes_start_on_the_files_and_go_on(release, cluster):
-    if release == "0.3":
+    if has(release, "0.3"):
         cluster.add_replica("r1", "n2", start=False)
     facts = unpack(release, cluster.folder)
     cluster.start(*cluster.machines)
@@ -107,8 +112,9 @@ def test_nodes_start_on_the_files_and_go_on(release, cluster):
 
 
 @pytest.mark.cluster
-def test_the_subscription_and_the_archive_of_0_3_go_on(cluster):
-    facts = unpack("0.3", cluster.folder)
+@pytest.mark.parametrize("release", ["0.3", "0.4"])
+def test_the_subscription_and_the_archive_go_on(release, cluster):
+    facts = unpack(release, cluster.folder)
     # The stored archive gets older every day.
     cluster.settings |= {"ARCHIVE": str(cluster.folder / "archive"), "ARCHIVE_DAYS": 36500}
     cluster.start()
@@ -129,7 +135,14 @@ def test_the_subscription_and_the_archive_of_0_3_go_on(cluster):
 
 @pytest.mark.cluster
 @pytest.mark.parametrize(
-    ("release", "source"), [("0.2", "backup"), ("0.3", "backup"), ("0.3", "archive")]
+    ("release", "source"),
+    [
+        ("0.2", "backup"),
+        ("0.3", "backup"),
+        ("0.3", "archive"),
+        ("0.4", "backup"),
+        ("0.4", "archive"),
+    ],
 )
 def test_a_new_cluster_restores(release, source, tmp_path):
     facts = unpack(release, tmp_path / "old")
@@ -144,3 +157,17 @@ def test_a_new_cluster_restores(release, source, tmp_path):
         cluster.raftctl("n1", "restore", *map(str, arguments), "--yes")
         assert cluster.worker("n1").call("read_all") == rows
         assert_takes_writes(cluster, rows)
+
+
+@pytest.mark.cluster
+def test_the_queued_tasks_of_0_4_are_delivered(cluster):
+    facts = unpack("0.4", cluster.folder)
+    cluster.django_settings = BROKER_SETTINGS
+    cluster.start()
+    cluster.settle()
+    migrated = cluster.manage("n1", "migrate", "--skip-checks")
+    assert migrated.returncode == 0, migrated.stderr
+    assert len(dump(cluster.database("n3"))["raft_queued_task"]) == 3
+    worker = cluster.worker("n3")
+    for queue, tasks in facts["tasks"].items():
+        assert worker.call("receive_tasks", queue, len(tasks)) == tasks

@@ -160,8 +160,35 @@ def end_race():
 
 def changes(after):
     """Return the log index that a watcher of accounts has reached, and the changes up to there."""
-    from raftdjango.events import watch  # Only 0.3 has it.
+    from raftdjango.events import watch  # Releases before 0.3 do not have it.
 
     watcher = watch(Account, after=after, timeout=0)
     seen = [[change.index, change.action, change.pk] for change in watcher]
     return watcher.index, seen
+
+
+def _celery():
+    from celery import Celery
+
+    return Celery(broker="raftdjango://", set_as_current=False)
+
+
+def send_tasks():
+    """Queue tasks, and return the id, name and arguments of each, by queue."""
+    app = _celery()
+    sent = {"celery": [], "mail": []}
+    for queue, arguments in [("celery", [1, "Zoë 東京"]), ("celery", [2, None]), ("mail", [3])]:
+        result = app.send_task("shop.ship", arguments, queue=queue, ignore_result=True)
+        sent[queue].append([result.id, "shop.ship", arguments])
+    return sent
+
+
+def receive_tasks(name, count):
+    """Take tasks from a queue and acknowledge them. Return them as `send_tasks` does."""
+    received = []
+    with _celery().connection_for_read() as broker, broker.SimpleQueue(name) as queue:
+        for _ in range(count):
+            message = queue.get(timeout=60)
+            received.append([message.headers["id"], message.headers["task"], message.payload[0]])
+            message.ack()
+    return received

@@ -32,6 +32,7 @@ class ApplyingNode(Node):
             return request.propose.command
         answer = Answer(cluster_time_ms=1, level=LEVEL)
         if request.HasField("hello"):
+            answer.welcome.release = request.hello.release
             answer.welcome.transaction_bytes_max = 2**26
         elif request.HasField("lock"):
             self._queue.append(writer)

@@ -12,12 +12,11 @@ from __future__ import annotations
 import re
 import sqlite3
 from collections import Counter, deque
-from contextlib import suppress
 from functools import partial
 from hashlib import blake2b, sha256
 from itertools import compress
 from operator import methodcaller
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 from msgpack import Packer  # type: ignore[import-untyped]
 
@@ -32,7 +31,8 @@ from raftdjango.system_tables.schema import existing_system_tables, is_project_n
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-ByTable = dict[str, str]
+Digests = dict[str, str]
+"""A digest for the schema and for each table. Two are equal if and only if the rows are."""
 
 SCHEMA = "(schema)"
 """The name under which the digest of the schema is listed among those of the tables."""
@@ -40,15 +40,6 @@ COLUMNS_MAX = 500
 """The most result columns in one SELECT. SQLite accepts 2,000 unless it was built with fewer."""
 _ALIAS = re.compile(r"c\d+", re.IGNORECASE)
 """The names of the result columns in `_digest`. In ORDER BY they hide a table's own columns."""
-
-
-class Digests(NamedTuple):
-    """The digests of a database's schema and of each table, in two kinds."""
-
-    exact: ByTable | None
-    """Equal if and only if the rows are. A node of 0.3 gives none."""
-    of_0_3: ByTable | None
-    """As 0.3 computes them. None if a row is too large for that, so that 0.3 has none either."""
 
 
 def user_tables(connection: sqlite3.Connection, schema: str = "main") -> list[str]:
@@ -68,40 +59,36 @@ def compared_tables(connection: sqlite3.Connection) -> list[str]:
 
 
 def digests_of(connection: sqlite3.Connection) -> Digests:
-    """Return the digests of a database. This changes the connection's `text_factory`.
-
-    Nearly every table is read only once, because its digest of 0.3 is exact.
-    """
-    escaping = connection.text_factory = partial(str, encoding="utf-8", errors="backslashreplace")
-    # All releases must hash exactly these rows in this order, so the query is spelled out here.
+    """Return the digests of a database. This changes the connection's `text_factory`."""
+    escaping = partial(str, encoding="utf-8", errors="backslashreplace")
+    connection.text_factory = escaping
+    # All releases must hash exactly these rows, so the query is spelled out here.
     schema = "SELECT type, name, sql FROM main.sqlite_master WHERE sql NOT NULL ORDER BY type, name"
-    # What `repr` escapes depends on the version of Python.
-    of_0_3 = {SCHEMA: sha256(repr(connection.execute(schema).fetchall()).encode()).hexdigest()}
-    exact = {SCHEMA: _unordered_digest(connection, schema)}
+    digests = {SCHEMA: _unordered_digest(connection, schema)}
     tables = {each.name: each for each in objects(connection, "table")}
     lower_names = Counter(name.lower() for name in tables)
     for name in compared_tables(connection):
-        table, lower_name = describe(connection, tables[name]), name.lower()
-        is_plain = name.isascii() and lower_names[lower_name] == 1
-        is_exact = by_key = is_plain and _is_ordered_by_key(connection, table)
-        digest = partial(_digest, connection.cursor(), [lower_name], by_key=by_key)
-        connection.text_factory = str
-        # To sort a row, SQLite holds each of its values twice, which may be too much.
-        with suppress(sqlite3.DataError):
-            try:
-                of_0_3[name] = digest().hex()
-            except sqlite3.OperationalError as error:
-                if not str(error).startswith("Could not decode"):
-                    raise
-                # A byte that is not UTF-8 now looks like the four characters of its escape.
-                connection.text_factory, is_exact = escaping, False
-                of_0_3[name] = digest().hex()
-        connection.text_factory = escaping
-        if is_exact and name in of_0_3:
-            exact[name] = of_0_3[name]
-        else:
-            exact[name] = _unordered_digest(connection, f"{_select(table)} NOT INDEXED")
-    return Digests(exact, of_0_3 if of_0_3.keys() == exact.keys() else None)
+        table = describe(connection, tables[name])
+        is_plain = name.isascii() and lower_names[name.lower()] == 1
+        digest = None
+        if is_plain and _is_ordered_by_key(connection, table):
+            connection.text_factory = str
+            digest = _ordered_digest(connection, name)
+            connection.text_factory = escaping
+        digests[name] = digest or _unordered_digest(connection, f"{_select(table)} NOT INDEXED")
+    return digests
+
+
+def _ordered_digest(connection: sqlite3.Connection, name: str) -> str | None:
+    """Return the digest of a table's rows in key order, or None if they cannot be read that way."""
+    try:
+        return _digest(connection.cursor(), [name.lower()], by_key=True).hex()
+    except sqlite3.DataError:
+        return None  # To sort a row, SQLite holds each of its values twice, which may be too much.
+    except sqlite3.OperationalError as error:
+        if not str(error).startswith("Could not decode"):
+            raise
+        return None
 
 
 def tables_digest(connection: sqlite3.Connection, tables: Iterable[str]) -> bytes:

@@ -42,7 +42,7 @@ from raftdjango.exceptions import (
 from raftdjango.system_tables.schema import OUTCOME_GRACE_MS
 from raftdjango.wire import worker_pb2
 from raftdjango.wire.commit_token import CommitToken
-from raftdjango.wire.old_releases import OLD_LEVEL_MAX, OLD_NODE
+from raftdjango.wire.releases import LAST_UNSTATED, is_supported, too_old
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -373,12 +373,14 @@ class SocketClient:
         ask = partial(self._ask_at_start, stream, deadline, maybe_taken=maybe_taken)
         answer = ask(request)
         self.transaction_bytes_max = answer.welcome.transaction_bytes_max
-        if answer.level <= OLD_LEVEL_MAX:
+        release = answer.welcome.release
+        if not release:
+            # Of the releases that do not state their number, only the last has this key.
             status = ask(worker_pb2.Request(get_status=worker_pb2.GetStatus())).status
-            if "health" not in json.loads(status.json):
-                raise (UnknownOutcome if maybe_taken else not_reached)(
-                    f"{OLD_NODE}.", has_remedy=True
-                )
+            release = LAST_UNSTATED if "copied_bytes" in json.loads(status.json) else ""
+        if not is_supported(release):
+            message = too_old("This machine's raftnode", release)
+            raise (UnknownOutcome if maybe_taken else not_reached)(f"{message}.", has_remedy=True)
         return stream
 
     def _ask_at_start(

@@ -13,6 +13,5 @@ on the folders are layers, and each imports only those after it:
     database/    the local database: applying, damage, comparing, copies
     link/        messages and calls between nodes, and the HTTP server
 
-All parts plug into `context.py`, `problems.py` and `tasks.py`. `compat.py` has what is only there
-for other releases.
+All parts plug into `context.py`, `problems.py` and `tasks.py`.
 """

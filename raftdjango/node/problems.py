@@ -181,7 +181,7 @@ def _kinds_that_block(blocked: Blocks) -> tuple[Kind, ...]:
 
 
 def manual_entry(code: str) -> str:
-    """Return where the manual explains the problem with this code. A member of 0.3 tells none."""
+    """Return where the manual explains the problem with this code."""
     return f"docs/troubleshooting.md#{code}".removesuffix("#")
 
 

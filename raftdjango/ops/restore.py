@@ -223,7 +223,7 @@ class FileUpload:
         ):
             while offsets := range(arrived, self._size, CHUNK_BYTES)[:window]:
                 # The member answers how many bytes it has. That is less than was sent after its
-                # restart, and if it runs 0.3, which drops a chunk that has overtaken another.
+                # restart.
                 arrived = self._sent[member.name] = max(map_in_threads(send_chunk, offsets))
                 if arrived <= offsets[-1]:
                     window = 1

@@ -41,7 +41,7 @@ class Alarm(NamedTuple):
     """One cause, in the words of the first database that it touches."""
 
     code: str
-    """A `Cause`, a `Kind` in lower case, or "" from a member of 0.3."""
+    """A `Cause`, or a `Kind` in lower case."""
     machine: str | None
     text: str
     next_step: str

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from raftdjango.conf import get_settings, group_of
 from raftdjango.entries import RESTORE_LEVEL, Compare
 from raftdjango.files.progress import no_progress
-from raftdjango.node.database.comparing import POLL_S, Patience, diverging_tables, of_one_kind
+from raftdjango.node.database.comparing import POLL_S, Patience, diverging_tables
 from raftdjango.node.link.calls import GetDigests
 from raftdjango.node.link.remote import Caller
 from raftdjango.ops.audit_trail import note
@@ -82,11 +82,7 @@ def compare_members(
 
 def _judge(answers: dict[str, Digests | str]) -> list[MemberComparison]:
     """Return each member's result, given its digests or the reason why it has given none."""
-    given = {node: each for node, each in answers.items() if not isinstance(each, str)}
-    try:
-        digests = dict(zip(given, of_one_kind(list(given.values())), strict=True))
-    except OSError as error:
-        return [MemberComparison(node, [], str(error)) for node in answers]
+    digests = {node: each for node, each in answers.items() if not isinstance(each, str)}
     comparisons = []
     for node, answer in answers.items():
         if isinstance(answer, str):

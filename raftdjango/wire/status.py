@@ -37,7 +37,7 @@ class MemberProblem(TypedDict):
     """Something that is wrong, and what the operator should do. Both are whole sentences."""
 
     code: str
-    """A `Kind` in lower case, or a `Cause` of the summary. Release 0.3 tells none."""
+    """A `Kind` in lower case, or a `Cause` of the summary."""
     text: str
     next_step: str
 
@@ -45,7 +45,7 @@ class MemberProblem(TypedDict):
 class ClusterProblem(MemberProblem):
     member: str | None
     manual: str
-    """The entry of the manual that explains it. A node of 0.3 lacks the key."""
+    """The entry of the manual that explains it."""
 
 
 class HealthStatus(TypedDict):
@@ -106,7 +106,7 @@ class ArchiveStatus(TypedDict):
     oldest_time: float | None
     complete_since: float | None
     clock_ahead_s: int
-    """Of this machine, against the clock that dates its entries. A node of 0.3 lacks it."""
+    """Of this machine, against the clock that dates its entries."""
     error: str
     problem: str
 

@@ -174,14 +174,16 @@ class Answer(_message.Message):
     def __init__(self, sequence: _Optional[int] = ..., cluster_time_ms: _Optional[int] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., outcome: _Optional[_Union[Outcome, _Mapping]] = ..., refreshed: _Optional[_Union[Refreshed, _Mapping]] = ..., status: _Optional[_Union[Status, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, _Mapping]] = ..., lock_state: _Optional[_Union[LockState, _Mapping]] = ..., applying: _Optional[_Union[Applying, _Mapping]] = ..., level: _Optional[int] = ..., time_may_lag: bool = ...) -> None: ...
 
 class Welcome(_message.Message):
-    __slots__ = ("cluster_id", "node_id", "transaction_bytes_max")
+    __slots__ = ("cluster_id", "node_id", "transaction_bytes_max", "release")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     TRANSACTION_BYTES_MAX_FIELD_NUMBER: _ClassVar[int]
+    RELEASE_FIELD_NUMBER: _ClassVar[int]
     cluster_id: bytes
     node_id: str
     transaction_bytes_max: int
-    def __init__(self, cluster_id: _Optional[bytes] = ..., node_id: _Optional[str] = ..., transaction_bytes_max: _Optional[int] = ...) -> None: ...
+    release: str
+    def __init__(self, cluster_id: _Optional[bytes] = ..., node_id: _Optional[str] = ..., transaction_bytes_max: _Optional[int] = ..., release: _Optional[str] = ...) -> None: ...
 
 class Outcome(_message.Message):
     __slots__ = ("verdict", "log_index", "winner_index")

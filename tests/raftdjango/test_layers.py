@@ -38,7 +38,7 @@ NODE_LAYERS = [
     "startup_checks",
     "database",
     "link",
-    "compat context data_dir",
+    "context data_dir",
     "database_lock",
     "errors limits pace problems resources tasks",
 ]

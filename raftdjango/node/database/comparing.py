@@ -19,7 +19,6 @@ from concurrent.futures import Future
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from raftdjango.applier.digests import Digests
 from raftdjango.node.context import Part
 from raftdjango.node.database.divergence_marker import DivergenceMarker, read_marker, write_marker
 from raftdjango.node.database.examining import Damaged, Examination
@@ -27,11 +26,12 @@ from raftdjango.node.link.calls import Declined, GetDigests
 from raftdjango.node.problems import Blocks, Kind
 from raftdjango.node.tasks import back_off, every, offload, post
 from raftdjango.wire.peer_pb2 import CopyPart
+from raftdjango.wire.releases import too_old
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from raftdjango.applier.digests import ByTable
+    from raftdjango.applier.digests import Digests
     from raftdjango.node.context import Context, Handlers
     from raftdjango.node.database.damage import DamageWatch
     from raftdjango.node.database.local import LocalDatabase
@@ -50,7 +50,7 @@ POLL_S = 0.5
 PEER_TIMEOUT_S = 600.0
 SLOWEST_BYTES_PER_S = 1 << 20
 """A peer that shows no progress is given `PEER_TIMEOUT_S`, and the time to read its database at this
-rate. A node of 0.3 never shows any, and SQLite does not while it checks the pages.
+rate. SQLite shows none while it checks the pages.
 """
 RETRY_S = 10.0, 900.0
 """The first and the longest pause between the comparisons that a suspect node proposes. It grows,
@@ -233,9 +233,8 @@ class Comparer(Part, ABC):
 
 
 def encode_digests(digests: Digests) -> CopyPart:
-    """Return the answer to `GetDigests`. A node of 0.3 reads only `data`."""
-    meta, data = (json.dumps(kind).encode() if kind else b"" for kind in digests)
-    return CopyPart(meta=meta, data=data)
+    """Return the answer to `GetDigests`."""
+    return CopyPart(meta=json.dumps(digests).encode())
 
 
 class Patience:
@@ -247,8 +246,11 @@ class Patience:
 
     def take(self, answer: CopyPart) -> Digests | None:
         """Return the digests in an answer, or None to ask again. Raise `OSError` to give up."""
-        if answer.meta or answer.data:
-            return Digests(json.loads(answer.meta or b"null"), json.loads(answer.data or b"null"))
+        if answer.meta:
+            digests: Digests = json.loads(answer.meta)
+            return digests
+        if answer.data:
+            raise OSError(too_old("That node"))
         if answer.offset != self._done:
             self._done, self._moved_at = answer.offset, time.monotonic()
         if time.monotonic() - self._moved_at > self.limit_s:
@@ -263,15 +265,7 @@ async def digests_at(node: Callee, index: int, patience: Patience) -> Digests:
     return digests
 
 
-def of_one_kind(nodes: Sequence[Digests]) -> list[ByTable]:
-    """Return each node's digests of the best kind that all of them have, or raise `OSError`."""
-    for kind in ([each.exact for each in nodes], [each.of_0_3 for each in nodes]):
-        if None not in kind:
-            return [each for each in kind if each is not None]
-    raise OSError("a row is too large to be compared with a node of 0.3: upgrade all nodes")
-
-
-def diverging_tables(mine: ByTable, theirs: Sequence[ByTable], *, suspect: bool) -> list[str]:
+def diverging_tables(mine: Digests, theirs: Sequence[Digests], *, suspect: bool) -> list[str]:
     """Return the tables whose digest on this node differs from the most common one.
 
     If no digest has a majority, as when only one other node has answered, a `suspect` node is taken

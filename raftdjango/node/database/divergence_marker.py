@@ -11,13 +11,14 @@ from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING
 
 from raftdjango.files.durable import write_atomically
-from raftdjango.node.compat import says_forked
 
 if TYPE_CHECKING:
     from pathlib import Path
 
 logger = logging.getLogger("raftdjango.node")
 
+FORKED_IN_0_3 = ("its cluster was recovered", "its cluster has gone back to an earlier state")
+"""The values of `differs` that mean `has_forked` in a file of release 0.3, which lacks that key."""
 FILE = "doubt.json"
 COPIES_MAX = 3
 """The most snapshots that a node fetches by itself within a day. If it needs more, something keeps
@@ -56,7 +57,7 @@ def read_marker(group_dir: Path) -> DivergenceMarker:
             str(found["differs"]),
             tuple(map(int, found["copied_at"])),
             bool(found.get("has_lost_commits")),
-            bool(found.get("has_forked", says_forked(found["differs"]))),
+            bool(found.get("has_forked", found["differs"] in FORKED_IN_0_3)),
         )
     except FileNotFoundError:
         return DivergenceMarker()

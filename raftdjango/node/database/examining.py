@@ -104,8 +104,8 @@ class Examination:
                 match json.loads(line):
                     case {"done": done, "total": total}:
                         self._on_progress(done, total)
-                    case {"exact": exact, "of_0_3": of_0_3}:
-                        return Digests(exact, of_0_3)
+                    case {"digests": dict(digests)}:
+                        return digests
         if not self._is_stopped:
             _warn_of_child(self._path, f"has ended with {child.returncode}")
         return None
@@ -179,4 +179,4 @@ def examine_for_parent(connection: sqlite3.Connection) -> None:
         digests = examine(connection, lambda done, total: tell(done=done, total=total))
     except (OSError, sqlite3.Error) as error:
         sys.exit(f"A comparison's process gives up: {error}")
-    tell(**digests._asdict())
+    tell(digests=digests)

@@ -3,7 +3,7 @@
 Each call is one class here. A part answers it by naming a coroutine in its `handlers`, which gets
 the call and the caller's identity, and returns the answer or raises `Declined`. `remote.py` makes
 calls. A new call derives from `Call` and names a route; the two other bases only encode the calls
-that 0.3 knows.
+that predate it, whose encoding must not change.
 """
 
 from __future__ import annotations

@@ -86,7 +86,7 @@ class CallFailed(OSError):
         self.applied_index = applied_index
         """That node's applied index at the time, or 0 if it did not say."""
         self.terms = terms
-        """Its encoded `History`, which release 0.3 does not send."""
+        """Its encoded `History`."""
         self.is_refusal = sender is not None
         """Whether a raftnode has answered that may have the database."""
 

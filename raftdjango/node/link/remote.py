@@ -173,14 +173,16 @@ class Remote:
         raise CallFailed(faults[0].code if faults else UNREACHABLE, why)
 
     async def cluster_facts(self, mine: ClusterFacts) -> ClusterFacts | None:
-        """Tell the node of this cluster, and return its facts. None means that it is 0.1 or 0.2."""
+        """Tell the node of this cluster, and return its facts. None means that it is too old."""
         try:
-            return await self.call(CompareClusters(mine))
+            theirs = await self.call(CompareClusters(mine))
         except CallFailed as failure:
-            # Those take the call for an empty batch. Later releases answer whoever asks.
+            # Releases 0.1 and 0.2 take the call for an empty batch. Later ones answer any caller.
             if failure.code in {NO_ANSWER, "wrong_cluster", "different_nodes", *NO_MEMBER}:
                 return None
             raise
+        # Release 0.3 describes its cluster without `rows`.
+        return None if theirs.id and not theirs.HasField("rows") else theirs
 
 
 def read_answer(call: Call[Answer], batch: Batch) -> Answer:

@@ -16,6 +16,9 @@ names the boot id of its receiver. A request that was recorded before the receiv
 therefore stale; the receiver answers it with its new boot id, signed. A request that was recorded
 since then is caught by a sliding window of counters for each sender and boot id.
 
+A boot id ends with the sender's release, so every request and response states it under the mac. It
+has no field of its own because release 0.4 rejects further fields, but accepts any boot id.
+
 Without a secret the mac is `-`, and `raftdjango.node.link.http.server` listens on loopback only.
 
 A request that opens a stream is signed like any other. The two keys for the stream's frames are
@@ -32,6 +35,9 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 from urllib.parse import quote, unquote
 
+from raftdjango import __version__
+from raftdjango.wire.releases import LAST_UNSTATED, is_supported, too_old
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
@@ -44,6 +50,8 @@ BOOTS_MAX = 64
 """The most replay windows that a node keeps. Then it draws a new boot id and drops them all."""
 RUN_BYTES = 4
 """So much of a boot id stays then, which tells a peer that this is still the same raftnode."""
+RANDOM_BYTES = 16
+"""The length of the random part of a boot id. The release follows it."""
 HEADER_MAX = 2048
 
 
@@ -60,6 +68,10 @@ class PeerIdentity:
     """The digest of the nodes with which the cluster was, or would be, bootstrapped."""
     incarnation: bytes = b""
     """The random id of the node's data directory."""
+    release: str = field(default=__version__, compare=False)
+    """The release in the node's boot id. Releases up to 0.4 leave it empty."""
+    run: bytes = field(default=b"", compare=False)
+    """The part of a peer's boot id that identifies its process."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,8 +158,18 @@ def _parse_parties(parties: str) -> tuple[PeerIdentity, str, bytes, bytes]:
     if parts[1] != VERSION:
         raise SignatureRefused("version", f"This node speaks version {VERSION}, not {parts[1]!r}.")
     try:
-        sender = PeerIdentity(unquote(parts[2]), *map(_bytes, parts[4:8]))
-        return sender, unquote(parts[3]), bytes.fromhex(parts[8]), _bytes(parts[9])
+        cluster, logged, nodes_digest, incarnation = map(_bytes, parts[4:8])
+        boot = bytes.fromhex(parts[8])
+        sender = PeerIdentity(
+            unquote(parts[2]),
+            cluster,
+            logged,
+            nodes_digest,
+            incarnation,
+            release=boot[RANDOM_BYTES:].decode("ascii"),
+            run=boot[:RUN_BYTES],
+        )
+        return sender, unquote(parts[3]), boot, _bytes(parts[9])
     except ValueError:
         raise _malformed() from None
 
@@ -164,6 +186,18 @@ def _decode(header: str) -> tuple[Envelope, str, str]:
     if not number.isascii() or not number.isdigit() or len(number) > 18 or not boot:
         raise _malformed()
     return Envelope(sender, receiver, boot, receiver_boot, int(number)), text, mac
+
+
+def _new_boot(run: bytes = b"") -> bytes:
+    """Return a new boot id that begins with `run`."""
+    return run + os.urandom(RANDOM_BYTES - len(run)) + __version__.encode()
+
+
+def _check_release(peer: PeerIdentity) -> None:
+    """Raise `SignatureRefused` if the peer's release is too old. See also `old_peers.py`."""
+    release = peer.release or f"{LAST_UNSTATED} or older"
+    if not is_supported(release):
+        raise SignatureRefused("old_release", f"{too_old(f'Node {peer.node_id!r}', release)}.")
 
 
 def frame_keys(request: Envelope) -> tuple[bytes, bytes]:
@@ -201,7 +235,7 @@ class Signer:
         self._node_id = node_id
         self._key = _key(secret) if secret else b""
         self._accepted = [self._key, *map(_key, fallbacks)] if secret else []
-        self.boot = os.urandom(16)
+        self.boot = _new_boot()
         self._windows: dict[tuple[str, bytes], ReplayWindow] = {}
         self._counter = itertools.count(1)
 
@@ -268,6 +302,7 @@ class Signer:
     def verify_request(self, method: str, path: str, header: str, body: bytes) -> Envelope:
         """Return a request's envelope. Raise `SignatureRefused` if it is forged or replayed."""
         envelope = self._verify(f"request {method}", path, header, body)
+        _check_release(envelope.sender)
         if envelope.receiver_boot != self.boot:
             raise StaleBoot(envelope)
         if not self._window(envelope).accept(envelope.counter):
@@ -282,7 +317,7 @@ class Signer:
             if len(self._windows) >= BOOTS_MAX:
                 # Forgetting a window would allow replays, unless the boot id changes too.
                 self._windows.clear()
-                self.boot = self.boot[:RUN_BYTES] + os.urandom(16 - RUN_BYTES)
+                self.boot = _new_boot(self.boot[:RUN_BYTES])
                 raise StaleBoot(envelope)
             self._windows[key] = ReplayWindow()
         return self._windows[key]
@@ -307,4 +342,5 @@ class Signer:
             or envelope.sender.node_id != request.receiver
         ):
             raise SignatureRefused("wrong_answer", "This answer belongs to another request.")
+        _check_release(envelope.sender)
         return envelope

@@ -18,8 +18,7 @@ import logging
 from typing import TYPE_CHECKING, Any, get_args
 
 from raftcore.messages import Message, PreVote, RequestVote
-from raftdjango.entries import LEVEL, MemberRole, member_name
-from raftdjango.node.compat import OldPeers
+from raftdjango.entries import MemberRole, member_name
 from raftdjango.node.link.batches import (
     OVERHEAD_BYTES,
     Assembly,
@@ -30,6 +29,7 @@ from raftdjango.node.link.batches import (
 from raftdjango.node.link.calls import answer_call, decode_call
 from raftdjango.node.link.client import CallFailed, Peer
 from raftdjango.node.link.lanes import ConnectionTurns, PeerLink
+from raftdjango.node.link.old_peers import OldPeers
 from raftdjango.node.link.remote import Caller
 from raftdjango.node.link.roster import NO_MEMBER, PeerRefused
 from raftdjango.node.link.signing import Signer
@@ -78,11 +78,10 @@ class Transport:
         receiver: Receiver,
         *,
         turns: ConnectionTurns | None = None,
-        level: int = LEVEL,
     ) -> None:
-        """All groups of a raftnode share their `turns`. `level` is the cluster's."""
+        """All groups of a raftnode share their `turns`."""
         group, node_id = roster.group, settings.node_id
-        self.old_peers = OldPeers(group, level)
+        self.old_peers = OldPeers(group)
         self._turns = ConnectionTurns() if turns is None else turns
         self.group = group
         self.roster = roster
@@ -275,10 +274,12 @@ class Transport:
         """Pass the items that `sender` may send to the receiver, or raise `PeerRefused`."""
         self.admit(sender)
         name = sender.node_id
-        if name not in self.old_peers.reporting and MemberReport in map(type, items):
-            self.old_peers.on_report(name)
         if self.old_peers.may_be_old(name):
-            return
+            for report in items:
+                if isinstance(report, MemberReport):
+                    self.old_peers.on_report(sender, self._links[name].peer.url, report)
+            if self.old_peers.may_be_old(name):
+                return
         member = self._member_id(name)
         allowed = []
         item: Any
@@ -302,6 +303,7 @@ class Transport:
         """
         link = self._links.get(sender.node_id)
         if link is not None and link.admitted == (sender, self.roster.revision):
+            self.old_peers.on_contact(sender)
             return
         try:
             self.roster.admit(sender, lambda: nodes)
@@ -313,6 +315,7 @@ class Transport:
             raise
         self._refusals.pop((sender.node_id, sender.incarnation), None)
         link.admitted = sender, self.roster.revision
+        self.old_peers.on_contact(sender)
 
     def _log_refusal(self, sender: PeerIdentity, link: PeerLink | None, error: PeerRefused) -> None:
         # Two machines may speak under one name, of which one is admitted.
@@ -360,7 +363,6 @@ class Transport:
 
     def gone(self, name: str) -> None:
         """Report that there is no stream to a peer, and that none can be opened."""
-        self.old_peers.reporting.discard(name)  # It may come back with another release.
         self._receiver.on_gone(self._member_id(name))
 
     def refused(self, sender: PeerIdentity, refusal: CallFailed) -> None:

@@ -27,7 +27,6 @@ from raftdjango.entries import (
     member_id,
     member_name,
 )
-from raftdjango.node.compat import FIRST_MEMBER
 from raftdjango.node.context import Part
 from raftdjango.node.link.calls import NEED_NOT_JOIN, Declined, JoinCluster
 from raftdjango.node.link.client import CallFailed, why_not_at
@@ -39,8 +38,8 @@ from raftdjango.node.raft.leader_facts import leader_facts
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.raft.proposals.pending import NodeRefusal
 from raftdjango.node.tasks import every, offload
-from raftdjango.wire.old_releases import OLD_LEVEL_MAX, OLD_RELEASES
 from raftdjango.wire.peer_pb2 import Join
+from raftdjango.wire.releases import is_supported, too_old
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -84,9 +83,9 @@ class MembershipChanges(Part):
     async def _join(self, call: JoinCluster, machine: PeerIdentity) -> Join:
         """Admit a machine, which may replace an absent member of the same name."""
         name, request, members = machine.node_id, call.join, self._roster.members
-        if request.level <= OLD_LEVEL_MAX:
-            why = f"this machine runs {OLD_RELEASES}: install the release that the members have"
-            raise Declined(why, NOT_LET_IN)
+        release = request.versions.get("raftdjango", "")
+        if not is_supported(release):
+            raise Declined(too_old("The joining machine", release), NOT_LET_IN)
         if self._state.cluster_id and self._roster.is_first_member(name, machine.incarnation):
             return await self._welcome_first_member(machine, request)
         self._check(name, machine.incarnation, request)
@@ -111,7 +110,9 @@ class MembershipChanges(Part):
         told = [each.copy_from for each in (facts.members if facts else ()) if each.id == name]
         has_same_nodes = machine.nodes_digest == self._roster.identity.nodes_digest
         if request.replaces or (has_same_nodes and not any(told)):
-            raise Declined(FIRST_MEMBER, NEED_NOT_JOIN)
+            raise Declined(
+                "it is one of the first members, which get the log from the leader", NEED_NOT_JOIN
+            )
         if why := self._why_level_is_too_low(request.level) or (
             not has_same_nodes
             and await self._why_place_is_taken(self._roster.members[name], request)

@@ -88,8 +88,7 @@ class Facts(Part):
         """Return whether the leader has found that a copy would take no writes from this node."""
         if (report := self._state.peers[leader].last(MemberReport)) is None:
             return False
-        is_of_0_3 = not report.HasField("history")
-        return is_of_0_3 or report.compared_index >= self._state.history.last_index
+        return report.compared_index >= self._state.history.last_index
 
     def _raise_level(self, status: Status) -> None:
         state = self._state

@@ -23,7 +23,6 @@ from raftdjango.applier import EnvironmentFault
 from raftdjango.entries import LEVEL, member_name
 from raftdjango.files.space import is_full
 from raftdjango.files.transfer import DamagedOnItsWay
-from raftdjango.node.compat import says_first_member
 from raftdjango.node.data_dir import open_identity, with_cluster, write_identity
 from raftdjango.node.database.installing import (
     Download,
@@ -41,8 +40,8 @@ from raftdjango.node.members.versions import differences, versions
 from raftdjango.node.raft.catching_up import catch_up
 from raftdjango.node.raft.opening import open_log
 from raftdjango.node.tasks import offload, until
-from raftdjango.wire.old_releases import OLD_PEER
 from raftdjango.wire.peer_pb2 import ClusterFacts
+from raftdjango.wire.releases import too_old
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
@@ -153,13 +152,13 @@ class Fetcher:
         self._refusals, self._context.waits_for = {}, ""
 
     async def _join(self, join: Join, name: str, member: Remote) -> int:
-        # A member of an old release would give this machine any name that it asks for.
+        # Ask first, so that a cluster that is too old does not add a member which it cannot use.
         if await member.cluster_facts(ClusterFacts()) is None:
-            raise CallFailed("old", OLD_PEER)
+            raise CallFailed("old_release", too_old("That node"))
         try:
             answer = await member.call(JoinCluster(join))
         except CallFailed as refusal:
-            is_first = refusal.code == NEED_NOT_JOIN or says_first_member(refusal.detail)
+            is_first = refusal.code == NEED_NOT_JOIN
             if is_first and refusal.sender is not None and not join.replaces:
                 self._on_refusal(name, refusal.detail)
                 return 0

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from raftcore.types import Role
 from raftdjango.conf import raftctl
 from raftdjango.entries import RESTORE_LEVEL, Compare
-from raftdjango.node.database.comparing import Comparer, digests_at, diverging_tables, of_one_kind
+from raftdjango.node.database.comparing import Comparer, digests_at, diverging_tables
 from raftdjango.node.database.divergence_marker import COPIES_MAX, DivergenceMarker
 from raftdjango.node.link.calls import Declined
 from raftdjango.node.link.remote import TIMEOUT_S
@@ -76,7 +76,7 @@ class MemberComparer(Comparer):
                     answers.append(await digests_at(member, index, self._patience()))
             except OSError as error:
                 logger.info("%s does not take part in a comparison: %s", name, error)
-        own, *theirs = of_one_kind(answers)
+        own, *theirs = answers
         odd = diverging_tables(own, theirs, suspect=self._marker.is_suspect)
         if not odd and (unsure := diverging_tables(own, theirs, suspect=True)):
             logger.critical(

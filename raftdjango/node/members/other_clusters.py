@@ -142,10 +142,12 @@ class OtherClusters(Part):
             state.problems.watch(Kind.COPIED, lambda: text if state.now() < until else "")
 
     async def _ask(self, name: str, url: str, mine: ClusterFacts) -> None:
-        transport, theirs, is_old = self._state.transport, None, False
+        transport = self._state.transport
+        theirs = None
         with suppress(OSError), transport.caller().at(name, [url], ANSWER_S) as node:
-            is_old = (theirs := await node.cluster_facts(mine)) is None
-        transport.old_peers.on_answer(name, url, is_old=is_old)
+            theirs = await node.cluster_facts(mine)
+            if theirs is None:
+                transport.old_peers.reject(name, url)
         if theirs is not None:
             await self._count_if_other(theirs)
             mine.rows = self._rows
@@ -195,7 +197,8 @@ class OtherClusters(Part):
         )
 
     def _judge(self, mine: ClusterFacts, theirs: ClusterFacts) -> None:
-        if not mine.id or not theirs.id:
+        # A node without `rows` is too old, and would decide by other rules.
+        if not mine.id or not theirs.id or not theirs.HasField("rows"):
             return
         if theirs.id == mine.id:
             if theirs.HasField("yields_to"):

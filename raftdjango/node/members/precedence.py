@@ -67,22 +67,11 @@ def why_precedes(first: ClusterFacts, second: ClusterFacts) -> str:
     """Return why the first cluster stays in service and not the second, or "" if it does not."""
     is_fork = first.id[-ORIGIN_BYTES:] == second.id[-ORIGIN_BYTES:]
     longer = first.applied_index - second.applied_index
-    tables = first.has_tables - second.has_tables, "only it has tables"
-    if first.HasField("rows") and second.HasField("rows"):
-        later = (recoveries(first.id) - recoveries(second.id)) * is_fork
-        rules = [
-            (later, "raftctl recover has made it from the other one"),
-            tables,
-            (first.rows - second.rows, "it has more rows"),
-        ]
-    else:  # Release 0.3 judges like this, and both sides must agree.
-        rules = [
-            tables,
-            (longer * is_fork, "it has applied more entries since raftctl recover parted the two"),
-            (len(first.names) - len(second.names), "it has more machines"),
-        ]
+    later = (recoveries(first.id) - recoveries(second.id)) * is_fork
     for lead, why in (
-        *rules,
+        (later, "raftctl recover has made it from the other one"),
+        (first.has_tables - second.has_tables, "only it has tables"),
+        (first.rows - second.rows, "it has more rows"),
         (second.wants_to_join - first.wants_to_join, "the other one was started with --join"),
         (longer, "it has applied more entries"),
     ):

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any
 import django
 
 from raftdjango import __version__
-from raftdjango.node.compat import true_versions
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
@@ -40,9 +39,8 @@ def versions() -> dict[str, str]:
 
 def differences(other: str, reported: Mapping[str, str]) -> Iterator[str]:
     """Yield a warning for each version in which machine `other` differs from this one."""
-    theirs = true_versions(reported)
     for name, mine in versions().items():
-        if (its := theirs.get(name)) and its != mine:
+        if (its := reported.get(name)) and its != mine:
             advice = UPGRADE_ADVICE if name == PACKAGE else MIGRATION_ADVICE
             yield f"{other} has {name} {its}, and this machine {mine}. {advice}"
 
@@ -51,7 +49,7 @@ def mixed_releases(members: Iterable[Mapping[str, Any]]) -> str:
     """Return a warning if the members of a status run different releases, or else ""."""
     names: dict[str, list[str]] = {}
     for member in members:
-        if release := true_versions(member.get("versions") or {}).get(PACKAGE):
+        if release := (member.get("versions") or {}).get(PACKAGE):
             names.setdefault(release, []).append(member["id"])
     if len(names) < 2:
         return ""

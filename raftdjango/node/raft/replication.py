@@ -16,7 +16,6 @@ from raftcore.effects import Persist, RoleChanged
 from raftcore.messages import AppendEntries, Message
 from raftcore.types import HardState, Role
 from raftdjango.entries import member_name
-from raftdjango.node.compat import DISK_HANGS, NO_LEADER
 from raftdjango.node.context import Part
 from raftdjango.node.limits import (
     APPLY_QUEUE_BYTES_MAX,
@@ -86,9 +85,7 @@ class Replication(Part):
         self._events = asyncio.get_running_loop()
         opened = state.opened
         self._hard_state = opened.store.hard_state
-        state.transport = Transport(
-            state.settings, state.roster, self, turns=turns, level=state.level
-        )
+        state.transport = Transport(state.settings, state.roster, self, turns=turns)
         self.log = LogWriter(
             opened.store,
             self._events,
@@ -168,7 +165,7 @@ class Replication(Part):
         if batch.hand_over_to not in {"", state.node_id}:
             self.leadership.begin_handover(batch.hand_over_to)
         self._writes.on_applied(batch)
-        state.level = state.transport.old_peers.level = batch.level
+        state.level = batch.level
         self.locks.on_applied()
         self.loop.applied(batch.last_index)
 
@@ -327,7 +324,9 @@ class Replication(Part):
 
     def _describe_stall(self) -> str:
         stalled_s = self.log.stalled_s
-        return f"{DISK_HANGS} for {stalled_s:.0f} s" if stalled_s > DISK_STALL_S else ""
+        return (
+            f"the disk has not answered for {stalled_s:.0f} s" if stalled_s > DISK_STALL_S else ""
+        )
 
     def _describe_no_leader(self) -> str:
         state = self._state
@@ -337,10 +336,10 @@ class Replication(Part):
         if refusing := state.transport.refusing():
             names = " and ".join(refusing)
             waits = f"this node is refused by {names}, which may hold data, so no cluster is formed"
-            return ". ".join([f"{NO_LEADER}: {waits}", *calls])
+            return ". ".join([f"no leader is known: {waits}", *calls])
         if calls:
-            return ". ".join([NO_LEADER, *calls])
-        return f"{NO_LEADER}: most likely no majority of the nodes can be reached"
+            return ". ".join(["no leader is known", *calls])
+        return "no leader is known: most likely no majority of the nodes can be reached"
 
     def _describe_lag(self) -> str:
         state, core = self._state, self._state.core

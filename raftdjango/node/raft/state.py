@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING
 
 from raftcore.types import Role
 from raftdjango.entries import member_name
-from raftdjango.node.compat import reason_code
 from raftdjango.node.context import Context
 from raftdjango.node.errors import NeedsCopy
 from raftdjango.node.link.peers import Peers
@@ -68,7 +67,7 @@ class GroupState(Context):
         return {
             member_name(member)
             for member, each in self.peers.recent(MemberReport, HEARD_S).items()
-            if not each.reason or reason_code(each) == Kind.NO_LEADER.name.lower()
+            if not each.reason or each.reason_code == Kind.NO_LEADER.name.lower()
         }
 
     @property

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.client import proposal_ids
 from raftdjango.entries import Command, Compare, encode_command
-from raftdjango.node.database.comparing import POLL_S, Comparer, digests_at, of_one_kind
+from raftdjango.node.database.comparing import POLL_S, Comparer, digests_at
 from raftdjango.node.replica.uplink import SourceLost
 from raftdjango.wire.worker_pb2 import Propose, Request
 
@@ -48,8 +48,8 @@ class ReplicaComparer(Comparer):
         while state.now() < give_up_at:
             if state.link is not None:
                 with suppress(SourceLost):  # The next source has digests, too.
-                    own, theirs = of_one_kind([mine, await digests_at(state.link, index, patience)])
-                    return sorted({name for name, _ in own.items() ^ theirs.items()})
+                    theirs = await digests_at(state.link, index, patience)
+                    return sorted({name for name, _ in mine.items() ^ theirs.items()})
             await asyncio.sleep(POLL_S)
         raise OSError("the source gives no digests")
 

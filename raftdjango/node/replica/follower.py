@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Protocol
 
 from raftdjango.entries import LEVEL
 from raftdjango.files.transfer import DamagedOnItsWay
-from raftdjango.node.compat import GONE_BACK, RECOVERED
 from raftdjango.node.context import Part
 from raftdjango.node.database.divergence_marker import read_marker
 from raftdjango.node.database.installing import Download, Unconfirmed, unfinished_copies
@@ -293,10 +292,10 @@ class Follower(Part):
                 return why
             if not (facts.leader and state.is_read_only):
                 return "raftctl recover has parted its cluster from this one, which may still run"
-            state.differs(RECOVERED, has_forked=True)
+            state.differs("its cluster was recovered", has_forked=True)
             self._lineage.leave(mine)
         elif refusal == SourceFacts.FORKED and facts.leader:
-            state.differs(GONE_BACK, has_forked=True)
+            state.differs("its cluster has gone back to an earlier state", has_forked=True)
         elif refusal == SourceFacts.GONE and self._was_gone:
             state.reopen(NeedsCopy("its sources no longer have the entries that it lacks"))
         elif refusal:

@@ -17,9 +17,9 @@ import time
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from raftdjango.node.compat import is_of_old_worker
+from raftdjango import __version__
 from raftdjango.node.raft.proposals.pending import NOTICE_S
-from raftdjango.node.workers.sessions import WAIT_S_MAX, check_hello, refuse_old_worker
+from raftdjango.node.workers.sessions import WAIT_S_MAX, check_hello
 from raftdjango.wire.replica_pb2 import Frame, Relayed
 from raftdjango.wire.worker_pb2 import Answer, KeepLock, LockState, Refusal, Request, Unlock
 from raftdjango.write_lock.node import LAG_MAX
@@ -151,7 +151,7 @@ class RelaySession:
         self._number = number
         self.connection = connection
         self._is_greeted = self._is_of_replica = is_greeted
-        self._has_relayed = self._may_be_old = False
+        self._has_relayed = False
         self._is_queued = False
         """Whether the source has the worker's request for the write lock in the queue."""
         self._lapsed = b""
@@ -167,8 +167,6 @@ class RelaySession:
             return
         if body == "hello":
             self._hello(request)
-        elif self._may_be_old and is_of_old_worker(request, parsed.command):
-            refuse_old_worker(self.connection, request.sequence)
         elif body is None or not self._is_greeted:
             self.connection.malformed(request.sequence, "expected a hello first, then requests")
         elif body == "get_status" and not (wanted.activity or wanted.of_member):
@@ -193,8 +191,9 @@ class RelaySession:
         # A copy may have brought another cluster's id into the file just now.
         cluster_id = b"" if state.must_reopen.is_set() else state.cluster_id
         if check_hello(self.connection, request, state.name, state.database, cluster_id):
-            self._is_greeted, self._may_be_old = True, not request.hello.release
+            self._is_greeted = True
             answer = Answer()
+            answer.welcome.release = __version__
             answer.welcome.cluster_id, answer.welcome.node_id = cluster_id, state.machine
             answer.welcome.transaction_bytes_max = state.settings.transaction_bytes_max
             self._send(request, answer)

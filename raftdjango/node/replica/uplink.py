@@ -15,8 +15,8 @@ from raftdjango.node.link.client import (
 from raftdjango.node.link.remote import read_answer
 from raftdjango.node.link.signing import PeerIdentity, SignatureRefused, frame_keys
 from raftdjango.node.replica.channel import REPLICA, SOURCE, WINDOW_BYTES, Channel
-from raftdjango.wire.old_releases import OLD_RELEASES, UPGRADE
 from raftdjango.wire.peer_pb2 import Batch, CopyPart
+from raftdjango.wire.releases import OLDEST_SUPPORTED
 from raftdjango.wire.replica_pb2 import Frame
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from raftdjango.node.link.signing import Signer
 
 ADVICE = {
-    "http_404": f"If it runs {OLD_RELEASES}: {UPGRADE}",
+    "http_404": f"If it is a raftnode, upgrade it to raftdjango {OLDEST_SUPPORTED} or later",
     NO_STREAM: "A replica needs a proxy that passes it on",
 }
 

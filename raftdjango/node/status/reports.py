@@ -10,7 +10,6 @@ import logging
 from typing import TYPE_CHECKING
 
 from raftdjango.entries import member_name
-from raftdjango.node.compat import reason_code, true_versions
 from raftdjango.node.context import Part
 from raftdjango.node.members.versions import differences
 from raftdjango.node.problems import Kind, Problem, sentence
@@ -103,7 +102,7 @@ class MemberReports(Part):
         """Answer at once if that member has not heard this node yet."""
         peer, now = self._peers[sender], self._state.now()
         is_new = peer.versions is None or peer.gone_at is not None
-        if peer.versions != (versions := true_versions(report.versions)):
+        if peer.versions != (versions := dict(sorted(report.versions.items()))):
             for difference in differences(member_name(sender), versions):
                 logger.warning("%s", difference)
         self._lost_writes.on_report(sender, report)
@@ -244,14 +243,14 @@ def _facts_of(report: MemberReport | None, age_s: float) -> MemberStatus:
     return facts | {
         "state": report.state,
         "reason": report.reason,
-        "reason_code": reason_code(report),
+        "reason_code": report.reason_code,
         "problems": [
             {"code": each.code, "text": each.text, "next_step": each.next_step}
             for each in report.problems
         ],
         "since": round(wall_time() - report.state_s - age_s),
         "uptime_s": round(report.uptime_s + age_s),
-        "versions": true_versions(report.versions),
+        "versions": dict(sorted(report.versions.items())),
         "database_bytes": report.database_bytes if report.HasField("database_bytes") else None,
         "log_bytes": report.log_bytes if report.HasField("log_bytes") else None,
         "free_bytes": report.free_bytes if report.HasField("free_bytes") else None,

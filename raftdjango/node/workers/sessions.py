@@ -12,14 +12,14 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
+from raftdjango import __version__
 from raftdjango.entries import VerdictKind, encode_verdict
 from raftdjango.entries.locked_rows import is_write
-from raftdjango.node.compat import is_of_old_worker
 from raftdjango.node.limits import WORKER_REQUESTS_MAX
 from raftdjango.node.problems import Blocks, Kind
 from raftdjango.node.raft.proposals.pending import NodeRefusal, Reason
 from raftdjango.wire import worker_pb2
-from raftdjango.wire.old_releases import OLD_WORKER
+from raftdjango.wire.releases import is_supported, worker_too_old
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -71,7 +71,6 @@ class WorkerSession:
         self._proposals, self._locks, self._reads = raft.proposals, raft.locks, raft.reads
         self._connection: Answering | None = connection
         self._is_greeted = is_greeted
-        self._may_be_old = False
         self._unanswered = 0
         self._locking: set[bytes] = set()
         """The ids of this worker's transactions that hold or wait for locks."""
@@ -86,9 +85,7 @@ class WorkerSession:
             self._hello(request)
             return
         handler = self._HANDLERS.get(body or "")
-        if self._may_be_old and is_of_old_worker(request, taken.command):
-            self._refuse_old_worker(connection, request.sequence)
-        elif handler is None or not self._is_greeted:
+        if handler is None or not self._is_greeted:
             connection.malformed(request.sequence, "expected a hello first, then requests")
         elif self._unanswered >= WORKER_REQUESTS_MAX:
             connection.refuse(
@@ -112,24 +109,25 @@ class WorkerSession:
     def _hello(self, request: worker_pb2.Request) -> None:
         state, connection = self._state, self._connection
         assert connection is not None
+        if not is_supported(request.hello.release):
+            self._report_old_worker(request.hello.release)
         if not check_hello(connection, request, state.name, state.database, state.cluster_id):
             return
-        self._is_greeted, self._may_be_old = True, not request.hello.release
+        self._is_greeted = True
         answer = self._new_answer(request.sequence)
         answer.welcome.cluster_id = state.cluster_id
+        answer.welcome.release = __version__
         answer.welcome.node_id = state.node_id
         answer.welcome.transaction_bytes_max = state.settings.transaction_bytes_max
         connection.answer(answer)
 
-    def _refuse_old_worker(self, connection: Answering, sequence: int) -> None:
+    def _report_old_worker(self, release: str) -> None:
         state = self._state
+        message = worker_too_old(release)
         if not state.problems[Kind.OLD_WORKER]:
-            logger.error("Group %s: %s.", state.name, OLD_WORKER)
+            logger.error("Group %s: %s.", state.name, message)
         told_until = state.now() + OLD_WORKER_S
-        state.problems.watch(
-            Kind.OLD_WORKER, lambda: OLD_WORKER if state.now() < told_until else ""
-        )
-        refuse_old_worker(connection, sequence)
+        state.problems.watch(Kind.OLD_WORKER, lambda: message if state.now() < told_until else "")
 
     def _propose(self, taken: ParsedRequest, deadline: float) -> None:
         asked_at = self._state.now()
@@ -341,12 +339,6 @@ class ClosedSession:
         """Do nothing, since the worker holds no locks."""
 
 
-def refuse_old_worker(connection: Answering, sequence: int) -> None:
-    """Refuse with a reason for which the worker raises the message, but stays in any doubt."""
-    connection.refuse(sequence, worker_pb2.Refusal.UNAVAILABLE, f"Refused: {OLD_WORKER}.")
-    connection.close()
-
-
 def check_hello(
     connection: Answering,
     request: worker_pb2.Request,
@@ -355,6 +347,12 @@ def check_hello(
     cluster_id: bytes,
 ) -> bool:
     """Return whether a worker may use this group. If not, refuse it and close its connection."""
+    if not is_supported(request.hello.release):
+        # With this reason, every release raises the message and keeps any doubt about a commit.
+        message = f"{worker_too_old(request.hello.release)}."
+        connection.refuse(request.sequence, worker_pb2.Refusal.UNAVAILABLE, message)
+        connection.close()
+        return False
     if request.hello.version != PROTOCOL_VERSION:
         connection.malformed(
             request.sequence,

@@ -2,24 +2,19 @@
 
 from __future__ import annotations
 
-import hashlib
 import sqlite3
 import struct
 import tracemalloc
 from collections import Counter
 from contextlib import closing
-from functools import partial
 from typing import Any
 
-import msgpack
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftdjango.applier.digests import SCHEMA, Digests, digests_of, user_tables
-from raftdjango.sql.quoting import quote
+from raftdjango.applier.digests import SCHEMA, Digests, digests_of
 from raftdjango.sql.raw_text import RawText
-from raftdjango.sql.schema import read_table
 
 TABLES = [
     "t (a, b)",
@@ -67,28 +62,11 @@ def stored_rows(connection: sqlite3.Connection) -> Counter[Any]:
     )
 
 
-def as_0_3_does(connection: sqlite3.Connection) -> dict[str, str]:
-    connection.text_factory = partial(str, encoding="utf-8", errors="backslashreplace")
-    declared = connection.execute(
-        "SELECT type, name, sql FROM main.sqlite_master WHERE sql NOT NULL ORDER BY type, name"
-    ).fetchall()
-    digests = {SCHEMA: hashlib.sha256(repr(declared).encode()).hexdigest()}
-    for name in user_tables(connection):
-        table = read_table(connection, name)
-        columns = ", ".join(f"+{quote(each)} AS c{n}" for n, each in enumerate(table.column_names))
-        order = ", ".join(map(quote, table.key_names + table.column_names))
-        rows = connection.execute(f"SELECT {columns} FROM {name} ORDER BY {order}").fetchall()
-        packed = map(msgpack.packb, [[name.lower()]] * (1 + bool(rows)) + rows)
-        digests[name] = hashlib.blake2b(b"".join(packed), digest_size=16).hexdigest()
-    return digests
-
-
 def assert_digests_tell(table: str, one: list[Any], other: list[Any]) -> None:
     with database(table, one) as first, database(table, other) as second:
         digests = digests_of(first)
         is_equal = stored_rows(first) == stored_rows(second)
-        assert (digests.exact == digests_of(second).exact) == is_equal, (one, other)
-        assert digests.of_0_3 == as_0_3_does(first)
+        assert (digests == digests_of(second)) == is_equal, (one, other)
 
 
 @settings(max_examples=80)
@@ -128,7 +106,7 @@ def test_the_digests_are_the_same_with_every_sqlite_and_python() -> None:
             CREATE TABLE keyed (id INTEGER PRIMARY KEY, a, b REAL);
             INSERT INTO keyed SELECT rowid, a, a FROM t WHERE rowid < 27;
         """)
-        assert digests_of(c).exact == {
+        assert digests_of(c) == {
             SCHEMA: "f3cb4190168e4896c1ee6f131c8032ece13f23d453cc1c7f1bab2e87f88d808f",
             "keyed": "fb437597187e4b45b3ae37838991c2bb",
             "t": "112077d510bc6bf179db1e9285bfc733681d7789bc801ed09e2be5535fa7c36aee",
@@ -143,7 +121,7 @@ def test_names_that_only_python_takes_for_equal_are_two_tables(names: tuple[str,
             for name, value in zip(names, values, strict=True):
                 connection.execute(f"CREATE TABLE {name} (a INTEGER PRIMARY KEY)")
                 connection.execute(f"INSERT INTO {name} VALUES ({value})")
-            return digests_of(connection).exact
+            return digests_of(connection)
 
     assert digests(2, 1) != digests(1, 1) != digests(1, 2)
 
@@ -156,7 +134,7 @@ def test_the_widest_table(key: str) -> None:
             return digests_of(connection)
 
     assert digests(1) == digests(1)
-    assert digests(1).exact != digests(1.0).exact
+    assert digests(1) != digests(1.0)
 
 
 @pytest.mark.parametrize("table", ["t (a NOT NULL PRIMARY KEY, b)", "t (a, b)"])
@@ -166,8 +144,7 @@ def test_the_largest_value(table: str) -> None:
             connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, 100_000)
             return digests_of(connection)
 
-    assert digests(b"a").exact == digests(b"a").exact != digests(b"b").exact
-    assert (digests(b"a").of_0_3 is None) == ("KEY" not in table)
+    assert digests(b"a") == digests(b"a") != digests(b"b")
 
 
 @pytest.mark.parametrize("table", ["t (a INTEGER PRIMARY KEY, b)", "t (a, b)"])

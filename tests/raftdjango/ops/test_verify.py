@@ -7,14 +7,12 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.applier.digests import Digests
 from raftdjango.node.database.comparing import encode_digests
 from raftdjango.ops import verify
 from raftdjango.wire.peer_pb2 import CopyPart
 
-NEW = encode_digests(Digests({"t": "exact"}, {"t": "old"}))
-OTHER = encode_digests(Digests({"t": "other"}, {"t": "old"}))
-TOO_LARGE = encode_digests(Digests({"t": "exact"}, None))
+NEW = encode_digests({"t": "exact"})
+OTHER = encode_digests({"t": "other"})
 OF_0_3 = CopyPart(data=b'{"t": "old"}')
 
 
@@ -44,9 +42,7 @@ def compare(*answers: list[Any], former: Any = (), **options: Any) -> list[Any]:
     ("answers", "results"),
     [
         ([NEW, OTHER, NEW], ["", ["t"], ""]),
-        ([NEW, OF_0_3, NEW], ["", "", ""]),
-        ([NEW, CopyPart(data=b'{"t": "other"}'), OF_0_3], ["", ["t"], ""]),
-        ([NEW, OSError("down"), TOO_LARGE], ["", "down", ""]),
+        ([NEW, OSError("down"), NEW], ["", "down", ""]),
         ([OSError("down")], ["down"]),
     ],
 )
@@ -54,8 +50,10 @@ def test_the_members_results(answers: list[Any], results: list[Any]) -> None:
     assert compare(*([CopyPart(), each] for each in answers)) == results
 
 
-def test_members_without_a_common_kind_are_not_said_to_differ() -> None:
-    assert all("upgrade all nodes" in each for each in compare([TOO_LARGE], [OF_0_3]))
+def test_a_member_that_is_too_old_is_not_said_to_differ() -> None:
+    new, old = compare([NEW], [OF_0_3])
+    assert new == ""
+    assert "runs raftdjango 0.3 or older" in old
 
 
 def test_the_progress() -> None:

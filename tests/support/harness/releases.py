@@ -12,6 +12,7 @@ from tests.support.harness.worker import MAIN
 from tests.support.sources import extract
 
 COMMITS = {"0.1": "28e3a28", "0.2": "15bfbbd", "0.3": "df9d892", "0.4": "e896c45"}
+UNNUMBERED = ("0.1", "0.2", "0.3")
 MOVED_MODULES = {
     "tests.support.project.settings": "tests.cluster.project.settings",
     "tests.support.project.models": "tests.cluster.project.models",
@@ -37,6 +38,11 @@ def unpack(release: str, folder: Path) -> Path:
     extract(archive, folder)
     if not (folder / "tests/support").exists():
         _add_todays_module_names(folder)
+    if release in UNNUMBERED:
+        # These read their version from the package's metadata, and would otherwise find today's.
+        metadata = folder / "raftdjango-0.1.0.dist-info/METADATA"
+        metadata.parent.mkdir()
+        metadata.write_text("Metadata-Version: 2.1\nName: raftdjango\nVersion: 0.1.0\n")
     return folder
 
 

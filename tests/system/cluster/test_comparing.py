@@ -1,4 +1,4 @@
-"""Members and replicas of this release and of 0.3 compare a large database with odd tables."""
+"""Members and replicas of this release and of the previous one compare a large database with odd tables."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from raftdjango.node.database.examining import CHILD_FROM_BYTES
-from tests.support.harness import ROOT, Cluster, releases
+from raftdjango.wire.releases import OLDEST_SUPPORTED
+from tests.support.harness import Cluster, releases
 from tests.support.harness.cluster import STEADY
 from tests.support.waiting import wait_until
 
@@ -28,7 +29,7 @@ INSERT INTO word VALUES (1, CAST(x'ff' AS TEXT))
 @pytest.mark.needs("git")
 def test_both_releases_find_equal_databases_equal_and_others_not(tmp_path: Path) -> None:
     (tmp_path / "previous").mkdir()
-    previous = releases.unpack("0.3", tmp_path / "previous")
+    previous = releases.unpack(OLDEST_SUPPORTED, tmp_path / "previous")
     with Cluster(tmp_path, COMMIT_TIMEOUT_S=90, **STEADY) as cluster:
         cluster.add_replica("r1", follow="n1", start=False)
         cluster.add_replica("r2", follow="n3", start=False)
@@ -50,8 +51,7 @@ def test_both_releases_find_equal_databases_equal_and_others_not(tmp_path: Path)
             index = json.loads(cluster.raftctl(asker, "verify", "--json"))["index"]
             wait_until(partial(all_are_equal_at, index), "the verdicts of all machines")
 
-        # To 0.3, this text is the same as the byte.
-        cluster.restart_with("n3", ROOT)
+        # This text is the escape sequence of the byte that it replaces.
         with closing(sqlite3.connect(cluster.database("n2"), timeout=60)) as other, other:
             other.execute("UPDATE word SET name = '\\xff'")
         cluster.worker("n1").call("create_item", "after which n2 notices the other program")

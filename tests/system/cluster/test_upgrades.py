@@ -10,18 +10,22 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.wire.old_releases import OLD_NODE, OLD_PEER, OLD_WORKER
+from raftdjango.wire.releases import OLDEST_SUPPORTED, too_old, worker_too_old
 from tests.support.harness import ROOT, Cluster, Worker, WorkerError, releases
 from tests.support.harness.ports import free_ports
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.needs("git")
 
+OLD_NODE = too_old("This machine's raftnode")
+OLD_PEER = too_old("That node")
+OLD_WORKER = worker_too_old("")
+
 
 @pytest.fixture(scope="module")
 def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The sources of 0.3, with today's scripts for the load."""
-    root = releases.unpack("0.3", tmp_path_factory.mktemp("previous"))
+    """The sources of the previous release, with today's scripts for the load."""
+    root = releases.unpack(OLDEST_SUPPORTED, tmp_path_factory.mktemp("previous"))
     shutil.copy(Path(__file__).with_name("upgrading.py"), root / "tests/cluster")
     return root
 
@@ -115,7 +119,7 @@ def test_no_write_fails_during_an_upgrade(bare_cluster: Cluster, previous: Path)
         assert reader.call("count_in_ledger", name) == len(keys)
     assert reader.call("items", "shared") == {"shared": rounds}
     assert reader.call("balances", "shared") == [rounds]
-    assert "0.1 or 0.2" not in "".join(map(cluster.log_of, cluster.machines))
+    assert "works only with" not in "".join(map(cluster.log_of, cluster.machines))
     cluster.assert_quiet_logs()
 
 
@@ -142,7 +146,7 @@ def test_both_releases_give_and_take_files_of_many_chunks(
     cluster.assert_quiet_logs()
 
 
-def go_through_0_3(cluster: Cluster, previous: Path) -> None:
+def go_through_the_previous_release(cluster: Cluster, previous: Path) -> None:
     for root in (previous, ROOT):
         for name in cluster.names:
             assert cluster.stop(name) == 0
@@ -177,7 +181,9 @@ def refusal_of(worker: Worker, *script: object) -> str:
     return refused.value.message
 
 
-@pytest.mark.parametrize(("release", "advice"), [("0.1", stop_all), ("0.2", go_through_0_3)])
+@pytest.mark.parametrize(
+    ("release", "advice"), [("0.1", stop_all), ("0.3", go_through_the_previous_release)]
+)
 def test_older_releases_are_refused_and_the_advice_works(
     bare_cluster: Cluster, tmp_path_factory: pytest.TempPathFactory, previous: Path, release, advice
 ) -> None:
@@ -228,8 +234,8 @@ def test_older_releases_are_refused_and_the_advice_works(
     for name in cluster.names:
         cluster.await_level(name)
     cluster.settle()
-    if release == "0.2":  # No machine could join a cluster of 0.1.
-        ask_to_join(cluster, "n5", old, "install the release that the members have")
+    if release == "0.3":  # No machine could join a cluster of 0.1.
+        ask_to_join(cluster, "n5", old, too_old("The joining machine"))
     worker = cluster.worker("n1")
     worker.call("create_item", "kept 4")
     assert sorted(worker.call("items", "kept")) == [f"kept {n}" for n in (1, 2, 3, 4)]

@@ -1,4 +1,4 @@
-"""The load during an upgrade. Release 0.3 runs this file too, so it uses only what 0.3 has."""
+"""The load during an upgrade. The previous release runs this file too, and must support all of it."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ from tests.support.fake_status import LEADER_STATUS, raftnode_says
 from tests.support.harness import ROOT, Cluster
 from tests.support.waiting import wait_until
 
-OF_0_3 = versions() | {"raftdjango": "0.1.0"}
+OF_0_4 = versions() | {"raftdjango": "0.4.0"}
 
 
 def test_the_changelog_begins_with_this_version():
@@ -28,9 +28,9 @@ def test_a_node_reports_the_version_of_its_code_and_not_of_stale_metadata():
         assert versions()["raftdjango"] == __version__
 
 
-@pytest.mark.parametrize(("said", "release"), [("0.1.0", "0.3"), ("", "0.3"), ("9.0.0", "9.0.0")])
-def test_the_warning_names_the_true_release(said, release):
-    (warning,) = differences("n2", versions() | {"raftdjango": said})
+@pytest.mark.parametrize("release", ["0.4.0", "9.0.0"])
+def test_the_warning_names_the_release(release):
+    (warning,) = differences("n2", versions() | {"raftdjango": release})
     assert warning.startswith(f"n2 has raftdjango {release}, and this machine {__version__}. ")
 
 
@@ -47,8 +47,8 @@ def status_with(*reported):
 
 
 def test_the_status_names_the_members_of_each_release_until_all_are_upgraded():
-    mixed = f"different releases of raftdjango: 0.3 on n1, n3; {__version__} on n2. "
-    assert mixed in status_with(OF_0_3, versions(), OF_0_3)
+    mixed = f"different releases of raftdjango: 0.4.0 on n1, n3; {__version__} on n2. "
+    assert mixed in status_with(OF_0_4, versions(), OF_0_4)
     assert "releases" not in status_with(versions(), versions(), {})
 
 
@@ -56,15 +56,15 @@ def test_the_status_names_the_members_of_each_release_until_all_are_upgraded():
 @pytest.mark.smoke
 def test_running_nodes_warn_until_the_last_one_is_upgraded(tmp_path):
     def warns(name):
-        return "0.3 on n2" in cluster.manage(name, "raftctl", "status").stdout
+        return "0.4.0 on n2" in cluster.manage(name, "raftctl", "status").stdout
 
     with Cluster(tmp_path, size=2) as cluster:
         cluster.start("n1")
         with mock.patch.object(
-            cluster, "django_settings", "tests.system.releases.reporting_as_0_3"
+            cluster, "django_settings", "tests.system.releases.reporting_as_0_4"
         ):
             cluster.start("n2")
-        logged = f"n2 has raftdjango 0.3, and this machine {__version__}."
+        logged = f"n2 has raftdjango 0.4.0, and this machine {__version__}."
         wait_until(lambda: logged in cluster.log_of("n1"), "the warning in the log")
         wait_until(lambda: warns("n1"), "the warning in the status")
 

@@ -12,7 +12,6 @@ from copy import copy
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.entries import MemberRole, member_name
-from raftdjango.node.compat import GONE, says_gone
 from raftdjango.node.problems import sentence
 from raftdjango.node.status.audit_trail.files import (
     FILE,
@@ -34,6 +33,8 @@ if TYPE_CHECKING:
     from raftdjango.system_tables.members import MemberRow
     from raftdjango.wire.status import EventStatus, MemberStatus, Status
 
+GONE = "stopped answering."
+"""The text that marks the start of an outage in stored audit trails, so it must not change."""
 BACK = "answers again."
 
 
@@ -124,7 +125,7 @@ class AuditTrailKeeper:
         about = (each for each in self.events if each.node == name and each.kind == "outage")
         last = next(about, None)
         at = row["since"] if is_down else wall_time()
-        if at is not None and is_down != (last is not None and says_gone(last)):
+        if at is not None and is_down != (last is not None and last.text.endswith(GONE)):
             # The event follows the last one even if that came from a clock that is ahead.
             at = max(at, last.time + 0.001) if last else at
             self.note("outage", f"{name} {GONE if is_down else BACK}", node=name, at=at)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import sqlite3
 from contextlib import closing, nullcontext
 from pathlib import Path
@@ -15,7 +14,7 @@ import pytest
 
 from raftcore.types import Role
 from raftdjango.applier import open_database
-from raftdjango.applier.digests import Digests, digests_of
+from raftdjango.applier.digests import digests_of
 from raftdjango.entries import RESTORE_LEVEL
 from raftdjango.node.database import comparing, examining
 from raftdjango.node.database.comparing import (
@@ -25,7 +24,6 @@ from raftdjango.node.database.comparing import (
     digests_at,
     diverging_tables,
     encode_digests,
-    of_one_kind,
 )
 from raftdjango.node.database.copies import Copies
 from raftdjango.node.database.divergence_marker import COPIES_MAX, DAY_MS, mark_replaced
@@ -99,18 +97,14 @@ class Compared:
         self.applier.on_foreign_write()
         sleep(0)
 
-    def compare(self, index: int, peers: str = "agree", **kinds: Any) -> None:
-        """Apply a `Compare` entry, at which the peers "agree", "differ" or "are down".
-
-        `kinds` are what they answer with instead of this node's own digests.
-        """
+    def compare(self, index: int, peers: str = "agree") -> None:
+        """Apply a `Compare` entry, at which the peers "agree", "differ" or "are down"."""
 
         async def answer(name: str, call: GetDigests) -> CopyPart:
             if peers == "are down":
                 raise ConnectionRefusedError
             other = {"shop_item": "other"} if peers == "differ" else {}
-            digests = self.digests._replace(**kinds)
-            return encode_digests(Digests(*(kind and kind | other for kind in digests)))
+            return encode_digests(self.digests | other)
 
         answer_calls(self.state, answer)
         results = []
@@ -139,37 +133,13 @@ def node(loop, tmp_path: Path):
     return lambda **settings: Compared(tmp_path, **settings)
 
 
-def test_a_node_of_0_3_is_compared_by_its_kind_of_digests(node: Any) -> None:
-    n = node()
-    assert n.digests.exact["shop_item"] != n.digests.of_0_3["shop_item"]
-    n.compare(5, exact=None)
-    assert n.comparer.equal_at == 5
-    assert json.loads(n.told(5).data) == n.digests.of_0_3
-    n.compare(6, "differ", exact=None)
-    assert "differs from the other nodes' in shop_item;" in n.refusal()
-
-
-def test_what_only_the_digests_of_0_3_tell_apart_is_equal(node: Any) -> None:
-    n = node()
-    n.compare(5, of_0_3=n.digests.of_0_3 | {"(schema)": "by another Python"})
-    assert n.comparer.equal_at == 5
-
-
-def test_digests_of_two_kinds_are_never_compared() -> None:
-    new, old, too_large = Digests(SAME, OTHER), Digests(None, OTHER), Digests(SAME, None)
-    assert of_one_kind([new, too_large]) == [SAME, SAME]
-    assert of_one_kind([new, new, old]) == [OTHER, OTHER, OTHER]
-    with pytest.raises(OSError, match="upgrade all nodes"):
-        of_one_kind([too_large, old])
-
-
 @pytest.mark.parametrize(
     ("size", "moves", "is_awaited"), [(0, True, True), (50 << 30, False, True), (0, False, False)]
 )
 def test_a_peer_is_awaited_while_it_may_be_working(
     loop: Any, monkeypatch: Any, size: int, moves: bool, is_awaited: bool
 ) -> None:
-    clock, digests = SimpleNamespace(now=0), Digests(SAME, SAME)
+    clock, digests = SimpleNamespace(now=0), SAME
     monkeypatch.setattr(comparing, "time", SimpleNamespace(monotonic=lambda: clock.now))
 
     async def call(call: GetDigests) -> CopyPart:

@@ -22,13 +22,13 @@ X, Y = b"x" * 16, b"y" * 16
 
 
 def facts(cluster_id: bytes, machines: int = 1, **others) -> ClusterFacts:
-    given = {"applied_index": 100, "has_tables": True, "has_leader": True} | others
+    given = {"applied_index": 100, "has_tables": True, "has_leader": True, "rows": 0} | others
     return ClusterFacts(id=cluster_id, names=[f"n{n}" for n in range(machines)], **given)
 
 
 def test_exactly_one_of_any_two_precedes() -> None:
     both = False, True
-    kinds = product((X, Y, recovered_id(X)), (1, 3), (5, 9), both, both, (None, 0, 7))
+    kinds = product((X, Y, recovered_id(X)), (1, 3), (5, 9), both, both, (0, 7))
     clusters = [
         facts(
             each, machines, applied_index=index, has_tables=tables, wants_to_join=joins, rows=rows
@@ -48,14 +48,7 @@ def test_exactly_one_of_any_two_precedes() -> None:
         (facts(Y, rows=2), facts(X, 3, applied_index=900, rows=1), "more rows"),
         (facts(Y, rows=2), facts(recovered_id(X), rows=1), "more rows"),
         (facts(Y, applied_index=101, rows=1), facts(X, 3, rows=1), "more entries"),
-        # Release 0.3 sends no number of rows, and judges by these rules:
-        (facts(Y, 2), facts(X, rows=9), "more machines"),
-        (facts(Y), facts(X, 3, has_tables=False, applied_index=900), "only it has tables"),
-        (facts(Y, 2), facts(X, applied_index=900), "more machines"),
-        (facts(Y), facts(X, applied_index=900, wants_to_join=True), "--join"),
-        (facts(Y, applied_index=101), facts(X), "more entries"),
-        (facts(recovered_id(X), applied_index=101), facts(X, 3), "recover"),
-        (facts(X, 3, applied_index=101), facts(recovered_id(X)), "recover"),
+        (facts(Y, rows=1), facts(X, applied_index=900, wants_to_join=True, rows=1), "--join"),
     ],
 )
 def test_which_stays(staying: ClusterFacts, yielding: ClusterFacts, why: str) -> None:
@@ -108,12 +101,12 @@ def test_a_sound_cluster_asks_nobody(loop) -> None:
 
 def test_only_a_cluster_with_a_leader_makes_another_yield_and_only_while_it_answers(loop) -> None:
     node = Node()
-    node.answer(facts(Y, 3, has_leader=False))
+    node.answer(facts(Y, 3, has_leader=False, rows=9))
     assert not node.problems[Kind.YIELDS]
     assert "has no leader. Before you wipe either, save" in node.problems[Kind.OTHER_CLUSTER]
-    node.answer(facts(Y, 3))
+    node.answer(facts(Y, 3, rows=9))
     sleep(REMEMBER_S - 1)
-    node.answer(facts(Y, 3, has_leader=False))
+    node.answer(facts(Y, 3, has_leader=False, rows=9))
     sleep(REMEMBER_S - 1)
     assert node.problems[Kind.YIELDS], "an election there changes nothing"
     sleep(2)
@@ -123,11 +116,11 @@ def test_only_a_cluster_with_a_leader_makes_another_yield_and_only_while_it_answ
 
 def test_a_member_that_does_not_reach_the_other_cluster_is_told(loop) -> None:
     first, second = Node("a"), Node("b")
-    first.answer(facts(Y, 3))
+    first.answer(facts(Y, 3, rows=9))
     sleep(1)
     told, answered = first.asked["b"]
     answer = second.answer(told)
-    assert "it has more machines" in second.problems[Kind.YIELDS]
+    assert "it has more rows" in second.problems[Kind.YIELDS]
     answered.set_result(answer)
     sleep(1)
     assert "a" not in second.asked, "or the two would keep each other out of service for ever"
@@ -164,3 +157,9 @@ def test_a_replica_may_go_over_only_to_a_later_recovery(tmp_path) -> None:
         if mine != theirs and not Lineage(tmp_path).refusal(mine, theirs)
     }
     assert allowed == {(X, once), (X, other), (X, twice), (once, twice), (other, twice)}
+
+
+def test_a_cluster_that_is_too_old_to_count_its_rows_is_not_judged(loop) -> None:
+    node = Node()
+    node.answer(facts(Y, 3, applied_index=900, rows=None))
+    assert not node.problems[Kind.YIELDS]

@@ -44,7 +44,7 @@ class Raw:
 
     def hello(self, **changes) -> worker_pb2.Answer:
         hello = {"version": 1, "group": GROUP, "database": str(self.node.database)}
-        hello["release"] = "any"
+        hello["release"] = "9.0.0"
         request = worker_pb2.Request(sequence=1)
         request.hello.CopyFrom(worker_pb2.Hello(**{**hello, **changes}))
         self.send(request)

@@ -1,6 +1,0 @@
-"""The settings of a node that reports the version that release 0.3 does."""
-
-from raftdjango.node.members import versions
-from tests.support.project.settings import *  # noqa: F403
-
-versions.__version__ = "0.1.0"

@@ -1,0 +1,21 @@
+"""The markers that earlier releases have stored keep their meaning."""
+
+import json
+
+import pytest
+
+from raftdjango.node.database.divergence_marker import FILE, read_marker
+
+
+@pytest.mark.parametrize(
+    ("differs", "has_forked"),
+    [
+        ("its cluster was recovered", True),
+        ("its cluster has gone back to an earlier state", True),
+        ("its database differs in shop_item", False),
+    ],
+)
+def test_a_marker_of_0_3_shows_a_fork_by_its_text(differs, has_forked, tmp_path):
+    stored = {"is_suspect": False, "differs": differs, "copied_at": []}
+    (tmp_path / FILE).write_text(json.dumps(stored))
+    assert read_marker(tmp_path).has_forked is has_forked

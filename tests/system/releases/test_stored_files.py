@@ -90,7 +90,6 @@ def assert_takes_writes(cluster, rows):
 
 
 @pytest.mark.cluster
-@pytest.mark.smoke
 @each_release
 def test_nodes_start_on_the_files_and_go_on(release, cluster):
     if has(release, "0.3"):

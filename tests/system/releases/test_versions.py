@@ -53,7 +53,6 @@ def test_the_status_names_the_members_of_each_release_until_all_are_upgraded():
 
 
 @pytest.mark.cluster
-@pytest.mark.smoke
 def test_running_nodes_warn_until_the_last_one_is_upgraded(tmp_path):
     def warns(name):
         return "0.4.0 on n2" in cluster.manage(name, "raftctl", "status").stdout

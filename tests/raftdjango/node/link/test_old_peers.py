@@ -1,13 +1,18 @@
 """Nodes state their release, and members that do not are judged by their reports."""
 
+import asyncio
+
 import pytest
 
+from raftcore.messages import HeartbeatResponse
 from raftdjango import __version__
 from raftdjango.node.link import signing
 from raftdjango.node.link.old_peers import OldPeers
 from raftdjango.node.link.signing import PeerIdentity, SignatureRefused, Signer
 from raftdjango.wire import releases
 from raftdjango.wire.peer_pb2 import MemberReport
+from tests.support.peers.nodes import make_node, running
+from tests.support.waiting import await_until
 
 URL = "http://n2:7001"
 
@@ -39,6 +44,32 @@ def test_an_old_peer_is_logged_once_and_rejected_until_it_is_upgraded(version, c
     peers.on_contact(PeerIdentity("n2"))
     assert not peers.may_be_old("n2")
     assert peers.faults == {}
+
+
+def test_only_reports_pass_until_a_peer_has_shown_that_it_runs_0_4():
+    async def main():
+        async with running(make_node("n1"), make_node("n2")) as (n1, n2):
+            # No connection has been opened yet, because this task has not been suspended.
+            n2.transport.signer.boot = n2.transport.signer.boot[: signing.RANDOM_BYTES]
+            n2.transport.send("n1", HeartbeatResponse(1, "n2", 1))
+            n2.transport.send("n1", report("0.1.0"))
+            await await_until(lambda: n1.transport.old_peers.faults, "the rejection")
+            assert "runs raftdjango 0.3 or older" in n1.transport.faults()["n2"]
+            assert n1.group.items == []
+
+            n1.transport.send("n2", HeartbeatResponse(1, "n1", 2))
+            n1.transport.send("n2", own_report := report(__version__, history={}))
+            await await_until(lambda: own_report in n2.group.items, "n1's report")
+            assert n2.group.items == [own_report]
+
+            # The report also admits the items that travel in the same batch.
+            n2.transport.send("n1", response := HeartbeatResponse(1, "n2", 3))
+            n2.transport.send("n1", report("0.4.0", history={}))
+            await await_until(lambda: n1.group.items, "n2's items")
+            assert response in n1.group.items
+            assert n1.transport.is_admitted("n2")
+
+    asyncio.run(main())
 
 
 def request_from(sender):

@@ -323,6 +323,7 @@ class ClosedSession:
         )
         match request.WhichOneof("body"):
             case "hello":
+                answer.welcome.release = __version__
                 answer.welcome.transaction_bytes_max = context.settings.transaction_bytes_max
             case "get_status":
                 answer.status.json = json.dumps(self._member.status())

@@ -363,22 +363,20 @@ class StuckEntry(_message.Message):
     def __init__(self, index: _Optional[int] = ..., progress: _Optional[_Union[StuckEntry.Progress, str]] = ..., is_first_attempt: bool = ..., promised_until_ms: _Optional[int] = ..., lost: _Optional[_Iterable[str]] = ..., reason: _Optional[str] = ..., is_answer: bool = ..., has_restarted: bool = ..., restarted: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class MemberFacts(_message.Message):
-    __slots__ = ("term", "last_index", "members", "level", "held", "url", "write_lock")
+    __slots__ = ("term", "last_index", "members", "level", "held", "url")
     TERM_FIELD_NUMBER: _ClassVar[int]
     LAST_INDEX_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     LEVEL_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
     URL_FIELD_NUMBER: _ClassVar[int]
-    WRITE_LOCK_FIELD_NUMBER: _ClassVar[int]
     term: int
     last_index: int
     members: _containers.RepeatedCompositeFieldContainer[MemberFact]
     level: int
     held: int
     url: str
-    write_lock: bool
-    def __init__(self, term: _Optional[int] = ..., last_index: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MemberFact, _Mapping]]] = ..., level: _Optional[int] = ..., held: _Optional[int] = ..., url: _Optional[str] = ..., write_lock: bool = ...) -> None: ...
+    def __init__(self, term: _Optional[int] = ..., last_index: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MemberFact, _Mapping]]] = ..., level: _Optional[int] = ..., held: _Optional[int] = ..., url: _Optional[str] = ...) -> None: ...
 
 class MemberFact(_message.Message):
     __slots__ = ("id", "match_index", "last_contact_ms", "copy_from")

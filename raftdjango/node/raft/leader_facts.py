@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 def facts_of(status: Status) -> MemberFacts:
     """Return the leader's facts, given the status of its core."""
-    facts = MemberFacts(term=status.term, last_index=status.last_index, write_lock=True)
+    facts = MemberFacts(term=status.term, last_index=status.last_index)
     for member in status.members:
         # The leader's entries count before they are on its disk, so that it never shows a lag.
         facts.members.add(

@@ -42,7 +42,7 @@ class OldPeers:
         """Record which process now speaks for an admitted peer."""
         if peer.release or self._confirmed_runs.get(peer.node_id) == peer.run:
             self._unconfirmed.discard(peer.node_id)
-            self.faults.pop(peer.node_id, None)
+            self.forget_fault(peer.node_id)
         else:
             self._unconfirmed.add(peer.node_id)
 
@@ -59,3 +59,7 @@ class OldPeers:
         if name not in self.faults:
             self.faults[name] = f"at {url}: {too_old('That node')}"
             logger.error("Group %s rejects peer %s %s.", self._group, name, self.faults[name])
+
+    def forget_fault(self, name: str) -> None:
+        """Stop reporting a peer as too old, because it has shown a supported release."""
+        self.faults.pop(name, None)

@@ -148,6 +148,10 @@ class OtherClusters(Part):
             theirs = await node.cluster_facts(mine)
             if theirs is None:
                 transport.old_peers.reject(name, url)
+            elif theirs.id:
+                # An upgraded machine of another cluster is never admitted, so nothing else would
+                # replace the error about its release with the current reason.
+                transport.old_peers.forget_fault(name)
         if theirs is not None:
             await self._count_if_other(theirs)
             mine.rows = self._rows

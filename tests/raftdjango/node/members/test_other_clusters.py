@@ -8,6 +8,7 @@ from itertools import combinations, product
 import pytest
 
 from raftdjango.node.link.calls import CompareClusters
+from raftdjango.node.link.old_peers import OldPeers
 from raftdjango.node.members.other_clusters import FIRST_ANSWERS_S, REMEMBER_S, OtherClusters
 from raftdjango.node.members.precedence import describe_conflict, recovered_id, why_precedes
 from raftdjango.node.problems import Kind
@@ -163,3 +164,13 @@ def test_a_cluster_that_is_too_old_to_count_its_rows_is_not_judged(loop) -> None
     node = Node()
     node.answer(facts(Y, 3, applied_index=900, rows=None))
     assert not node.problems[Kind.YIELDS]
+
+
+def test_a_machine_that_answers_with_a_supported_release_is_no_longer_called_old(loop) -> None:
+    node = Node()
+    old_peers = node.state.transport.old_peers = OldPeers("default")
+    old_peers.reject("c", "http://c")
+    sleep(1.5)
+    node.asked["c"][1].set_result(facts(Y))
+    sleep(0.1)
+    assert old_peers.faults == {}

@@ -51,6 +51,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if function_name(item.nodeid) in extended:
             item.add_marker(pytest.mark.extended)
+        if item.get_closest_marker("smoke") and not item.nodeid.startswith("tests/system/"):
+            raise pytest.UsageError(
+                f"Move {item.nodeid} to tests/system, where smoke tests are run."
+            )
 
 
 @pytest.hookimpl(tryfirst=True)

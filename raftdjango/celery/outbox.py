@@ -77,10 +77,17 @@ def send(signature: Signature) -> AsyncResult:
     return result
 
 
-def _apply(message: Message, app: Celery) -> None:
+def apply_signature(signature: Signature) -> None:
+    """Publish a task of the outbox in the ordinary way."""
+    signature.apply_async()
+
+
+def _apply(
+    message: Message, app: Celery, apply: Callable[[Signature], None] = apply_signature
+) -> None:
     serialized = loads(message.signature)  # type: ignore[no-untyped-call]
     with current.inside(serialized.pop(SHARD_KEY, None)):
-        Signature.from_dict(serialized, app=app).apply_async()
+        apply(Signature.from_dict(serialized, app=app))
 
 
 def _shard_in_transaction() -> str | None:
@@ -132,6 +139,8 @@ class Delivery:
         self._using = using
         self._changes = ChangeQueue(changes_of)
         self._app = app
+        self.apply: Callable[[Signature], None] = apply_signature
+        """Publishes one task of the outbox. The scheduler puts its own function here."""
         self.until = math.inf
         """The time of `time.monotonic()` after which `publish` begins no further task."""
         self._done: deque[Message | ChangeTask] = deque()
@@ -246,11 +255,11 @@ class Delivery:
 
     def _hand_over(self, message: Message) -> None:
         if (alias := message._state.db) != broker_alias(self._app.conf.broker_write_url):
-            _apply(message, self._app)
+            _apply(message, self._app, self.apply)
             return
         with transaction.atomic(alias):
             if Message.objects.using(alias).filter(pk=message.pk).delete()[0]:
-                _apply(message, self._app)
+                _apply(message, self._app, self.apply)
 
     def _check_broker(self) -> None:
         """Raise the broker's error if it refuses everything, as for a wrong password."""

@@ -13,6 +13,7 @@ import logging
 import math
 import time
 from contextlib import contextmanager
+from copy import copy
 from datetime import datetime, timedelta
 from itertools import islice, repeat
 from typing import TYPE_CHECKING, Any
@@ -40,6 +41,8 @@ from raftdjango.models import LockPlace
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+    from celery.canvas import Signature
+
 logger = logging.getLogger("raftdjango.celery")
 
 LOCK_NAME = "celery beat"
@@ -58,6 +61,8 @@ UPKEEP_S = 30.0
 """The interval at which the subscriptions of `on_change` are looked after."""
 CATCH_UP = timedelta(minutes=10)
 BATCH = 200
+ANNOUNCED_MAX = 1000
+"""How many tasks a scheduler remembers having passed to `apply_entry()`."""
 
 
 class Scheduler(DatabaseScheduler):  # type: ignore[misc]
@@ -77,9 +82,13 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
         self._pauses = Pauses()
         self._upkeep, self._upkeep_at = Upkeep(self._using), 0.0
         self._is_ticking = self._was_interrupted = False
+        self._announced: dict[str, Signature] = {}
+        """By task id, the latest tasks as `apply_entry()` passed them on."""
+        self._send_errors: dict[str, Exception] = {}
+        """By task id, the error that `apply_async()` has kept from `apply_entry()`."""
         super().__init__(*args, **kwargs)
         set_transport_defaults(self.app)
-        self._sender = Sender(self._using, self.app)
+        self._sender = Sender(self._using, self.app, self._publish)
 
     # -- what celery beat calls ----------------------------------------------------------------
 
@@ -281,6 +290,42 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
         return build_message(call)[0]
 
     # -- the outbox ----------------------------------------------------------------------------
+
+    def _publish(self, signature: Signature) -> None:
+        """Publish a task of the outbox. This runs in the sender's thread.
+
+        Monitoring tools such as Sentry wrap `apply_entry()` to start a trace and a check-in. So a
+        periodic task passes through that method when it is published, but not again if publishing
+        has to be repeated.
+        """
+        headers = signature.options.get("headers") or {}
+        loaded = (self._schedule or {}).get(headers.get("periodic_task_name", ""))
+        if loaded is None or signature.id in self._announced:
+            self._announced.get(signature.id, signature).apply_async()
+            return
+        entry = self.Entry(copy(loaded.model), app=self.app)  # Those tools change the entry.
+        entry.task = signature.task
+        entry.args = signature.args
+        entry.kwargs = signature.kwargs
+        entry.options = signature.options
+        self.apply_entry(entry, producer=None)
+        if (error := self._send_errors.pop(signature.id, None)) is not None:
+            raise error
+
+    def apply_async(self, entry: DueEntry, *args: Any, **kwargs: Any) -> Any:
+        """Publish an entry for `apply_entry()`, which would only log an error and drop the task."""
+        task_id = entry.options.get("task_id")
+        if task_id is None:  # The entry is not from the outbox.
+            return super().apply_async(entry, *args, **kwargs)
+        signature = self.app.signature(entry.task, entry.args, entry.kwargs, entry.options)
+        self._announced[task_id] = signature
+        if len(self._announced) > ANNOUNCED_MAX:
+            del self._announced[next(iter(self._announced))]
+        try:
+            return signature.apply_async()
+        except Exception as error:
+            self._send_errors[task_id] = error
+            return None
 
     def _keep_subscriptions(self) -> None:
         if time.monotonic() >= self._upkeep_at:

@@ -21,7 +21,10 @@ from raftdjango.celery.outbox import Delivery
 from raftdjango.conf import replicated_aliases
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from celery import Celery
+    from celery.canvas import Signature
 
     from raftdjango.celery.changes import ChangeTask
     from raftdjango.celery.models import Message
@@ -55,9 +58,10 @@ def set_transport_defaults(app: Celery) -> None:
 class Sender:
     """Publishes one batch at a time in its thread. Only the caller's thread writes the outbox."""
 
-    def __init__(self, using: str, app: Celery) -> None:
+    def __init__(self, using: str, app: Celery, apply: Callable[[Signature], None]) -> None:
         self._app = app
         self._delivery = Delivery(using, app, changes_of=replicated_aliases())
+        self._delivery.apply = apply
         self._batches: SimpleQueue[tuple[Batch, Future[None]] | None] | None = None
         self._batch: Future[None] | None = None
         self._answered_at = 0.0

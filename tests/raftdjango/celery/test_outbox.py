@@ -12,7 +12,7 @@ from unittest.mock import patch
 
 import pytest
 from amqp.exceptions import MessageNacked
-from celery import Celery, chain, current_app, group, shared_task
+from celery import Celery, beat, chain, current_app, group, shared_task
 from celery.schedules import crontab
 from celery.signals import after_task_publish
 from django.contrib.auth.models import User
@@ -231,6 +231,30 @@ class TestScheduler(SchedulerCase):
             assert not self.sent.ids
             successor.tick()
         assert len(self.sent.ids) == 1
+
+    def test_a_tool_that_wraps_apply_entry_sees_each_due_time_once(self) -> None:
+        def monitored(*args: Any, **kwargs: Any) -> None:
+            _, entry = args
+            seen.append((entry.name, entry.schedule.seconds))
+            entry.options["headers"][f"check-in {len(seen)}"] = True
+            apply_entry(*args, **kwargs)
+
+        seen: list[tuple[str, float]] = []
+        apply_entry = beat.Scheduler.apply_entry
+        self.enterContext(patch.object(beat.Scheduler, "apply_entry", monitored))
+        self.task()
+        scheduler = self.scheduler()
+        scheduler.tick()
+        self.sent.away = True
+        with self.later(121):
+            scheduler.tick()
+            scheduler.tick()
+            self.sent.away = False
+            send(greet.s("not periodic"))
+            scheduler.tick()
+        assert seen == [("greet", 60)] * 2
+        added = [[key for key in m["headers"] if "check-in" in key] for m in self.sent.messages]
+        assert added == [["check-in 1"], ["check-in 2"], []]
 
     def test_a_due_time_waits_for_the_broker(self) -> None:
         self.task()

@@ -19,10 +19,8 @@ class CeleryConfig(AppConfig):
         import raftdjango.celery.checks
         import raftdjango.celery.shards
         import raftdjango.celery.wait_for_sender  # noqa: F401
-        from raftdjango.celery import on_commit
+        from raftdjango.celery.patches import patch_celery
         from raftdjango.celery.subscribing import subscribe_after_migrate
-        from raftdjango.shards.databases import all_shards
 
         post_migrate.connect(subscribe_after_migrate, sender=self)
-        if all_shards():
-            on_commit.install()
+        patch_celery()

@@ -2,7 +2,7 @@
 
 Celery's own wait only for `default`, so in a shard's transaction they would send the task at once.
 They would also send it in the shard that is current at the commit. No signal tells these calls from
-`delay()`, so a project with shards gets the two methods replaced.
+`delay()`, so `patches.py` replaces the two methods in a project with shards.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from celery.contrib.django.task import DjangoTask
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 
 from raftdjango.conf import is_shard
@@ -18,12 +17,6 @@ from raftdjango.shards import current
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
-
-
-def install() -> None:
-    """Replace the two methods in the class that Celery gives to the tasks of a Django project."""
-    DjangoTask.delay_on_commit = _delay_on_commit
-    DjangoTask.apply_async_on_commit = _apply_async_on_commit
 
 
 def open_transactions() -> list[str]:
@@ -35,11 +28,13 @@ def open_transactions() -> list[str]:
     ]
 
 
-def _delay_on_commit(task: Any, /, *args: Any, **kwargs: Any) -> None:
+def delay_on_commit(task: Any, /, *args: Any, **kwargs: Any) -> None:
+    """Call `task.delay()` once `default` and the shards have committed."""
     _on_commit(partial(task.delay, *args, **kwargs))
 
 
-def _apply_async_on_commit(task: Any, /, *args: Any, **kwargs: Any) -> None:
+def apply_async_on_commit(task: Any, /, *args: Any, **kwargs: Any) -> None:
+    """Call `task.apply_async()` once `default` and the shards have committed."""
     _on_commit(partial(task.apply_async, *args, **kwargs))
 
 

@@ -19,7 +19,7 @@ from functools import cache
 from importlib.util import find_spec
 from pkgutil import resolve_name
 from types import CodeType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from django.apps import apps
 from django.conf import global_settings, settings
@@ -42,6 +42,8 @@ NEWEST_TESTED = (6, 1)
 class Feature:
     """Something that raftdjango can do only through Django's internals."""
 
+    prefix: ClassVar[str] = "django."
+    """What the names leave out."""
     title: str
     """It completes the sentence "raftdjango cannot ..."."""
     uses: tuple[str, ...] = ()
@@ -66,7 +68,13 @@ class Feature:
 
     def missing(self) -> list[str]:
         """Return the names that this Django lacks."""
-        return [name for name in self.names if not _exists(name)]
+        return [name for name in self.names if not _exists(name, self.prefix)]
+
+    def make_patches(self) -> None:
+        """Replace each patched attribute with its wrapper."""
+        for name, wrap in self.patches.items():
+            owner, attribute = _locate(self.prefix + name)
+            setattr(owner, attribute, wrap(getattr(owner, attribute)))
 
 
 def _installed(*names: str) -> Callable[[], bool]:
@@ -338,9 +346,7 @@ def patch_django() -> None:
         is_due = feature.patches and feature not in patched and feature.is_needed()
         if is_due and not feature.missing():
             patched.add(feature)
-            for name, wrap in feature.patches.items():
-                owner, attribute = _locate(name)
-                setattr(owner, attribute, wrap(getattr(owner, attribute)))
+            feature.make_patches()
 
 
 @receiver(setting_changed)
@@ -353,10 +359,11 @@ def _locate(name: str) -> tuple[Any, str]:
     """Return the class or module that has a name, and the name's last part."""
     module, _, path = name.partition(":")
     owner, _, attribute = path.rpartition(".")
-    return resolve_name(f"django.{module}:{owner}"), attribute
+    return resolve_name(f"{module}:{owner}"), attribute
 
 
-def _exists(name: str) -> bool:
+def _exists(name: str, prefix: str = Feature.prefix) -> bool:
+    name = prefix + name
     module, _, attribute = name.partition("#")
     try:
         return attribute in _names_in(module) if attribute else hasattr(*_locate(name))
@@ -367,7 +374,7 @@ def _exists(name: str) -> bool:
 @cache
 def _names_in(module: str) -> frozenset[str]:
     """Return the names in a module's code. Its loader has that as it was before anyone's patches."""
-    spec: Any = find_spec(f"django.{module}")
+    spec: Any = find_spec(module)
     codes = [spec.loader.get_code(spec.name)]
     for code in codes:
         codes.extend(each for each in code.co_consts if isinstance(each, CodeType))

@@ -1,7 +1,7 @@
 """The cluster as Celery's broker: `raftdjango://`, or `raftdjango://ALIAS`.
 
 * `queues.py` has the operations on the table of messages, and `notices.py` those on broadcasts.
-* `transport.py` is what kombu calls.
+* `transport.py` is what kombu calls, and `sending.py` writes the messages of a sender.
 * `holder.py` is the thread that takes messages for a worker, and writes what becomes of them.
 * `leases.py` finds the workers that have died.
 * `gate.py` lets a task begin only when the table says so, and `worker.py` puts it into a worker.
@@ -12,6 +12,7 @@ from __future__ import annotations
 from typing import Any
 
 from celery import current_app
+from django.utils.module_loading import import_string
 from kombu.transport import TRANSPORT_ALIASES
 
 from raftdjango.conf import replicated_aliases
@@ -31,9 +32,7 @@ def _load_transport() -> Any:
 
     if not apps.ready and not apps.loading:
         django.setup()  # `celery inspect` and the like do not do that.
-    from raftdjango.celery.broker.transport import Transport
-
-    return Transport
+    return import_string("raftdjango.celery.broker.transport.Transport")
 
 
 def broker_alias(url: str | None = None) -> str | None:

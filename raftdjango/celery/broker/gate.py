@@ -6,11 +6,14 @@ is only prefetched is never blamed for a death, and never runs here after anothe
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from celery.exceptions import Reject
+from billiard.einfo import ExceptionInfo  # type: ignore[import-untyped]
+from celery.exceptions import Reject, TaskRevokedError
 from celery.worker import state
 
 from raftdjango.celery.broker.holder import End
@@ -22,6 +25,8 @@ if TYPE_CHECKING:
 
     from raftdjango.celery.broker.holder import Held, Holder
 
+logger = logging.getLogger("raftdjango.celery")
+
 SUSPECT_DEATHS = 2
 """Such tasks run one at a time, so that a killer does not take its neighbours aside with it."""
 DROPPED_S = 1.0
@@ -31,7 +36,15 @@ DROPPED_S = 1.0
 class Gate:
     """The gate of one holder. `choose` runs in the holder's thread, the rest in the worker's."""
 
-    def __init__(self, holder: Holder, pool: Any, run: Callable[[Any], None]) -> None:
+    def __init__(
+        self,
+        holder: Holder,
+        pool: Any,
+        run: Callable[[Any], None],
+        has_crashed: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self._has_crashed = has_crashed
+        """Returns whether the worker is exiting because of an error."""
         self._holder, self._pool, self._run = holder, pool, run
         self._waiting: dict[Held, Any] = {}
         self._passed: dict[Held, Any] = {}
@@ -55,17 +68,26 @@ class Gate:
             return on_failure(info, *args, **kwargs)
 
         def note_crash(future: Future[None]) -> None:
-            # A thread tells nobody of `sys.exit()`, or of a result that it cannot store.
+            # A thread tells nobody of a result that it cannot store.
             if not future.cancelled() and (error := future.exception()):
                 held.reason = held.reason or repr(error)
                 state.task_ready(request)
                 self._holder.end(held, End.REJECTED)
 
         def execute_and_watch(pool: Any) -> None:
-            if future := getattr(execute(pool), "f", None):
+            try:
+                result = execute(pool)
+            except TaskRevokedError:
+                raise
+            except BaseException as error:
+                self._count_death(held, request, error)
+                raise
+            if future := getattr(result, "f", None):
                 future.add_done_callback(note_crash)
 
-        request.acknowledge, request.on_failure = acknowledge_now, note_failure
+        request.acknowledge = acknowledge_now
+        request.on_failure = partial(self._handle_outcome, held, request, note_failure)
+        request.on_success = partial(self._handle_outcome, held, request, request.on_success)
         request.execute_using_pool = execute_and_watch
         if request.chord:
             # Celery 5.7 takes a stored result for the end of a task, but the callback comes later.
@@ -73,6 +95,30 @@ class Gate:
         with self._lock:
             self._waiting[held] = request
         self._holder.hurry()
+
+    def _handle_outcome(
+        self, held: Held, request: Any, handler: Callable[..., Any], outcome: Any, **kwargs: Any
+    ) -> None:
+        """Call Celery's handler of a task's outcome, and count a death if the handler raises.
+
+        It raises after a `MemoryError`, and after `sys.exit()` in a pool without child processes.
+        Celery would then exit or forget the task, without acknowledging or rejecting it.
+        """
+        try:
+            handler(outcome, **kwargs)
+        except Exception as error:
+            cause = outcome.exception if isinstance(outcome, ExceptionInfo) else error
+            cause = getattr(cause, "exc", cause)
+            logger.error("The task %s %s crashed: %r", request.name, request.id, cause)
+            self._count_death(held, request, cause)
+        except BaseException as error:
+            self._count_death(held, request, error)
+            raise
+
+    def _count_death(self, held: Held, request: Any, error: BaseException) -> None:
+        held.reason = held.reason or repr(error)
+        state.task_ready(request)
+        self._holder.end(held, End.RETURNED if _is_terminating() else End.DIED)
 
     def choose(self) -> None:
         """Choose a task for each free process. A worker that stops gives back those that wait."""
@@ -104,11 +150,20 @@ class Gate:
                 del self._passed[held]
                 self._left_at.pop(held, None)
             elif self._holder.is_closed:
-                # Celery cancels tasks at a cold shutdown.
                 now = time.monotonic()
                 if now - self._left_at.setdefault(held, now) > DROPPED_S:
-                    held.end = End.RETURNED
+                    self._end_dropped(held)
         return running
+
+    def _end_dropped(self, held: Held) -> None:
+        """Decide on a task that an exiting worker has neither acknowledged nor rejected."""
+        has_failed = bool(held.reason) and not held.was_refused
+        if _is_terminating() or not (has_failed or self._has_crashed()):
+            held.end = End.RETURNED  # For example, Celery cancels tasks at a cold shutdown.
+        else:
+            # The task may be the cause, and would then stop each worker in turn.
+            held.reason = held.reason or "Its worker exited with an error"
+            held.end = End.DIED
 
     def open(self) -> None:
         """Send the tasks to the pool that may begin, and forget those that are gone."""
@@ -131,6 +186,14 @@ def _is_suspect(held: Held) -> bool:
 
 
 def _is_stopping() -> bool:
-    """Celery sets these to the exit code, which may be 0."""
-    flags = state.should_stop, state.should_terminate
-    return any(flag is not None and flag is not False for flag in flags)
+    return _is_set(state.should_stop) or _is_terminating()
+
+
+def _is_terminating() -> bool:
+    """Return whether the worker was told to shut down without waiting for its tasks."""
+    return _is_set(state.should_terminate)
+
+
+def _is_set(flag: int | None) -> bool:
+    """Celery sets its shutdown flags to the exit code, which may be 0."""
+    return flag is not None and flag is not False

@@ -52,9 +52,23 @@ def send_again(rows: QuerySet[QueuedTask]) -> int:
 
 def put(using: str, queue: str, message: dict[str, Any], *, expires_ms: int | None = None) -> None:
     """Add one of kombu's messages to a queue."""
+    row = build(queue, message)
+    row.expires_ms = expires_ms
+    row.save(force_insert=True, using=using)
+
+
+def put_all(using: str, rows: list[QueuedTask]) -> None:
+    """Add many rows of `build` to their queues, in order."""
+    for row in rows:
+        row.pk = None  # A transaction that was rolled back may have set it.
+    _rows(using).bulk_create(rows, batch_size=BATCH)
+
+
+def build(queue: str, message: dict[str, Any]) -> QueuedTask:
+    """Return the unsaved row for one of kombu's messages."""
     headers, now = message["headers"], timezone.now()
     due_at = _eta(headers) or now
-    _rows(using).create(
+    return QueuedTask(
         queue=queue,
         state=State.SCHEDULED if due_at > now else State.READY,
         priority=max(0, min(int(message["properties"].get("priority") or 0), PRIORITY_MAX)),
@@ -62,7 +76,6 @@ def put(using: str, queue: str, message: dict[str, Any], *, expires_ms: int | No
         task_id=headers.get("id") or "",
         due_at=max(due_at, now),
         tag=os.urandom(8).hex(),
-        expires_ms=expires_ms,
         payload=dumps(message),  # type: ignore[no-untyped-call]
     )
 

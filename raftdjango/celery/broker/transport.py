@@ -13,9 +13,7 @@ make its pool forget the tasks that run.
 
 from __future__ import annotations
 
-import logging
 import os
-import select
 import socket
 import time
 from collections import deque
@@ -35,23 +33,20 @@ from kombu.utils.json import loads
 from raftdjango import __version__
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.celery.broker import PREFIX, SCHEME, broker_alias, not_replicated, notices, queues
-from raftdjango.celery.broker.holder import ERROR_PAUSE_S, End, Held, Holder
+from raftdjango.celery.broker.holder import End, Held, Holder
+from raftdjango.celery.broker.sending import current_batch, together, write_patiently
 from raftdjango.celery.broker.worker import LAST_WRITE_S, ThisProcess, defers
 from raftdjango.celery.event_loops import outside_event_loop
 from raftdjango.conf import replicated_aliases
 from raftdjango.events.poller import POLL_S
-from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-
-logger = logging.getLogger("raftdjango.celery")
 
 RESULT_KEPT_S = 86_400
 """A result of `rpc://` that nobody reads is deleted after Celery's default `result_expires`."""
 LISTEN_S = 0.05
 """The interval at which a worker looks for notices."""
-RESOLVE_S = 3600.0
 
 
 class Message(virtual.Message):
@@ -134,13 +129,19 @@ class Channel(virtual.Channel):
         """Write a message to the queues that it is routed to, or else as a notice."""
         self._inplace_augment_message(message, exchange, routing_key)
         if names := self._route(message, exchange, routing_key):
-            for name in names:
-                self._put(name, message)
+            with together(self.using if len(names) > 1 else None):
+                for name in names:
+                    self._put(name, message)
             return
         notice = notices.build(exchange, routing_key, message)
         post = partial(notices.post, self.using, [notice])
-        if ThisProcess.step is None or not ThisProcess.step.takes_over(notice, post):
-            transaction.on_commit(partial(self._write, post), using=self.using)
+        if ThisProcess.step is not None and ThisProcess.step.takes_over(notice, post):
+            return
+        write = partial(self._write, post)
+        if (batch := current_batch(self.using)) is not None:
+            batch.after_commit.append(write)
+        else:
+            transaction.on_commit(write, using=self.using)
 
     def _route(self, message: Any, exchange: str, routing_key: str) -> list[str]:
         if not exchange:
@@ -170,35 +171,15 @@ class Channel(virtual.Channel):
             expires_ms = notices.expiry(self.using, RESULT_KEPT_S) if is_result else None
             queues.put(self.using, queue, message, expires_ms=expires_ms)
 
+        if not is_result and (batch := current_batch(self.using)) is not None:
+            batch.add_task(queue, message)
+            return
         write = partial(self._write, put)
         if not (connections[self.using].in_atomic_block and defers(message["headers"], write)):
             write()
 
     def _write(self, write: Callable[[], None]) -> None:
-        """In a worker, wait for the cluster: Celery drops a retry or a chain that it cannot send."""
-        if not ThisProcess.is_worker or connections[self.using].in_atomic_block:
-            write()
-            return
-        while True:
-            try:
-                write()
-            except (ClusterUnavailable, CommitUncertain) as error:
-                logger.warning("This worker cannot send a message, and waits: %s", error)
-                if isinstance(error, CommitUncertain) and self._was_written(error):
-                    return
-                time.sleep(ERROR_PAUSE_S)
-            else:
-                return
-
-    def _was_written(self, error: CommitUncertain) -> bool:
-        """Wait for the outcome. If the cluster has forgotten it, twice is better than never."""
-        while True:
-            with suppress(Error):
-                replication_of(connections[self.using]).refresh()
-                if (outcome := error.resolve(RESOLVE_S)) is None:
-                    replication_of(connections[self.using]).refresh()  # No new outage, then.
-                return bool(outcome)
-            time.sleep(ERROR_PAUSE_S)
+        write_patiently(self.using, write)
 
     # -- consuming -----------------------------------------------------------------------------
 
@@ -360,10 +341,12 @@ class Transport(virtual.Transport):
                 each.setblocking(False)  # noqa: FBT003
         return self._sockets
 
-    def _was_woken(self) -> bool:
-        with suppress(BlockingIOError):
-            return bool(self._pair()[0].recv(4096))
-        return False
+    def _await_wake_up(self, timeout_s: float) -> None:
+        """Wait on the socket itself: `select()` fails for file descriptors from 1,024 on."""
+        receiving = self._pair()[0]
+        receiving.settimeout(timeout_s)
+        with suppress(BlockingIOError, TimeoutError):
+            receiving.recv(4096)
 
     @outside_event_loop
     def drain_events(self, connection: Any, timeout: float | None = None, **_: Any) -> None:
@@ -372,17 +355,18 @@ class Transport(virtual.Transport):
         while not any(each.poll() or each.deliver() for each in list(self.channels)):
             if (left_s := deadline - time.monotonic()) <= 0:
                 raise TimeoutError
-            select.select([self._pair()[0]], [], [], min(left_s, POLL_S))
-            self._was_woken()
+            self._await_wake_up(min(left_s, POLL_S))
 
     def register_with_event_loop(self, connection: Any, loop: Any) -> None:
         """Have the loop of a worker deliver messages."""
 
         def deliver() -> None:
-            self._was_woken()
+            # Return to the loop after each message. With --autoscale each one may fork a process,
+            # which Celery kills unless the loop reads its first message within four seconds.
+            self._await_wake_up(0)
             for channel in list(self.channels):
-                while channel.deliver():
-                    pass
+                if channel.deliver():
+                    wake()
 
         def poll() -> None:
             for channel in list(self.channels):
@@ -394,6 +378,7 @@ class Transport(virtual.Transport):
             timer.cancel()
             loop.remove(receiving)
 
+        wake = self.waker()
         receiving, timer = self._pair()[0], loop.call_repeatedly(LISTEN_S, poll)
         loop.add_reader(receiving, deliver)
         self._unregister = unregister

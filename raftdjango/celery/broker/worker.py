@@ -13,7 +13,7 @@ from celery.exceptions import SoftTimeLimitExceeded
 from celery.signals import task_postrun, worker_init, worker_process_init
 from django.db import Error
 
-from raftdjango.celery.broker import SCHEME, broker_alias
+from raftdjango.celery.broker import broker_alias
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -52,12 +52,24 @@ class Step(bootsteps.StartStopStep):  # type: ignore[misc]
     def start(self, consumer: Any) -> None:
         """Give the channel of the tasks a gate."""
         from raftdjango.celery.broker.gate import Gate
+        from raftdjango.celery.broker.leases import MISSED_MAX, MISSED_S
 
+        if consumer.pool.is_green:
+            logger.warning(
+                "This worker uses gevent or eventlet, so it cannot renew its lease while a task "
+                "blocks the process, for example in a C library or a long computation. After %g "
+                "seconds of that, other workers take over its tasks, which may then run twice. "
+                "Run such tasks with --pool=prefork.",
+                MISSED_S * MISSED_MAX,
+            )
         self._holder = holder = consumer.task_consumer.channel.holder
-        holder.gate = Gate(holder, consumer.pool, self._run)
+        holder.gate = Gate(holder, consumer.pool, self._run, self._has_crashed)
         # The flush at a shutdown forgets a task that a process has got, but not confirmed yet.
         consumer.pool.flush = None
         Finalize(None, _finish, (holder,), exitpriority=1)  # At this process's exit, not a child's.
+
+    def _has_crashed(self) -> bool:
+        return bool(self._consumer.controller.exitcode)
 
     def _on_request(self, request: Any) -> None:
         message = request.message
@@ -129,14 +141,9 @@ def put_deferred(task: Any, **kwargs: Any) -> None:
 @worker_init.connect
 def prepare_worker(sender: Any, **kwargs: Any) -> None:
     """Add the step to a worker of this broker."""
-    from celery.worker.consumer import Gossip, Mingle
-
     if broker_alias(sender.app.conf.broker_read_url) is not None:
         ThisProcess.is_worker = True
         sender.app.steps["consumer"].add(Step)
-        # Celery knows by name the brokers that can broadcast.
-        for step in (Gossip, Mingle):
-            step.compatible_transports = {*step.compatible_transports, SCHEME}
 
 
 @worker_process_init.connect

@@ -7,9 +7,11 @@ from typing import Any
 from unittest.mock import patch
 
 from celery import Celery, group
-from celery.states import FAILURE, SUCCESS
+from celery.states import FAILURE, STARTED, SUCCESS
+from django.db import connection
 from django.test import TransactionTestCase
-from django_celery_results.models import ChordCounter
+from django.test.utils import CaptureQueriesContext
+from django_celery_results.models import ChordCounter, TaskResult
 
 from raftdjango.celery.results import ResultBackend
 from raftdjango.exceptions import ClusterUnavailable, TransactionConflict
@@ -67,6 +69,46 @@ class TestChords(TransactionTestCase):
         self.done(1)
         self.done(2)
         assert len(self.called) == 1
+
+    def test_a_task_that_was_seen_finished_and_runs_again_is_waited_for(self) -> None:
+        self.done(2)
+        TaskResult.objects.update(status=STARTED)
+        self.done(1)
+        self.done(0)
+        assert not self.called
+        self.done(2)
+        assert self.called == [([1, 2, 3],)]
+
+    def test_the_tasks_of_a_nested_group_are_waited_for(self) -> None:
+        results = [app.AsyncResult(request.id) for request in self.requests]
+        nested = [results[0], app.GroupResult("inner", results[1:])]
+        self.backend.apply_chord(("outer", nested), add_up.s())
+        for request in self.requests:
+            request.group = "outer"
+        self.done(0)
+        self.done(2)
+        assert not self.called
+        self.done(1)
+        assert self.called == [([1, [2, 3]],)]
+
+    def test_a_task_costs_the_same_in_a_chord_of_any_size(self) -> None:
+        def queries(size: int, order: int) -> list[int]:
+            """Return the length of each query that the second to fifth task cause."""
+            name = f"{size:04}{order:+}"
+            results = [app.AsyncResult(f"{name}-{number:04}") for number in range(size)]
+            self.backend.apply_chord((name, results), add_up.s())
+            lengths = []
+            for result in results[::order][:5]:
+                self.backend.store_result(result.id, 1, SUCCESS)
+                with CaptureQueriesContext(connection) as captured:
+                    self.backend.on_chord_part_return(SimpleNamespace(group=name), SUCCESS, 1)
+                lengths.append([query["sql"] for query in captured])
+            later = [sql for part in lengths[1:] for sql in part]
+            assert not any("sub_tasks" in sql for sql in later)
+            return [len(sql) for sql in later]
+
+        for order in (1, -1):
+            assert queries(3000, order) == queries(40, order)
 
     def test_a_conflict_loses_no_callback(self) -> None:
         self.done(0)

@@ -68,6 +68,12 @@ def die() -> None:
     os.kill(os.getpid(), signal.SIGKILL)
 
 
+@shared_task
+def exhaust_memory() -> None:
+    note("exhaust_memory")
+    bytes(10**15)
+
+
 @control_command()
 def fail_loop(state: Any) -> None:
     """Raise an error in a worker's loop, which ends the worker."""

@@ -76,11 +76,14 @@ def test_idle_workers_write_nothing_unless_events_are_on(site: Machines) -> None
     wait_until(is_quiet, "a log that stands still")
 
 
-def test_a_task_that_kills_its_process_is_put_aside(site: Machines) -> None:
-    site.call("n1", "delay", "die", [], {"queue": "n1"})
+@pytest.mark.parametrize(
+    ("task", "error"), [("die", "WorkerLostError"), ("exhaust_memory", "MemoryError")]
+)
+def test_a_task_that_kills_its_process_is_put_aside(site: Machines, task: str, error: str) -> None:
+    site.call("n1", "delay", task, [], {"queue": "n1"})
     wait_until(lambda: site.call("n1", "queued")[0][0] == "put aside", "the last death")
-    assert "WorkerLostError" in site.call("n1", "queued")[0][1]
-    assert len(site.notes("die")) == queues.DEATHS_MAX
+    assert error in site.call("n1", "queued")[0][1]
+    assert len(site.notes(task)) == queues.DEATHS_MAX
     site.call("n1", "delete_queued")
     site.call("n1", "delay", "tick", ["in a new process"], {"queue": "n1"})
     await_empty_queues(site)

@@ -40,6 +40,7 @@ class Request:
         self.held, self.id = held, headers["id"]
         self.task = SimpleNamespace(acks_late=headers["late"])
         self.acknowledge = self.on_failure = self.execute_using_pool = lambda: None
+        self.on_success = lambda: None
         self.chord = None
 
 
@@ -292,3 +293,28 @@ def test_taking_reads_no_more_of_a_long_queue(world: World) -> None:
     kinds = [{}, later, later | {"queue": "b"}, {"state": State.ASIDE}, {"queue": "c"}]
     QueuedTask.objects.bulk_create(QueuedTask(**row | kind) for kind in kinds * 300)
     assert 0 < instructions() < 1.5 * short
+
+
+@pytest.mark.parametrize(
+    ("has_crashed", "reason", "cold_exit_code", "deaths"),
+    [(False, "", None, 0), (True, "", None, 1), (False, "lost", None, 1), (True, "lost", 1, 0)],
+    ids=["shutdown", "crash", "unreported failure", "cold shutdown"],
+)
+def test_a_task_that_an_exiting_worker_drops(
+    monkeypatch, has_crashed: bool, reason: str, cold_exit_code: int | None, deaths: int
+) -> None:
+    put("task")
+    worker = Worker(SimpleNamespace(now=0.0, runs=[]), 1, 1, "a")
+    worker.gate = worker.holder.gate = Gate(
+        worker.holder, worker.pool, worker._run, lambda: has_crashed
+    )
+    worker.step()
+    worker.step()
+    (request,) = worker.running
+    request.held.reason = reason
+    monkeypatch.setattr("raftdjango.celery.broker.gate.DROPPED_S", -1)
+    monkeypatch.setattr(state, "should_terminate", cold_exit_code)
+    state.reserved_requests.discard(request)
+    worker.holder.close()
+    worker.step()
+    assert list(QueuedTask.objects.values_list("state", "deaths")) == [(State.READY, deaths)]

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import json
-from contextlib import suppress
+import os
+import resource
+from contextlib import ExitStack, closing, suppress
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 from unittest.mock import patch
@@ -19,10 +21,11 @@ from django.db import connections, transaction
 from django.utils import timezone
 from django_celery_results.models import ChordCounter
 from kombu import Consumer, Exchange, Queue
+from kombu.asynchronous import Hub
 from kombu.common import Broadcast
 
 from raftdjango.celery import results, send
-from raftdjango.celery.broker import command, notices, queues, transport
+from raftdjango.celery.broker import command, notices, queues, sending
 from raftdjango.celery.broker.worker import ThisProcess
 from raftdjango.celery.checks import check_broker
 from raftdjango.celery.models import Message, Notice, QueuedTask
@@ -215,7 +218,7 @@ def test_a_worker_sends_a_task_once_the_cluster_is_back(app: Celery, was_written
         error = CommitUncertain("unknown", resolver=lambda timeout_s: was_written)
     with (
         patch.object(ThisProcess, "is_worker", new=True),
-        patch.object(transport, "ERROR_PAUSE_S", 0),
+        patch.object(sending, "ERROR_PAUSE_S", 0),
         fails_once(error, after_writing=bool(was_written)),
     ):
         echo(app, "next").delay()
@@ -370,3 +373,39 @@ def test_a_url_with_a_wrong_database_is_refused(app: Celery, alias: str) -> None
         app.connection_for_write().connect()
     app.conf.broker_url = problem.hint.split()[-1]
     assert not check_broker()
+
+
+def test_a_process_with_many_open_files_can_wait_for_replies(app: Celery) -> None:
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with ExitStack() as stack:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (max(limits[0], 2048), limits[1]))
+        stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
+        for _ in range(1100):
+            stack.callback(os.close, os.open(os.devnull, os.O_RDONLY))
+        assert app.control.ping(timeout=0.01) == []
+        with app.connection() as connection, pytest.raises(TimeoutError):
+            connection.drain_events(timeout=0.1)
+
+
+def test_a_workers_loop_gets_control_back_after_each_message(app: Celery) -> None:
+    """With --autoscale, the loop has to read from each new process before it forks many more."""
+
+    def receive(message) -> None:
+        turns.append(turn)
+        message.ack()
+
+    turns: list[int] = []
+    for name in "abc":
+        echo(app, name).delay()
+    with (
+        closing(Hub()) as hub,
+        app.connection() as connection,
+        Consumer(connection, [Queue("celery")], on_message=receive) as consumer,
+    ):
+        connection.register_with_event_loop(hub)
+        wait_until(lambda: len(consumer.channel.holder.arrived) == 3, "three messages")
+        loop = hub.create_loop()
+        for turn in range(100):  # noqa: B007
+            if len(turns) < 3:
+                next(loop)
+    assert len(set(turns)) == 3

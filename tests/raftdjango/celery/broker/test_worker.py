@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import sys
 from contextlib import suppress
 from types import SimpleNamespace
 from unittest.mock import patch
@@ -11,11 +10,13 @@ from unittest.mock import patch
 import pytest
 from billiard.einfo import ExceptionInfo
 from celery import Celery, chord
+from celery.concurrency import solo
 from celery.concurrency.thread import TaskPool
 from celery.exceptions import WorkerLostError
 from celery.worker import state
 from celery.worker.consumer import Consumer
 
+from raftdjango.celery.broker.queues import DEATHS_MAX
 from raftdjango.celery.broker.worker import Step, ThisProcess
 from raftdjango.celery.models import QueuedTask
 from tests.raftdjango.celery.broker.test_transport import app, echo, queued
@@ -26,7 +27,9 @@ __all__ = ["app"]
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-def work(app: Celery, run=lambda request, pool: request.execute_using_pool(pool)) -> dict[str, str]:
+def work(
+    app: Celery, run=lambda request, pool: request.execute_using_pool(pool), pool_class=TaskPool
+) -> dict[str, str]:
     """Run a worker with one thread until the queue is empty. Return what was put aside, and why."""
 
     def is_done() -> bool:
@@ -35,13 +38,13 @@ def work(app: Celery, run=lambda request, pool: request.execute_using_pool(pool)
         consumer.perform_pending_operations()
         return not QueuedTask.objects.exclude(state=QueuedTask.State.ASIDE).exists()
 
-    pool = TaskPool(1, app=app)
+    pool = pool_class(1, app=app)
     consumer = Consumer(
         lambda request: run(request, pool),
         app=app,
         pool=pool,
         timer=SimpleNamespace(call_at=None),
-        controller=SimpleNamespace(state=state, use_eventloop=False),
+        controller=SimpleNamespace(state=state, use_eventloop=False, exitcode=None),
     )
     with patch.object(ThisProcess, "step"), app.connection() as connection:
         step = Step(consumer)
@@ -63,7 +66,10 @@ def work(app: Celery, run=lambda request, pool: request.execute_using_pool(pool)
 @pytest.fixture(autouse=True)
 def acks_late(app: Celery):
     app.conf.update(task_acks_late=True, task_reject_on_worker_lost=True)
-    with patch("celery._state.default_app", app):  # That is the current one in a thread.
+    with (
+        patch("celery._state.default_app", app),  # That is the current one in a thread.
+        patch.object(ThisProcess, "is_worker", new=False),  # The solo pool sets it.
+    ):
         yield
     state.reset_state()
 
@@ -98,14 +104,27 @@ def test_pickle_compression_and_expiry(app: Celery) -> None:
     assert (work(app), seen) == ({}, [{b"\xff"}])
 
 
-def test_a_thread_that_crashes_frees_its_place(app: Celery) -> None:
+@pytest.mark.parametrize("pool_class", [TaskPool, solo.TaskPool], ids=["threads", "solo"])
+@pytest.mark.parametrize("error", [MemoryError, SystemExit, KeyboardInterrupt])
+def test_a_task_that_crashes_is_dead_lettered(app: Celery, pool_class, error) -> None:
     @app.task(shared=False)
-    def leave() -> None:
-        sys.exit()
+    def crash() -> None:
+        attempts.append(None)
+        raise error
 
-    leave.apply_async(task_id="exit")
+    attempts: list[None] = []
+    crash.apply_async(task_id="crash")
     echo(app, "next").delay()
-    assert list(work(app)) == ["exit"]
+    reasons = work(app, pool_class=pool_class)
+    assert (list(reasons), len(attempts)) == (["crash"], DEATHS_MAX)
+    assert error.__name__ in reasons["crash"]
+
+
+@pytest.mark.parametrize("is_green", [False, True])
+def test_a_pool_of_greenlets_gets_a_warning(app: Celery, caplog, is_green: bool) -> None:
+    with patch.object(TaskPool, "is_green", is_green):
+        work(app)
+    assert ("--pool=prefork" in caplog.text) == is_green
 
 
 def test_a_failure_that_is_not_acknowledged_is_put_aside_with_a_short_reason(app: Celery) -> None:

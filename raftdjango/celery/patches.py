@@ -1,0 +1,198 @@
+"""Every patch of Celery, and the private or undocumented names of it that raftdjango uses.
+
+This is the counterpart of `raftdjango/patches/table.py`, and writes names in the same way, except
+that they begin with their package. `checks.py` reports a name that is missing, docs/ref/celery.md
+lists the patches, and tests/raftdjango/celery/test_patches.py compares both with the code.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, ClassVar
+
+import celery
+from celery import bootsteps
+from celery.signals import worker_init
+from django.apps import apps
+from django.core.exceptions import ImproperlyConfigured
+
+from raftdjango.celery import on_commit
+from raftdjango.celery.broker import SCHEME, broker_alias, sending
+from raftdjango.patches.table import Feature
+from raftdjango.shards.databases import all_shards
+
+NEWEST_TESTED = (5, 7)
+"""The newest series of Celery with which the tests have run."""
+UPGRADE_HINT = (
+    "Upgrade raftdjango, or install a version of Celery that it is tested with: "
+    f'pip install "celery~={NEWEST_TESTED[0]}.{NEWEST_TESTED[1]}.0"'
+)
+
+
+@dataclass(frozen=True, eq=False)
+class CeleryFeature(Feature):
+    """Something that raftdjango can do only through the internals of Celery or its libraries."""
+
+    prefix: ClassVar[str] = ""
+    in_workers: bool = False
+    """Whether only workers get its patches, so that other processes need not import their code."""
+
+    def describe_loss(self) -> str:
+        """Return a sentence that names the feature, and the names that are missing."""
+        names = ", ".join(name.replace(":", ".").replace("#", "'s ") for name in self.missing())
+        return f"raftdjango cannot {self.title}, because the installed Celery has no {names}."
+
+
+def _of(owner: str, *names: str) -> tuple[str, ...]:
+    return tuple(owner + name for name in names)
+
+
+def _is_broker() -> bool:
+    return broker_alias() is not None
+
+
+def _has_beat() -> bool:
+    return apps.is_installed("django_celery_beat")
+
+
+def _with_our_transport(transports: set[str]) -> set[str]:
+    return {*transports, SCHEME}
+
+
+FEATURES = (
+    CeleryFeature(
+        "act as Celery's broker",
+        uses=(
+            "kombu.transport.virtual.base:Channel._get",
+            *_of(
+                "kombu.transport.virtual.base:Channel.",
+                *("_inplace_augment_message", "_lookup", "_purge", "_put", "_size"),
+            ),
+            *_of(
+                "kombu.transport.virtual.base#",
+                *("_callbacks", "_delivered", "_queue_bind", "_tag_to_queue", "queue_index"),
+            ),
+        ),
+        when=_is_broker,
+        guards_data=True,
+    ),
+    CeleryFeature(
+        "record that a task has begun before it runs, and how it ended",
+        uses=(
+            *_of(
+                "celery.worker.state:",
+                *("active_requests", "requests", "reserved_requests", "task_ready"),
+                *("should_stop", "should_terminate"),
+            ),
+            *_of("celery.concurrency.base:BasePool.", "is_green", "num_processes"),
+            "celery.concurrency.base#limit",
+            "celery.concurrency.thread#f",
+            "celery.worker.worker:WorkController.exitcode",
+        ),
+        wraps_on_objects=(
+            "celery.worker.consumer.consumer#on_task_request",
+            *_of(
+                "celery.worker.request:Request.",
+                *("acknowledge", "execute_using_pool", "on_failure", "on_success"),
+            ),
+        ),
+        when=_is_broker,
+        guards_data=True,
+    ),
+    CeleryFeature(
+        "keep a message that a worker cannot decode",
+        wraps_on_objects=("celery.worker.consumer.consumer:Consumer.on_decode_error",),
+        when=_is_broker,
+        guards_data=True,
+    ),
+    CeleryFeature(
+        "acknowledge a task that begins just as its worker shuts down",
+        wraps_on_objects=("celery.concurrency.base:BasePool.flush",),
+        when=_is_broker,
+        guards_data=True,
+    ),
+    CeleryFeature(
+        "send a chord's callback if a process dies just after storing its result",
+        wraps_on_objects=("celery.worker.request:Request._success_was_stored",),
+        when=lambda: _is_broker() and celery.VERSION[:2] >= (5, 7),
+    ),
+    CeleryFeature(
+        "queue all tasks of a group or chord, or none",
+        patches={
+            "celery.canvas:group.apply_async": sending.batch_group,
+            "celery.canvas:chord.apply_async": sending.batch_chord,
+        },
+    ),
+    CeleryFeature(
+        "let workers share revoked tasks and clocks",
+        patches={
+            "celery.worker.consumer:Gossip.compatible_transports": _with_our_transport,
+            "celery.worker.consumer:Mingle.compatible_transports": _with_our_transport,
+        },
+        when=_is_broker,
+        in_workers=True,
+    ),
+    CeleryFeature(
+        "make `delay_on_commit()` wait for a shard's transaction",
+        patches={
+            "celery.contrib.django.task:DjangoTask.delay_on_commit": (
+                lambda original: on_commit.delay_on_commit
+            ),
+            "celery.contrib.django.task:DjangoTask.apply_async_on_commit": (
+                lambda original: on_commit.apply_async_on_commit
+            ),
+        },
+        when=lambda: bool(all_shards()),
+    ),
+    CeleryFeature(
+        "reload the schedule of periodic tasks",
+        uses=_of(
+            "django_celery_beat.schedulers:DatabaseScheduler.", "_last_timestamp", "_schedule"
+        ),
+        when=_has_beat,
+    ),
+    CeleryFeature(
+        "compare a periodic task with its entry in `beat_schedule`",
+        uses=("django_celery_beat.schedulers:ModelEntry._unpack_fields",),
+        when=_has_beat,
+    ),
+)
+
+patched: set[CeleryFeature] = set()
+"""The features whose patches are made."""
+
+
+def patch_celery() -> None:
+    """Make the patches that every process of the project needs."""
+    for feature in FEATURES:
+        if feature.patches and not feature.in_workers and feature.is_needed():
+            _patch_once(feature)
+
+
+def _patch_once(feature: CeleryFeature) -> None:
+    if feature not in patched and not feature.missing():
+        patched.add(feature)
+        feature.make_patches()
+
+
+class RequireInternals(bootsteps.Step):  # type: ignore[misc]
+    """Keeps a worker from starting if it could lose or repeat tasks with this version of Celery.
+
+    This is a bootstep because Celery only logs the errors of a signal's receivers.
+    """
+
+    def __init__(self, worker: Any, **kwargs: Any) -> None:
+        super().__init__(worker, **kwargs)
+        for feature in FEATURES:
+            if feature.guards_data and feature.missing():
+                raise ImproperlyConfigured(f"{feature.describe_loss()} {UPGRADE_HINT}")
+
+
+@worker_init.connect
+def patch_worker(sender: Any, **kwargs: Any) -> None:
+    """Make the patches that only a worker of this broker needs."""
+    if broker_alias(sender.app.conf.broker_read_url) is not None:
+        sender.app.steps["worker"].add(RequireInternals)
+        for feature in FEATURES:
+            if feature.in_workers:
+                _patch_once(feature)

@@ -1,0 +1,133 @@
+"""The table of Celery's internals is complete, and a Celery without one of them is reported."""
+
+from __future__ import annotations
+
+import ast
+import re
+import sys
+from collections.abc import Iterator
+from importlib import import_module
+from pathlib import Path
+from types import FunctionType
+
+import celery
+import pytest
+from celery import Celery
+from celery.worker.request import Request
+from django.core.exceptions import ImproperlyConfigured
+
+from raftdjango.celery import patches
+from raftdjango.celery.checks import check_celery
+from raftdjango.celery.patches import FEATURES, NEWEST_TESTED
+from tests import ROOT
+from tests.raftdjango.celery.broker.test_transport import app
+from tests.raftdjango.patches.test_table import is_self, last_part, module_of, sources
+
+__all__ = ["app"]
+
+LIBRARIES = ("celery", "kombu", "billiard", "django_celery_beat", "django_celery_results")
+CELERY_OBJECTS = {"consumer", "pool", "request", "task_consumer"}
+"""The variables in which the broker keeps the objects of a Celery worker."""
+OF_OTHERS = {"_meta", "_state"}
+"""Private names that those libraries have too, but that the product uses on Django's models."""
+KNOWN = {last_part(name) for feature in FEATURES for name in feature.names}
+
+
+def modules() -> dict[str, ast.Module]:
+    return {module_of(file): tree for file, tree in sources().items() if file.startswith("celery/")}
+
+
+def private_names(*paths: Path) -> set[str]:
+    return {name for path in paths for name in re.findall(r"\b_[A-Za-z]\w*", path.read_text())}
+
+
+def is_theirs(module: str) -> bool:
+    return module.split(".", maxsplit=1)[0] in LIBRARIES
+
+
+def assigned_attributes(tree: ast.Module) -> Iterator[str]:
+    """Yield the attributes that a module sets on what it imports from Celery, or on a worker."""
+    owners = CELERY_OBJECTS | {
+        alias.asname or alias.name
+        for node in ast.walk(tree)
+        if isinstance(node, ast.Import | ast.ImportFrom)
+        for alias in node.names
+        if is_theirs(getattr(node, "module", None) or alias.name)
+    }
+    for node in ast.walk(tree):
+        is_assigned = isinstance(node, ast.Attribute) and not isinstance(node.ctx, ast.Load)
+        if is_assigned and ast.unparse(node).split(".")[0] in owners:
+            yield node.attr
+
+
+def test_the_table_has_exactly_the_attributes_that_the_code_replaces() -> None:
+    assigned = {name for tree in modules().values() for name in assigned_attributes(tree)}
+    assert assigned == {last_part(name) for each in FEATURES for name in each.wraps_on_objects}
+
+
+def test_the_table_has_every_private_name_that_the_code_uses() -> None:
+    packages = [Path(str(import_module(name).__file__)).parent for name in LIBRARIES]
+    theirs = private_names(*(path for package in packages for path in package.rglob("*.py")))
+    used = set()
+    for module, tree in modules().items():
+        attributes = [node for node in ast.walk(tree) if isinstance(node, ast.Attribute)]
+        own = {node.attr for node in attributes if is_self(node.value)}
+        used |= {node.attr for node in attributes} - own
+        for node in tree.body:
+            if isinstance(node, ast.ClassDef):
+                bases = getattr(import_module(module), node.name).__mro__
+                inherited = {n for base in bases if is_theirs(base.__module__) for n in vars(base)}
+                used |= inherited & set(re.findall(r"\w+", ast.unparse(node)))
+    assert (used & theirs) - OF_OTHERS <= KNOWN
+
+
+def test_celery_has_no_function_of_ours_that_the_table_does_not_know() -> None:
+    for module in modules():
+        import_module(module)
+    found = set()
+    for module in [each for name, each in sys.modules.items() if is_theirs(name)]:
+        classes = [each for each in vars(module).values() if issubclass(type(each), type)]
+        for owner in (module, *(each for each in classes if is_theirs(each.__module__))):
+            for name, value in vars(owner).items():
+                code = value.__code__ if type(value) is FunctionType else None
+                if code and ROOT / "raftdjango" in Path(code.co_filename).parents:
+                    found.add(name)
+    made = [feature for feature in patches.patched if not feature.in_workers]
+    assert found == {last_part(name) for feature in made for name in feature.patches}
+
+
+def test_the_manual_lists_the_patches() -> None:
+    page = (ROOT / "docs/ref/celery.md").read_text()
+    assert re.findall(r"^\| (`.*?) \| (.*?) \|", page, re.MULTILINE) == [
+        (", ".join(f"`{re.split('[:#]', name)[1]}`" for name in names), feature.title)
+        for kind in ("patches", "wraps_on_objects")
+        for feature in FEATURES
+        if (names := getattr(feature, kind))
+    ]
+
+
+def test_this_celery_has_all_names_and_is_tested(app: Celery) -> None:
+    assert not check_celery()
+
+
+def test_a_newer_celery_gets_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(celery, "VERSION", (NEWEST_TESTED[0], NEWEST_TESTED[1] + 1, 0))
+    assert [each.id for each in check_celery()] == ["raftdjango.W086"]
+
+
+def test_a_missing_name_is_reported_and_stops_a_worker(app: Celery, monkeypatch) -> None:
+    monkeypatch.delattr(Request, "acknowledge")
+    (message,) = check_celery()
+    assert message.id == "raftdjango.W085"
+    assert "celery.worker.request.Request.acknowledge" in message.msg
+    with pytest.raises(ImproperlyConfigured, match=r"Request\.acknowledge"):
+        patches.RequireInternals(None)
+    app.conf.broker_url = "memory://"
+    assert not check_celery()
+
+
+def test_a_project_without_django_celery_beat_needs_none_of_its_names(settings) -> None:
+    """Looking one up would import that app's models, which raises an error."""
+    settings.INSTALLED_APPS = [name for name in settings.INSTALLED_APPS if "beat" not in name]
+    needed = [name for feature in FEATURES if feature.is_needed() for name in feature.names]
+    assert not [name for name in needed if name.startswith("django_celery_")]

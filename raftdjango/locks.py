@@ -23,6 +23,7 @@ from asgiref.sync import iscoroutinefunction
 from django.db import Error, OperationalError, connections, router, transaction
 
 from raftdjango.backends.sqlite3.replication import replication_of
+from raftdjango.client.own_writes import unrecorded
 from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.exceptions import LockLost, LockNotAcquired
 from raftdjango.models import LockPlace, NamedLock
@@ -82,6 +83,7 @@ class HeldLock:
             )
         self._renew()
 
+    @unrecorded()
     def renew(self) -> None:
         """Renew the lease, or raise `LockLost` if another process may have held the lock since."""
         with transaction.atomic(using=self.using):
@@ -102,6 +104,7 @@ class HeldLock:
 
     # -- the queue -----------------------------------------------------------------------------
 
+    @unrecorded()
     def join(self) -> None:
         """Take the last place in the queue."""
 
@@ -125,6 +128,7 @@ class HeldLock:
         self._place_id, self.token = place.pk, place.token
         self._spare(self._places().filter(token__lt=self.token), asked_at)
 
+    @unrecorded()
     def is_first(self) -> bool:
         """Delete expired places in the queue, and return whether this process holds the lock."""
         queue = list(self._places().filter(token__lte=self.token).order_by("token"))
@@ -137,6 +141,7 @@ class HeldLock:
         now_ms = self._now_ms()
         return any(_is_alive(place, now_ms) for place in self._places())
 
+    @unrecorded()
     def leave(self) -> None:
         """Leave the queue, which releases the lock if this process holds it."""
         self.lost = True
@@ -334,8 +339,8 @@ def leader_only(function: Callable[P, R]) -> Callable[P, R | None]:
     """Run the decorated function only on the leader's machine. Elsewhere the call returns None.
 
     This suits jobs that cron starts on every machine at the same time. If the leader changes at
-    that moment, the job runs on two machines or on none; where that matters, take a lock or use the
-    Celery scheduler.
+    that moment, the job runs on two machines or on none; where that matters, use `manage.py
+    raftonce` or the Celery scheduler.
     """
 
     @functools.wraps(function)

@@ -50,6 +50,16 @@ def recording() -> Iterator[Record]:
         _record.reset(token)
 
 
+@contextmanager
+def unrecorded() -> Iterator[None]:
+    """Keep the writes inside out of all records, because they change none of the project's data."""
+    token = _record.set(None)
+    try:
+        yield
+    finally:
+        _record.reset(token)
+
+
 def _records() -> Iterator[Record]:
     record = _record.get()
     while record is not None:

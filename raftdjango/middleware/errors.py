@@ -5,12 +5,20 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from django.contrib.sessions.backends.base import UpdateError
 from django.http import HttpResponse, JsonResponse
 from django.template import TemplateDoesNotExist, loader
 from django.utils.translation import gettext
 
 from raftdjango.client.own_writes import Record, recording
-from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
+from raftdjango.exceptions import (
+    ClusterUnavailable,
+    CommitUncertain,
+    LockLost,
+    LockNotAcquired,
+    ReplicationError,
+    TransactionConflict,
+)
 from raftdjango.middleware.base import Middleware
 
 if TYPE_CHECKING:
@@ -20,12 +28,14 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.requests")
 
 RECORD_ATTRIBUTE = "_raftdjango_written"
+TRANSIENT_ERRORS = (ClusterUnavailable, TransactionConflict, LockLost, LockNotAcquired)
+"""The errors after which the transaction has written nothing, and a later attempt may succeed."""
 
 
 class ClusterErrorMiddleware(Middleware):
     """Tells the client whether to send a request again, if its view could not write.
 
-    `ClusterUnavailable` becomes 503, and `CommitUncertain` becomes 504. The response has
+    A transient error becomes 503, and `CommitUncertain` becomes 504. The response has
     `Retry-After` only if the request has certainly saved nothing.
     """
 
@@ -46,16 +56,18 @@ class ClusterErrorMiddleware(Middleware):
         return response
 
     def process_exception(self, request: HttpRequest, error: Exception) -> HttpResponse | None:
-        """Return the response for one of the two errors, and None for any other."""
+        """Return the response for a transient error or an uncertain commit, and otherwise None."""
+        if isinstance(error, UpdateError):  # `session.save()` raises it for any database error.
+            error = replication_error_behind(error) or error
         if isinstance(error, CommitUncertain):
             logger.error("%r is answered 504: %s Its token: %s", request.path, error, error.token)
             return self.uncertain(request, error)
-        if isinstance(error, ClusterUnavailable):
+        if isinstance(error, TRANSIENT_ERRORS):
             logger.error("%r is answered 503: %s", request.path, error)
             return self.unavailable(request, error)
         return None
 
-    def unavailable(self, request: HttpRequest, error: ClusterUnavailable) -> HttpResponse:
+    def unavailable(self, request: HttpRequest, error: ReplicationError) -> HttpResponse:
         """Return the 503 response."""
         written: Record = getattr(request, RECORD_ATTRIBUTE)
         if written.may_have_written:
@@ -72,6 +84,13 @@ class ClusterErrorMiddleware(Middleware):
             "It is not known yet whether this was saved. Check before you send it again."
         )
         return _response(request, 504, {"code": "uncertain", "detail": detail})
+
+
+def replication_error_behind(error: BaseException | None) -> ReplicationError | None:
+    """Return the replication error that Django was handling when it raised `error`, if any."""
+    while error is not None and not isinstance(error, ReplicationError):
+        error = error.__context__
+    return error
 
 
 def _response(request: HttpRequest, status: int, content: dict[str, str]) -> HttpResponse:

@@ -1,7 +1,7 @@
 """Patches Django's request handling for a replicated site.
 
-A failed save of a session is answered with 503, `ATOMIC_REQUESTS` defers the write lock for GET,
-HEAD and OPTIONS, and connections are closed after an ASGI request. A request for the admin's
+A failed save of a changed session is answered with 503, `ATOMIC_REQUESTS` defers the write lock for
+GET, HEAD and OPTIONS, and connections are closed after an ASGI request. A request for the admin's
 cluster page reads what this machine has, and does not save its session.
 """
 
@@ -25,6 +25,7 @@ from raftdjango.conf import replicated_aliases
 from raftdjango.consistency import local
 from raftdjango.consistency.cluster_page import is_for_cluster_page
 from raftdjango.exceptions import ReplicationError
+from raftdjango.middleware.errors import RECORD_ATTRIBUTE, replication_error_behind
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -44,7 +45,8 @@ SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
 def saving_sessions(process_response: ProcessResponse) -> ProcessResponse:
     """Wrap `SessionMiddleware.process_response` to answer 503 if the cluster cannot save a session.
 
-    Django takes every database error there for a deleted session, and answers 400.
+    Django takes every database error there for a deleted session, and answers 400. If the save
+    would only have extended the session's expiry, the view's response is returned instead.
     """
 
     @functools.wraps(process_response)
@@ -54,36 +56,60 @@ def saving_sessions(process_response: ProcessResponse) -> ProcessResponse:
         if is_for_cluster_page(request) and _has_the_same_session(request):
             patch_vary_headers(response, ["Cookie"])
             return response
+        # Saving reads the session too, so ask now whether the request itself has done so.
+        was_accessed = hasattr(request, "session") and request.session.accessed
         try:
             return process_response(self, request, response)
         except (SessionInterrupted, ReplicationError) as error:
-            reason = _reason(error)
+            reason = replication_error_behind(error)
             if reason is None:
                 raise
+        if not was_accessed or _is_session_unchanged(self, request):
+            logger.info("The session's expiry was not extended for %r: %s", request.path, reason)
+            patch_vary_headers(response, ["Cookie"])
+            return response
         logger.error(
             "%s is answered 503, since saving its session failed: %s", request.path, reason
         )
-        return HttpResponse(
-            "This site cannot save anything at the moment. Please try again in a few seconds.",
-            status=503,
-            content_type="text/plain; charset=utf-8",
-            headers={"Retry-After": str(RETRY_AFTER_S)},
-        )
+        return _session_not_saved(request)
 
     return answered
+
+
+def _is_session_unchanged(middleware: SessionMiddleware, request: HttpRequest) -> bool:
+    """Return whether the request's session has the key and the data that are stored.
+
+    The flag `modified` cannot tell. With `SESSION_SAVE_EVERY_REQUEST`, views may rely on changes
+    such as `session["cart"].append(item)`, which do not set it.
+    """
+    if not _has_the_same_session(request):
+        return False
+    session = request.session
+    try:
+        with local():
+            stored = middleware.SessionStore(session.session_key).load()
+            # The serializer changes some values. For example, JSON turns tuples into lists.
+            return bool(stored == session.decode(session.encode(dict(session.items()))))
+    except ReplicationError:
+        return False
+
+
+def _session_not_saved(request: HttpRequest) -> HttpResponse:
+    """Return a 503 response, which invites a retry unless the view is known to have committed."""
+    written = getattr(request, RECORD_ATTRIBUTE, None)
+    if written is not None and written.committed:
+        text = "Only a part of this was saved. Check which before you send it again."
+        headers = {}
+    else:
+        text = "This site cannot save anything at the moment. Please try again in a few seconds."
+        headers = {"Retry-After": str(RETRY_AFTER_S)}
+    return HttpResponse(text, status=503, content_type="text/plain; charset=utf-8", headers=headers)
 
 
 def _has_the_same_session(request: HttpRequest) -> bool:
     """Return whether the request still has the session that it came with: no login or logout."""
     key = request.COOKIES.get(settings.SESSION_COOKIE_NAME)
     return key is not None and hasattr(request, "session") and request.session.session_key == key
-
-
-def _reason(error: BaseException | None) -> ReplicationError | None:
-    """Return the replication error behind Django's, or None if the session is really gone."""
-    while error is not None and not isinstance(error, ReplicationError):
-        error = error.__context__
-    return error
 
 
 def reading_side_by_side(make_view_atomic: Callable[..., Any]) -> Callable[..., Any]:

@@ -1,0 +1,173 @@
+"""A request that the cluster cannot save gets a response that says truthfully what to do next."""
+
+import pytest
+from asgiref.sync import async_to_sync
+from django.contrib.sessions.backends.db import SessionStore
+from django.db import transaction
+from django.http import HttpResponse
+from django.test import AsyncClient, Client
+from django.urls import path
+
+from raftdjango.exceptions import TransactionTooLarge
+from raftdjango.locks import lock
+from raftdjango.models import LockPlace
+from raftdjango.testing.faults import conflict, constraint_conflict, inject, unavailable, uncertain
+from tests.support.backend.helpers import elsewhere
+from tests.support.backend.models import Tag
+
+JSON = {"Accept": "application/json"}
+
+
+def view(request):
+    request.META["action"](request)
+    return HttpResponse("page")
+
+
+def read_session(request):
+    return HttpResponse(str(request.session["cart"]))
+
+
+urlpatterns = [path("", view), path("read/", read_session)]
+
+
+@pytest.fixture(autouse=True)
+def site(settings, transactional_db):
+    settings.ROOT_URLCONF = __name__
+    settings.SESSION_SAVE_EVERY_REQUEST = True
+    settings.MIDDLEWARE = [
+        "raftdjango.middleware.ClusterErrorMiddleware",
+        "django.contrib.sessions.middleware.SessionMiddleware",
+    ]
+
+
+@pytest.fixture
+def visitor(client):
+    session = SessionStore()
+    session["cart"] = ["apple"]
+    session.save()
+    client.cookies["sessionid"] = session.session_key
+    return client
+
+
+def outcome(response):
+    return response.status_code, response.json()["code"], response.headers.get("Retry-After")
+
+
+def write(request):
+    with transaction.atomic():
+        Tag.objects.create(slug="written")
+
+
+@pytest.mark.parametrize("fault", [conflict, constraint_conflict])
+def test_a_conflict_is_503_and_the_retry_succeeds(client, fault):
+    with inject(fault):
+        assert outcome(client.get("/", action=write, headers=JSON)) == (503, "unavailable", "5")
+    assert client.get("/", action=write).status_code == 200
+    assert Tag.objects.count() == 1
+
+
+def test_a_conflict_after_a_commit_does_not_invite_a_retry(client):
+    def write_twice(request):
+        Tag.objects.create(slug="first")
+        with inject(conflict):
+            write(request)
+
+    assert outcome(client.get("/", action=write_twice, headers=JSON)) == (503, "partly_saved", None)
+
+
+def test_retry_middleware_gets_a_conflict_first(client, settings):
+    settings.MIDDLEWARE = [*settings.MIDDLEWARE, "raftdjango.middleware.RetryMiddleware"]
+    with inject(conflict):
+        assert client.get("/", action=write).status_code == 200
+
+
+def test_waiting_for_a_lock_does_not_count_as_saving(client):
+    with lock("report"):
+        response = client.get("/", action=lock("report", timeout=0.01)(write), headers=JSON)
+    assert outcome(response) == (503, "unavailable", "5")
+
+
+def test_a_lost_lock_is_503(client):
+    def lose_lock(request):
+        with lock("report") as held:
+            elsewhere(lambda: LockPlace.objects.all().delete())
+            with transaction.atomic():
+                held.confirm()
+
+    assert outcome(client.get("/", action=lose_lock, headers=JSON)) == (503, "unavailable", "5")
+
+
+def test_an_error_that_would_recur_is_500():
+    def fail(request):
+        raise TransactionTooLarge
+
+    assert Client(raise_request_exception=False).get("/", action=fail).status_code == 500
+
+
+def test_a_view_that_saves_its_session_gets_503(visitor):
+    with inject(unavailable, times=None):
+        response = visitor.get("/", action=lambda request: request.session.save(), headers=JSON)
+    assert outcome(response) == (503, "unavailable", "5")
+
+
+@pytest.mark.parametrize("fault", [unavailable, uncertain, conflict])
+@pytest.mark.parametrize(
+    "action",
+    [
+        lambda request: None,
+        lambda request: request.session["cart"],
+        lambda request: request.session.update({"cart": ("apple",)}),
+    ],
+    ids=["unused", "read", "same value"],
+)
+def test_an_unchanged_session_does_not_fail_the_page(visitor, action, fault):
+    with inject(fault, times=None):
+        response = visitor.get("/", action=action)
+    assert (response.status_code, response.content) == (200, b"page")
+    assert response["Vary"] == "Cookie"
+    assert not response.cookies
+
+
+def test_an_unchanged_session_under_asgi(visitor):
+    client = AsyncClient()
+    client.cookies = visitor.cookies
+    with inject(unavailable, times=None):
+        assert async_to_sync(client.get)("/read/").content == b"['apple']"
+
+
+def test_the_cookie_of_an_expired_session_does_not_fail_the_page(client):
+    client.cookies["sessionid"] = "x" * 32
+    with inject(unavailable, times=None):
+        assert client.get("/", action=lambda request: None).status_code == 200
+
+
+@pytest.mark.parametrize("engine", ["db", "cached_db"])
+@pytest.mark.parametrize(
+    "action",
+    [
+        lambda request: request.session.update({"cart": []}),
+        lambda request: request.session["cart"].append("pear"),
+        lambda request: request.session.set_expiry(5),
+    ],
+    ids=["assigned", "changed in place", "expiry"],
+)
+def test_a_changed_session_is_503(visitor, settings, engine, action):
+    settings.SESSION_ENGINE = f"django.contrib.sessions.backends.{engine}"
+    with inject(unavailable, times=None):
+        response = visitor.get("/", action=action)
+    assert (response.status_code, response["Retry-After"]) == (503, "5")
+
+
+def test_a_lost_session_change_after_a_commit_does_not_invite_a_retry(visitor):
+    outage = inject(unavailable)
+
+    def order(request):
+        write(request)
+        request.session["cart"] = []
+        outage.__enter__()
+
+    try:
+        response = visitor.get("/", action=order)
+    finally:
+        outage.__exit__(None, None, None)
+    assert (response.status_code, response.headers.get("Retry-After")) == (503, None)

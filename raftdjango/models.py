@@ -5,7 +5,7 @@ writes these tables, while it applies log entries, so they are equal on all node
 applied index. The models are unmanaged. Every replicated database has the tables: choose one with
 `.using(alias)`.
 
-`NamedLock` and `LockPlace` are ordinary models, which `raftdjango.locks` writes as any project
+`NamedLock`, `LockPlace` and `JobRun` are ordinary models, which raftdjango writes as any project
 would.
 """
 
@@ -210,6 +210,26 @@ class LockPlace(ReplicatedModel):
 
     def __str__(self) -> str:
         return f"{self.lock_id}: {self.token}, {self.holder}"
+
+
+class JobRun(ReplicatedModel):
+    """One machine's claim to run a job of `manage.py raftonce` for one due time."""
+
+    job = models.CharField(_("job"), max_length=100, db_index=True)
+    started_ms = models.BigIntegerField(_("started at"))
+    """The Unix time at which the command was started, by the clock of its own machine."""
+    machine = models.TextField(_("machine"))
+    exit_status = models.IntegerField(_("exit status"), null=True)
+    """None while the job runs, and if its end could not be recorded."""
+
+    class Meta:
+        db_table = "raft_job_run"
+        default_permissions = ()
+        verbose_name = _("job run")
+        verbose_name_plural = _("job runs")
+
+    def __str__(self) -> str:
+        return f"{self.job} on {self.machine}"
 
 
 class Cluster(models.Model):

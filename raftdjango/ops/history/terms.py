@@ -9,7 +9,9 @@ from raftdjango.storage.tables import FILES, PIECES, UNUSED
 
 OUTBOX = "raft_outbox"
 TASK_TABLES = (OUTBOX, "raft_queued_task", "raft_worker_lease", "raft_notice")
-BOOKKEEPING = frozenset({PIECES, UNUSED, *TASK_TABLES, "raft_named_lock", "raft_lock_place"})
+BOOKKEEPING = frozenset(
+    {PIECES, UNUSED, *TASK_TABLES, "raft_named_lock", "raft_lock_place", "raft_job_run"}
+)
 """Their rows come and go all day. Bringing them back would send a task twice, or block a lock."""
 
 

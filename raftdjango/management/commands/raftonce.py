@@ -1,0 +1,98 @@
+"""`manage.py raftonce`: runs a program on only one of the machines whose cron starts it."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import sys
+import time
+from argparse import ArgumentTypeError
+from typing import TYPE_CHECKING, Any
+
+from django.core.management.base import BaseCommand, CommandError
+from django.db import connections
+
+from raftdjango.locks import database_of_locks
+from raftdjango.models import JobRun
+from raftdjango.ops.job_process import run_program
+from raftdjango.ops.jobs import NOT_RUN, Job, JobNotRun
+
+if TYPE_CHECKING:
+    from django.core.management.base import CommandParser
+
+UNIT_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
+CANNOT_EXECUTE = 126
+NOT_FOUND = 127
+
+
+class Command(BaseCommand):
+    help = (
+        "Runs a program once per due time, on only one of the machines that start this command. "
+        "Example: raftonce --name report --every 1d -- python manage.py send_report"
+    )
+    # An unrelated app's failing check must not stop a job such as a backup.
+    requires_system_checks = ()
+
+    def add_arguments(self, parser: CommandParser) -> None:
+        parser.add_argument(
+            "--name", required=True, help="The name of the job, the same on every machine."
+        )
+        parser.add_argument(
+            "--every",
+            required=True,
+            type=_interval_s,
+            metavar="INTERVAL",
+            help="The shortest time between two due times, such as 5m, 1h or 1d.",
+        )
+        parser.add_argument("command", nargs="+", help="The program and its arguments, after --.")
+
+    def handle(self, *, name: str, every: int, command: list[str], **options: Any) -> None:
+        started_at = time.time()  # noqa: TID251 - cron follows this machine's wall clock
+        # Check first, so that a machine without the program leaves the due time to the others.
+        if shutil.which(command[0]) is None:
+            raise CommandError(
+                f"The program {command[0]!r} was not found or is not executable. Give its full "
+                "path, because cron sets a short PATH.",
+                returncode=NOT_FOUND,
+            )
+        _check_database()
+        job = Job(name, every, warn=self.stderr.write)
+        try:
+            status = job.run_once(started_at, lambda: self._run(command))
+        except JobNotRun as error:
+            raise CommandError(str(error), returncode=NOT_RUN) from None
+        if status is None and options["verbosity"] > 1:
+            self.stdout.write(f"The job {name!r} has already been started for this due time.")
+        if status:
+            sys.exit(status)
+
+    def _run(self, command: list[str]) -> int:
+        try:
+            return run_program(command)
+        except OSError as error:
+            self.stderr.write(f"The program {command[0]!r} could not be started: {error}")
+            return CANNOT_EXECUTE
+
+
+def _interval_s(text: str) -> int:
+    match = re.fullmatch(r"([1-9][0-9]{0,5})([smhd])", text)
+    if match is None:
+        raise ArgumentTypeError(f"{text!r} is not an interval such as 30s, 5m, 1h or 7d.")
+    return int(match[1]) * UNIT_SECONDS[match[2]]
+
+
+def _check_database() -> None:
+    try:
+        alias = database_of_locks()
+    except ValueError:
+        raise CommandError(
+            "raftonce needs a replicated database. If 'default' is not replicated, add "
+            "'raftdjango.routers.ReplicatedRouter' to DATABASE_ROUTERS.",
+            returncode=NOT_RUN,
+        ) from None
+    if JobRun._meta.db_table not in connections[alias].introspection.table_names():
+        raise CommandError(
+            f"The database {alias!r} has no table for the runs of jobs. Run: manage.py migrate "
+            f"raftdjango --database {alias}",
+            returncode=NOT_RUN,
+        )

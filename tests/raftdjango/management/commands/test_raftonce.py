@@ -1,0 +1,49 @@
+"""`raftonce` passes on its program's arguments, output and exit status."""
+
+import pytest
+from django.core.management import CommandError, call_command
+
+from raftdjango.models import JobRun
+from raftdjango.testing.faults import inject, unavailable
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+def raftonce(*command, every="1d"):
+    call_command("raftonce", "--name", "report", "--every", every, "--", *command)
+
+
+def test_arguments_output_and_status_are_passed_on_once(capfd):
+    command = ["sh", "-c", 'echo "$@"; echo problem >&2; exit 3', "sh", "--name", "a  $b", "--"]
+    with pytest.raises(SystemExit) as caught:
+        raftonce(*command)
+    assert caught.value.code == 3
+    assert capfd.readouterr() == ("--name a  $b --\n", "problem\n")
+    raftonce(*command)
+    assert capfd.readouterr() == ("", "")
+
+
+def test_a_signal_is_forwarded_to_the_program():
+    with pytest.raises(SystemExit) as caught:
+        raftonce("sh", "-c", "kill -s TERM $PPID; exec sleep 600")
+    assert caught.value.code == 128 + 15
+
+
+def test_a_missing_program_leaves_the_due_time_to_other_machines():
+    with pytest.raises(CommandError, match="full path") as caught:
+        raftonce("/no/such/program")
+    assert caught.value.returncode == 127
+    assert not JobRun.objects.exists()
+
+
+def test_without_a_majority_nothing_runs(tmp_path):
+    with inject(unavailable), pytest.raises(CommandError, match="majority") as caught:
+        raftonce("touch", str(tmp_path / "ran"))
+    assert caught.value.returncode == 75
+    assert not (tmp_path / "ran").exists()
+
+
+@pytest.mark.parametrize("every", ["0m", "5", "daily", "1.5h"])
+def test_an_invalid_interval_is_rejected(every):
+    with pytest.raises(CommandError, match="not an interval"):
+        raftonce("true", every=every)

@@ -17,10 +17,12 @@ from raftdjango.checks.django_internals import check_django
 from raftdjango.checks.folders import check_folders
 from raftdjango.checks.middleware import check_middleware
 from raftdjango.checks.production import check_production
+from raftdjango.checks.public_files import check_public_files
 from raftdjango.checks.security import check_deployment, check_secret
 from raftdjango.checks.settings import check_settings
 from raftdjango.checks.sharded_admin import check_sharded_admin
 from raftdjango.checks.shards import check_left_tables, check_shards
+from raftdjango.checks.stock_engine import check_stock_engine
 from raftdjango.checks.storages import check_storages
 
 __all__ = [
@@ -34,9 +36,11 @@ __all__ = [
     "check_left_tables",
     "check_middleware",
     "check_production",
+    "check_public_files",
     "check_secret",
     "check_settings",
     "check_sharded_admin",
     "check_shards",
+    "check_stock_engine",
     "check_storages",
 ]

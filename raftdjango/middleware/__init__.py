@@ -2,11 +2,13 @@
 
 from raftdjango.middleware.decorators import never_retry, retry_on_conflict
 from raftdjango.middleware.errors import ClusterErrorMiddleware
+from raftdjango.middleware.public_files import PublicFilesMiddleware
 from raftdjango.middleware.read_your_writes import ReadYourWritesMiddleware
 from raftdjango.middleware.retry import RetryMiddleware
 
 __all__ = [
     "ClusterErrorMiddleware",
+    "PublicFilesMiddleware",
     "ReadYourWritesMiddleware",
     "RetryMiddleware",
     "never_retry",

@@ -92,6 +92,7 @@ def _of(owner: str, *names: str) -> tuple[str, ...]:
 
 BUILT_ON = (
     "db.backends.base.base:BaseDatabaseWrapper",
+    "db.backends.signals:connection_created",
     *_of("db.backends.sqlite3.base:", "DatabaseWrapper", "SQLiteCursorWrapper"),
     "db.backends.sqlite3.client:DatabaseClient",
     "db.backends.sqlite3.creation:DatabaseCreation",
@@ -224,6 +225,7 @@ FEATURES = (
     ),
     Feature(
         "answer 503 if the cluster cannot save a session",
+        uses=("contrib.sessions.middleware#SessionStore",),
         patches={
             "contrib.sessions.middleware:SessionMiddleware.process_response": (
                 requests.saving_sessions

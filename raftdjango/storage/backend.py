@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextvars import ContextVar
 from datetime import UTC, datetime
 from functools import partial
-from typing import IO, Any
+from typing import IO, TYPE_CHECKING, Any
 from urllib.parse import urljoin
 
 from django.conf import settings
@@ -16,6 +16,10 @@ from django.utils.encoding import filepath_to_uri
 
 from raftdjango.storage.bucket import Bucket, normalized
 from raftdjango.storage.files import StoredFile
+from raftdjango.storage.public import PublicPrefixes
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
 
 SIZE_MAX = 2 * 1024**3
 
@@ -29,6 +33,7 @@ class ReplicatedStorage(Storage):
 
     Storages with the same `database` keep their files apart by `bucket`. `size_max` is the size of
     the largest file. `base_url` and `allow_overwrite` are those of Django's `FileSystemStorage`.
+    `public_prefixes` lists the directories that `PublicFilesMiddleware` serves to anybody.
     """
 
     _is_replicated = True
@@ -42,10 +47,12 @@ class ReplicatedStorage(Storage):
         base_url: str | None = None,
         size_max: int = SIZE_MAX,
         allow_overwrite: bool = False,
+        public_prefixes: Sequence[str] = (),
     ) -> None:
         self._bucket = partial(Bucket, database, bucket, size_max)
         self._base_url = base_url if base_url is None else base_url.removesuffix("/") + "/"
         self._allow_overwrite = allow_overwrite
+        self._public_prefixes = PublicPrefixes(public_prefixes)
 
     def _open(self, name: str, mode: str = "rb") -> StoredFile:
         name, bucket = normalized(name), self._bucket()
@@ -113,6 +120,13 @@ class ReplicatedStorage(Storage):
 def bucket_of(storage: Storage | None) -> Bucket | None:
     """Return the files of a `ReplicatedStorage`, or None for another storage."""
     return storage._bucket() if isinstance(storage, ReplicatedStorage) else None
+
+
+def public_prefixes_of(storage: Storage) -> PublicPrefixes:
+    """Return the public prefixes of a storage. Only a `ReplicatedStorage` can have any."""
+    if isinstance(storage, ReplicatedStorage):
+        return storage._public_prefixes
+    return PublicPrefixes(())
 
 
 def _datetime(timestamp: float) -> datetime:

@@ -1,0 +1,88 @@
+"""Keeps Django's own SQLite backend from using a cluster's file whose triggers it would not fire.
+
+In a cluster's file, a trigger that writes other tables has a condition that holds only for
+raftdjango's backend. If a project merely changes `ENGINE` back, such triggers silently stop firing.
+A system check reports this. Web servers run no checks, so opening the connection fails as well.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from django.conf import settings
+from django.core.checks import Tags, register
+from django.core.exceptions import ImproperlyConfigured
+from django.db.backends.signals import connection_created
+from django.dispatch import receiver
+
+from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION
+from raftdjango.checks.messages import error
+from raftdjango.conf import ENGINE, replicated_aliases
+
+if TYPE_CHECKING:
+    from django.core.checks import CheckMessage
+
+STOCK_ENGINE = "django.db.backends.sqlite3"
+ADVICE = (
+    f"Set ENGINE to {ENGINE!r} again, run 'manage.py raftctl backup DIRECTORY --all', and use "
+    "the backup as your database. See docs/leaving.md."
+)
+
+
+@register(Tags.compatibility)
+def check_stock_engine(**kwargs: Any) -> list[CheckMessage]:
+    """Report each stock SQLite database that has a cluster's triggers (E039)."""
+    messages = []
+    for alias, config in settings.DATABASES.items():
+        if config.get("ENGINE") != STOCK_ENGINE or _is_replicated(config.get("NAME")):
+            continue
+        uri = f"{Path(str(config.get('NAME'))).absolute().as_uri()}?mode=ro"
+        try:
+            with closing(sqlite3.connect(uri, uri=True)) as database:
+                triggers = _disabled_triggers(database)
+        except sqlite3.Error:
+            continue  # The file may not exist yet.
+        if triggers:
+            messages.append(error("E039", _describe(alias, triggers), ADVICE))
+    return messages
+
+
+@receiver(connection_created)
+def reject_disabled_triggers(connection: Any, **kwargs: Any) -> None:
+    """Close a stock SQLite connection and raise an error, if its database has a cluster's triggers."""
+    if connection.vendor != "sqlite" or hasattr(connection, "replication"):
+        return
+    name = connection.settings_dict["NAME"]
+    if connection.alias not in settings.DATABASES or "mode=ro" in str(name) or _is_replicated(name):
+        return
+    try:
+        triggers = _disabled_triggers(connection.connection)
+    except sqlite3.Error:
+        return  # The project's first query will report what is wrong with the file.
+    if triggers:
+        connection.close()
+        raise ImproperlyConfigured(f"{_describe(connection.alias, triggers)} {ADVICE}")
+
+
+def _is_replicated(name: object) -> bool:
+    """Return whether a replicated alias has this file too, so that the project has not left."""
+    names = (settings.DATABASES[alias].get("NAME") for alias in replicated_aliases())
+    return str(name) in map(str, names)
+
+
+def _disabled_triggers(database: sqlite3.Connection) -> list[str]:
+    """Return the names of the triggers that fire only with raftdjango's backend."""
+    rows = database.execute(
+        "SELECT name FROM sqlite_master WHERE type = 'trigger' AND instr(sql, ?)", [CONDITION]
+    )
+    return sorted(name for (name,) in rows)
+
+
+def _describe(alias: str, triggers: list[str]) -> str:
+    return (
+        f"DATABASES[{alias!r}] uses stock SQLite on a file of a raftdjango cluster, so these "
+        f"triggers would never fire: {', '.join(triggers)}."
+    )

@@ -1,0 +1,81 @@
+"""Serves the public files of each `ReplicatedStorage`, without a URL pattern."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Any, ClassVar
+from urllib.parse import unquote, urlsplit
+
+from asgiref.sync import sync_to_async
+from django.core.files.storage import storages
+from django.http import Http404, HttpResponse
+
+from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.middleware.base import Middleware
+from raftdjango.storage import serve
+from raftdjango.storage.backend import public_prefixes_of
+from raftdjango.storage.public import aliases_with_public_prefixes
+
+if TYPE_CHECKING:
+    from django.http import HttpRequest
+    from django.http.response import HttpResponseBase
+
+logger = logging.getLogger("raftdjango.requests")
+
+RETRY_AFTER_S = 5
+
+
+class PublicFilesMiddleware(Middleware):
+    """Answers GET and HEAD requests for files under the `public_prefixes` of a storage.
+
+    Every other request goes on to the project's views, including one for a missing public file.
+    """
+
+    max_age_s: ClassVar[int] = 0
+    """How long browsers may keep a file before they ask whether it has changed."""
+
+    def __call__(self, request: HttpRequest) -> Any:
+        """Return the public file that the request names, or else the view's response."""
+        if self._async:
+            return self._call_async(request)
+        response = self._serve(request, _candidates(request))
+        return self.get_response(request) if response is None else response
+
+    async def _call_async(self, request: HttpRequest) -> HttpResponseBase:
+        response: HttpResponseBase | None = None
+        if candidates := _candidates(request):
+            response = await sync_to_async(self._serve)(request, candidates)
+        return await self.get_response(request) if response is None else response
+
+    def _serve(self, request: HttpRequest, candidates: dict[str, str]) -> HttpResponseBase | None:
+        for alias, name in candidates.items():
+            try:
+                return serve(request, name, storage=alias, max_age=self.max_age_s)
+            except Http404:
+                continue
+            except ClusterUnavailable as error:
+                # `ClusterErrorMiddleware` sees only the errors of views.
+                logger.error("Could not look up the file at %r: %s", request.path, error)
+                return HttpResponse(
+                    "This file is not available at the moment. Please try again later.",
+                    status=503,
+                    content_type="text/plain; charset=utf-8",
+                    headers={"Retry-After": str(RETRY_AFTER_S), "Cache-Control": "no-store"},
+                )
+        return None
+
+
+def _candidates(request: HttpRequest) -> dict[str, str]:
+    """Return the public file names that the request's path may stand for, by storage alias."""
+    if request.method not in {"GET", "HEAD"}:
+        return {}
+    candidates = {}
+    for alias in aliases_with_public_prefixes():
+        storage = storages[alias]
+        # Read the URL during a request: Django adds the script prefix to a relative `MEDIA_URL`
+        # when the setting is first used.
+        base_path = unquote(urlsplit(storage.url("")).path) or "/"
+        name = request.path.removeprefix(base_path)
+        if request.path.startswith(base_path) and name in public_prefixes_of(storage):
+            candidates[alias] = name
+    return candidates

@@ -14,6 +14,7 @@ SECRET_KEY = "only for the tests"
 ALLOWED_HOSTS = ["*"]
 INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes"]
 INSTALLED_APPS += ["rest_framework", "raftdjango", "shop"]
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}}
 MIDDLEWARE = []
 ROOT_URLCONF = "mysite.urls"
 WSGI_APPLICATION = "mysite.wsgi.application"

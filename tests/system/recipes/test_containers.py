@@ -67,7 +67,7 @@ def test_what_only_kubernetes_would_notice() -> None:
 
 def test_no_block_is_left_out() -> None:
     page = Page("containers.md")
-    for mark in ("# compose.yaml", "# mysite.env", "RAFTDJANGO |=", "# mysite.yaml"):
+    for mark in ("# compose.yaml", "# mysite.env", "RAFTDJANGO =", "# mysite.yaml"):
         page.take(mark)
     assert not page.untaken, "the page has a block that the tests below do not run"
 
@@ -126,7 +126,7 @@ class Compose:
 @pytest.mark.slow
 def test_compose(network: Network) -> None:
     page = Page("containers.md")
-    write_project(network.project, Page("deployment.md").take("DATABASES = {"))
+    write_project(network.project, Page("deployment.md").take("CONN_MAX_AGE"))
     share_folders(network)
     hosts = [Compose(page, each, f"n{n}") for n, each in enumerate(network.machines, 1)]
     first = hosts[0]
@@ -210,7 +210,7 @@ def await_ready(*pods: Pod) -> None:
 @pytest.mark.slow
 def test_kubernetes(network: Network) -> None:
     page = Page("containers.md")
-    settings = Page("deployment.md").take("DATABASES = {") + page.take("RAFTDJANGO |=")
+    settings = Page("deployment.md").take("CONN_MAX_AGE") + page.take("RAFTDJANGO =")
     write_project(network.project, settings)
     share_folders(network)
     nodes = manifests(page)["StatefulSet", "mysite"]

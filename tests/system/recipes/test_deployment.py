@@ -90,7 +90,7 @@ def await_raftnodes(network: Network, raftnodes: list[Service], scheme: str = "h
 @pytest.mark.needs("haproxy")
 def test_the_way_to_production(network: Network) -> None:
     page, (first, second, _) = Page("deployment.md"), network.machines
-    write_project(network.project, page.take("DATABASES = {"))
+    write_project(network.project, page.take("CONN_MAX_AGE"))
     install_units(page, network)
     raftnodes = [start_unit(machine, "raftnode") for machine in network.machines]
     haproxy = start_load_balancer(network, balancer := page.take("frontend mysite"))
@@ -152,7 +152,7 @@ def test_the_way_to_production(network: Network) -> None:
 @pytest.mark.needs("haproxy", "redis-server")
 def test_with_tls_and_celery(network: Network) -> None:
     page, first = Page("deployment.md"), network.machines[0]
-    settings = page.take("DATABASES = {") + Page("security.md").take("CA_FILE")
+    settings = page.take("CONN_MAX_AGE") + Page("security.md").take("CA_FILE")
     write_project(network.project, settings, celery=True)
     install_units(page, network)
     shell(page, first, "python manage.py raftcerts tls")

@@ -1,0 +1,183 @@
+"""The commands of docs/leaving.md move a site to stock SQLite, and to PostgreSQL and Redis."""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from tests import ROOT
+from tests.support.harness import Server, free_ports
+from tests.support.needs import find
+from tests.support.waiting import wait_until
+from tests.system.celery.brokers import Redis
+from tests.system.manual import leaving_project as project
+from tests.system.recipes.page import Page
+
+pytestmark = pytest.mark.cluster
+
+
+class Site:
+    """A project in a directory. Its raftnode starts and exits by itself."""
+
+    def __init__(self, directory):
+        self.directory = directory
+        self.environment = {
+            "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+            "PYTHONPATH": str(ROOT),
+            "PYTHONDONTWRITEBYTECODE": "1",  # The settings change within a second.
+        }
+        for name, text in project.FILES.items():
+            (directory / name).parent.mkdir(parents=True, exist_ok=True)
+            (directory / name).write_text(text)
+
+    def configure(self, *parts):
+        (self.directory / "settings.py").write_text(project.COMMON + "".join(parts))
+
+    def run(self, commands, *, stdin="", fails=False):
+        """Return the output of shell commands, or their error output if they are to fail."""
+        done = subprocess.run(
+            ["bash", "-eo", "pipefail", "-c", commands],
+            cwd=self.directory,
+            env=self.environment,
+            input=stdin,
+            capture_output=True,
+            text=True,
+        )
+        assert bool(done.returncode) == fails, done.stdout + done.stderr
+        return done.stderr if fails else done.stdout
+
+    def python(self, code, *, fails=False):
+        output = self.run('python manage.py shell -c "$(cat)"', stdin=code, fails=fails)
+        return re.sub(r"\A\d+ objects imported automatically.*\n+", "", output)
+
+    def wait_for_raftnode_to_exit(self):
+        wait_until(lambda: not list(self.directory.glob("raft/*/node.sock")), "the raftnode's exit")
+
+
+@pytest.fixture
+def site():
+    # The paths of pytest's own directories are too long for the raftnode's sockets.
+    with tempfile.TemporaryDirectory(prefix="leaving") as directory:
+        site = Site(Path(directory))
+        yield site
+        site.wait_for_raftnode_to_exit()
+
+
+@contextmanager
+def running(server):
+    try:
+        server.start()
+        yield server
+    finally:
+        server.kill()
+
+
+@pytest.fixture
+def postgresql_port():
+    programs = Path(find("initdb")).resolve().parent
+    (port,) = free_ports(1)
+    user = "postgres" if os.getuid() == 0 else None  # PostgreSQL refuses to run as root.
+    with tempfile.TemporaryDirectory(prefix="postgresql") as data:
+        if user:
+            shutil.chown(data, user)
+        options = ["--auth=trust", "--username=site", "--encoding=UTF8", "--no-sync"]
+        subprocess.run([programs / "initdb", *options, data], user=user, cwd="/", check=True)
+        command = [programs / "postgres", "-F", "-D", data, "-k", data, "-h", "127.0.0.1"]
+        is_ready = [programs / "pg_isready", "-q", "-h", "127.0.0.1", "-p", str(port)]
+        with subprocess.Popen([*command, "-p", str(port)], user=user, cwd="/") as server:
+            try:
+                wait_until(lambda: subprocess.call(is_ready) == 0, "PostgreSQL")
+                yield port
+            finally:
+                server.terminate()
+
+
+@pytest.mark.needs("sqlite3")
+def test_leaving_for_sqlite(site):
+    page = Page("leaving.md")
+    replicated = project.SECOND_DATABASE, project.REPLICATED
+    site.configure(*replicated)
+    site.run("python manage.py makemigrations shop; python manage.py migrate")
+    site.run("python manage.py migrate shop --database second")
+    second = "Coupon.objects.using('second').create(code='kept', percent=5)"
+    assert site.python(project.ADD_TRIGGER + project.ADD_AUDITED_ORDER + second) == "1\n"
+
+    # Changing only the engine is an error, also in a process that runs no checks.
+    site.configure('INSTALLED_APPS += ["rest_framework", "raftdjango"]')
+    assert "raftdjango.E039" in site.run("python manage.py check", fails=True)
+    assert "would never fire: audit_orders" in site.python("Order.objects.create()", fails=True)
+
+    site.configure(*replicated)
+    site.run(page.take("raftctl backup"))
+    site.wait_for_raftnode_to_exit()
+    site.configure(project.EXPORTED_SQLITE)
+    site.run(page.take("remove_stale_contenttypes"), stdin="yes\n")
+    counts = """
+print(Order.objects.count(), Coupon.objects.using("second").get().code)
+print(Permission.objects.filter(content_type__app_label="raftdjango").count())
+"""
+    assert site.python(project.ADD_AUDITED_ORDER + counts) == "1\n2 kept\n0\n"
+
+    # A project that has removed the app as well can turn the triggers on again.
+    site.configure()
+    site.run("python manage.py dbshell", stdin=page.take("INSERT INTO"))
+    assert site.python(project.ADD_AUDITED_ORDER) == "1\n"
+
+
+@pytest.mark.needs("initdb", "redis-server", "sqlite3")
+def test_leaving_for_postgresql_and_redis(site, postgresql_port, tmp_path):
+    page = Page("leaving.md")
+    files = Page("files.md").take('DATABASES["files"]')
+    site.configure(project.REPLICATED, files, project.SHARDS_AND_BROKER)
+    site.run("python manage.py makemigrations shop; python manage.py migrate")
+    before = site.python(
+        project.FILL_SHARDS + project.DESCRIBE.format(aliases=["shard_0", "shard_1"])
+    )
+    assert "invoice 2" in before
+
+    with running(Redis(tmp_path / "redis")) as redis:
+        url = redis.settings["CELERY_BROKER_URL"]
+        move_tasks = page.take("QueuedTask").replace("redis://localhost:6379/0", url)
+        assert site.python(move_tasks) == "Not moved: []\n"
+        site.run(page.take("raftfiles export") + page.take("export/default.yaml"))
+        find_repeated_keys = page.take("seen = {}")
+        assert "shop.coupon have the key welcome" in site.python(find_repeated_keys, fails=True)
+        site.python("Coupon.objects.using('shard_1').update(code='hello')\n" + find_repeated_keys)
+        site.run(page.take("for shard in"))
+
+        site.configure('DATABASES = {"default": sqlite("merged.sqlite3")}')
+        site.run(page.take("loaddata"))
+        assert site.python(project.DESCRIBE.format(aliases=["default"])) == before
+
+        database = {"ENGINE": "django.db.backends.postgresql", "NAME": "postgres", "USER": "site"}
+        database |= {"HOST": "127.0.0.1", "PORT": postgresql_port}
+        site.configure(f"DATABASES = {{'default': {database}}}\nCELERY_BROKER_URL = {url!r}\n")
+        site.run(page.take("loaddata"))
+        assert site.python(project.DESCRIBE.format(aliases=["default"])) == before
+        site.run(page.take("remove_stale_contenttypes"), stdin="yes\n" * 3)
+        new_rows = """
+Order.objects.create()
+User.objects.create(username="new")
+print(Order.objects.count(), Coupon.objects.count(), *User.objects.get(username="ada").get_all_permissions())
+"""
+        assert site.python(new_rows) == "3 2 shop.add_order\n"
+
+        command = [sys.executable, "-m", "celery", "-A", "tasks", "worker", "-P", "solo"]
+        command += ["--without-mingle", "--without-gossip"]
+        log = tmp_path / "worker.log"
+        worker = Server(command, port=0, log=log, environment=site.environment, cwd=site.directory)
+        worker.launch()
+        try:
+            wait_until(lambda: len(list(site.directory.glob("*.done"))) == 2, "both tasks")
+        finally:
+            worker.kill()
+    assert json.loads((site.directory / "now.done").read_text()) == ["now", None]
+    name, eta = json.loads((site.directory / "later.done").read_text())
+    assert (name, eta is None) == ("later", False)

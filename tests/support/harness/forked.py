@@ -17,9 +17,8 @@ from multiprocessing.reduction import DupFd
 from pathlib import Path
 from typing import IO, Any
 
-from tests import ROOT
-
-"""The folder of this repository."""
+ROOT = Path(__file__).resolve().parents[3]
+"""The repository. `tests.ROOT` may be missing here, if a third party's `tests` package shadows ours."""
 
 _context = multiprocessing.get_context("forkserver")
 _context.set_forkserver_preload(["tests.support.harness.preloaded"])

@@ -2,36 +2,40 @@
 
 from __future__ import annotations
 
-import logging
-from typing import TYPE_CHECKING
+from typing import Any
 
 from django.apps import AppConfig, apps
-from django.db import Error
 
-from raftdjango.client.in_raftnode import waits_for_itself
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-logger = logging.getLogger("raftdjango.node")
+from raftdjango.management.isolation import isolation
 
 
 class RaftDjangoConfig(AppConfig):
-    """Registers checks and signal receivers. It starts no thread and opens no socket."""
+    """Registers checks and signal receivers. It starts no thread and opens no socket.
+
+    In the raftnode and in the operator's commands, it also guards the loading of the other apps.
+    """
 
     name = "raftdjango"
     verbose_name = "Raft cluster"
     default_auto_field = "django.db.models.BigAutoField"
 
-    def import_models(self) -> None:
-        """In a raftnode, also keep database errors in any app's `ready()` from ending the process.
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        """Guard the models of the apps that are listed earlier, which Django imports before ours."""
+        super().__init__(*args, **kwargs)
+        if isolation.begin():
+            # Django has not reached the later apps yet.
+            for config in getattr(apps, "app_configs", {}).values():
+                isolation.guard_models(config)
 
-        Django calls this method before it calls the first `ready()`.
-        """
+    def import_models(self) -> None:
+        """Guard the models of the apps that are listed later, and every `ready()`."""
         super().import_models()
-        if waits_for_itself():
-            for config in apps.get_app_configs():
-                config.ready = _ignoring_database_errors(config.name, config.ready)  # type: ignore[method-assign]
+        if isolation.command is not None:
+            configs = list(apps.get_app_configs())
+            for config in configs[configs.index(self) + 1 :]:
+                isolation.guard_models(config)
+            for config in configs:
+                isolation.guard_ready(config)
 
     def ready(self) -> None:
         """Register the system checks, and make the patches of Django that the project needs."""
@@ -39,23 +43,3 @@ class RaftDjangoConfig(AppConfig):
         from raftdjango.patches.table import patch_django
 
         patch_django()
-
-
-def _ignoring_database_errors(name: str, ready: Callable[[], None]) -> Callable[[], None]:
-    """Wrap an app's `ready()` so that a database error is only logged.
-
-    The database may be unusable until the raftnode runs, and the raftnode does not need `ready()`.
-    """
-
-    def guarded_ready() -> None:
-        try:
-            ready()
-        except Error as error:
-            logger.warning(
-                "AppConfig.ready() of %s was broken off in the raftnode, which starts without "
-                "it: %s",
-                name,
-                error,
-            )
-
-    return guarded_ready

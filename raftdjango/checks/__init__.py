@@ -11,6 +11,7 @@ Django itself; warnings have the same ranges.
 from __future__ import annotations
 
 from raftdjango.checks.archive import check_archive
+from raftdjango.checks.commands import check_commands
 from raftdjango.checks.databases import check_contents, check_databases
 from raftdjango.checks.dbbackup import check_dbbackup
 from raftdjango.checks.django_internals import check_django
@@ -27,6 +28,7 @@ from raftdjango.checks.storages import check_storages
 
 __all__ = [
     "check_archive",
+    "check_commands",
     "check_contents",
     "check_databases",
     "check_dbbackup",

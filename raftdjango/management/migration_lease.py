@@ -47,6 +47,9 @@ where their order decides.
 POLL_S = 0.5
 SECRET_BYTES = 16
 
+_held: dict[bytes, MigrationLease] = {}
+"""The locks that this process holds, by their fence."""
+
 
 class MigrationLease:
     """One `migrate` command's claim to the migration lock.
@@ -90,8 +93,12 @@ def migration_lock(
 ) -> Iterator[MigrationLease]:
     """Hold the lock, once this machine shows everything that the last holder has written.
 
-    While waiting, call `on_wait` with the name of each holder that comes first.
+    While waiting, call `on_wait` with the name of each holder that comes first. The lock is reentrant,
+    because an app's `migrate` may call another `migrate` on the same connection.
     """
+    if (outer := _held.get(replication.proposer.fence)) is not None:
+        yield outer
+        return
     lock = MigrationLease(replication)
     free = {b"", lock.holder}  # A request whose verdict came too late may have got the lock.
     told = holder = b""
@@ -108,10 +115,12 @@ def migration_lock(
         replication.refresh()
         replication.proposer.await_level(LEVEL)
         replication.proposer.fence = lock.holder
+        _held[lock.holder] = lock
         with _kept(lock):
             yield lock
     finally:
         replication.proposer.fence = b""
+        _held.pop(lock.holder, None)
         try:
             lock.release()
         except ReplicationError as error:

@@ -84,9 +84,9 @@ def _tune_interpreter() -> None:
     gc.set_threshold(20_000, 50, 100)
 
 
-def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
+def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
     try:
         import uvloop
-    except ImportError:  # Fall back to asyncio's own loop.
-        return None
+    except ImportError:  # Fall back to asyncio's own loop, whatever policy an app has set.
+        return asyncio.SelectorEventLoop
     return uvloop.new_event_loop

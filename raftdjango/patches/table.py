@@ -29,7 +29,7 @@ from django.utils.module_loading import import_string
 
 from raftdjango.conf import replicated_aliases
 from raftdjango.middleware import RetryMiddleware
-from raftdjango.patches import callers, database_cache, requests, shards
+from raftdjango.patches import callers, commands, database_cache, requests, shards
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -201,9 +201,27 @@ FEATURES = (
         wraps_on_objects=_of("db.migrations.migration:Migration.", "apply", "unapply"),
         guards_data=True,
     ),
+    # -- other apps -----------------------------------------------------------------------------
     Feature(
-        "start the raftnode if an app's `ready()` fails to use the database",
-        wraps_on_objects=("apps.config:AppConfig.ready",),
+        "combine its management commands with those of other apps",
+        uses=("core.management:find_commands",),
+        patches={
+            "core.management:load_command_class": commands.choosing_app,
+            "core.management.base:BaseCommand.__init__": commands.adding_guarantees,
+        },
+        guards_data=True,
+    ),
+    Feature(
+        "run the raftnode and the operator's commands although an app is broken",
+        uses=(
+            "apps.registry#app_configs",
+            "core.checks.registry:CheckRegistry.get_checks",
+            "db.backends.signals:connection_created",
+        ),
+        wraps_on_objects=(
+            *_of("apps.config:AppConfig.", "import_models", "ready"),
+            "dispatch.dispatcher:Signal.send",
+        ),
     ),
     # -- requests -------------------------------------------------------------------------------
     Feature(

@@ -27,7 +27,9 @@ class OneDatabaseCommand(BaseCommand):
     def add_arguments(self, parser: CommandParser) -> None:
         """Add Django's arguments, and tell a missing `--database` from `default`."""
         super().add_arguments(parser)
-        parser.set_defaults(database=None)
+        # An app's subclass may have chosen another default.
+        if parser.get_default("database") == DEFAULT_DB_ALIAS:
+            parser.set_defaults(database=None)
 
     def execute(self, *args: Any, **options: Any) -> Any:
         """Run the command."""

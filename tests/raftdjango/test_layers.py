@@ -11,7 +11,8 @@ from tests import ROOT
 
 # From the top down, as in docs/architecture.md.  A part may import the parts of later rows.
 LAYERS = [
-    "admin api apps celery management",
+    "__main__ apps",
+    "admin api celery management",
     "ops",
     "checks",
     "patches",
@@ -97,7 +98,15 @@ def test_every_part_has_a_layer(package, layers):
 
 def test_the_root_has_only_the_settings_and_what_projects_import():
     found = {path.stem for path in (ROOT / "raftdjango").glob("*.py")}
-    assert found == {"__init__", "apps", "conf", "exceptions", "locks", "models", "routers"}
+    assert found - {"__main__"} == {
+        "__init__",
+        "apps",
+        "conf",
+        "exceptions",
+        "locks",
+        "models",
+        "routers",
+    }
 
 
 @layered

@@ -7,7 +7,8 @@ test nothing of the project.
 
 from __future__ import annotations
 
-from contextlib import nullcontext
+from argparse import ArgumentError
+from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING, Any
 
 from django.apps import apps
@@ -43,16 +44,19 @@ class Command(OneDatabaseCommand, flush.Command):
     def add_arguments(self, parser: CommandParser) -> None:
         """Add Django's arguments, and `--all`."""
         super().add_arguments(parser)
-        parser.add_argument(
-            "--all",
-            action="store_true",
-            help="Flushes the default database and all replicated ones, with the uploaded files.",
-        )
+        with suppress(ArgumentError):  # An app's `flush` has its own `--all`; `check` reports that.
+            parser.add_argument(
+                "--all",
+                action="store_true",
+                dest="all_databases",
+                help="Flushes the default database and all replicated ones, with the uploaded "
+                "files.",
+            )
 
     def handle(self, **options: Any) -> None:
         """Empty all tables."""
         alias = options["database"]
-        if options.get("all"):
+        if options.get("all_databases"):
             self._flush_all(options)
         elif options.get("reset_sequences", True):
             if alias in WITH_ROWS_IN_SHARDS and _shards_have_rows():

@@ -20,14 +20,16 @@ FOR_FILES = "To copy them in, run: manage.py raftfiles import FOLDER"
 class Command(OneDatabaseCommand, loaddata.Command):
     """Django's `loaddata` command, in the mode IMMEDIATE and without a time limit."""
 
-    def handle(self, *fixture_labels: str, **options: Any) -> None:
+    def handle(self, *fixture_labels: str, **options: Any) -> Any:
         """Load the fixtures in one transaction."""
         refuse_if_only_files(options["database"], FOR_FILES)
         with transaction_mode("IMMEDIATE", options["database"], timeout=math.inf):
-            super().handle(*fixture_labels, **options)
-        fields = (field for model in self.models for field in model._meta.fields)
+            output = super().handle(*fixture_labels, **options)
+        models = getattr(self, "models", ())  # An app's `handle()` may have skipped Django's.
+        fields = (field for model in models for field in model._meta.fields)
         if file_databases() and not self.is_named and any(isinstance(f, FileField) for f in fields):
             self.note(f"A fixture has only the names of uploaded files. {FOR_FILES}")
+        return output
 
     def save_obj(self, obj: Any) -> bool:
         """Save an object as Django does, and notice those that belong to the shards."""

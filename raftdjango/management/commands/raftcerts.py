@@ -6,17 +6,18 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.core.management.base import CommandError, CommandParser
 
 from raftdjango.checks.lenient_settings import LenientSettings
 from raftdjango.checks.validators import NAME_PATTERN, url_problem
+from raftdjango.management.operator_command import OperatorCommand
 from raftdjango.ops.errors import CommandRefused
 
 DAYS = 5 * 365
 DAYS_MAX = 100 * 365
 
 
-class Command(BaseCommand):
+class Command(OperatorCommand):
     help = (
         "Makes a certificate authority in a folder, and a key and a certificate for each node in "
         "NODES. Run it again to renew the certificates or to add a node; it never replaces a key."

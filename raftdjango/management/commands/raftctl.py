@@ -11,12 +11,14 @@ from __future__ import annotations
 from argparse import SUPPRESS, ArgumentTypeError
 from typing import Any
 
-from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.core.management.base import CommandError, CommandParser
 from django.db import DEFAULT_DB_ALIAS
 
 from raftdjango.archive import ArchiveError
 from raftdjango.conf import ENGINE, replicated_aliases
 from raftdjango.exceptions import ReplicationError
+from raftdjango.management.isolation import isolation
+from raftdjango.management.operator_command import OperatorCommand
 from raftdjango.management.terminal import Terminal
 from raftdjango.ops.errors import CommandRefused, WrongUsage
 from raftdjango.ops.status import Unreachable
@@ -28,7 +30,7 @@ NOT_TRIED = 2
 TIMEOUT_MAX_S = 3600
 
 
-class Command(BaseCommand):
+class Command(OperatorCommand):
     help = "Shows the state of the cluster, changes its members, and makes or restores backups."
 
     _base_arguments: list[tuple[tuple[str, ...], dict[str, Any]]]
@@ -85,6 +87,8 @@ class Command(BaseCommand):
         try:
             alias = _chosen_alias(options["database"])
             refuse_on_replica(operation)
+            if options.get("missing_rows"):
+                _require_all_models()
             operation(alias, terminal, **options).run_in_terminal()
         except (WrongUsage, Unreachable) as error:
             raise CommandError(_message(error), returncode=NOT_TRIED) from None
@@ -95,6 +99,15 @@ class Command(BaseCommand):
             raise CommandError(message, returncode=REFUSED) from None
         finally:
             terminal.end_progress()
+
+
+def _require_all_models() -> None:
+    """Reject `--missing-rows` if models are missing, since it would overlook their relations."""
+    if names := ", ".join(isolation.apps_without_models):
+        raise CommandRefused(
+            f"Nothing was changed. --missing-rows needs all models of the project, but {names} "
+            "could not be imported. Fix the error that is shown above, and run the command again."
+        )
 
 
 def _message(error: Exception) -> str:

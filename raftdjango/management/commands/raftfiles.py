@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING, Any
 
 from django.conf import settings
 from django.core.files.storage import storages
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 
 from raftdjango.exceptions import ReplicationError
+from raftdjango.management.operator_command import OperatorCommand
 from raftdjango.ops.media import Outcome, export_folder, import_folder
 from raftdjango.storage.backend import bucket_of
 
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
     from raftdjango.storage.bucket import Bucket
 
 
-class Command(BaseCommand):
+class Command(OperatorCommand):
     help = "Copies files into a ReplicatedStorage or out of it, or clears what deleted files left."
 
     def add_arguments(self, parser: CommandParser) -> None:

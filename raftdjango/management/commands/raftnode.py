@@ -8,22 +8,23 @@ from typing import Any, TextIO, cast
 
 from django.core.checks import Tags
 from django.core.exceptions import ImproperlyConfigured
-from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.core.management.base import CommandError, CommandParser
 
 from raftdjango.conf import database_path, get_settings, group_of, replicated_aliases
 from raftdjango.files.unix import IS_UNIX, NEEDS_UNIX
+from raftdjango.management.operator_command import OperatorCommand
 from raftdjango.node.errors import StartRefused
 
 LOG_LEVELS = {0: logging.WARNING, 1: logging.INFO, 2: logging.DEBUG, 3: logging.DEBUG}
 
 
-class Command(BaseCommand):
+class Command(OperatorCommand):
     help = (
         "Runs this machine's node: it keeps the log, talks to the other nodes, and applies what is "
         "committed to the local database. SIGTERM or Ctrl-C stops it in good order, twice at once."
     )
-    # raftdjango's own checks have these tags. Other checks import the project's URLs and views,
-    # which may query the database and so need the node that is only about to start.
+    # raftdjango's checks with other tags may query the database, and so need the node that is only
+    # about to start.
     requires_system_checks = (Tags.compatibility, Tags.models, Tags.security)
 
     def add_arguments(self, parser: CommandParser) -> None:

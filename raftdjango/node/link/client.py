@@ -17,11 +17,10 @@ from urllib.parse import urlsplit
 
 import certifi
 import h11
-import requests
 from aiohappyeyeballs import start_connection
 from google.protobuf.message import DecodeError
-from requests.adapters import HTTPAdapter
 
+from raftdjango.node.link.direct import DirectAdapter, DirectSession, direct_socket
 from raftdjango.node.link.http.tls import UnusableFile, client_context, explain
 from raftdjango.node.link.http.wire import exchange
 from raftdjango.node.link.lookup import HostLookup
@@ -32,6 +31,8 @@ from raftdjango.wire.peer_pb2 import Batch
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
+
+    import requests
 
     from raftdjango.node.link.signing import Envelope, PeerIdentity, Signer
 
@@ -304,11 +305,11 @@ def describe_failure(error: OSError) -> tuple[str, str]:
 
 def new_session(ca_file: str, certified_host: str | None = None) -> requests.Session:
     """Return a session for calling a node. The arguments are those of `Peer`."""
-    session = requests.Session()
+    session = DirectSession()
     session.trust_env = False  # Ignore HTTP_PROXY, which is meant for the internet.
     session.verify = str(ca_file) or certifi.where()
     session.headers.clear()
-    adapter = HTTPAdapter(pool_maxsize=1, max_retries=0)
+    adapter = DirectAdapter(pool_maxsize=1, max_retries=0)
     adapter.poolmanager.connection_pool_kw["server_hostname"] = certified_host
     for scheme in ("http://", "https://"):
         session.mount(scheme, adapter)
@@ -440,7 +441,9 @@ async def _connect(
     found: list[Any], tls: ssl.SSLContext | None, host: str
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     """Connect to the first of the host's IP addresses that responds. Some may drop all packets."""
-    connection = await start_connection(found, happy_eyeballs_delay=OTHER_ADDRESS_S)
+    connection = await start_connection(
+        found, happy_eyeballs_delay=OTHER_ADDRESS_S, socket_factory=direct_socket
+    )
     try:
         reader, writer = await streams_of(connection)
     except BaseException:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import shutil
-import sys
 from argparse import ArgumentTypeError
 from contextlib import closing, contextmanager, nullcontext
 from pathlib import Path
@@ -19,6 +18,7 @@ from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.backends.sqlite3.replication import catch_up
 from raftdjango.client.local_database import local_state
 from raftdjango.conf import database_path, group_of, raftctl
+from raftdjango.files.output import command_output
 from raftdjango.files.places import FIT_PLACES, get_storage, why_unfit
 from raftdjango.files.progress import no_progress
 from raftdjango.ops.as_of import find_moment, now_ms, parse_moment
@@ -296,7 +296,7 @@ class Backup(FileOperation):
             return target
         if file != STANDARD_OUTPUT:
             check_private_path(Path(file))
-        elif sys.stdout.isatty():
+        elif command_output().isatty():
             raise CommandRefused(
                 "This would write the database to your terminal. Name a file, or add > FILE."
             )
@@ -324,7 +324,7 @@ class Backup(FileOperation):
                     return
             elif to_stdout:
                 with path.open("rb") as backup:
-                    shutil.copyfileobj(backup, sys.stdout.buffer)
+                    shutil.copyfileobj(backup, command_output().buffer)
         if not options.as_of:  # The status shows when the present data were last saved.
             where = "standard output" if to_stdout else file
             note_backup(alias, index, f"{file} in the storage {storage}" if storage else where)

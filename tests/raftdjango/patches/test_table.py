@@ -43,6 +43,7 @@ SETS_BY_VARIABLE = {
     "middleware/decorators.py": "a mark of our own on a view",
     "middleware/errors.py": "a record of our own on a request",
     "middleware/retry.py": "a record of our own on a request",
+    "node/link/direct.py": "the methods of our own subclasses",
     "patches/table.py": "the patches",
 }
 """What the files that call `setattr()` on other objects than `self` set with it."""
@@ -54,8 +55,11 @@ def last_part(name: str) -> str:
 
 NAMES = sorted({name for feature in FEATURES for name in feature.names})
 KNOWN = set(map(last_part, NAMES))
-REMOVABLE = sorted(KNOWN - {"ready", "compile"})
-"""Without `AppConfig.ready()`, no check of an app would run. Django calls `re.compile()` too."""
+REMOVABLE = sorted(KNOWN - {"ready", "compile", "__init__", "send", "connection_created"})
+"""Without `AppConfig.ready()`, no check of an app would run. Django calls `re.compile()` too.
+
+The other names are Python's own or documented.
+"""
 UNDOCUMENTED = ("django.db.backends.", "django.db.models.sql", "django.db.utils")
 """The packages whose names count as internal, also without an underscore."""
 

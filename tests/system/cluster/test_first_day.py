@@ -140,9 +140,7 @@ def test_nodes_start_although_an_application_writes_when_it_is_ready(tmp_path: P
         cluster.start()
         cluster.leader()
         assert cluster.worker("n2").call("items", "started") == {"started": 0}
-        assert "AppConfig.ready() of tests.system.cluster.eager was broken off" in cluster.log_of(
-            "n1"
-        )
+        assert "AppConfig.ready() of tests.system.cluster.eager failed" in cluster.log_of("n1")
         assert "this is the raftnode's own process" in cluster.log_of("n1")
         cluster.assert_quiet_logs()
 

@@ -17,6 +17,7 @@ from urllib.parse import urlsplit
 import certifi
 
 from raftdjango.node.errors import StartRefused
+from raftdjango.node.link.direct import create_default_context
 
 if TYPE_CHECKING:
     from raftdjango.conf import Settings
@@ -67,7 +68,7 @@ def client_context(ca_file: str) -> ssl.SSLContext:
 @lru_cache(maxsize=2)
 def _client_context(path: str, version: object) -> ssl.SSLContext:
     try:
-        return ssl.create_default_context(cafile=path)
+        return create_default_context(cafile=path)
     except OSError as error:
         why = "it has no certificate as PEM" if isinstance(error, ssl.SSLError) else error.strerror
         raise UnusableFile(f"RAFTDJANGO['CA_FILE'], {path}, cannot be used: {why}") from error

@@ -175,7 +175,7 @@ class TestLock(TransactionTestCase):
     def test_a_plain_database_needs_no_lock(self) -> None:
         from raftdjango.management.commands.migrate import Command
 
-        assert Command().lock is None
+        assert Command().database_migration is None
 
 
 class TestLost(TransactionTestCase):

@@ -1,0 +1,47 @@
+"""`python -m raftdjango COMMAND`: runs an operator's command even if `manage.py` cannot start.
+
+Django imports the package of each app and applies `LOGGING` before raftdjango can intervene. This
+entry point skips the apps that cannot be imported, and ignores `LOGGING`.
+"""
+
+from __future__ import annotations
+
+import sys
+from functools import partial
+
+from django.apps import AppConfig, apps
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management.base import CommandParser, handle_default_options
+
+from raftdjango.management.isolation import isolation
+from raftdjango.patches.commands import OPERATOR_COMMANDS, command_class
+
+
+def main() -> None:
+    """Load as much of the project as possible, and run the command."""
+    if not isolation.begin():
+        sys.exit(f"Usage: python -m raftdjango {{{','.join(OPERATOR_COMMANDS)}}} [options]")
+    parser = CommandParser(add_help=False, allow_abbrev=False, called_from_command_line=True)
+    parser.add_argument("--settings")
+    parser.add_argument("--pythonpath")
+    handle_default_options(parser.parse_known_args(sys.argv[2:])[0])
+    try:
+        entries = settings.INSTALLED_APPS
+    except ImproperlyConfigured as error:
+        sys.exit(f"{error}\nName the project's settings, for example: --settings mysite.settings")
+    apps.populate([entry for entry in entries if _can_import(entry)])
+    command_class("raftdjango", sys.argv[1])().run_from_argv(
+        ["python -m raftdjango", *sys.argv[1:]]
+    )
+
+
+def _can_import(entry: str) -> bool:
+    if isolation.attempt(f"Importing the app {entry}", partial(AppConfig.create, entry)):
+        return True
+    isolation.apps_without_models.append(entry)
+    return False
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,87 @@
+"""The base class of the commands that must work while the site is broken.
+
+`isolation.py` protects these commands while the project loads, and this class while they run.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+import traceback
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from django.core.checks.registry import registry
+from django.core.management.base import BaseCommand, SystemCheckError
+
+from raftdjango.files.output import command_output
+from raftdjango.management.isolation import isolation
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from django.core.checks import CheckMessage
+
+
+class OperatorCommand(BaseCommand):
+    """A command that runs only raftdjango's system checks, and does not wait for apps' threads."""
+
+    def __init__(self, stdout: Any = None, *args: Any, **kwargs: Any) -> None:
+        super().__init__(stdout or command_output(), *args, **kwargs)
+
+    def check(self, app_configs: Any = None, tags: Any = None, *args: Any, **kwargs: Any) -> None:
+        """Run raftdjango's own system checks. Those of Django and other apps concern the site."""
+        messages: list[CheckMessage] = []
+
+        def run(check: Callable[..., Any]) -> None:
+            messages.extend(check(app_configs=app_configs, databases=None))
+
+        check: Any
+        for check in registry.get_checks():
+            is_ours = getattr(check, "__module__", "").startswith("raftdjango.")
+            if not is_ours or (tags and set(tags).isdisjoint(check.tags)):
+                continue
+            if isolation.command is None:
+                run(check)
+            else:  # Our checks import the project's middleware, storages and routers.
+                isolation.attempt(f"The system check {check.__name__}", partial(run, check))
+        visible = [message for message in messages if not message.is_silenced()]
+        report = "\n".join(["System check identified some issues:", *sorted(map(str, visible))])
+        if any(message.is_serious() for message in visible):
+            raise SystemCheckError(self.style.ERROR(f"SystemCheckError: {report}"))
+        if visible:
+            self.stderr.write(report, self.style.WARNING)
+
+    def run_from_argv(self, argv: list[str]) -> None:
+        """Run the command, and then exit even if a thread of an app would keep the process alive."""
+        app_threads = [
+            thread
+            for thread in threading.enumerate()
+            if isolation.command and not thread.daemon and thread is not threading.main_thread()
+        ]
+        try:
+            super().run_from_argv(argv)
+            command_output().flush()  # At exit, Python would not report a full disk.
+        except BaseException as error:
+            if any(thread.is_alive() for thread in app_threads):
+                _exit_now(_exit_status(error))
+            raise
+        if any(thread.is_alive() for thread in app_threads):
+            _exit_now(0)
+
+
+def _exit_status(error: BaseException) -> int:
+    """Return the status with which Python would exit, and print what it would print."""
+    if isinstance(error, SystemExit) and isinstance(error.code, int | None):
+        return error.code or 0
+    traceback.print_exception(error)
+    return 1
+
+
+def _exit_now(status: int) -> None:
+    for stream in (command_output(), sys.stdout, sys.stderr):
+        with suppress(OSError, ValueError):
+            stream.flush()
+    os._exit(status)

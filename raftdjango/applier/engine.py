@@ -50,6 +50,7 @@ from raftdjango.sql.pinning import Pinning
 from raftdjango.sql.virtual_tables import rebuild_indexes
 from raftdjango.system_tables.errors import EnvironmentFault
 from raftdjango.system_tables.schema import AppliedState, create_tables, has_system_tables
+from raftdjango.system_tables.statistics import delete_own_statistics, has_own_statistics
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -122,6 +123,18 @@ class Applier:
             create_tables(self._connection)
             self._cursor.execute("COMMIT")
         self._state = self._machine.load_state()
+        if has_own_statistics(self._connection):
+            self._delete_own_statistics()
+
+    def _delete_own_statistics(self) -> None:
+        """Delete the statistics of our tables that `ANALYZE` has left under an earlier release."""
+        try:
+            self._lock.begin()
+        except Locked:
+            return  # They only cost time, so they can wait until the next start.
+        with self._connection:
+            delete_own_statistics(self._connection)
+        self._cursor.execute("PRAGMA writable_schema = RESET")  # This reloads the statistics.
 
     def apply_batch(self, entries: Sequence[LogEntry]) -> list[Applied]:
         """Apply and commit the entries that follow the applied index.

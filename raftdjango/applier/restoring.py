@@ -23,6 +23,7 @@ from raftdjango.files.durable import Pacer
 from raftdjango.sql.schema import database_path, objects
 from raftdjango.system_tables.errors import EnvironmentFault
 from raftdjango.system_tables.schema import TABLES, existing_system_tables
+from raftdjango.system_tables.statistics import delete_own_statistics
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -61,6 +62,7 @@ def with_system_tables(
         match_pages(live, new)
         new.execute("BEGIN IMMEDIATE")
         _copy_own_tables(live, new)
+        delete_own_statistics(new)
         for name in user_tables(live):
             lease_used_keys(new.cursor(), schema, name)
         new.execute("COMMIT")

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from raftdjango.applier import change_triggers
 from raftdjango.sql.pinning import FORBIDDEN_FUNCTIONS, Pinning
 from raftdjango.system_tables.schema import PREFIX
+from raftdjango.system_tables.statistics import analyzes_own_table
 
 if TYPE_CHECKING:
     from raftdjango.entries import Statement
@@ -61,6 +62,8 @@ def _authorize(
     if action == sqlite3.SQLITE_FUNCTION:
         forbidden = (second or "").lower() in FORBIDDEN_FUNCTIONS
         return sqlite3.SQLITE_DENY if forbidden else sqlite3.SQLITE_OK
+    if analyzes_own_table(action, first):
+        return sqlite3.SQLITE_IGNORE
     if action in _MAINTENANCE or _records_changes(action, first, trigger):
         return sqlite3.SQLITE_OK
     # For DROP INDEX, ALTER TABLE and the like, the table's name is the second argument.

@@ -1,1 +1,1 @@
-"""The system tables, which raftdjango keeps for itself in every replicated database."""
+"""The system tables of every replicated database, and what all of raftdjango's tables share."""

@@ -18,6 +18,7 @@ from raftdjango.backends.sqlite3.capture.project_triggers import ProjectTriggers
 from raftdjango.exceptions import NotReplicable
 from raftdjango.sql.virtual_tables import MODULES
 from raftdjango.system_tables.schema import PREFIX
+from raftdjango.system_tables.statistics import analyzes_own_table
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -185,6 +186,8 @@ class Guard:
         return self._refuse(_REFUSED.get(action, "this connection may not do that"))
 
     def _schema(self, action: int, name: str, second: str) -> int:
+        if analyzes_own_table(action, name):
+            return sqlite3.SQLITE_IGNORE
         if name.lower().startswith(PREFIX) and action not in _MAINTENANCE:
             return self._refuse(f"{name} belongs to raftdjango itself")
         if action == sqlite3.SQLITE_CREATE_TRIGGER and second.lower().startswith(PREFIX):

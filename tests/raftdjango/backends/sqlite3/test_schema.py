@@ -250,7 +250,8 @@ class TestStatements(TransactionTestCase):
                 raw(sql)
             assert [kinds(each) for each in found] == [["Statement"]], sql
         analyzed = {table for (table,) in raw("SELECT tbl FROM sqlite_stat1")}
-        assert {"backend_account", "raftdjango_state"} <= analyzed
+        assert "backend_account" in analyzed
+        assert "raftdjango_state" not in analyzed
 
     def test_schema_changed_and_used_in_one_block(self) -> None:
         with transaction.atomic():

@@ -16,6 +16,8 @@ from typing import Any, ClassVar, NoReturn
 from django.db import models
 from django.utils.translation import gettext_lazy as _
 
+from raftdjango.system_tables.internal_models import InternalModel
+
 __all__ = ["ReplicatedModel"]
 
 
@@ -55,10 +57,10 @@ class ReadOnlyQuerySet(models.QuerySet[Any]):
     abulk_create = abulk_update = aupdate = adelete = _refuse
 
 
-class SystemTableModel(models.Model):
+class SystemTableModel(InternalModel):
     """The base class of the read-only models of the system tables."""
 
-    objects = ReadOnlyQuerySet.as_manager()
+    objects: ClassVar[Any] = ReadOnlyQuerySet.as_manager()
 
     class Meta:
         abstract = True
@@ -172,7 +174,7 @@ class Change(SystemTableModel):
         return self.name
 
 
-class NamedLock(ReplicatedModel):
+class NamedLock(InternalModel, ReplicatedModel):
     """A lock of `raftdjango.locks`, with the last token that was issued for it."""
 
     name = models.CharField(_("name"), max_length=200, primary_key=True)
@@ -188,7 +190,7 @@ class NamedLock(ReplicatedModel):
         return self.name
 
 
-class LockPlace(ReplicatedModel):
+class LockPlace(InternalModel, ReplicatedModel):
     """A process that holds a named lock or waits for it. The lowest token holds the lock."""
 
     lock = models.ForeignKey(NamedLock, models.CASCADE, verbose_name=_("lock"))

@@ -8,9 +8,12 @@ from django.db import models
 from django.utils.translation import gettext_lazy as _
 
 from raftdjango.models import ReplicatedModel
+from raftdjango.system_tables.internal_models import InternalModel
+
+__all__ = ["QueuedTask"]
 
 
-class Message(ReplicatedModel):
+class Message(InternalModel, ReplicatedModel):
     """A committed task that the active scheduler has to send and then delete."""
 
     task = models.TextField(_("task"))
@@ -32,7 +35,7 @@ class Message(ReplicatedModel):
         return f"{self.task} {self.task_id}"
 
 
-class QueuedTask(ReplicatedModel):
+class QueuedTask(InternalModel, ReplicatedModel):
     """A message in a queue of the broker, until a worker acknowledges it."""
 
     class State(models.IntegerChoices):
@@ -42,7 +45,7 @@ class QueuedTask(ReplicatedModel):
         RUNNING = 3, _("running")
         STARTING = 4, _("starting")
         """A task without `acks_late`, which may have begun and so must not be delivered again."""
-        ASIDE = 5, _("put aside")
+        ASIDE = 5, _("dead-lettered")
 
     queue = models.TextField(_("queue"))
     state = models.SmallIntegerField(_("state"), choices=State, default=State.READY)
@@ -60,7 +63,7 @@ class QueuedTask(ReplicatedModel):
     redelivered = models.BooleanField(default=False)
     """Whether a worker has had the message before. Tasks find this in their `delivery_info`."""
     error = models.TextField(_("error"), blank=True)
-    """Why the task was put aside."""
+    """Why the task was dead-lettered."""
     expires_ms = models.BigIntegerField(_("expires"), null=True, blank=True)
     """The cluster time at which a result of `rpc://` is deleted unread. Tasks have none."""
     payload = models.TextField(_("message"))
@@ -72,6 +75,8 @@ class QueuedTask(ReplicatedModel):
         indexes: ClassVar = [
             models.Index(fields=["state", "queue", "-priority"], name="raft_queued_task_next"),
             models.Index(fields=["state", "queue", "due_at"], name="raft_queued_task_due"),
+            models.Index(fields=["task_id"], name="raft_queued_task_id"),
+            models.Index(fields=["task", "state", "queue", "due_at"], name="raft_queued_task_name"),
             models.Index(
                 fields=["expires_ms"],
                 condition=models.Q(expires_ms__isnull=False),
@@ -85,7 +90,7 @@ class QueuedTask(ReplicatedModel):
         return f"{self.task} {self.task_id}"
 
 
-class WorkerLease(ReplicatedModel):
+class WorkerLease(InternalModel, ReplicatedModel):
     """Shows that a worker which holds messages is alive. See `broker/leases.py`."""
 
     holder = models.TextField(primary_key=True)
@@ -101,7 +106,7 @@ class WorkerLease(ReplicatedModel):
         return self.holder
 
 
-class Notice(ReplicatedModel):
+class Notice(InternalModel, ReplicatedModel):
     """A message for whoever listens now, such as a command to all workers, or an event."""
 
     exchange = models.TextField()

@@ -142,6 +142,10 @@ class Delivery:
         """Return the oldest tasks that are to be sent now."""
         outboxes = [self._using] if router.allow_migrate_model(self._using, Message) else []
         outboxes += [each for each in all_shards() if each != self._using and _has_tasks(each)]
+        for shard in set(outboxes) - {self._using}:
+            # `restore --hold-tasks` sets errors in a shard's outbox, which the admin does not show.
+            for held in Message.objects.using(shard).exclude(error="")[:BATCH]:
+                self._keep_failed(held)
         messages = [each for alias in outboxes for each in self._next_messages(alias)]
         return [*messages, *self._changes.next_batch(BATCH)]
 

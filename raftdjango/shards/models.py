@@ -5,9 +5,10 @@ from __future__ import annotations
 from django.db import models
 
 from raftdjango.shards.databases import KEYS_TABLE
+from raftdjango.system_tables.internal_models import InternalModel
 
 
-class ShardKey(models.Model):
+class ShardKey(InternalModel):
     """A key and the alias of its shard. Rows are only ever added."""
 
     key = models.CharField(max_length=255, primary_key=True)

@@ -3,6 +3,7 @@
 * `queues.py` has the operations on the table of messages, and `notices.py` those on broadcasts.
 * `transport.py` is what kombu calls.
 * `holder.py` is the thread that takes messages for a worker, and writes what becomes of them.
+* `cancelling.py` deletes the tasks that are revoked or cancelled.
 * `leases.py` finds the workers that have died.
 * `gate.py` lets a task begin only when the table says so, and `worker.py` puts it into a worker.
 """

@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Any
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 from django.conf import settings
 from django.db import connections
-from django.db.models import F
+from django.db.models import Case, F, Value, When
+from django.db.models.functions import Greatest
 from django.utils import timezone
 from kombu.utils.json import dumps
 
@@ -39,15 +40,29 @@ TABLE = QueuedTask._meta.db_table
 BATCH = 200
 """The most messages that one transaction takes, or finds to be due."""
 DEATHS_MAX = 4
-"""A task is put aside when the process that ran it has died this often."""
+"""A task is dead-lettered when the process that ran it has died this often."""
 PRIORITY_MAX = 255
 HELD = (State.TAKEN, State.RUNNING, State.STARTING)
 
 
 def send_again(rows: QuerySet[QueuedTask]) -> int:
-    """Return those of the tasks to their queues that were put aside, and count them."""
-    aside = rows.filter(state=State.ASIDE)
-    return aside.update(state=State.READY, due_at=timezone.now(), deaths=0, error="")
+    """Return the dead-lettered tasks among `rows` to their queues, and count them.
+
+    A task whose ETA is still ahead, as after `restore --hold-tasks`, is scheduled again.
+    """
+    now = timezone.now()
+    keys = list(rows.filter(state=State.ASIDE).order_by().values_list("pk", flat=True))
+    count = 0
+    for start in range(0, len(keys), BATCH):
+        batch = _rows(rows.db).filter(pk__in=keys[start : start + BATCH])
+        # Excluding the other states keeps SQLite from preferring their index to the primary key.
+        count += batch.exclude(state__lt=State.ASIDE).update(
+            state=Case(When(due_at__gt=now, then=State.SCHEDULED), default=State.READY),
+            due_at=Greatest("due_at", Value(now)),
+            deaths=0,
+            error="",
+        )
+    return count
 
 
 def put(using: str, queue: str, message: dict[str, Any], *, expires_ms: int | None = None) -> None:
@@ -76,7 +91,7 @@ def _eta(headers: dict[str, Any]) -> datetime | None:
 
 
 def waiting(using: str, queue: str) -> QuerySet[QueuedTask]:
-    """Return the messages of a queue that no worker has, and that are not put aside."""
+    """Return the messages of a queue that no worker has, and that are not dead-lettered."""
     return _rows(using).filter(state__in=(State.SCHEDULED, State.READY), queue=queue)
 
 
@@ -146,7 +161,7 @@ def put_aside(rows: QuerySet[QueuedTask], why: str, **changes: Any) -> None:
     """Keep held messages from all workers, until an operator sends them again."""
     for task, task_id in rows.values_list("task", "task_id"):
         logger.error(
-            "The task %s %s is put aside. %s To run it, choose 'Send again' in the admin's "
+            "The task %s %s is dead-lettered. %s To run it, choose 'Send again' in the admin's "
             "'Queued tasks'.",
             *(task, task_id, why),
         )

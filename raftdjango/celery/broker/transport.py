@@ -35,6 +35,7 @@ from kombu.utils.json import loads
 from raftdjango import __version__
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.celery.broker import PREFIX, SCHEME, broker_alias, not_replicated, notices, queues
+from raftdjango.celery.broker.cancelling import revocation
 from raftdjango.celery.broker.holder import ERROR_PAUSE_S, End, Held, Holder
 from raftdjango.celery.broker.worker import LAST_WRITE_S, ThisProcess, defers
 from raftdjango.celery.event_loops import outside_event_loop
@@ -132,6 +133,8 @@ class Channel(virtual.Channel):
     @outside_event_loop
     def basic_publish(self, message: Any, exchange: str, routing_key: str, **kwargs: Any) -> None:
         """Write a message to the queues that it is routed to, or else as a notice."""
+        if revoke := revocation(current_app, self.using, exchange, message):
+            self._write(revoke)
         self._inplace_augment_message(message, exchange, routing_key)
         if names := self._route(message, exchange, routing_key):
             for name in names:

@@ -78,7 +78,7 @@ def test_idle_workers_write_nothing_unless_events_are_on(site: Machines) -> None
 
 def test_a_task_that_kills_its_process_is_put_aside(site: Machines) -> None:
     site.call("n1", "delay", "die", [], {"queue": "n1"})
-    wait_until(lambda: site.call("n1", "queued")[0][0] == "put aside", "the last death")
+    wait_until(lambda: site.call("n1", "queued")[0][0] == "dead-lettered", "the last death")
     assert "WorkerLostError" in site.call("n1", "queued")[0][1]
     assert len(site.notes("die")) == queues.DEATHS_MAX
     site.call("n1", "delete_queued")

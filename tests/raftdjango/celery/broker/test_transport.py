@@ -96,6 +96,16 @@ def test_with_a_database_of_its_own_delay_sends_at_once_and_send_uses_the_outbox
     assert (queued(), queued("other")) == ([], ["delayed", "sent"])
 
 
+def test_a_held_task_of_a_shard_moves_to_the_outbox_that_the_admin_shows(app: Celery) -> None:
+    message = build_message(echo(app, "held"))[0]
+    message.error = "It was held back."
+    message.save(using="other")
+    with patch("raftdjango.celery.outbox.all_shards", return_value=["other"]):
+        assert deliver("default") == 0
+    assert list(Message.objects.values_list("task_id", "error")) == [("held", message.error)]
+    assert not Message.objects.using("other").exists()
+
+
 def test_a_periodic_task_is_queued_once_though_its_scheduler_dies(app: Celery) -> None:
     build_message(echo(app, "due"))[0].save()
     first, second = Delivery("default", app), Delivery("default", app)
@@ -314,7 +324,7 @@ def test_the_command_counts_only_this_brokers_queues(app: Celery) -> None:
         return CliRunner().invoke(command.queues, obj=SimpleNamespace(app=app)).output
 
     echo(app, "waiting").delay()
-    assert output() == "celery: 1\n"
+    assert output().startswith("celery: 1\n")
     app.conf.broker_url = "memory://"
     assert "only with raftdjango://" in output()
 

@@ -1,0 +1,96 @@
+"""The base class of raftdjango's own models, which send no model signals.
+
+A project may connect a receiver to the signals of all models, for example to write an audit log or
+to send a task. Such a receiver must not see our bookkeeping: one that sends a task would be called
+again for the row of that task, and one that raises would break the broker or a lock.
+
+Django has no option to turn the signals of a model off, so this module overrides the methods that
+send them. It supports only models without multi-table inheritance.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from django.db import models, router, transaction
+from django.db.models.base import DEFERRED, ModelState
+from django.db.models.deletion import Collector
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+M = TypeVar("M", bound=models.Model)
+
+
+class _SilentCollector(Collector):
+    """Deletes rows with one statement, as Django does when no receiver is connected."""
+
+    def _has_signal_listeners(self, model: type[models.Model]) -> bool:
+        return False
+
+
+class InternalQuerySet(models.QuerySet[M]):
+    """A queryset whose `delete()` sends no signals."""
+
+    def delete(self) -> tuple[int, dict[str, int]]:
+        """Delete the rows, and return their number as `QuerySet.delete()` does."""
+        rows = self.order_by()
+        using = self._db or router.db_for_write(self.model)  # type: ignore[attr-defined]
+        collector = _SilentCollector(using, origin=self)
+        collector.collect(rows.using(using))
+        self._result_cache = None
+        return collector.delete()
+
+    delete.alters_data = True  # type: ignore[attr-defined]
+    delete.queryset_only = True  # type: ignore[attr-defined]
+
+
+class InternalModel(models.Model):
+    """A model whose instances are created, saved and deleted without signals."""
+
+    objects = InternalQuerySet.as_manager()
+
+    class Meta:
+        abstract = True
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        """Set the fields without sending `pre_init` and `post_init`."""
+        self._state = ModelState()
+        fields = self._meta.concrete_fields
+        values = {field.attname: value for field, value in zip(fields, args, strict=False)}
+        for field in fields[len(args) :]:
+            if field.name not in kwargs and field.attname not in kwargs:
+                values[field.attname] = field.get_default()
+        for name, value in (values | kwargs).items():
+            if not hasattr(type(self), name):
+                raise TypeError(f"{type(self).__name__} has no field named {name!r}.")
+            if value is not DEFERRED:
+                setattr(self, name, value)
+
+    def save_base(
+        self,
+        raw: bool = False,  # noqa: FBT001, FBT002
+        force_insert: Any = False,  # noqa: FBT002
+        force_update: bool = False,  # noqa: FBT001, FBT002
+        using: str | None = None,
+        update_fields: Iterable[str] | None = None,
+    ) -> None:
+        """Write the row without sending `pre_save` and `post_save`."""
+        using = using or router.db_for_write(type(self), instance=self)
+        with transaction.mark_for_rollback_on_error(using):
+            self._save_table(  # type: ignore[attr-defined]
+                raw, self._meta.concrete_model, force_insert, force_update, using, update_fields
+            )
+        self._state.db = using
+        self._state.adding = False
+
+    def delete(
+        self,
+        using: Any = None,
+        keep_parents: bool = False,  # noqa: FBT001, FBT002
+    ) -> tuple[int, dict[str, int]]:
+        """Delete the row without sending `pre_delete` and `post_delete`."""
+        using = using or router.db_for_write(type(self), instance=self)
+        deleted = InternalQuerySet(type(self), using=using).filter(pk=self.pk).delete()
+        self.pk = None
+        return deleted

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
-from contextlib import closing
+from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING, NamedTuple
 
 from django.utils.translation import gettext
@@ -17,6 +17,7 @@ from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import read_table
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
     from pathlib import Path
 
 
@@ -37,8 +38,15 @@ class TableChange(NamedTuple):
 
 def preview(database: Path, new: Path) -> list[TableChange]:
     """Return `table_changes()` for this machine's database, or refuse if that cannot be read."""
-    try:
+    with reading(database):
         return table_changes(database, new)
+
+
+@contextmanager
+def reading(database: Path) -> Iterator[None]:
+    """Turn an error from reading this machine's database into a `CommandRefused` with advice."""
+    try:
+        yield
     except (sqlite3.Error, UnicodeDecodeError) as error:
         raise CommandRefused(
             gettext(

@@ -10,6 +10,7 @@ from raftdjango.ops.times import format_time, local_time
 from raftdjango.ops.verbs.formatting import format_number, format_table, plain, shell_word
 
 if TYPE_CHECKING:
+    from collections import Counter
     from collections.abc import Mapping, Sequence
 
     from raftdjango.ops.as_of import Understood
@@ -19,6 +20,9 @@ if TYPE_CHECKING:
     from raftdjango.ops.history.window import Window
     from raftdjango.ops.missing_rows.plan import Plan
     from raftdjango.ops.restore_preview import TableChange
+    from raftdjango.ops.restored_tasks import RestoredTasks
+
+TASK_NAMES_SHOWN_MAX = 10
 
 
 def restore_command(*arguments: object, **options: object) -> str:
@@ -67,6 +71,46 @@ def format_preview(changes: Sequence[TableChange]) -> str:
     headings = ["table", "rows now", "then", "added", "removed", "changed"]
     rows = [[change.name, *map(format_number, change[1:])] for change in changes]
     return format_table(headings, rows, right=set(headings[1:]))
+
+
+def format_tasks(tasks: RestoredTasks) -> list[str]:
+    """Return a paragraph for each group of Celery tasks that a restore affects."""
+    groups = [
+        (
+            tasks.repeated,
+            "Tasks that will run again if they have already run since the backup",
+            "To restore without running them, add --hold-tasks.",
+        ),
+        (
+            tasks.held,
+            "Tasks of the backup that will be held back",
+            "To run any of them, choose 'Send again' in the admin's 'Queued tasks' or 'Tasks to be "
+            "sent'.",
+        ),
+        (
+            tasks.lost,
+            "Tasks that will be lost because they were queued after the backup",
+            "If you still need them, send them again after the restore.",
+        ),
+        (
+            tasks.kept,
+            "Tasks of the backup that are still waiting and will stay queued",
+            "Stop Celery's workers first: a task that starts before the restore ends runs twice.",
+        ),
+    ]
+    return [
+        f"{heading}: {counts.total():,}\n{_format_task_names(counts)}\n{advice}"
+        for counts, heading, advice in groups
+        if counts
+    ]
+
+
+def _format_task_names(counts: Counter[str]) -> str:
+    shown = counts.most_common(TASK_NAMES_SHOWN_MAX)
+    lines = [f"  * {plain(name) or '(no name)'}: {count:,}" for name, count in shown]
+    if others := counts.total() - sum(count for _, count in shown):
+        lines.append(f"  * tasks with other names: {others:,}")
+    return "\n".join(lines)
 
 
 def format_plan(plan: Plan) -> str:

@@ -27,7 +27,8 @@ from raftdjango.ops.missing_rows.writing import RowWriter
 from raftdjango.ops.nightly_files import newest_file
 from raftdjango.ops.recover import node_stopped
 from raftdjango.ops.restore import begin_restore
-from raftdjango.ops.restore_preview import preview
+from raftdjango.ops.restore_preview import preview, reading
+from raftdjango.ops.restored_tasks import prepare_tasks
 from raftdjango.ops.shard_files import check_keys, has_all_keys_of
 from raftdjango.ops.status import Unreachable, get_status, wait_for_leader
 from raftdjango.ops.undo import FILES_KEPT, WayBack, keep_way_back
@@ -50,6 +51,11 @@ REPLACES = (
 FORMING_S = 30.0
 """How long a machine without tables waits for its cluster, which may have just been started."""
 STARTING = "Nothing was changed, since this machine's raftnode is starting. Run the command again."
+HOLD_TASKS = Argument(
+    "--hold-tasks",
+    action="store_true",
+    help="do not run the backup's Celery tasks again, but move them to the dead-letter queue",
+)
 
 
 class Restore(FileOperation):
@@ -83,7 +89,7 @@ class Restore(FileOperation):
             help="with --missing-rows: the data migrations since then leave these tables alone, or "
             "convert each row without regard to other rows",
         ),
-        *(AS_OF, ARCHIVE, TIMELINE, STORAGE, YES),
+        *(HOLD_TASKS, AS_OF, ARCHIVE, TIMELINE, STORAGE, YES),
     )
     after_interrupt = f"{Operation.after_interrupt} To finish it, run the command again."
 
@@ -93,6 +99,8 @@ class Restore(FileOperation):
         if self.verb != Restore.verb:
             return None
         command = "restore" + " FOLDER" * bool(options.file) + " --all"
+        if options.hold_tasks:
+            command += " --hold-tasks"
         return "" if options.missing_rows else command + self.source_for_all()
 
     def run(self) -> None:
@@ -102,6 +110,8 @@ class Restore(FileOperation):
                 "Name either a backup or a moment: restore FILE, or restore --as-of TIME. Put a "
                 "file before --missing-rows."
             )
+        if options.hold_tasks and options.missing_rows:
+            raise WrongUsage("--missing-rows restores no tasks. Leave out --hold-tasks.")
         self.check_usage()
         if options.all and self._is_before_first_start():
             self._begin_site()
@@ -146,10 +156,13 @@ class Restore(FileOperation):
                     new[alias] = clone.make_database(
                         alias, source, folder, checking, is_same_site=True
                     )
+                about_tasks = part._prepare_tasks(Path(":memory:"), new[alias])
                 changes = preview(Path(":memory:"), new[alias])
                 part.result.update(tables=[each._asdict() for each in changes], away=[], undo=None)
                 rows = sum(each.after or 0 for each in changes)
                 dialog.say(f"It gets the {rows:,} rows of {part._name()}.")
+                for paragraph in about_tasks:
+                    dialog.say(paragraph)
             dialog.confirm(f"No cluster runs. Begin a new one on {me}, with these data?")
             empty_machine.check_no_cluster_runs()
             clone.replace_files(new)
@@ -268,11 +281,21 @@ class Restore(FileOperation):
         with self._source() as source:
             restore.prepare(source, self.dialog.step("Checking the file"))
         self.dialog.begin("Comparing it with the database")
+        about_tasks = self._prepare_tasks(database_path(self.alias), restore.path)
         changes = preview(database_path(self.alias), restore.path)
         self.result["tables"] = [each._asdict() for each in changes]
         if not (self.options.all and self.alias == KEYS_ALIAS):  # It never loses a row.
             self.dialog.say(text.format_preview(changes))
+        for paragraph in about_tasks:
+            self.dialog.say(paragraph)
         return any(change.before for change in changes)
+
+    def _prepare_tasks(self, database: Path, new: Path) -> list[str]:
+        """Apply `--hold-tasks` to the file `new`, and describe what becomes of Celery's tasks."""
+        with reading(database):
+            tasks = prepare_tasks(database, new, hold=self.options.hold_tasks)
+        self.result["tasks"] = tasks.as_json()
+        return text.format_tasks(tasks)
 
     def _name(self) -> str:
         return self.options.file or f"log index {self.result['as_of']['index']}"
@@ -391,7 +414,7 @@ class Adopt(Operation):
     )
     arguments = (
         Argument("file", nargs="?", help="its database (default: the one in DATABASES)"),
-        *(STORAGE, YES),
+        *(HOLD_TASKS, STORAGE, YES),
     )
 
     @property
@@ -415,6 +438,11 @@ class Adopt(Operation):
         )
 
     def _adopt_in_place(self, aliases: list[str]) -> None:
+        if self.options.hold_tasks:
+            raise WrongUsage(
+                "--hold-tasks works only when another file replaces the database. Leave it out, "
+                "and cancel unwanted tasks with `celery queues --cancel` before you start workers."
+            )
         dialog, done = self.dialog, []
         for alias in filter(needs_adopting, aliases):
             database, original, old_log = adopt_in_place(alias, dialog.step("Checking the file"))

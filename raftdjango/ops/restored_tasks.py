@@ -1,0 +1,128 @@
+"""Works out what a restore does to Celery's tasks, and holds the backup's tasks back on request.
+
+The broker's queues and the outbox are tables, so a restore rolls them back with everything else.
+Compared by task id with the present database, each task is in one of three groups:
+
+* **Repeated**: it waits in the backup, but no longer now. It has usually run since, and would run
+  again. If the present database is empty, as after a disaster, this applies to every task.
+* **Lost**: it waits now, but not in the backup.
+* **Kept**: it waits in both.
+
+Holding a repeated task moves it to the dead-letter queue instead of deleting it, because only the
+operator can know whether it has run. `raftctl` must work without Celery, so this module uses SQL.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from contextlib import closing
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+from raftdjango.applier import editing_copy, open_database
+from raftdjango.sql.schema import names
+
+if TYPE_CHECKING:
+    import sqlite3
+    from pathlib import Path
+
+QUEUE = "raft_queued_task"
+OUTBOX = "raft_outbox"
+NOTICES = "raft_notice"
+LEASES = "raft_worker_lease"
+HELD_REASON = "It was held back by restore --hold-tasks, because it may have run after the backup."
+
+# The numbers are those of `QueuedTask.State`. Rows that expire are results of `rpc://`.
+_TASKS_SQL = {
+    QUEUE: f"""
+        SELECT '{QUEUE}', id, task, iif(task_id = '', tag, task_id),
+            CASE WHEN state = 5 THEN 'dead' WHEN state IN (3, 4) THEN 'running' ELSE 'waiting' END
+        FROM {{schema}}.{QUEUE} WHERE expires_ms IS NULL""",
+    OUTBOX: f"""
+        SELECT '{OUTBOX}', id, task, task_id, iif(error = '', 'waiting', 'dead')
+        FROM {{schema}}.{OUTBOX}""",
+}
+_HOLD_SQL = {
+    QUEUE: f"UPDATE {QUEUE} SET state = 5, holder = '', error = ? WHERE id = ?",
+    OUTBOX: f"UPDATE {OUTBOX} SET error = ? WHERE id = ?",
+}
+_RELEASE_SQL = f"""
+    UPDATE {QUEUE} SET state = 1, holder = '', redelivered = 1
+    WHERE state IN (2, 3) AND holder NOT IN ({{workers}})"""
+_WAITING_NOW = "SELECT task_id FROM present WHERE status = 'waiting'"
+_REPEATED = f"backup WHERE status != 'dead' AND task_id NOT IN ({_WAITING_NOW})"
+_KEPT = f"backup WHERE status != 'dead' AND task_id IN ({_WAITING_NOW})"
+_LOST = """present WHERE
+    status = 'waiting' AND task_id NOT IN (SELECT task_id FROM backup WHERE status != 'dead')
+    OR status = 'dead' AND task_id NOT IN (SELECT task_id FROM backup)"""
+
+
+@dataclass(frozen=True)
+class RestoredTasks:
+    """The number of tasks in each group, by task name."""
+
+    repeated: Counter[str] = field(default_factory=Counter)
+    held: Counter[str] = field(default_factory=Counter)
+    lost: Counter[str] = field(default_factory=Counter)
+    kept: Counter[str] = field(default_factory=Counter)
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the value of the key `tasks` in the output of `raftctl restore --json`."""
+        return {group: dict(counts) for group, counts in vars(self).items()}
+
+
+def prepare_tasks(database: Path, new: Path, *, hold: bool) -> RestoredTasks:
+    """Compare the tasks of `database` and of the file `new` that will replace it, and edit `new`.
+
+    Besides holding tasks on request, this removes what belongs to the workers of the backup's time:
+
+    * Tasks that such a worker had taken return to their queues, instead of waiting for its lease.
+    * Broadcasts are deleted. A running worker could otherwise take them for new ones, and obey an
+      old command such as a shutdown.
+    """
+    with closing(open_database(new, for_applier=False)) as connection:
+        connection.execute("PRAGMA query_only = OFF")  # It writes only temporary tables.
+        connection.execute("ATTACH ? AS old", (str(database),))
+        connection.execute("BEGIN")  # The queues and the outbox come from one snapshot.
+        _collect_tasks(connection, "main", into="backup")
+        _collect_tasks(connection, "old", into="present")
+        repeated = _count_by_name(connection, _REPEATED)
+        lost = _count_by_name(connection, _LOST)
+        kept = _count_by_name(connection, _KEPT)
+        to_hold = []
+        if hold:
+            to_hold = connection.execute(f"SELECT source, id FROM {_REPEATED}").fetchall()
+        workers = _present_workers(connection)
+        tables = names(connection, "table")
+    if QUEUE in tables or OUTBOX in tables:
+        with editing_copy(new) as copy:
+            copy.execute("BEGIN")
+            for table, key in to_hold:
+                copy.execute(_HOLD_SQL[table], (HELD_REASON, key))
+            if QUEUE in tables:
+                copy.execute(_RELEASE_SQL.format(workers=", ".join("?" * len(workers))), workers)
+            if NOTICES in tables:
+                copy.execute(f"DELETE FROM {NOTICES}")
+            copy.execute("COMMIT")
+    if hold:
+        return RestoredTasks(held=repeated, lost=lost, kept=kept)
+    return RestoredTasks(repeated=repeated, lost=lost, kept=kept)
+
+
+def _collect_tasks(connection: sqlite3.Connection, schema: str, *, into: str) -> None:
+    """Copy the tasks of a database's queues and outbox into a temporary table."""
+    connection.execute(f"CREATE TEMP TABLE {into} (source, id, task, task_id, status)")
+    existing = names(connection, "table", database=schema)
+    for table, select in _TASKS_SQL.items():
+        if table in existing:
+            connection.execute(f"INSERT INTO temp.{into} {select.format(schema=schema)}")
+
+
+def _present_workers(connection: sqlite3.Connection) -> list[str]:
+    if LEASES not in names(connection, "table", database="old"):
+        return []
+    return [holder for (holder,) in connection.execute(f"SELECT holder FROM old.{LEASES}")]
+
+
+def _count_by_name(connection: sqlite3.Connection, rows: str) -> Counter[str]:
+    return Counter(dict(connection.execute(f"SELECT task, count(*) FROM {rows} GROUP BY task")))

@@ -214,7 +214,7 @@ class LockPlace(InternalModel, ReplicatedModel):
         return f"{self.lock_id}: {self.token}, {self.holder}"
 
 
-class JobRun(ReplicatedModel):
+class JobRun(InternalModel, ReplicatedModel):
     """One machine's claim to run a job of `manage.py raftonce` for one due time."""
 
     job = models.CharField(_("job"), max_length=100, db_index=True)

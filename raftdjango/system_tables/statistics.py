@@ -23,6 +23,7 @@ OWN_TABLES = (
     "raft_file",
     "raft_file_piece",
     "raft_file_unused",
+    "raft_job_run",
     "raft_lock_place",
     "raft_named_lock",
     "raft_notice",

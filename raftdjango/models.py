@@ -5,7 +5,7 @@ writes these tables, while it applies log entries, so they are equal on all node
 applied index. The models are unmanaged. Every replicated database has the tables: choose one with
 `.using(alias)`.
 
-`NamedLock` and `LockPlace` are ordinary models, which `raftdjango.locks` writes as any project
+`NamedLock`, `LockPlace` and `JobRun` are ordinary models, which raftdjango writes as any project
 would.
 """
 
@@ -15,6 +15,8 @@ from typing import Any, ClassVar, NoReturn
 
 from django.db import models
 from django.utils.translation import gettext_lazy as _
+
+from raftdjango.system_tables.internal_models import InternalModel
 
 __all__ = ["ReplicatedModel"]
 
@@ -55,10 +57,10 @@ class ReadOnlyQuerySet(models.QuerySet[Any]):
     abulk_create = abulk_update = aupdate = adelete = _refuse
 
 
-class SystemTableModel(models.Model):
+class SystemTableModel(InternalModel):
     """The base class of the read-only models of the system tables."""
 
-    objects = ReadOnlyQuerySet.as_manager()
+    objects: ClassVar[Any] = ReadOnlyQuerySet.as_manager()
 
     class Meta:
         abstract = True
@@ -172,7 +174,7 @@ class Change(SystemTableModel):
         return self.name
 
 
-class NamedLock(ReplicatedModel):
+class NamedLock(InternalModel, ReplicatedModel):
     """A lock of `raftdjango.locks`, with the last token that was issued for it."""
 
     name = models.CharField(_("name"), max_length=200, primary_key=True)
@@ -188,7 +190,7 @@ class NamedLock(ReplicatedModel):
         return self.name
 
 
-class LockPlace(ReplicatedModel):
+class LockPlace(InternalModel, ReplicatedModel):
     """A process that holds a named lock or waits for it. The lowest token holds the lock."""
 
     lock = models.ForeignKey(NamedLock, models.CASCADE, verbose_name=_("lock"))
@@ -210,6 +212,26 @@ class LockPlace(ReplicatedModel):
 
     def __str__(self) -> str:
         return f"{self.lock_id}: {self.token}, {self.holder}"
+
+
+class JobRun(InternalModel, ReplicatedModel):
+    """One machine's claim to run a job of `manage.py raftonce` for one due time."""
+
+    job = models.CharField(_("job"), max_length=100, db_index=True)
+    started_ms = models.BigIntegerField(_("started at"))
+    """The Unix time at which the command was started, by the clock of its own machine."""
+    machine = models.TextField(_("machine"))
+    exit_status = models.IntegerField(_("exit status"), null=True)
+    """None while the job runs, and if its end could not be recorded."""
+
+    class Meta:
+        db_table = "raft_job_run"
+        default_permissions = ()
+        verbose_name = _("job run")
+        verbose_name_plural = _("job runs")
+
+    def __str__(self) -> str:
+        return f"{self.job} on {self.machine}"
 
 
 class Cluster(models.Model):

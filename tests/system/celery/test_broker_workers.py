@@ -81,7 +81,7 @@ def test_idle_workers_write_nothing_unless_events_are_on(site: Machines) -> None
 )
 def test_a_task_that_kills_its_process_is_put_aside(site: Machines, task: str, error: str) -> None:
     site.call("n1", "delay", task, [], {"queue": "n1"})
-    wait_until(lambda: site.call("n1", "queued")[0][0] == "put aside", "the last death")
+    wait_until(lambda: site.call("n1", "queued")[0][0] == "dead-lettered", "the last death")
     assert error in site.call("n1", "queued")[0][1]
     assert len(site.notes(task)) == queues.DEATHS_MAX
     site.call("n1", "delete_queued")

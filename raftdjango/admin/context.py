@@ -63,6 +63,7 @@ def page_context(aliases: Sequence[str], verbs: Collection[str]) -> dict[str, An
     now, tree = datetime.now(UTC), site.with_replicas
     members = [_member(machine, actions, now) for machine in site.machines]
     _mark_versions(members)
+    unresponsive = {member["id"] for member in members if member.get("is_unresponsive")}
     if len(aliases) == 1:
         context["database"] = _database(site.databases[0], members, now) | answers[1]
     else:
@@ -70,7 +71,7 @@ def page_context(aliases: Sequence[str], verbs: Collection[str]) -> dict[str, An
         context["has_archive"] = any(each.status.get("archive") for each in site.databases)
     return context | {
         "cluster": site,
-        "alarms": [_alarm(each, actions) for each in site.alarms],
+        "alarms": [_alarm(each, actions, unresponsive) for each in site.alarms],
         "members": members,
         "expected": [
             {"id": name, "address": address, "actions": _on(name, actions)}
@@ -122,7 +123,9 @@ def _row(overview: Overview, now: datetime) -> dict[str, Any]:
     }
 
 
-def _alarm(alarm: Alarm, actions: Sequence[Action]) -> dict[str, Any]:
+def _alarm(
+    alarm: Alarm, actions: Sequence[Action], unresponsive: Collection[str]
+) -> dict[str, Any]:
     """Return an alarm with the button that mends it, in the databases that it touches."""
     remedies = [
         action.within(alarm.aliases)
@@ -130,7 +133,12 @@ def _alarm(alarm: Alarm, actions: Sequence[Action]) -> dict[str, Any]:
         if alarm.state and alarm.state == action.offer.button.remedy_for
     ]
     buttons = [each for each in remedies if each.aliases]
-    return {**alarm._asdict(), "manual": alarm.manual, "actions": buttons}
+    return {
+        **alarm._asdict(),
+        "manual": alarm.manual,
+        "actions": buttons,
+        "is_unresponsive": alarm.machine in unresponsive,
+    }
 
 
 def _member(machine: Machine, actions: Sequence[Action], now: datetime) -> dict[str, Any]:
@@ -139,7 +147,9 @@ def _member(machine: Machine, actions: Sequence[Action], now: datetime) -> dict[
     return {
         **dict.fromkeys(("round_trip_ms", "free_bytes")),
         **row,
-        "state_label": STATES.get(row["state"], row["state"]),
+        "state_label": gettext("not responding")
+        if row.get("is_unresponsive")
+        else STATES.get(row["state"], row["state"]),
         "scope": machine.scope,
         "leads": machine.leads,
         "is_here": row["id"] == get_settings().node_id,

@@ -66,8 +66,11 @@ def find_served(request: HttpRequest, name: str) -> Group | Replica:
         if isinstance(found.context.need, MustJoin):
             detail = "It is joining a cluster."
             raise RequestRefused(HTTPStatus.SERVICE_UNAVAILABLE, "starting", detail)
+        if found.context.process.stop.is_set():
+            detail = "The raftnode is stopping."
+            raise RequestRefused(HTTPStatus.SERVICE_UNAVAILABLE, "stopping", detail)
         # Only what is wrong: what it waits for would quote this answer of other damaged nodes.
-        detail = f"It is being healed, since {found.why_closed}."
+        detail = f"Its database is closed for now, because {found.why_closed}."
         raise RequestRefused(HTTPStatus.SERVICE_UNAVAILABLE, "healing", detail)
     return served
 

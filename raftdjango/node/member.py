@@ -15,7 +15,7 @@ from raftdjango.files.space import is_full
 from raftdjango.node.context import Context
 from raftdjango.node.database.divergence_marker import mark_replaced
 from raftdjango.node.database.healing_history import HealingHistory
-from raftdjango.node.database.installing import install
+from raftdjango.node.database.installing import install, unfinished_copies
 from raftdjango.node.errors import DatabaseDamaged, LogLost, MustJoin, NeedsCopy
 from raftdjango.node.group import Group, Lasting
 from raftdjango.node.life_cycle import LifeCycle
@@ -38,6 +38,7 @@ from raftdjango.node.status.machine import MachineFacts
 from raftdjango.node.status.summary import down
 from raftdjango.node.tasks import every
 from raftdjango.node.workers.sessions import ClosedSession, WorkerSession
+from raftdjango.wire.peer_pb2 import Join
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Mapping, Sequence
@@ -47,7 +48,6 @@ if TYPE_CHECKING:
     from raftdjango.conf import Settings
     from raftdjango.node.workers.server import Answering, Session
     from raftdjango.system_tables.members import MemberRow
-    from raftdjango.wire.peer_pb2 import Join
     from raftdjango.wire.status import Status
 
 logger = logging.getLogger("raftdjango.node")
@@ -99,6 +99,10 @@ class Member(LifeCycle):
     def __init__(self, node: RaftNode, name: str, database: Path) -> None:
         super().__init__(context := Context(node, name, database))
         self._join = node.join
+        if self._join is None and unfinished_copies(context):
+            # A machine that has joined by itself may have restarted during its first download.
+            # Opening the empty database would discard that. A node with data ignores this request.
+            self._join = Join(url=context.settings.url, process=node.id, is_empty=True)
         self._history = HealingHistory(name, context.machine)
         self._lasting = Lasting(
             node.machine,
@@ -217,7 +221,9 @@ class Member(LifeCycle):
                 return False
         else:
             index_min = max(need.index_min, self._index_min, 1)
-            logger.warning(
+            is_first_copy = not context.applied_index and not self._damage
+            logger.log(
+                logging.INFO if is_first_copy else logging.WARNING,
                 "%s needs a copy of another node's database. Asking them for one as of index %d "
                 "or later.",
                 context.database,
@@ -229,7 +235,10 @@ class Member(LifeCycle):
     async def _close(self) -> None:
         if (group := self.group) is not None:
             self.group, need = None, self.context.need
-            self._stay_closed(need.why if need else "its database is being opened anew")
+            if self._process.stop.is_set():
+                self._stay_closed("it is stopping")
+            else:
+                self._stay_closed(need.why if need else "it is reopening its files")
             await group.close()
             self._shown_index = group.database.applier.state.applied_index
 

@@ -81,6 +81,8 @@ class MemberStatus(TypedDict, total=False):
     heard_ms: int | None
     round_trip_ms: float | None
     is_unreached: bool
+    is_unresponsive: bool
+    """Whether the member counts as down only because calls time out. It may still be running."""
 
 
 class LongEntryStatus(TypedDict):

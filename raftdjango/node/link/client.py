@@ -24,6 +24,7 @@ from raftdjango.node.link.direct import DirectAdapter, DirectSession, direct_soc
 from raftdjango.node.link.http.tls import UnusableFile, client_context, explain
 from raftdjango.node.link.http.wire import exchange
 from raftdjango.node.link.lookup import HostLookup
+from raftdjango.node.link.roster import is_routine
 from raftdjango.node.link.signing import RESPONSE_HEADER
 from raftdjango.node.link.sockets import sending_at_once, streams_of
 from raftdjango.node.link.stream import SILENT
@@ -51,6 +52,8 @@ UNKNOWN_GROUP = "unknown_group"
 """The code with which a peer says that its settings lack the database."""
 HEALING = "healing"
 """The code with which a peer says that its database is closed, so that it cannot sign."""
+STOPPING = "stopping"
+"""The code with which a peer says that it has closed its database in order to exit."""
 REFUSAL_S = 10.0
 """A refusal counts until calls have failed otherwise for so long: its cure is a restart."""
 WITHOUT_CLUSTER = UNKNOWN_GROUP, "starting"
@@ -120,9 +123,15 @@ class Peer:
         self._failures: dict[tuple[str, str], tuple[str, str]] = {}
         """The code and the text of the last failure, by lane and URL."""
         self._has_logged = False
+        self._is_stopped = False
         self.refuses = False
         """Whether a raftnode that may have the database has refused this node lately."""
         self._absent_since: float | None = None
+        self.fails_at_once = False
+        """Whether the last call failed outright, for example because nothing listens on the port.
+
+        A peer whose calls only time out may be running, and overloaded or paused.
+        """
 
     def move(self, addresses: Sequence[str]) -> bool:
         """Replace the peer's addresses. If they differ, begin with the first and return True."""
@@ -145,21 +154,31 @@ class Peer:
 
     def note_response(self, lane: str) -> None:
         """Record that the peer responded on a lane. Log it on first contact and on recovery."""
+        self.fails_at_once = False
         if self._has_logged and not self._failures:
             return
         self._has_logged, self.refuses = True, False
+        self._is_stopped = False
         self._failures = {key: was for key, was in self._failures.items() if key[0] != lane}
         if not self._failures:
             logger.info("Peer %s (%s) answers.", self.node_id, self.url)
 
     def note_failure(
-        self, lane: str, code: str, why: str, url: str = "", *, is_refusal: bool = False
+        self,
+        lane: str,
+        code: str,
+        why: str,
+        url: str = "",
+        *,
+        is_refusal: bool = False,
+        is_timeout: bool = False,
     ) -> None:
         """Record a failure or a refusal on a lane. Log it unless it is already recorded.
 
         `url` is the address that failed, by default the one in use.
         """
         self._has_logged, url, now = True, url or self.url, time.monotonic()
+        self.fails_at_once = not is_timeout and code != SILENT
         if is_refusal:
             self.refuses, self._absent_since = True, None
         elif self._absent_since is None:
@@ -168,8 +187,12 @@ class Peer:
             self.refuses = False
         known = [was[0] for key, was in self._failures.items() if key[1] == url]
         self._failures[lane, url] = code, why
-        if code not in known:
-            logger.warning("Peer %s (%s): %s", self.node_id, url, why)
+        # After a peer has announced its stop, it is no news that it cannot be reached.
+        if code not in known and not (code == UNREACHABLE and self._is_stopped):
+            level = logging.INFO if code == STOPPING or is_routine(why) else logging.WARNING
+            logger.log(level, "Peer %s (%s): %s", self.node_id, url, why)
+        if code != UNREACHABLE:
+            self._is_stopped = code == STOPPING
 
     @property
     def was_tried(self) -> bool:
@@ -186,7 +209,7 @@ class Peer:
         faults = {
             url: why
             for (_, url), (code, why) in self._failures.items()
-            if code not in (UNREACHABLE, SILENT)
+            if code not in (UNREACHABLE, SILENT, STOPPING)
         }
         return "; ".join(f"at {url}: {why.rstrip('.')}" for url, why in faults.items())
 
@@ -268,6 +291,8 @@ def _unsigned_refusal(status: int, content: bytes) -> CallFailed:
     if fields.get("code") == UNKNOWN_GROUP:
         why = "it does not have this database. Restart it with the same DATABASES"
         return CallFailed(UNKNOWN_GROUP, why)
+    if fields.get("code") == STOPPING:
+        return CallFailed(STOPPING, "its raftnode is stopping")
     detail = str(fields.get("detail", ""))[:500]
     if status in BAD_GATEWAY and not detail:
         return CallFailed(UNREACHABLE, f"not reachable (its proxy answers {status})")

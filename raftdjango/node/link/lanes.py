@@ -476,7 +476,10 @@ class Lane:
                 # The lane must survive any error, or the peer would be cut off for good.
                 logger.error("Peer %s: a batch was dropped.", self._peer.node_id, exc_info=error)
                 code, detail = "error", "a batch was dropped, see above"
-        self._peer.note_failure(self.name, code, detail, self._url, is_refusal=is_refusal)
+        is_timeout = isinstance(error, TimeoutError)
+        self._peer.note_failure(
+            self.name, code, detail, self._url, is_refusal=is_refusal, is_timeout=is_timeout
+        )
         lost, self._posted = self._posted, []
         if self.incoming is None:
             lost += self._queue

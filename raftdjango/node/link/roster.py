@@ -54,6 +54,9 @@ JOIN_AGAIN = (
     "start it with: manage.py raftnode --join."
 )
 
+NOTHING_TO_DO = "nothing needs to be done."
+"""The ending of a refusal that is a normal step in adding or replacing a machine."""
+
 NO_MEMBER = frozenset({"not_a_member", "other_incarnation"})
 """The codes with which a member refuses a machine that is not, or no longer, a member."""
 
@@ -95,8 +98,25 @@ def removed(node_id: str) -> str:
     return f"Node {node_id!r} was removed from the cluster. {JOIN_AGAIN}"
 
 
-def _other_incarnation(node_id: str) -> str:
+def is_routine(detail: str) -> bool:
+    """Return whether a refusal with this text deserves no warning in the log.
+
+    The codes cannot tell, since they must stay those on which earlier releases act.
+    """
+    return detail.endswith(NOTHING_TO_DO)
+
+
+def _other_incarnation(peer: PeerIdentity) -> str:
     """Return the error message for a machine with a member's name but another data directory."""
+    node_id = peer.node_id
+    if not peer.cluster and not peer.logged:
+        return (
+            f"Node {node_id!r} has another DATA_DIR than before and no data yet, so it will ask to "
+            "join. If it is a further machine, give it its own NODE_ID. If the former DATA_DIR "
+            "still exists, put it back together with the database file. If it replaces the former "
+            f"machine at another address, run manage.py raftctl replace {node_id}. At the same "
+            f"address, {NOTHING_TO_DO}"
+        )
     return (
         f"A machine that calls itself {node_id!r} has another DATA_DIR than that member, so it is "
         "no member. If it is a further machine, give it a NODE_ID of its own. If the former "
@@ -294,7 +314,7 @@ class Roster:
             raise PeerRefused(
                 refusal.code,
                 f"Node {peer.node_id!r} has no copy of the database yet. It is expected, and joins "
-                "by itself: nothing needs to be done.",
+                f"by itself: {NOTHING_TO_DO}",
             ) from None
 
     def _is_joining(self, peer: PeerIdentity) -> bool:
@@ -318,7 +338,7 @@ class Roster:
         if me.cluster and member is None:
             raise self._not_a_member(peer)
         if member is not None and member.incarnation not in (b"", peer.incarnation):
-            raise PeerRefused("other_incarnation", _other_incarnation(peer.node_id))
+            raise PeerRefused("other_incarnation", _other_incarnation(peer))
         if peer.nodes_digest != me.nodes_digest and not (me.cluster and peer.cluster):
             if peer.cluster:
                 self._formed_otherwise.add(peer.node_id)
@@ -364,7 +384,7 @@ class Roster:
             self._incarnations[peer.node_id] = peer.incarnation
             self._save()
         elif known != peer.incarnation:
-            raise PeerRefused("other_incarnation", _other_incarnation(peer.node_id))
+            raise PeerRefused("other_incarnation", _other_incarnation(peer))
 
     def _check_reported_cluster(self, peer: PeerIdentity) -> None:
         if self.identity.cluster or not peer.cluster:

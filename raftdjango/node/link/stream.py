@@ -17,7 +17,7 @@ from dataclasses import replace
 from hashlib import blake2b
 from hmac import compare_digest
 from struct import Struct
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Protocol, cast
 
 from google.protobuf.message import DecodeError
 
@@ -86,6 +86,11 @@ class SignedStream(asyncio.Protocol):
     def begin(self, writer: asyncio.StreamWriter, data: bytes = b"") -> None:
         """Take over a connection after the HTTP upgrade. `data` was read from it already."""
         self._writer = writer  # A writer that is garbage collected closes its connection.
+        if writer.transport.is_closing():
+            # The other end has given up, and only the former protocol was told.
+            self._transport = cast("asyncio.Transport", writer.transport)
+            self._loop.call_soon(self.end, "")
+            return
         self._transport = sending_at_once(writer.transport)
         self._transport.set_protocol(self)
         self.is_writable = True
@@ -107,7 +112,8 @@ class SignedStream(asyncio.Protocol):
 
     def write(self, batch: bytes) -> None:
         """Send these bytes in one frame."""
-        if self._transport is None:
+        # A closing TLS transport would log "SSL connection is closed" for each write.
+        if self._transport is None or self._transport.is_closing():
             return
         self._sent += 1
         self._has_written = True

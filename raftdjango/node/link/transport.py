@@ -31,7 +31,7 @@ from raftdjango.node.link.client import CallFailed, Peer
 from raftdjango.node.link.lanes import ConnectionTurns, PeerLink
 from raftdjango.node.link.old_peers import OldPeers
 from raftdjango.node.link.remote import Caller
-from raftdjango.node.link.roster import NO_MEMBER, PeerRefused
+from raftdjango.node.link.roster import NO_MEMBER, PeerRefused, is_routine
 from raftdjango.node.link.signing import Signer
 from raftdjango.node.problems import CLONE
 from raftdjango.system_tables.members import MemberRow
@@ -138,6 +138,11 @@ class Transport:
         return faults | {
             name: why for name, why in old if name in self._links and not self.is_admitted(name)
         }
+
+    def may_be_running(self, name: str) -> bool:
+        """Return whether no failed call shows that a silent peer's raftnode is down."""
+        link = self._links.get(name)
+        return link is not None and not link.peer.fails_at_once
 
     def count_without_group(self) -> int:
         """Return how many peers answer that their settings lack this database."""
@@ -322,7 +327,10 @@ class Transport:
         machine = sender.node_id, sender.incarnation
         if self._refusals.get(machine) != error.code:
             self._refusals[machine] = error.code
-            logger.warning("Group %r refuses a peer: %s", self.group, error.detail)
+            if is_routine(error.detail):
+                logger.info("Group %r: %s", self.group, error.detail)
+            else:
+                logger.warning("Group %r refuses a peer: %s", self.group, error.detail)
         if link is not None:
             link.admitted = None
 

@@ -91,7 +91,7 @@ class Fetcher:
 
     async def join(self, join: Join) -> int:
         """Ask until a member has answered as `ask_to_join` says."""
-        if not join.replaces:
+        if not join.replaces and not join.is_empty:
             logger.info(
                 "Asking %s to let this machine join their cluster. Where there is none yet, "
                 "start its first nodes without --join.",

@@ -339,6 +339,8 @@ class Replication(Part):
             return ". ".join([f"no leader is known: {waits}", *calls])
         if calls:
             return ". ".join(["no leader is known", *calls])
+        if not state.is_read_only:
+            return "no leader is known yet: an election is in progress"
         return "no leader is known: most likely no majority of the nodes can be reached"
 
     def _describe_lag(self) -> str:

@@ -51,19 +51,33 @@ class Readiness(Part):
     def __init__(self, context: Context, first_ready: asyncio.Event) -> None:
         self._context, self._first_ready = context, first_ready
         self.was_ready = False
+        self._awaits_election = False
+        """Whether the group has lost its leader, and no warning has been logged about that."""
 
     def has_changed(self) -> bool:
         """Find out whether the group is ready, and return whether that is news."""
         context, reason = self._context, not_ready_reason(self._context)
         if self.was_ready == (not reason):
+            if self._awaits_election and not context.stopping and self._is_election_overdue():
+                self._awaits_election = False
+                logger.warning("Group %s is not ready: %s", context.name, reason)
             return False
         self.was_ready = not reason
+        problem = why_not_ready(context)
+        self._awaits_election = problem is not None and problem.kind is Kind.NO_LEADER
         if self.was_ready:
             logger.info("Group %s is ready at index %d", context.name, context.applied_index)
             self._first_ready.set()
         elif not context.stopping:
-            logger.warning("Group %s is not ready: %s", context.name, reason)
+            # A failover is routine. It becomes a warning only if no new leader is elected in time.
+            level = logging.INFO if self._awaits_election else logging.WARNING
+            logger.log(level, "Group %s is not ready: %s", context.name, reason)
         return True
+
+    def _is_election_overdue(self) -> bool:
+        context = self._context
+        since = context.leaderless_since
+        return since is not None and context.now() - since >= context.outage_s
 
     def status(self) -> Status:
         context, reason = self._context, not_ready_reason(self._context)

@@ -203,6 +203,7 @@ class MemberReports(Part):
         is_gone = peer.gone_at is not None and last <= peer.gone_at + REPORT_S
         if is_gone or now - last >= self._silent_s:
             row["state"] = MemberState.DOWN.value
+            row["is_unresponsive"] = self._state.transport.may_be_running(row["id"])
             row["since"] = None if heard_at is None else round(wall_time() - (now - heard_at))
         else:
             # Only the leader hears it. Just after its connections have ended, that is old news.
@@ -266,6 +267,7 @@ def unreported(state: MemberState) -> MemberStatus:
         "problems": [],
         "versions": {},
         "is_unreached": False,
+        "is_unresponsive": False,
         "since": None,
         "heard_ms": None,
         "round_trip_ms": None,

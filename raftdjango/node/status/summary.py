@@ -142,13 +142,18 @@ def _outage(status: Status, voters: Sequence[MemberStatus], needed: int) -> Clus
     members = status["members"]
     lost = [member["id"] for member in voters if member["state"] == MemberState.DOWN]
     if len(voters) - len(lost) < needed:
+        advice = (
+            "Start the missing raftnodes, or mend the network. If those machines are gone for "
+            "good: manage.py raftctl recover."
+        )
+        if unresponsive := [member["id"] for member in voters if member.get("is_unresponsive")]:
+            advice = f"{_check_load(unresponsive)} {advice}"
         return _problem(
             Cause.NO_MAJORITY,
             None,
             f"{listed(lost)} {'are' if len(lost) > 1 else 'is'} down or out of reach, and writes "
             f"need {needed} of the {len(voters)} members with a vote.",
-            "Start the missing raftnodes, or mend the network. If those machines are gone for "
-            "good: manage.py raftctl recover.",
+            advice,
         )
     # Such members answer heartbeats, so the leader stays although it can commit nothing.
     hung = [member["id"] for member in voters if _has(member, Kind.DISK_HANGS)]
@@ -226,11 +231,23 @@ def _problems(
 
 def _missing(member: MemberStatus, *, can_commit: bool) -> ClusterProblem:
     """Return the problem of a member that is down. Changing the members takes a commit."""
-    name, advice = member["id"], "Start its raftnode."
+    name = member["id"]
+    if member.get("is_unresponsive"):
+        text = f"{name} is not responding."
+        advice = f"{_check_load([name])} If its raftnode is not running, start it."
+    else:
+        text = f"{name} is down."
+        advice = "Start its raftnode."
     if can_commit:
         verb = "remove" if member.get("wanted") == "observer" else "replace"
         advice += f" If the machine is gone for good: manage.py raftctl {verb} {name}."
-    return _problem(Cause.DOWN, name, f"{name} is down.", advice)
+    return _problem(Cause.DOWN, name, text, advice)
+
+
+def _check_load(names: Sequence[str]) -> str:
+    """Return the advice for members that may be running, although they do not respond."""
+    verb = "are" if len(names) > 1 else "is"
+    return f"Check whether {listed(names)} {verb} overloaded, paused or cut off from the network."
 
 
 def _awaited(name: str) -> ClusterProblem:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from django.core.management.color import Style
 
     from raftdjango.ops.site_view import Alarm, Site
-    from raftdjango.wire.status import Status
+    from raftdjango.wire.status import MemberStatus, Status
 
 
 STATES = {"up": "in step", "not-ready": "not ready", "unknown": "not heard"}
@@ -98,7 +98,7 @@ def _format_machines(site: Site) -> str:
             "no vote" if row.get("voter") is False else f"{leads} of {len(site.databases)}",
             format_number(row["lag"]),
             _size(row.get("free_bytes")),
-            f"{STATES.get(row['state'], row['state'])} {scope}",
+            f"{_state_of(row)} {scope}",
         ]
         for row, leads, scope in site.machines
     ]
@@ -145,7 +145,7 @@ def format_members(status: Status) -> str:
             format_number(member["match_index"]),
             format_number(member["lag"]),
             "here" if member["id"] == status["node"] else ago(member["heard_ms"]) or UNKNOWN,
-            STATES.get(member["state"], member["state"]),
+            _state_of(member),
         ]
         for member in status["members"]
     ]
@@ -171,3 +171,9 @@ def format_tree(status: Status) -> str:
         for row in status["replicas"]["tree"]
     ]
     return format_table(headings, rows, right={"beneath", "lag"})
+
+
+def _state_of(member: MemberStatus) -> str:
+    if member.get("is_unresponsive"):
+        return "not responding"
+    return STATES.get(member["state"], member["state"])

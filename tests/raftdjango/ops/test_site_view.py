@@ -225,6 +225,16 @@ class PageTests(OperatorTestCase):
         order = ["n3 is down.", "Start the raftnode on n3", "read its log", "<details>", "=replace"]
         assert sorted(order, key=alarm.index) == order
 
+    def test_a_machine_that_may_be_running_is_shown_as_not_responding(self) -> None:
+        statuses = site(DOWN | {"is_unresponsive": True})
+        page = self.get(statuses)
+        assert "<strong>not responding</strong>" in page
+        assert "Check whether n3 is overloaded" in page
+        assert "Start the raftnode on n3" not in page
+        with site_is(statuses):
+            table = raftctl("status").partition("\n")[2]
+        assert re.search(r"n3 .*not responding", table)
+
     def test_a_button_of_the_site_must_suit_all_databases(self) -> None:
         def links(statuses: dict[str, Any], query: str = "?live") -> set[str]:
             found = re.findall(r"verb=(\w+)&amp;node=(\w*)", self.get(statuses, query))

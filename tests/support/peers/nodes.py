@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from dataclasses import dataclass, field
 from types import SimpleNamespace
@@ -42,7 +43,7 @@ class Group:
     applied_index: int = 0
     history = History()
     why_closed: str = ""
-    context = SimpleNamespace(need=None)
+    context = SimpleNamespace(need=None, process=SimpleNamespace(stop=asyncio.Event()))
 
     @property
     def served(self) -> Group | None:

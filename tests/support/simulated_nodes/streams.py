@@ -51,6 +51,9 @@ class End:
     def get_extra_info(self, name: str) -> None:
         return None
 
+    def is_closing(self) -> bool:
+        return self.is_closed
+
     def set_write_buffer_limits(self, high: int) -> None:
         pass
 

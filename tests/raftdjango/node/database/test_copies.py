@@ -11,7 +11,7 @@ from raftdjango.node.database import copies
 from raftdjango.node.link.calls import Resync
 from raftdjango.node.replica.uplink import Uplink
 from tests.support.harness import damage
-from tests.support.node.members import ask, await_log
+from tests.support.node.members import ask, await_log, wipe
 from tests.support.node.nodes import GROUP
 from tests.support.node.notes import ENOUGH, Notes, await_compaction
 from tests.support.node.replicas import add_chain, compact
@@ -73,13 +73,27 @@ def join(cluster, notes):
     return "n4"
 
 
+def join_without_the_flag(cluster, notes):
+    cluster.add("n4")
+    cluster.start("n4", wait=False)
+    return "n4"
+
+
+def replace_a_machine(cluster, notes):
+    wipe(cluster, "n3")
+    cluster.start("n3", wait=False)
+    return "n3"
+
+
 def add_a_replica(cluster, notes):
     cluster.add_replica("r1", cluster.followers()[0])
     return "r1"
 
 
 @pytest.mark.usefixtures("small_logs")
-@pytest.mark.parametrize("begin", [lose_the_database, join])
+@pytest.mark.parametrize(
+    "begin", [lose_the_database, join, join_without_the_flag, replace_a_machine]
+)
 def test_a_member_goes_on_after_a_power_cut(cluster, notes, offsets, begin):
     kill_in_the_middle(cluster, name := begin(cluster, notes))
     cluster[name].lose_power()

@@ -211,6 +211,11 @@ class TestWithARealServer:
                 n2.kind = "replica"
                 assert "n2 is a replica" in str(failure_of(node, GetStatus()))
                 n2.group.why_closed = "its log is lost"
-                assert "healed, since its log is lost" in str(failure_of(node, GetStatus()))
+                assert "closed for now, because its log is lost" in str(
+                    failure_of(node, GetStatus())
+                )
+                stop = SimpleNamespace(is_set=lambda: True)
+                n2.group.context = SimpleNamespace(need=None, process=SimpleNamespace(stop=stop))
+                assert str(failure_of(node, GetStatus())) == "its raftnode is stopping"
 
         with_node(scenario)

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import socket
+import ssl
 from dataclasses import replace
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any
 
 import h11
 import pytest
+import uvloop
 
 from raftcore.messages import AppendEntries, Heartbeat, HeartbeatResponse
 from raftcore.types import Entry, EntryKind
@@ -19,8 +22,10 @@ from raftdjango.node.link.client import PROTOCOL
 from raftdjango.node.link.http.wire import HttpReply, exchange
 from raftdjango.node.link.interface import Forward
 from raftdjango.node.link.signing import frame_keys
+from raftdjango.node.link.sockets import streams_of
 from raftdjango.node.link.stream import HEADER
 from raftdjango.wire.peer_pb2 import Batch, Fragment, NodeIdentity
+from tests.raftdjango.node.link.http.test_tls import issue
 from tests.support.peers.callers import HEARTBEAT, PATH, PROTOBUF, Caller
 from tests.support.peers.nodes import Node, make_node, nowhere, running
 from tests.support.waiting import TIMEOUT_S, await_until
@@ -324,3 +329,34 @@ def test_a_way_that_is_stopped_just_after_it_opened_opens_no_more() -> None:
             await await_until(lane._task.done, "the lane's end")
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
+def test_a_stream_on_a_closed_tls_connection_ends_quietly(run, tmp_path, caplog) -> None:
+    """A slow node answers a request for a stream after the caller has given up."""
+    files = issue(tmp_path)
+    server = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    server.load_cert_chain(files["cert_file"], files["key_file"])
+    client = ssl.create_default_context(cafile=files["ca_file"])
+    ends = []
+
+    class Stream(stream.SignedStream):
+        def _on_end(self, code: str, why: str) -> None:
+            ends.append(code)
+
+    async def main() -> None:
+        here, there = socket.socketpair()
+        (_, writer), (_, caller) = await asyncio.gather(
+            streams_of(here, ssl=server),
+            asyncio.open_connection(sock=there, ssl=client, server_hostname="127.0.0.1"),
+        )
+        caller.transport.abort()
+        await await_until(writer.transport.is_closing, "the end of the connection")
+        late = Stream((b"out", b"in"), keepalive_s=3600)
+        late.begin(writer)
+        for _ in range(10):
+            late.write(b"")
+        assert "SSL connection is closed" not in caplog.text
+        await await_until(lambda: ends == [""], "the end of the stream")
+
+    run(main())

@@ -161,7 +161,7 @@ def test_two_damaged_logs_wait_until_the_operator_decides(cluster, notes):
     cluster.start("n2", "n3")
     cluster.pass_time(10)
     for name in ("n2", "n3"):
-        assert "a majority" in await_reason(cluster, name, "It is being healed")
+        assert "a majority" in await_reason(cluster, name, "Its database is closed for now")
     for name in cluster.names:
         cluster.stop(name)
     assert not list(cluster.folder.rglob("*.damaged*"))

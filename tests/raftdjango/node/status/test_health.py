@@ -8,10 +8,11 @@ import sqlite3
 import django
 import pytest
 
+from raftcore.messages import RequestVote
 from raftdjango.applier import EnvironmentFault
 from raftdjango.node.status.audit_trail.files import leave_note, new_event, read_all
 from raftdjango.wire.peer_pb2 import MemberFacts
-from tests.support.node.members import formed
+from tests.support.node.members import formed, wipe
 from tests.support.node.nodes import GROUP, member, write
 from tests.support.simulated_nodes.clockwork import Event
 from tests.support.waiting import wait_until
@@ -151,3 +152,41 @@ def test_a_dead_member_stays_down_when_the_leader_s_news_of_it_come_late():
         cluster.network.send(leader, watching, late)
         cluster.pass_time(0.01)
         assert member(cluster.status(watching), dead)["state"] == "down"
+
+
+def test_a_member_without_processor_time_is_not_responding(cluster):
+    leader, starved, other = roles(cluster)
+    cluster[starved].process.paused = True
+    summary = f"Degraded: {starved} is not responding. Check whether {starved} is overloaded"
+    for status in all_say(cluster, summary, [leader, other]):
+        row = member(status, starved)
+        assert (row["state"], row["is_unresponsive"]) == ("down", True)
+        assert status["health"]["problems"][0]["code"] == "down"
+    cluster[starved].process.go_on()
+    all_say(cluster, "Healthy")
+
+
+def warnings_in(caplog):
+    return [each.getMessage() for each in caplog.records if each.levelno >= logging.WARNING]
+
+
+def test_a_failover_is_routine_until_no_leader_can_be_elected(cluster, caplog):
+    leader, second, third = roles(cluster)
+    caplog.clear()
+    cluster.network.lose(lambda sender, to, item: isinstance(item, RequestVote))
+    cluster.kill(leader)
+    wait_until(lambda: "an election is in progress" in cluster.log_of(second), "the election")
+    cluster.network.mend()
+    cluster.leader(second, third)
+    assert not [each for each in warnings_in(caplog) if "no leader" in each]
+    cluster.await_ready(second)
+    cluster.kill(third)
+    wait_until(lambda: any("no majority" in each for each in warnings_in(caplog)), "the warning")
+
+
+def test_a_correct_replacement_logs_no_warning_but_the_outage(cluster, caplog):
+    caplog.clear()
+    wipe(cluster, "n3")
+    cluster.start("n3")
+    all_say(cluster, "Healthy")
+    assert [each for each in warnings_in(caplog) if "nothing is heard" not in each] == []

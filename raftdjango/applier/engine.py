@@ -46,6 +46,7 @@ from raftdjango.entries import (
     Verdict,
     VerdictKind,
 )
+from raftdjango.sql.computed_indexes import computed_indexes, is_index_mismatch, reindex
 from raftdjango.sql.pinning import Pinning
 from raftdjango.sql.virtual_tables import rebuild_indexes
 from raftdjango.system_tables.errors import EnvironmentFault
@@ -53,7 +54,7 @@ from raftdjango.system_tables.schema import AppliedState, create_tables, has_sys
 from raftdjango.system_tables.statistics import delete_own_statistics, has_own_statistics
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Collection, Iterator, Sequence
     from pathlib import Path
 
     from raftdjango.applier.log_entries import Applied, LogEntry
@@ -109,6 +110,10 @@ class Applier:
         """Called with the index of a `Compare` entry, before any later entry is applied."""
         self.on_restore: Callable[[int, Path], None] = lambda index, path: None
         """Called with the index of a `Restore` entry and a file that is the database as of it."""
+        self.on_stale_index: Callable[[], None] = lambda: None
+        """Called when an entry has been applied only after the computed indexes were rebuilt."""
+        self.unbuilt_indexes: dict[str, str] = {}
+        """SQLite's error for each index that could not be rebuilt. Any thread may read this."""
 
     @property
     def state(self) -> AppliedState:
@@ -135,6 +140,32 @@ class Applier:
         with self._connection:
             delete_own_statistics(self._connection)
         self._cursor.execute("PRAGMA writable_schema = RESET")  # This reloads the statistics.
+
+    def rebuild_indexes(self, names: Collection[str] | None = None) -> list[str]:
+        """Rebuild these indexes, by default all computed ones, and return those that succeeded.
+
+        Call this before applying entries to a database that other software may have written: see
+        `sql/computed_indexes.py`. Raise `EnvironmentFault` if the file cannot be written.
+        """
+        try:
+            return self._reindex(computed_indexes(self._connection) if names is None else names)
+        except sqlite3.Error as error:
+            raise environment_fault(error, self._state.applied_index) from error
+
+    def _reindex(self, names: Collection[str]) -> list[str]:
+        if not names:
+            return []
+        self._lock.begin()
+        try:
+            failures = reindex(self._connection, names)
+            self._cursor.execute("COMMIT")
+        except BaseException:
+            self._roll_back()
+            raise
+        self._time_zone_errors.clear()  # They are among the failures, and concern no entry.
+        others = {name: error for name, error in self.unbuilt_indexes.items() if name not in names}
+        self.unbuilt_indexes = others | failures
+        return sorted(set(names) - failures.keys())
 
     def apply_batch(self, entries: Sequence[LogEntry]) -> list[Applied]:
         """Apply and commit the entries that follow the applied index.
@@ -189,8 +220,8 @@ class Applier:
                 return None
             return self._commit(batch.group)
         except Exception as error:
-            if len(entries) > 1 and not self._may_have_committed:
-                return None  # `apply_batch()` meets the same error, and finds the entry.
+            if (len(entries) > 1 or is_index_mismatch(error)) and not self._may_have_committed:
+                return None  # `apply_batch()` meets the same error, and finds the entry or repairs.
             if isinstance(error, EnvironmentFault):
                 raise
             raise environment_fault(error, self._state.applied_index) from error
@@ -226,15 +257,22 @@ class Applier:
         try:
             yield from self._commit(group)
         except Exception as error:
-            if self._may_have_committed or not (
-                len(group.entries) > 1 or is_corrupt_full_text_index(error)
-            ):
+            is_mismatch = is_index_mismatch(error)
+            is_repairable = is_mismatch or is_corrupt_full_text_index(error)
+            if self._may_have_committed or not (len(group.entries) > 1 or is_repairable):
                 raise
         else:
             return
         if len(group.entries) > 1:
             for entry in group.entries:
                 yield from self._apply_group(group._replace(entries=[entry]))
+            return
+        if is_mismatch:
+            # If the index is not a computed one, the entry fails again, and the file is checked.
+            self._reindex(computed_indexes(self._connection))
+            self._lock.begin()
+            yield from self._commit(group)
+            self.on_stale_index()
             return
         # A verdict must not depend on a corrupt full-text index, so that is rebuilt from the rows.
         self._lock.begin()
@@ -325,6 +363,7 @@ class Applier:
         ):
             applier = Applier(new)
             applier.prepare()
+            applier._reindex(computed_indexes(new))  # Another machine has prepared the file.
             applied = list(applier._apply_group(group))
             self.on_restore(entry.index, path)
             self.gate.before_commit(entry.index)
@@ -335,6 +374,7 @@ class Applier:
                     self.gate.rolled_back(self._state.applied_index)
                 raise
         self.current = None
+        self.unbuilt_indexes = applier.unbuilt_indexes
         machine.forget_uncommitted()
         machine.schema.clear()
         self._state = machine.load_state()

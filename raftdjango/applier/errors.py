@@ -119,7 +119,9 @@ def is_of_the_entry(fault: BaseException) -> bool:
     if cause is None or isinstance(cause, OSError | MalformedCommand):
         return False
     code = getattr(cause, "sqlite_errorcode", 0)
-    return code == sqlite3.SQLITE_CORRUPT_VTAB or code & 0xFF not in _STORAGE_CODES
+    # A corrupt file is healed before this is asked, so the index is one that cannot be rebuilt.
+    is_of_an_index = code in {sqlite3.SQLITE_CORRUPT_VTAB, sqlite3.SQLITE_CORRUPT_INDEX}
+    return is_of_an_index or code & 0xFF not in _STORAGE_CODES
 
 
 def is_io_error(error: BaseException) -> bool:

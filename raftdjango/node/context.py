@@ -95,6 +95,8 @@ class Context:
         self.problems.watch(Kind.STOPPING, lambda: "stopping" if self.stopping else "")
         self.damage = ""
         """What is wrong with the database's file, once that is certain. A copy gets a new file."""
+        self.stale_indexes: set[str] = set()
+        """The indexes that a check has found not to match their tables, until they are rebuilt."""
         self.waits_for = ""
         """Why this node has no copy or no place yet, as the end of a line."""
         self.copied_bytes: tuple[int, int] | None = None

@@ -78,6 +78,7 @@ class Kind(Enum):
         "raftnode, and run on another machine: manage.py raftctl replace {node}.",
     )
     SQLITE_LOCKED = _WAITS, _READ_THE_LOG
+    REBUILDING_INDEXES = _WAITS, "Wait until it has finished."
     LEFT_OUT = _OUTSIDE, _READ_THE_LOG
     BEING_ADDED = _OUTSIDE, _READ_THE_LOG
     NO_LEADER = _WAITS, ""
@@ -92,6 +93,14 @@ class Kind(Enum):
     STUCK_ENTRY = (
         Blocks.NOTHING,
         "If it is a large migration, wait. If none ever will: {reject}.",
+    )
+    SHARED_DAMAGE = (
+        Blocks.NOTHING,
+        "Restore a backup that predates the corruption, and then run: {verify}.",
+    )
+    STALE_INDEX = (
+        Blocks.NOTHING,
+        "Drop the index or constraint with a migration, correct the rows, and add it again.",
     )
     DISK_LOW = Blocks.NOTHING, "Free some space there."
     OTHER_CLUSTER = Blocks.NOTHING, ""

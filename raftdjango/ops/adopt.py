@@ -31,7 +31,7 @@ from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.file_kinds import check_kind, unpack
 from raftdjango.ops.plain_sqlite import DamagedCopy, check_and_make_ordinary, rewrite_triggers
 from raftdjango.ops.which_database import check_is_of, unmark
-from raftdjango.sql.integrity import describe, may_be_damage
+from raftdjango.sql.integrity import describe, index_named_in, may_be_damage
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import objects
 from raftdjango.sql.virtual_tables import MODULES, shadow_tables, virtual_tables
@@ -132,7 +132,7 @@ def _refusing(source: Path) -> Iterator[None]:
 
 def _how_to_rebuild(finding: str) -> str:
     """Return how to save a file whose index differs from its table, or "" for other damage."""
-    index = finding.partition(" index ")[2]
+    index = index_named_in(finding)
     if not index or finding.startswith("non-unique"):
         return ""
     program = "import sqlite3, sys; sqlite3.connect(sys.argv[1]).execute(sys.argv[2])"

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from raftdjango.applier import editing_copy
 from raftdjango.backends.sqlite3.capture.project_triggers import as_declared
 from raftdjango.ops.which_database import mark
+from raftdjango.sql.computed_indexes import reindex
 from raftdjango.sql.estimates import Estimate
 from raftdjango.sql.integrity import find_damage
 from raftdjango.sql.quoting import quote
@@ -31,11 +32,14 @@ class DamagedCopy(Exception):
 
 
 def check_and_make_ordinary(path: Path, progress: Progress) -> None:
-    """Make a copy ordinary, or raise `DamagedCopy`."""
+    """Make a copy ordinary and rebuild its stale indexes, or raise `DamagedCopy`."""
+    stale: set[str] = set()
     with editing_copy(path) as copy:
         with Estimate(copy, progress).counting():
-            if damage := find_damage(copy):
+            if damage := find_damage(copy, on_stale=stale.add):
                 raise DamagedCopy(damage)
+        # An index that cannot be rebuilt must not prevent a backup. Nodes warn about it.
+        reindex(copy, stale)
         make_ordinary(copy)
 
 

@@ -273,6 +273,7 @@ def apply_whole_log(group_dir: Path, database: Path, uploads_in: Path | None = N
     with closing(_open_log(group_dir / "log")) as log, closing(open_database(database)) as live:
         applier = Applier(live)
         applier.prepare()
+        applier.rebuild_indexes()
         applier.find_file = UploadedFiles(uploads_in or group_dir, database).find
         applier.gate = Gate(
             rejections_in(log, max(applier.state.applied_index, log.first_index - 1))

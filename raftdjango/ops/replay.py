@@ -44,6 +44,7 @@ class Replay:
             self.connection.execute("PRAGMA synchronous = OFF")
             self._applier = Applier(self.connection)
             self._applier.prepare()
+            self._applier.rebuild_indexes()
         except EnvironmentFault as fault:
             self.connection.close()
             raise ReplayFailed(

@@ -1,21 +1,23 @@
 """Asks SQLite whether a database file is damaged.
 
-Only what the disk can have caused counts. A finding that equal databases have alike, such as a row
-that violates a constraint, would take all nodes out of service at once. Backups and the files that
-are restored or adopted get the same check, so a backup that has passed can be restored.
+Only what the disk can have caused counts. A finding that equal databases share would take all nodes
+out of service at once. So a row that violates a constraint does not count, and neither does a stale
+index: see `computed_indexes.py`. Backups and the files that are restored or adopted get the same
+check, so a backup that has passed can be restored.
 """
 
 from __future__ import annotations
 
-import re
 import sqlite3
 from contextlib import closing
 from typing import TYPE_CHECKING
 
+from raftdjango.sql.computed_indexes import computed_indexes
 from raftdjango.sql.quoting import quote
+from raftdjango.sql.schema import names
 
 if TYPE_CHECKING:
-    from collections.abc import Generator, Iterator
+    from collections.abc import Callable, Generator, Iterator
 
 _DAMAGE_CODES = frozenset({sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB})
 _UNREADABLE_CODES = frozenset(
@@ -24,8 +26,6 @@ _UNREADABLE_CODES = frozenset(
 _OF_PAGES = "*** in database main ***"
 _OF_KEYS = "row not in PRIMARY KEY order"
 _ALL = 2**31 - 1
-_CHANGING_FUNCTION = re.compile(r"\bdjango_(date|time)\w*\s*\(|\bregexp\b", re.IGNORECASE)
-"""The functions whose results an upgrade of time zones or of Python may change."""
 
 
 def may_be_damage(error: BaseException | None) -> bool:
@@ -45,26 +45,38 @@ def may_be_damage(error: BaseException | None) -> bool:
     return False
 
 
-def find_damage(connection: sqlite3.Connection) -> str:
+def find_damage(
+    connection: sqlite3.Connection, *, on_stale: Callable[[str], object] = lambda index: None
+) -> str:
     """Read every page, compare each index with its table, and return the first damage or "".
 
+    `on_stale` is called with the name of a computed index for each mismatch in that index.
     Afterwards the connection ignores CHECK constraints.
     """
     try:
         connection.execute("PRAGMA ignore_check_constraints = ON")
         # Each row is looked up in each index. With SQLite's 2 MB of cache that takes twice as long.
         connection.execute("PRAGMA cache_size = -65536")
+        computed = set(computed_indexes(connection))
+        plain = set(names(connection, "index")) - computed
         for finding in _findings(connection):
             if finding.startswith(_OF_PAGES):
                 return finding.splitlines()[1]
-            index = finding.partition(" index ")[2]
-            if finding.startswith(_OF_KEYS) or (index and _is_stable(connection, index)):
+            index = index_named_in(finding)
+            if index in computed:
+                on_stale(index)
+            elif index in plain or finding.startswith(_OF_KEYS):
                 return finding
     except (sqlite3.Error, UnicodeDecodeError) as error:
         if not may_be_damage(error):
             raise
         return describe(error)
     return ""
+
+
+def index_named_in(finding: str) -> str:
+    """Return the name in a finding such as "row 7 missing from index by_name", or ""."""
+    return finding.partition(" index ")[2]
 
 
 def _findings(connection: sqlite3.Connection) -> Iterator[str]:
@@ -95,13 +107,3 @@ def describe(error: BaseException) -> str:
     while error.__cause__ is not None:
         error = error.__cause__
     return "malformed database schema" if isinstance(error, UnicodeDecodeError) else str(error)
-
-
-def _is_stable(connection: sqlite3.Connection, index: str) -> bool:
-    """Return whether this index exists, and nothing but damage can make it differ from its rows."""
-    definitions = connection.execute(
-        "SELECT ifnull(i.sql, '') || t.sql FROM main.sqlite_master i JOIN main.sqlite_master t"
-        " ON t.name = i.tbl_name AND t.type = 'table' WHERE i.type = 'index' AND i.name = ?",
-        (index,),
-    ).fetchall()
-    return any(not _CHANGING_FUNCTION.search(sql) for (sql,) in definitions)

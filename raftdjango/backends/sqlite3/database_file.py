@@ -22,6 +22,7 @@ from raftdjango.client.replica_marker import is_replica
 from raftdjango.conf import get_settings, group_of
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.files.modes import create_private
+from raftdjango.sql.computed_indexes import is_index_mismatch
 from raftdjango.sql.integrity import may_be_damage
 
 if TYPE_CHECKING:
@@ -29,6 +30,11 @@ if TYPE_CHECKING:
 
 TRUSTED_S = 0.001
 """How long one look at the file holds. No raftnode makes a new file and serves it in that time."""
+INDEX_MISMATCH = (
+    "An index does not match its table, and the raftnode has been asked to repair it. If SQLite, "
+    "Python or the time zone data was upgraded, restart this machine's raftnode and then its "
+    "application processes, so that they use the same versions."
+)
 
 
 class DatabaseFile:
@@ -111,6 +117,8 @@ class DamageReporter(DatabaseErrorWrapper):
         if error is not None:
             if may_be_damage(error):
                 report_damage(get_settings().group_dir(group_of(self.wrapper.alias)))
+            if is_index_mismatch(error):
+                error.args = (f"{error}. {INDEX_MISMATCH}",)
             if isinstance(error, sqlite3.OperationalError) and (
                 why := explain_missing_table(str(error), self.wrapper.alias)
             ):

@@ -92,8 +92,14 @@ class ApplierRunner:
         *,
         members: Callable[[], tuple[MemberRow, ...]],
         name: str,
+        find_lock_holder: Callable[[], str] = lambda: "another process",
     ) -> None:
-        """`members` is called in the thread that applies."""
+        """`members` is called in the thread that applies.
+
+        `find_lock_holder` names the process that has SQLite's write lock. It may be slow, so only
+        the applier's thread calls it, which has to wait for that process anyway.
+        """
+        self._find_lock_holder = find_lock_holder
         self._applier = applier
         self._loop = loop
         self._members = members
@@ -113,13 +119,15 @@ class ApplierRunner:
         self.has_ended = False
         """Whether the runner has stopped or failed. It then begins no further batch."""
         self.winners = ConflictWinners()
-        self._chore: Callable[[], None] | None = None
+        self._chore: Callable[[], object] | None = None
         """What the thread has to do before its next batch. Only the thread resets it."""
         self._put_bytes = 0
         self._done_bytes = 0
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self.locked_since = 0.0
         """The monotonic time since which another process has held SQLite's write lock, or 0."""
+        self.lock_holder = ""
+        """The process that held the lock when the thread last failed to get it."""
 
     def start(self) -> None:
         """Start the thread."""
@@ -146,9 +154,20 @@ class ApplierRunner:
 
     def do_if_idle(self, chore: Callable[[], None]) -> None:
         """Have the thread use the connection, unless it has work. Call this on the loop."""
-        if self._is_idle and not self.has_ended:
-            self._chore = chore
-            self._queue.put(())
+        if self._is_idle:
+            self.do_soon(chore)
+
+    def do_soon(self, chore: Callable[[], object]) -> bool:
+        """Have the thread use the connection before its next batch. Call this on the loop.
+
+        Return False if another chore is pending or the runner has ended. A chore that raises
+        `Locked` is repeated.
+        """
+        if self._chore is not None or self.has_ended:
+            return False
+        self._chore = chore
+        self._queue.put(())
+        return True
 
     @property
     def _is_idle(self) -> bool:
@@ -219,12 +238,30 @@ class ApplierRunner:
         try:
             while not self.has_ended:
                 batch = self._next_batch()
-                if self._chore is not None:
-                    self._chore()
-                    self._chore = None
+                if self._chore is not None and not self._do_chore(self._chore):
+                    return
                 self._apply(batch)
         except BaseException as error:
             post(self._loop, self._fail, error)
+
+    def _do_chore(self, chore: Callable[[], object]) -> bool:
+        """Repeat a chore until it gets SQLite's write lock. Return False if the runner ends first."""
+        while True:
+            try:
+                chore()
+            except Locked:
+                if self.has_ended:
+                    return False
+                self._note_locked()
+            else:
+                self.locked_since = 0.0
+                self._chore = None
+                return True
+
+    def _note_locked(self) -> None:
+        since = self.locked_since or time.monotonic()
+        self.lock_holder = self._find_lock_holder()
+        self.locked_since = since
 
     def _next_batch(self) -> list[Entry]:
         """Return as many pending entries as fit into a batch. Wait if there are none."""
@@ -259,7 +296,7 @@ class ApplierRunner:
                     raise
                 if self.has_ended:
                     return
-                self.locked_since = self.locked_since or time.monotonic()
+                self._note_locked()
                 batch = batch[count:]
                 continue
             # Time spent waiting for SQLite's lock counts, because the next batch may wait as long.

@@ -69,8 +69,9 @@ class Comparer(Part, ABC):
         """This node's digests by the index of the `Compare` entry."""
         self._examinations: dict[int, Examination] = {}
         """The work on those that are yet to come."""
-        self._failed = 0, ""
-        """The index of the last comparison that failed, and why."""
+        self._failures: dict[int, str] = {}
+        """The errors of the latest comparisons that failed, by index."""
+        self._judging_damage = asyncio.Lock()
         self._running = 0
         self._propose_at, self._pauses = 0.0, back_off(*RETRY_S)
         self._take_marker(read_marker(context.folder))
@@ -82,6 +83,7 @@ class Comparer(Part, ABC):
         """The index of the last comparison that found this database equal to the others."""
         self.on_comparison: Callable[[int, Future[bool]], None] = lambda index, is_equal: None
         """Called as a comparison begins, while the database is as of its entry."""
+        watch.compare = database.stale_indexes.compare = self.propose
         applier = database.applier
         applier.on_compare = self._begin
         applier.on_foreign_write = lambda: post(loop, self._suspect, applier.state.applied_index)
@@ -98,6 +100,10 @@ class Comparer(Part, ABC):
     def _on_different(self, tables: str) -> None:
         """Take the database out of service."""
 
+    async def _is_shared(self, index: int, damage: Damaged) -> bool:
+        """Return whether so many nodes have the same damage that this one must stay in service."""
+        return False
+
     def handlers(self) -> Handlers:
         return {GetDigests: self.give_digests}
 
@@ -110,8 +116,8 @@ class Comparer(Part, ABC):
     async def give_digests(self, call: GetDigests, caller: object) -> CopyPart:
         """Answer with the digests as of an entry. While they are yet to come, tell the progress."""
         index, context = call.compared, self._context
-        if index == self._failed[0]:
-            raise Declined(f"its comparison failed: {self._failed[1]}")
+        if index in self._failures:
+            raise Declined(f"its comparison failed: {self._failures[index]}")
         if index in self._digests:
             return encode_digests(self._digests[index])
         if examination := self._examinations.get(index):
@@ -154,8 +160,12 @@ class Comparer(Part, ABC):
             different = await self._judge(index, mine)
         except Exception as error:
             self._digests.pop(index, None)
-            self._failed = index, str(error)
+            for old in sorted(self._failures)[: 1 - KEPT_MAX]:
+                del self._failures[old]
+            self._failures[index] = str(error)
             logger.warning("A comparison of %s failed: %s", self._context.database, error)
+            if isinstance(error, Damaged):
+                await self._on_damaged(index, error)
         else:
             if different is not None and not self._context.must_reopen.is_set():
                 self._on_compared(index, different)
@@ -164,13 +174,25 @@ class Comparer(Part, ABC):
             is_equal.set_result(self.equal_at == index)
 
     async def _examine(self, index: int) -> Digests:
+        examination = self._examinations[index]
         try:
-            return await offload(self._examinations[index].run)
-        except Damaged as damage:
-            self._loop.call_soon(self._watch.on_damage, damage.finding)
-            raise
+            digests = await offload(examination.run)
         finally:
             del self._examinations[index]
+        self._context.stale_indexes |= examination.stale_indexes
+        self._watch.on_check_passed()
+        return digests
+
+    async def _on_damaged(self, index: int, damage: Damaged) -> None:
+        """Have the database replaced, unless the other nodes have found the same damage."""
+        # The first comparison that finds it decides. The others may skip the next one, or may have
+        # repaired their databases by then.
+        async with self._judging_damage:
+            watch = self._watch
+            if damage.finding == watch.shared_finding or await self._is_shared(index, damage):
+                watch.on_shared_damage(damage.finding)
+            else:
+                watch.on_damage(damage.finding)
 
     def _patience(self) -> Patience:
         return Patience(self._context.database.stat().st_size)

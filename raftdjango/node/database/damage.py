@@ -2,6 +2,9 @@
 
 An error that looks like damage, be it the applier's or a worker's, is only a suspicion: equal nodes
 may all have it, and none could give the others a copy. So SQLite first checks the whole file.
+
+Even a finding of that check may be shared, for example if a new version of SQLite is stricter. A
+comparison shows whether it is: see `Comparer._on_damaged`. The node then stays in service.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ import logging
 import math
 import sqlite3
 from contextlib import closing, nullcontext
+from functools import partial
 from typing import TYPE_CHECKING
 
 from raftdjango.applier import open_database
@@ -20,9 +24,10 @@ from raftdjango.node.errors import NeedsCopy
 from raftdjango.node.problems import Kind
 from raftdjango.node.tasks import every, offload
 from raftdjango.sql.estimates import Estimate
-from raftdjango.sql.integrity import describe, find_damage, may_be_damage
+from raftdjango.sql.integrity import describe, find_damage, index_named_in, may_be_damage
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from pathlib import Path
 
     from raftdjango.files.progress import Progress
@@ -43,6 +48,10 @@ class DamageWatch(Part):
         self._path = context.database.resolve()
         self._files = file_identities(self._path)
         self._check_at = 0.0
+        self.compare: Callable[[], bool] = lambda: False
+        """Proposes a comparison of the nodes' databases, and returns whether that was possible."""
+        self.shared_finding = ""
+        """What the last comparison has found in the databases of a majority, including this one."""
         is_reported = is_damage_reported(context.folder)
         context.problems[Kind.MAY_BE_DAMAGED] = BEING_CHECKED if is_reported else ""
         if is_reported:
@@ -54,6 +63,23 @@ class DamageWatch(Part):
     def on_damage(self, finding: str) -> None:
         """Have the database replaced, because a check has found this damage in it."""
         self._on_found(f"its database is damaged ({finding})")
+
+    def on_shared_damage(self, finding: str) -> None:
+        """Keep the database in service, because a majority of the members has this finding too."""
+        context = self._context
+        self.shared_finding = finding
+        if index := index_named_in(finding):
+            # Several disks do not fail alike, so the rows are sound and the index is wrong.
+            context.stale_indexes.add(index)
+            return
+        warning = f"SQLite finds the same corruption on most members ({finding})"
+        context.problems[Kind.SHARED_DAMAGE] = warning
+        logger.error("Group %s: %s. The node stays in service.", context.name, warning)
+
+    def on_check_passed(self) -> None:
+        """End the warning about shared corruption, because a comparison has found none."""
+        self.shared_finding = ""
+        self._context.problems[Kind.SHARED_DAMAGE] = ""
 
     def notice_loss(self) -> bool:
         """Have the database replaced if one of SQLite's files is gone, and return whether it is."""
@@ -70,6 +96,9 @@ class DamageWatch(Part):
 
     def _heal(self, why: str) -> None:
         self._context.reopen(NeedsCopy(why))
+
+    def _on_finding(self, finding: str) -> None:
+        self.on_damage(finding)
 
     def _on_sound(self) -> None:
         self._context.problems[Kind.MAY_BE_DAMAGED] = ""
@@ -88,23 +117,33 @@ class DamageWatch(Part):
 
     async def _check(self) -> None:
         context, began = self._context, self._context.now()
+        stale: set[str] = set()
         try:
-            finding = await offload(check_file, self._path)
+            finding = await offload(partial(check_file, self._path, on_stale=stale.add))
         except (sqlite3.Error, ValueError, MemoryError) as error:
             logger.warning("%s could not be checked for damage: %s", self._path, error)
             finding = ""
         self._check_at = context.now() + max(CHECK_AGAIN_S, 10 * (context.now() - began))
         if context.damage or self.notice_loss():
             return
-        if finding:
-            self.on_damage(finding)
-        else:
+        if finding and finding != self.shared_finding:
+            self._on_finding(finding)
+            return
+        if stale:
+            context.stale_indexes |= stale
+            self.compare()  # The disk may have changed a row: see `stale_indexes.py`.
+        elif not finding:
             logger.info("Damage to %s was reported, but SQLite finds none.", self._path)
-            drop_damage_report(context.folder)
-            self._on_sound()
+        drop_damage_report(context.folder)
+        self._on_sound()
 
 
-def check_file(database: Path, progress: Progress | None = None) -> str:
+def check_file(
+    database: Path,
+    progress: Progress | None = None,
+    *,
+    on_stale: Callable[[str], object] = lambda index: None,
+) -> str:
     """Return the first damage in a database file, or "" if it is sound.
 
     Without `progress` the check leaves the GIL to other threads, and no signal ends it.
@@ -114,7 +153,7 @@ def check_file(database: Path, progress: Progress | None = None) -> str:
             closing(open_database(database, for_applier=False)) as connection,
             Estimate(connection, progress).counting() if progress else nullcontext(),
         ):
-            return find_damage(connection)
+            return find_damage(connection, on_stale=on_stale)
     except (sqlite3.Error, UnicodeDecodeError) as error:
         if not may_be_damage(error):
             raise

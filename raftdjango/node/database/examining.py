@@ -73,6 +73,8 @@ class Examination:
         self._is_stopped = False
         self.progress = 0, 0
         """How much is done, and how much there is in all."""
+        self.stale_indexes: set[str] = set()
+        """The computed indexes that do not match their tables. Read this after `run`."""
         self._child: subprocess.Popen[bytes] | None = None
         with suppress(OSError):
             if path.stat().st_size >= CHILD_FROM_BYTES:
@@ -84,7 +86,7 @@ class Examination:
             if self._child is not None and (digests := self._hear(self._child)):
                 return digests
             self._on_progress(0, 0)
-            return examine(connection, self._on_progress)
+            return examine(connection, self._on_progress, self.stale_indexes)
 
     def stop(self) -> None:
         """Have `run` fail soon, unless it has ended. Any thread may call this."""
@@ -104,6 +106,8 @@ class Examination:
                 match json.loads(line):
                     case {"done": done, "total": total}:
                         self._on_progress(done, total)
+                    case {"stale_indexes": list(names)}:
+                        self.stale_indexes.update(names)
                     case {"digests": dict(digests)}:
                         return digests
         if not self._is_stopped:
@@ -111,12 +115,15 @@ class Examination:
         return None
 
 
-def examine(connection: sqlite3.Connection, progress: Progress) -> Digests:
-    """Return the digests of a snapshot, or raise `Damaged`. The progress is an estimate."""
+def examine(connection: sqlite3.Connection, progress: Progress, stale: set[str]) -> Digests:
+    """Return the digests of a snapshot, or raise `Damaged`. The progress is an estimate.
+
+    The names of stale indexes are added to `stale`.
+    """
     estimate = Estimate(connection, progress, 2 * CHECK_STEPS)
     with estimate.counting():
         # The digests do not read indexes and free pages.
-        if finding := find_damage(connection):
+        if finding := find_damage(connection, on_stale=stale.add):
             raise Damaged(finding)
     with estimate.counting(weight=2):  # These steps take twice as long.
         digests = digests_of(connection)
@@ -175,8 +182,10 @@ def examine_for_parent(connection: sqlite3.Connection) -> None:
 
     lower_priority()
     register_functions(connection)
+    stale: set[str] = set()
     try:
-        digests = examine(connection, lambda done, total: tell(done=done, total=total))
+        digests = examine(connection, lambda done, total: tell(done=done, total=total), stale)
     except (OSError, sqlite3.Error) as error:
         sys.exit(f"A comparison's process gives up: {error}")
+    tell(stale_indexes=sorted(stale))
     tell(digests=digests)

@@ -28,6 +28,7 @@ from raftdjango.files.space import shortage, to_replace
 from raftdjango.files.transfer import WINDOW, IncomingFile
 from raftdjango.node.database.aside import is_lost, set_database_aside
 from raftdjango.node.database.damage import file_identities
+from raftdjango.node.database.stale_indexes import forget_software
 from raftdjango.node.link.calls import GetChunk, GetCopy
 from raftdjango.node.link.client import CallFailed
 from raftdjango.node.tasks import back_off, offload
@@ -176,6 +177,7 @@ def install(context: Context) -> Path | None:
     database, kept = context.database.resolve(), None
     if is_lost(copy_path(context)):  # SQLite would take it for an empty database.
         raise FileNotFoundError(f"the copy {copy_path(context)} was deleted")
+    forget_software(context.folder)
     # A file that is only empty stays too: nothing shows whether workers have it open.
     stays = context.applied_index or (database.exists() and is_lost(database))
     has_leftovers = is_lost(database) and any([*file_identities(database).values()][1:])

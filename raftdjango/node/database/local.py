@@ -13,6 +13,7 @@ from raftdjango.node.context import Part
 from raftdjango.node.database.applier_runner import ApplierRunner
 from raftdjango.node.database.long_entry import LongEntry
 from raftdjango.node.database.sqlite_lock_holder import process_with_lock
+from raftdjango.node.database.stale_indexes import StaleIndexes
 from raftdjango.node.problems import Kind
 from raftdjango.node.tasks import every, next_tick, offload
 from raftdjango.system_tables.members import read_members
@@ -54,13 +55,16 @@ class LocalDatabase(Part):
     ) -> None:
         self._context = context
         self.connection, self.applier = connection, applier
+        loop = asyncio.get_running_loop()
         self.runner = ApplierRunner(
             applier,
-            asyncio.get_running_loop(),
+            loop,
             owner,
             members=lambda: read_members(connection),
             name=f"raft-apply-{context.name}",
+            find_lock_holder=lambda: process_with_lock(context.database),
         )
+        self.stale_indexes = StaleIndexes(context, connection, applier, self.runner, loop)
         self.long_entry = LongEntry(context.name)
         self.write_lock: WriteLock | None = None
         self.is_in_use = True
@@ -100,7 +104,7 @@ class LocalDatabase(Part):
         # rows wait for it.
         if not self.is_locked or (self.write_lock is not None and self.write_lock.is_held_here):
             return ""
-        return process_with_lock(self._context.database)
+        return self.runner.lock_holder
 
     def _describe_lock(self) -> str:
         holder = self.held_up()
@@ -118,3 +122,4 @@ class LocalDatabase(Part):
     def _look_at_applier(self) -> None:
         current = None if self.runner.has_ended else self.applier.current
         self.long_entry.check(*current or (0, None))
+        self.stale_indexes.tick()

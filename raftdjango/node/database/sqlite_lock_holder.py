@@ -9,7 +9,10 @@ WAL_WRITE_LOCK = 120
 
 
 def process_with_lock(database: Path) -> str:
-    """Ask the kernel which process holds the lock. This works on Linux, for visible processes."""
+    """Ask the kernel which process holds the lock. This works on Linux, for visible processes.
+
+    Reading /proc/locks can take hundreds of milliseconds, so never call this on the event loop.
+    """
     try:
         inode = str(Path(f"{database}-shm").stat().st_ino)
         for line in Path("/proc/locks").read_text().splitlines():

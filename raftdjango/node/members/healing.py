@@ -21,7 +21,7 @@ from raftdjango.node.database.damage import BEING_CHECKED, DamageWatch, inode
 from raftdjango.node.errors import DatabaseDamaged
 from raftdjango.node.problems import Kind
 from raftdjango.node.tasks import offload
-from raftdjango.sql.integrity import describe, may_be_damage
+from raftdjango.sql.integrity import describe, index_named_in, may_be_damage
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -41,6 +41,8 @@ class Healer(DamageWatch):
         self._state, self._database, self._rejection = state, database, rejection
         self._applier_error: BaseException | None = None
         self._rescue: asyncio.Task[None] | None = None
+        self._compared_finding = ""
+        """The finding for which this node has proposed a comparison."""
 
     async def close(self) -> None:
         """Wait until a deleted database has been written anew."""
@@ -87,8 +89,22 @@ class Healer(DamageWatch):
             self._heal(self._state.damage)
         super()._look()
 
+    def _on_finding(self, finding: str) -> None:
+        """Let a comparison judge a mismatch in an index, which the other members may have too.
+
+        The report of damage stays, so the file is checked again. If the comparison has not
+        settled the matter by then, the node leaves service.
+        """
+        is_new_mismatch = index_named_in(finding) and finding != self._compared_finding
+        can_compare = self._applier_error is None and not self._state.is_alone
+        if is_new_mismatch and can_compare and self.compare():
+            self._compared_finding = finding
+        else:
+            self.on_damage(finding)
+
     def _on_sound(self) -> None:
         super()._on_sound()
+        self._compared_finding = ""
         error, self._applier_error = self._applier_error, None
         if error is not None:
             self._state.problems[Kind.DAMAGED] = ""

@@ -11,6 +11,7 @@ import logging
 import zlib
 from typing import TYPE_CHECKING
 
+from raftcore.quorum import majority
 from raftcore.types import Role
 from raftdjango.conf import raftctl
 from raftdjango.entries import RESTORE_LEVEL, Compare
@@ -20,10 +21,12 @@ from raftdjango.node.link.calls import Declined
 from raftdjango.node.link.remote import TIMEOUT_S
 from raftdjango.node.problems import Kind
 from raftdjango.node.tasks import every
+from raftdjango.sql.integrity import index_named_in
 
 if TYPE_CHECKING:
     from raftdjango.applier.digests import Digests
     from raftdjango.node.database.damage import DamageWatch
+    from raftdjango.node.database.examining import Damaged
     from raftdjango.node.database.local import LocalDatabase
     from raftdjango.node.link.calls import GetDigests
     from raftdjango.node.raft.proposals.pending import Proposals
@@ -66,19 +69,12 @@ class MemberComparer(Comparer):
         self._state.take_copy(why)
 
     async def _judge(self, index: int, mine: Digests) -> list[str] | None:
-        state, answers = self._state, [mine]
+        state = self._state
         if state.is_alone:
             return []  # The only node of a cluster is right by definition.
-        others = sorted(state.roster.members.keys() - {state.machine})
-        for name, urls in [(name, state.roster.addresses(name)) for name in others]:
-            try:
-                with state.transport.caller().at(name, urls, TIMEOUT_S) as member:
-                    answers.append(await digests_at(member, index, self._patience()))
-            except OSError as error:
-                logger.info("%s does not take part in a comparison: %s", name, error)
-        own, *theirs = answers
-        odd = diverging_tables(own, theirs, suspect=self._marker.is_suspect)
-        if not odd and (unsure := diverging_tables(own, theirs, suspect=True)):
+        theirs, _ = await self._ask_others(index)
+        odd = diverging_tables(mine, theirs, suspect=self._marker.is_suspect)
+        if not odd and (unsure := diverging_tables(mine, theirs, suspect=True)):
             logger.critical(
                 "Group %s: at entry %d the nodes' databases differ in %s, and no majority tells "
                 "which is right. On a machine whose database is wrong: %s.",
@@ -89,6 +85,31 @@ class MemberComparer(Comparer):
             )
             return None
         return odd if theirs else None
+
+    async def _is_shared(self, index: int, damage: Damaged) -> bool:
+        if self._state.is_alone:
+            return False
+        sound, errors = await self._ask_others(index)
+        # Members of all supported releases quote `Damaged` when they decline to give digests.
+        sharing = 1 + sum(str(damage) in error for error in errors)
+        if sharing < majority(1 + len(sound) + len(errors)):
+            return False
+        # An index can be rebuilt in place. For other damage, a sound member's snapshot is the cure.
+        return bool(index_named_in(damage.finding)) or not sound
+
+    async def _ask_others(self, index: int) -> tuple[list[Digests], list[str]]:
+        """Return the digests of the other members, and the errors of those that give none."""
+        state = self._state
+        digests, errors = [], []
+        others = sorted(state.roster.members.keys() - {state.machine})
+        for name, urls in [(name, state.roster.addresses(name)) for name in others]:
+            try:
+                with state.transport.caller().at(name, urls, TIMEOUT_S) as member:
+                    digests.append(await digests_at(member, index, self._patience()))
+            except OSError as error:
+                logger.info("%s does not take part in a comparison: %s", name, error)
+                errors.append(str(error))
+        return digests, errors
 
     def _on_different(self, tables: str) -> None:
         marker, copied_at = self._marker, self._marker.copied_at

@@ -22,6 +22,7 @@ def catch_up(copy: Path, log: LogStore, last: int) -> None:
         applier.prepare()
         applier.gate = Gate(rejections_in(log, applier.state.applied_index))
         try:
+            applier.rebuild_indexes()
             apply_log(applier, log, last)
         finally:
             # Unlike closing, this raises if SQLite cannot move its whole `-wal` into the file.

@@ -70,7 +70,7 @@ def condition_of(
         state = MemberState.DIFFERS if reason.kind in DIFFERING else MemberState.NOT_READY
         if reason.kind is not Kind.NO_LEADER:
             told.insert(0, (reason.kind, f"{node} is not ready: {reason.text}"))
-    commands = {verb: raftctl(verb, group) for verb in ("reject", "resync") if told}
+    commands = {verb: raftctl(verb, group) for verb in ("reject", "resync", "verify") if told}
     return Condition(
         state,
         [

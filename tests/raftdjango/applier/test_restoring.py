@@ -183,3 +183,14 @@ def test_a_file_that_is_too_large_for_the_disk_can_still_be_rejected(
         replica.do(ENTRY)
     assert replica.select("SELECT name FROM shop_item") == [("old",)]
     assert replica.applier.gate.close(replica.applier.state.applied_index + 1)
+
+
+def test_indexes_that_other_software_has_computed_are_rebuilt(
+    replica: Replica, tmp_path: Path
+) -> None:
+    with closing(sqlite3.connect(tmp_path / "file")) as file:
+        file.create_function("upper", 1, lambda text: "other", deterministic=True)
+        file.execute("CREATE INDEX by_name ON shop_item (upper(name))")
+    assert replica.do(ENTRY).kind is VerdictKind.APPLIED
+    assert replica.select("SELECT name FROM shop_item WHERE upper(name) = 'PEN'") == [("pen",)]
+    assert replica.select("PRAGMA integrity_check") == [("ok",)]

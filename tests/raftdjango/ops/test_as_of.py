@@ -369,9 +369,9 @@ def test_no_backup_takes_the_space_that_the_restore_needs(tmp_path: Path, monkey
 def test_the_backup_that_undoes_a_restore_has_the_writes_that_came_during_the_check(
     shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def write_meanwhile(connection: sqlite3.Connection) -> str:
+    def write_meanwhile(connection: sqlite3.Connection, **options) -> str:
         checks.append(shop.order())
-        return find_damage(connection)
+        return find_damage(connection, **options)
 
     (tmp_path / "raft" / "default").mkdir(parents=True)
     checks: list[int] = []

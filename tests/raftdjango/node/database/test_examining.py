@@ -86,7 +86,18 @@ def test_the_node_does_the_work_of_a_child_that(
 def test_the_child_checks_an_index_that_needs_djangos_functions(path: Path, writer: Any) -> None:
     writer.create_function("REVERSE", 1, str, deterministic=True)
     writer.execute("INSERT INTO t (name) VALUES ('ab')")
-    with pytest.raises(Damaged, match="missing from index reversed"):
+    examination = Examination(path)
+    assert examination.run() == digests_now(path)
+    assert examination.stale_indexes == {"reversed"}
+
+
+def test_a_mismatch_in_a_plain_index_is_damage(path: Path, writer: Any) -> None:
+    writer.executescript("""
+        CREATE INDEX plain ON t (name);
+        PRAGMA writable_schema = ON;
+        UPDATE sqlite_master SET sql = replace(sql, '(name)', '(price)') WHERE name = 'plain';
+    """)
+    with pytest.raises(Damaged, match="missing from index plain"):
         Examination(path).run()
 
 
@@ -96,7 +107,7 @@ def test_work_that_is_stopped_ends(path: Path, monkeypatch: Any, has_child: bool
     monkeypatch.setattr(examining, "_CHILD", child_that(NEVER_ENDS))
     examination = Examination(path)
 
-    def find_damage(connection: sqlite3.Connection) -> None:
+    def find_damage(connection: sqlite3.Connection, **options: Any) -> None:
         examination.stop()
         exec(NEVER_ENDS)
 
@@ -111,7 +122,7 @@ def test_the_child_has_a_low_priority_and_ends_with_its_node(path: Path) -> None
     tell = "print(os.getpid(), os.getsid(0), os.nice(0), file=sys.stderr)"
     program = child_that(
         "from raftdjango.node.database import examining as e;"
-        f"e.examine = lambda connection, progress: {tell} or {NEVER_ENDS};"
+        f"e.examine = lambda connection, progress, stale: {tell} or {NEVER_ENDS};"
         "examine_for_parent(connection)"
     )
     node = (
@@ -149,12 +160,12 @@ def test_no_digests_are_given_once_an_error_has_ended_the_snapshot(path: Path) -
         pytest.raises(OSError, match="transaction"),
         closing(open_snapshot(path)) as connection,
     ):
-        examine(connection, lambda done, total: None)
+        examine(connection, lambda done, total: None, set())
 
 
 def test_the_progress_is_near_the_truth(path: Path) -> None:
     told: list[tuple[int, int]] = []
     with closing(open_snapshot(path)) as connection:
-        examine(connection, lambda done, total: told.append((done, total)))
+        examine(connection, lambda done, total: told.append((done, total)), set())
     assert all(one[0] < next_one[0] < next_one[1] for one, next_one in pairwise(told))
     assert 0.5 < told[-1][0] / told[0][1] < 2

@@ -86,7 +86,7 @@ def database(tmp_path: Path) -> Path:
     with closing(open_database(path)) as connection:
         connection.executescript(
             "CREATE TABLE t (id INTEGER PRIMARY KEY, name TEXT CHECK (name != 'bad'));"
-            "CREATE INDEX by_name ON t (lower(name)); INSERT INTO t VALUES (1, 'abcdef')"
+            "CREATE INDEX by_name ON t (name); INSERT INTO t VALUES (1, 'abcdef')"
         )
     return path
 

@@ -1,0 +1,247 @@
+"""Indexes that other software has computed are rebuilt, and the nodes stay in service.
+
+An upgrade is imitated by an SQL function whose result changes.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing
+from dataclasses import dataclass
+from functools import partial
+
+import pytest
+from django.db import OperationalError
+
+from raftdjango.applier import database, open_database
+from raftdjango.client.damage_report import is_damage_reported, report_damage
+from raftdjango.entries import Compare
+from raftdjango.node.database import examining, stale_indexes
+from raftdjango.node.problems import Kind
+from raftdjango.ops.backup import back_up
+from tests.support.advice import await_health, await_problem, carries_out
+from tests.support.harness import damage
+from tests.support.node.members import change, join
+from tests.support.node.nodes import GROUP, run_sql
+from tests.support.node.notes import await_reason
+from tests.support.simulated_nodes.clockwork import PROCESS, Event
+from tests.support.simulated_nodes.cluster import running_on
+from tests.support.simulated_nodes.commands import run_command
+from tests.support.waiting import wait_until
+
+OLD, NEW = str.upper, str.lower
+NAMES = "SELECT name FROM place ORDER BY id"
+
+
+@dataclass
+class Software:
+    """The implementation of `hex()` on each machine."""
+
+    cluster: object
+    functions: dict
+
+    def upgrade(self, name, function=NEW):
+        self.cluster.stop(name)
+        self.functions[name] = function
+        self.cluster.start(name).await_ready(name)
+
+    def findings(self, name, path=None):
+        """Return what stock SQLite finds in a database, given the software of a machine."""
+        with closing(sqlite3.connect(path or self.cluster.database(name))) as connection:
+            connection.create_function("hex", 1, self.functions[name], deterministic=True)
+            return [row for (row,) in connection.execute("PRAGMA integrity_check") if row != "ok"]
+
+
+@pytest.fixture
+def software(cluster, monkeypatch):
+    functions = dict.fromkeys(["n1", "n2", "n3", "n4"], OLD)
+    register = database.register_functions
+
+    def register_with_hex(connection):
+        register(connection)
+        if PROCESS.get() is not None:
+            name = running_on()
+            connection.create_function("hex", 1, lambda x: functions[name](x), deterministic=True)
+
+    monkeypatch.setattr(database, "register_functions", register_with_hex)
+    monkeypatch.setattr(
+        stale_indexes, "software", lambda: {"SQLite": functions[running_on()].__name__}
+    )
+    cluster.kill()
+    cluster.start().leader()
+    run_sql(
+        cluster.client("n1"),
+        "CREATE TABLE place (id INTEGER PRIMARY KEY, name TEXT)",
+        "CREATE UNIQUE INDEX by_code ON place (hex(name))",
+        "INSERT INTO place VALUES (1, 'Aachen'), (2, 'Bergen')",
+    )
+    cluster.settle()
+    return Software(cluster, functions)
+
+
+def compare(cluster):
+    before = max(cluster.status(name)["applied_index"] for name in cluster.running)
+    change(cluster, "n1", Compare())
+    for name in cluster.running:
+        wait_until(lambda name=name: (cluster.status(name)["compared_index"] or 0) > before, name)
+
+
+def await_all_healthy(cluster):
+    await_health(*(partial(cluster.status, name) for name in cluster.running))
+
+
+def assert_none_has_left_service(cluster):
+    for name in cluster.running:
+        assert "takes a copy" not in cluster.log_of(name)
+        assert cluster.status(name)["ready"]
+
+
+def test_machines_are_upgraded_one_at_a_time(cluster, software):
+    for name in cluster.names:
+        software.upgrade(name)
+        assert software.findings(name) == []
+        run_sql(cluster.client(name), "UPDATE place SET name = name || 'x'")
+        compare(cluster)
+    assert cluster.rows("n1", NAMES) == [("Aachenxxx",), ("Bergenxxx",)]
+    assert_none_has_left_service(cluster)
+
+
+def test_a_restart_with_the_same_software_rebuilds_nothing(cluster, software):
+    software.upgrade("n2")
+    software.upgrade("n2")
+    assert cluster.log_of("n2").count("rebuilt the indexes by_code") == 1
+
+
+@carries_out(Kind.REBUILDING_INDEXES)
+def test_a_node_is_not_ready_until_its_indexes_are_rebuilt(cluster, software):
+    may_finish = Event()
+    cluster.stop("n2")
+    software.functions["n2"] = lambda text: may_finish.wait() and NEW(text)
+    cluster.start("n2")
+    assert "Wait until" in await_problem(Kind.REBUILDING_INDEXES, partial(cluster.status, "n1"))
+    assert not cluster.status("n2")["may_serve_reads"]
+    may_finish.set()
+    await_all_healthy(cluster)
+
+
+@pytest.mark.parametrize("is_new", [True, False], ids=["joining", "healing"])
+def test_a_snapshot_of_other_software_is_rebuilt(cluster, software, is_new):
+    name = "n4" if is_new else "n3"
+    if is_new:
+        software.functions[name] = NEW
+        join(cluster, name)
+    else:
+        software.upgrade(name)
+        cluster.lose_database(name)
+        wait_until(lambda: "healed with a copy" in cluster.log_of(name), "the snapshot")
+        cluster.await_ready(name)
+    assert software.findings(name) == []
+
+
+@pytest.mark.parametrize("found_by", ["comparison", "application", "write"])
+def test_results_change_while_the_nodes_run(cluster, software, found_by):
+    software.functions.update(dict.fromkeys(cluster.names, NEW))
+    assert software.findings("n1")
+    if found_by == "comparison":
+        compare(cluster)
+    elif found_by == "write":
+        run_sql(cluster.client("n1"), "DELETE FROM place WHERE id = 1")
+    else:
+        for name in cluster.names:
+            report_damage(cluster.settings(name).group_dir(GROUP))
+    wait_until(lambda: not any(map(software.findings, cluster.names)), "the rebuilds")
+    for name in cluster.names:
+        wait_until(lambda name=name: cluster.status(name)["compared_index"], "a comparison")
+    assert_none_has_left_service(cluster)
+
+
+def test_a_backup_gets_rebuilt_indexes(cluster, software, tmp_path):
+    software.functions["n1"] = NEW
+    target = tmp_path / "backup.sqlite3"
+    run_command(cluster["n1"], back_up, cluster.database("n1"), target, lambda done, total: None)
+    assert software.findings("n1", target) == []
+
+
+@carries_out(Kind.STALE_INDEX)
+def test_a_unique_index_that_cannot_be_rebuilt_is_a_warning(cluster, software):
+    for name in cluster.names:
+        software.upgrade(name, len)
+    advice = await_problem(Kind.STALE_INDEX, partial(cluster.status, "n1"))
+    assert "by_code (UNIQUE constraint failed" in advice
+    compare(cluster)
+    assert_none_has_left_service(cluster)
+    client = cluster.client("n1")
+    with pytest.raises((AssertionError, OperationalError), match="malformed"):
+        run_sql(client, "DELETE FROM place WHERE id = 2")
+    await_problem(Kind.STALE_INDEX, partial(cluster.status, "n1"))
+    assert "Drop the index or constraint with a migration, correct the rows" in advice
+    run_sql(
+        client,
+        "DROP INDEX by_code",
+        "UPDATE place SET name = 'Bern' WHERE id = 2",
+        "CREATE UNIQUE INDEX by_code ON place (hex(name))",
+    )
+    await_all_healthy(cluster)
+
+
+def test_a_corrupt_row_under_a_computed_index_takes_its_node_out(cluster, software):
+    cluster.stop("n2")
+    path = cluster.database("n2")
+    damage.flip_bit(path, path.read_bytes().index(b"Bergen"))
+    report_damage(cluster.settings("n2").group_dir(GROUP))
+    cluster.start("n2")
+    assert "place" in await_reason(cluster, "n2", "differs from the other nodes'")
+
+
+def spoil_plain_index(cluster, names):
+    """Give these nodes the same mismatch in an index that is not computed."""
+    run_sql(cluster.client("n1"), "CREATE INDEX by_name ON place (name)")
+    cluster.settle()
+    for name in names:
+        cluster.stop(name)
+        path = cluster.database(name)
+        with closing(open_database(path)) as connection:
+            query = "SELECT rootpage FROM sqlite_master WHERE name = 'by_name'"
+            start = (connection.execute(query).fetchone()[0] - 1) * damage.PAGE_BYTES
+        damage.flip_bit(path, path.read_bytes().index(b"Bergen", start))
+        cluster.start(name).await_ready(name)
+    cluster.settle()
+
+
+@pytest.mark.parametrize("names", [["n1", "n2"], ["n1", "n2", "n3"]], ids=["most", "all"])
+@pytest.mark.parametrize("is_reported", [False, True], ids=["comparison", "application"])
+def test_a_mismatch_that_a_majority_shares_is_repaired_in_place(
+    cluster, software, names, is_reported
+):
+    spoil_plain_index(cluster, names)
+    directories = [cluster.settings(name).group_dir(GROUP) for name in names]
+    if is_reported:
+        for directory in directories:
+            report_damage(directory)
+    else:
+        change(cluster, "n1", Compare())
+    wait_until(lambda: not any(map(software.findings, names)), "the rebuilds")
+    wait_until(lambda: not any(map(is_damage_reported, directories)), "the second check")
+    assert_none_has_left_service(cluster)
+
+
+def test_a_mismatch_of_one_node_is_corruption(cluster, software):
+    spoil_plain_index(cluster, ["n2"])
+    report_damage(cluster.settings("n2").group_dir(GROUP))
+    wait_until(lambda: "healed with a copy" in cluster.log_of("n2"), "n2 to heal")
+    assert software.findings("n2") == []
+
+
+@carries_out(Kind.SHARED_DAMAGE)
+def test_corruption_that_all_members_share_is_a_warning(cluster, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(examining, "find_damage", lambda *_, **__: "Page 7: never used")
+        change(cluster, "n1", Compare())
+        advice = await_problem(Kind.SHARED_DAMAGE, partial(cluster.status, "n1"))
+        run_sql(cluster.client("n2"), "CREATE TABLE more (id INTEGER PRIMARY KEY)")
+        assert_none_has_left_service(cluster)
+    # The finding is gone now, as it is after a restore has replaced all pages.
+    assert "Restore a backup" in advice
+    assert "manage.py raftctl verify" in advice
+    compare(cluster)
+    await_all_healthy(cluster)

@@ -303,7 +303,7 @@ def test_a_wiped_node_is_told_even_by_a_refusal(caplog: pytest.LogCaptureFixture
             assert not n1.group.items
             await await_until(lambda: not n2.roster.lets_out(vote), "news of the cluster")
 
-    with caplog.at_level("WARNING", "raftdjango.node"):
+    with caplog.at_level("INFO", "raftdjango.node"):
         asyncio.run(main())
     assert "manage.py raftctl replace n2" in caplog.text
 

@@ -19,6 +19,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import setting_changed
 from django.dispatch import receiver
 
+from raftdjango.data_dir import layout
 from raftdjango.files.permissions import RUN_AS_ONE, first_inaccessible, why_inaccessible
 
 ENGINE = "raftdjango.backends.sqlite3"
@@ -94,12 +95,12 @@ class Settings:
         return parts.hostname or "127.0.0.1", 7001 if parts.port is None else parts.port
 
     def group_dir(self, group: str) -> Path:
-        """Return the folder that holds a group's log and socket."""
+        """Return the directory that holds a group's log and socket."""
         return self.data_dir / group
 
     def socket_path(self, group: str) -> Path:
         """Return the path of a group's worker socket."""
-        return self.group_dir(group) / "node.sock"
+        return self.group_dir(group) / layout.SOCKET
 
 
 KEYS = tuple(f.name.upper() for f in fields(Settings))

@@ -14,8 +14,8 @@ from django.utils.translation import gettext_lazy as _
 from raftdjango.admin.actions import actions_of
 from raftdjango.admin.activity import activity_context
 from raftdjango.admin.picture import draw
-from raftdjango.client.replica_marker import is_replica
 from raftdjango.conf import get_settings
+from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.ops.archive_status import describe_archive
 from raftdjango.ops.audit_trail import read_audit_trail
 from raftdjango.ops.overview import get_overview, side_by_side

@@ -8,8 +8,8 @@ from celery import shared_task
 from django.core.management import call_command
 from django.utils import timezone
 
-from raftdjango.client.replica_marker import is_replica
 from raftdjango.conf import database_path, get_settings, group_of, replicated_aliases
+from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.files.progress import no_progress
 from raftdjango.ops import backup, rehearsal
 from raftdjango.ops.audit_trail import note_backup

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 from typing import TYPE_CHECKING, Any
 
 from django.conf import settings as django_settings
@@ -16,13 +15,13 @@ from raftdjango.checks.validators import (
     NAME_PATTERN,
     NAME_RULE,
 )
+from raftdjango.data_dir import layout
 from raftdjango.files.unix import IS_UNIX
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
 
-SOCKET_PATH_BYTES_MAX = 107 if sys.platform.startswith("linux") else 103
 OPTION_KEYS = {"group"}
 """The keys that `OPTIONS["raft"]` may have."""
 
@@ -85,11 +84,11 @@ def _check_data_dir(settings: LenientSettings) -> Iterator[CheckMessage]:
         message = f"RAFTDJANGO['DATA_DIR'] is not a folder: {data_dir}."
         yield error("E014", message, "Name a folder that belongs to this node alone.")
     for group in _groups().values() if IS_UNIX else ():
-        path = data_dir / group / "node.sock"
-        if (size := len(os.fsencode(path))) > SOCKET_PATH_BYTES_MAX:
+        path = data_dir / group / layout.SOCKET
+        if (size := len(os.fsencode(path))) > layout.SOCKET_PATH_BYTES_MAX:
             yield error(
                 "E012",
                 f"RAFTDJANGO['DATA_DIR'] is too deep: the socket {path} would have a name of "
-                f"{size} bytes, and the system takes {SOCKET_PATH_BYTES_MAX}.",
+                f"{size} bytes, and the system takes {layout.SOCKET_PATH_BYTES_MAX}.",
                 'Set DATA_DIR to a shorter path, such as "/var/lib/raft".',
             )

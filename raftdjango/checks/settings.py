@@ -20,7 +20,7 @@ from raftdjango.checks.validators import (
     url_problem,
 )
 from raftdjango.client.in_raftnode import starts_replica
-from raftdjango.client.replica_marker import is_replica
+from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.testing.creation import has_test_databases
 
 if TYPE_CHECKING:

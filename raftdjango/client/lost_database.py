@@ -1,7 +1,7 @@
 """Tells a database that is lost from one that has yet to be created.
 
 A worker that connected to a lost database would create an empty one, and find no tables in it. So
-the raftnode notes in its group's folder which file has had the cluster's data.
+the raftnode records which file has held the cluster's data: see `data_dir/database_marker.py`.
 """
 
 from __future__ import annotations
@@ -11,24 +11,10 @@ from contextlib import suppress
 from pathlib import Path
 
 from raftdjango.client.local_database import local_state
+from raftdjango.data_dir.database_marker import is_noted
 
-FILE = "database-path"
 HEADER_ONLY_BYTES = 4096
 """The size of a database file whose tables, if it has any, are all in its `-wal`."""
-
-
-def note_database(group_dir: Path, database: Path) -> None:
-    """Note that this file has a cluster's data."""
-    with suppress(OSError):
-        (group_dir / FILE).write_bytes(os.fsencode(database.resolve()))
-
-
-def noted_database(group_dir: Path) -> Path | None:
-    """Return the file that has last had this group's data, if one is noted."""
-    try:
-        return Path(os.fsdecode((group_dir / FILE).read_bytes()))
-    except OSError:
-        return None
 
 
 def is_nearly_empty(database: Path | str) -> bool:
@@ -42,8 +28,7 @@ def is_nearly_empty(database: Path | str) -> bool:
 def awaits_its_data(data_dir: Path, database: Path) -> bool:
     """Return whether this file has had a cluster's data, and has none now."""
     with suppress(OSError):
-        path = os.fsencode(database.resolve())
-        if any(note.read_bytes() == path for note in data_dir.glob(f"*/{FILE}")):
+        if is_noted(data_dir, database):
             # SQLite would delete the `-wal` beside an empty file.
             state = local_state(database) if database.exists() and database.stat().st_size else None
             return state is None or not state.applied_index

@@ -33,6 +33,7 @@ from raftdjango.client.node_down import GRACE_S, NodeAbsence, never_answers, not
 from raftdjango.client.starter import Starter
 from raftdjango.client.stream import ConnectionLost, Stream
 from raftdjango.conf import database_path, get_settings, group_of
+from raftdjango.data_dir import layout
 from raftdjango.entries import VerdictKind, decode_command, decode_verdict
 from raftdjango.exceptions import (
     ClusterUnavailable,
@@ -106,7 +107,7 @@ class SocketClient:
         self._group = group_of(alias)
         self._path = settings.socket_path(self._group)
         self._folder = str(self._path.parent)
-        self._lock_path = settings.data_dir / "lock"
+        self._lock_path = settings.data_dir / layout.LOCK
         self._database = database or database_path(alias)
         self._connect_timeout_s = settings.commit_timeout_s
         self._stream: Stream | None = None

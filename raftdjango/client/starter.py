@@ -23,18 +23,6 @@ from raftdjango.client.in_raftnode import waits_for_itself
 from raftdjango.client.interface import not_reached
 from raftdjango.client.local_database import not_adopted
 from raftdjango.client.lost_database import awaits_its_data, is_nearly_empty
-from raftdjango.client.on_demand_files import (
-    CLAIM,
-    LOG,
-    POLL_S,
-    RUNNING,
-    FileLock,
-    Report,
-    claim,
-    is_locked,
-    read_report,
-    write_report,
-)
 from raftdjango.conf import (
     database_folder_problem,
     database_path,
@@ -42,6 +30,16 @@ from raftdjango.conf import (
     group_of,
     raw_settings,
     replicated_aliases,
+)
+from raftdjango.data_dir import layout
+from raftdjango.data_dir.on_demand_files import (
+    POLL_S,
+    FileLock,
+    Report,
+    claim,
+    is_locked,
+    read_report,
+    write_report,
 )
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.files.permissions import RUN_AS_ONE, owner_of, this_user
@@ -77,12 +75,13 @@ class Starter:
         self._settings = settings
         self._group = group
         self._folder = settings.data_dir
-        self.log = self._folder / LOG
+        self.log = self._folder / layout.ON_DEMAND_LOG
 
     def is_idle(self) -> bool:
         """Return whether it is certain that no node of this release runs or is about to."""
         try:
-            return not is_locked(self._folder / RUNNING) and not is_locked(self._folder / CLAIM)
+            is_running = is_locked(self._folder / layout.ON_DEMAND)
+            return not is_running and not is_locked(self._folder / layout.CLAIM)
         except OSError:
             return False
 
@@ -119,8 +118,9 @@ class Starter:
     def _start(self) -> bool:
         deadline = time.monotonic() + START_S
         has_waited = has_seen_a_start = has_replaced = False
-        while not is_locked(self._folder / CLAIM):
-            is_running, report = is_locked(self._folder / RUNNING), read_report(self._folder)
+        while not is_locked(self._folder / layout.CLAIM):
+            is_running = is_locked(self._folder / layout.ON_DEMAND)
+            report = read_report(self._folder)
             if not is_running:
                 if has_seen_a_start:
                     self._raise_failure(report)
@@ -151,7 +151,7 @@ class Starter:
         """Start the process, and hand it the lock. Return False if another worker was quicker."""
         databases, python = self._checked_databases(), _python()
         self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        if (running := FileLock.take(self._folder / RUNNING)) is None:
+        if (running := FileLock.take(self._folder / layout.ON_DEMAND)) is None:
             return False
         try:
             write_report(running, Report("starting"))

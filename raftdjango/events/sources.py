@@ -13,8 +13,8 @@ from django.db.models import Model
 
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.client import proposal_ids
-from raftdjango.client.replica_marker import is_replica
 from raftdjango.conf import get_settings
+from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.entries import EVENTS_LEVEL, Subscribe, VerdictKind
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.sql.schema import describe, find_table_or_view, fold_case

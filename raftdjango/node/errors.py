@@ -1,29 +1,25 @@
-"""The errors that keep a raftnode from starting. Their messages are written for the operator."""
+"""The errors that keep a raftnode from starting. Their messages are written for the operator.
+
+The base classes and `LogLost` are defined in `data_dir/errors.py`, because `raftctl` needs them too.
+"""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from raftdjango.data_dir.errors import LogLost, NeedsCopy, StartRefused
+
 if TYPE_CHECKING:
     from pathlib import Path
 
-
-class StartRefused(Exception):
-    """The raftnode cannot start. The message says what is wrong and what to do about it."""
-
-
-class NeedsCopy(StartRefused):
-    """A group's database has to be replaced with another node's copy.
-
-    The message is for a node that knows no other member.
-    """
-
-    def __init__(self, why: str, index_min: int = 0, text: str = "") -> None:
-        super().__init__(text or f"This node cannot go on: {why}.")
-        self.why = why
-        """What is wrong, as a clause about the node."""
-        self.index_min = index_min
-        """The oldest applied index from which the log can continue a database."""
+__all__ = [
+    "DatabaseDamaged",
+    "DatabaseIncomplete",
+    "LogLost",
+    "MustJoin",
+    "NeedsCopy",
+    "StartRefused",
+]
 
 
 class DatabaseIncomplete(NeedsCopy):
@@ -59,17 +55,4 @@ class DatabaseDamaged(NeedsCopy):
             "is. Stop the raftnode and the workers, move that file away with its -wal and -shm, "
             "and start the raftnode: it makes the database anew from the log, or says how to go "
             "on from a backup"
-        )
-
-
-class LogLost(NeedsCopy):
-    """The log or the identity is damaged, so this node may have forgotten votes and entries."""
-
-    def __init__(self, why: str, group_dir: Path) -> None:
-        super().__init__(
-            why,
-            text=f"This node cannot go on: {why}. No other member is known that could give it a copy, "
-            "so its files were left as they are. To go on from what they hold, run: manage.py "
-            f"raftctl recover. If that cannot read the log, move {group_dir / 'log'} away first. "
-            "If the cluster has other members, just add them to RAFTDJANGO['NODES'].",
         )

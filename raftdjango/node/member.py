@@ -11,9 +11,9 @@ import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from raftdjango.data_dir.divergence_marker import mark_replaced
 from raftdjango.files.space import is_full
 from raftdjango.node.context import Context
-from raftdjango.node.database.divergence_marker import mark_replaced
 from raftdjango.node.database.healing_history import HealingHistory
 from raftdjango.node.database.installing import install, unfinished_copies
 from raftdjango.node.errors import DatabaseDamaged, LogLost, MustJoin, NeedsCopy

@@ -21,11 +21,12 @@ from typing import TYPE_CHECKING
 import django
 from django.conf import settings as django_settings
 
-from raftdjango.client.on_demand_files import CLAIM, FileLock, Report, is_locked, write_report
 from raftdjango.client.starter import ORDER_VARIABLE
 from raftdjango.conf import Settings
+from raftdjango.data_dir import layout
+from raftdjango.data_dir.lock import DataDirTaken
+from raftdjango.data_dir.on_demand_files import FileLock, Report, is_locked, write_report
 from raftdjango.entries import LEVEL
-from raftdjango.node.data_dir import DataDirTaken
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.interpreter import log_to, run_node
 from raftdjango.node.member import RaftNode
@@ -97,7 +98,7 @@ class OnDemandNode(RaftNode):
 
     async def _watch(self) -> None:
         loop, folder = asyncio.get_running_loop(), self.settings.data_dir
-        files = {path: _inode(path) for path in (folder / "lock", *self.databases.values())}
+        files = {path: _inode(path) for path in (folder / layout.LOCK, *self.databases.values())}
         used_at = loop.time()
         while True:
             await asyncio.sleep(WATCH_S)
@@ -108,7 +109,7 @@ class OnDemandNode(RaftNode):
             is_used = any(len(group.worker_socket) for group in self.groups.values())
             if is_used or self._phase == "starting":
                 used_at = loop.time()
-            is_due = loop.time() - used_at > LINGER_S or is_locked(folder / CLAIM)
+            is_due = loop.time() - used_at > LINGER_S or is_locked(folder / layout.CLAIM)
             if is_due and not self.stop.is_set():
                 self.request_stop()
 
@@ -136,7 +137,7 @@ def main() -> None:
     log_to(sys.stderr, logging.INFO)
     failure = ""
     try:
-        if not is_locked(settings.data_dir / CLAIM):
+        if not is_locked(settings.data_dir / layout.CLAIM):
             failure = run_node(lambda: OnDemandNode(settings, databases, running))
     except DataDirTaken as refusal:
         logger.info("%s", refusal)  # Another raftnode has come first.

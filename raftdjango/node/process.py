@@ -12,9 +12,9 @@ import sqlite3
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, Generic, TypeVar
 
+from raftdjango.data_dir.database_lock import check_not_taken
+from raftdjango.data_dir.lock import DataDirLock
 from raftdjango.node.context import Process
-from raftdjango.node.data_dir import DataDirLock
-from raftdjango.node.database_lock import check_not_taken
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.life_cycle import LifeCycle
 from raftdjango.node.link.http.server import HttpServer
@@ -63,7 +63,7 @@ class Node(Process, ABC, Generic[Role]):
             self._lock.acquire()
             if why := why_copy(settings.data_dir, BEING_CLONED):
                 raise StartRefused(why)
-            self._lock.add_databases(settings, self.databases.values())
+            self._lock.add_databases(settings.node_id, self.databases.values())
             if owns_process:
                 keep_temporary_files_in(settings.data_dir)
             await self._check_identity()

@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING
 from raftcore import Membership
 from raftcore.state.membership import MembershipHistory
 from raftdjango.client.local_database import connect_read_only
-from raftdjango.client.lost_database import noted_database
+from raftdjango.data_dir import layout
+from raftdjango.data_dir.database_marker import noted_database
 from raftdjango.entries import MemberRole, member_name
 from raftdjango.node.database.aside import is_lost
 from raftdjango.node.errors import StartRefused
@@ -63,7 +64,7 @@ def _refuse_neighbours_log(folder: Path, database: Path) -> None:
 
 
 def _members_in_log(settings: Settings, folder: Path) -> frozenset[str]:
-    if not any(folder.glob("log/*.wal")):
+    if not any((folder / layout.LOG_DIR).glob(layout.LOG_SEGMENTS)):
         return frozenset()
     with closing(open_log(folder)) as log:
         if not log.last_index:
@@ -75,7 +76,7 @@ def _members_in_log(settings: Settings, folder: Path) -> frozenset[str]:
 def _peers_met(folder: Path) -> list[str]:
     """Return the nodes with which this one was about to form a cluster."""
     try:
-        return list(json.loads((folder / "peers.json").read_bytes())["seen"])
+        return list(json.loads((folder / layout.PEERS).read_bytes())["seen"])
     except (FileNotFoundError, ValueError, KeyError, TypeError):
         return []  # Opening the group refuses a damaged file.
 

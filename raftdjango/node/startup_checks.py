@@ -8,16 +8,18 @@ data directory that is new, is refused: only the operator knows which is misplac
 
 from __future__ import annotations
 
+import os
 import sqlite3
 from typing import TYPE_CHECKING
 
 from raftdjango.client.local_database import not_adopted
 from raftdjango.conf import raftctl
+from raftdjango.data_dir import layout
+from raftdjango.data_dir.database_lock import lock_path
+from raftdjango.data_dir.replica_marker import check_is_no_replica
 from raftdjango.files.durable import sync_database, write_atomically
 from raftdjango.files.permissions import first_inaccessible, this_user, why_inaccessible
-from raftdjango.node.data_dir import check_is_no_replica, check_socket_path
 from raftdjango.node.database.aside import is_lost
-from raftdjango.node.database_lock import lock_path
 from raftdjango.node.errors import DatabaseIncomplete, LogLost, StartRefused
 from raftdjango.node.link.http.address import check_address
 from raftdjango.node.link.http.tls import ServerCertificate
@@ -29,12 +31,8 @@ if TYPE_CHECKING:
 
     from raftcore.storage.protocol import LogReader
     from raftdjango.conf import Settings
-    from raftdjango.node.data_dir import Identity
+    from raftdjango.data_dir.identity import Identity
     from raftdjango.system_tables.schema import AppliedState
-
-
-STOP_INDEX_FILE = "shown"
-"""The file in a group's folder that holds the database's applied index at the last clean stop."""
 
 
 def check_before_writing(settings: Settings, databases: Mapping[str, Path]) -> None:
@@ -47,13 +45,23 @@ def check_before_writing(settings: Settings, databases: Mapping[str, Path]) -> N
     for name, database in databases.items():
         check_socket_path(settings.socket_path(name))
         check_rights(settings.group_dir(name), database)
-        check_file(database, has_identity=(settings.group_dir(name) / "identity.json").exists())
+        check_file(database, has_identity=(settings.group_dir(name) / layout.IDENTITY).exists())
+
+
+def check_socket_path(path: Path) -> None:
+    """Raise `StartRefused` if the path is too long for a Unix socket."""
+    size = len(os.fsencode(path))
+    if size > layout.SOCKET_PATH_BYTES_MAX:
+        raise StartRefused(
+            f"The worker socket would be {path}, which is {size} bytes long; the system "
+            f"allows {layout.SOCKET_PATH_BYTES_MAX}. Set RAFTDJANGO['DATA_DIR'] to a shorter path."
+        )
 
 
 def check_rights(group_dir: Path, database: Path) -> None:
     """Refuse files that this user cannot use, such as those left by a first start as root."""
-    log = group_dir / "log"
-    files = [group_dir.parent / "lock", group_dir, log, log / "lock"]
+    log = group_dir / layout.LOG_DIR
+    files = [group_dir.parent / layout.LOCK, group_dir, log, log / layout.LOG_LOCK]
     files += [database.with_name(database.name + end) for end in ("", "-wal", "-shm")]
     files.append(lock_path(database))
     for path in files:
@@ -115,7 +123,7 @@ def check_state(
             "make that copy the state of the cluster, move it away, start the raftnodes, and "
             f"say: {raftctl('restore', identity.group)} FILE. If only this machine's database was lost, "
             "remove the copy: the node makes another from the log or takes another node's. To "
-            f"have the log applied to the copy, remove {group_dir / STOP_INDEX_FILE}."
+            f"have the log applied to the copy, remove {group_dir / layout.STOP_INDEX}."
         )
     if state.applied_index < (index_min := log.first_index - 1):
         # The file has to be replaced now, so an older one in its place is no mistake.
@@ -161,16 +169,16 @@ def check_state(
 def save_stop_index(path: Path, group_dir: Path, index: int) -> None:
     """Save the applied index at a clean stop, so that the next start notices an older database."""
     sync_database(path)
-    write_atomically(group_dir / STOP_INDEX_FILE, f"{index}\n")
+    write_atomically(group_dir / layout.STOP_INDEX, f"{index}\n")
 
 
 def forget_stop_index(group_dir: Path) -> None:
     """Remove the saved index, because another database is about to replace this one."""
-    (group_dir / STOP_INDEX_FILE).unlink(missing_ok=True)
+    (group_dir / layout.STOP_INDEX).unlink(missing_ok=True)
 
 
 def _read_stop_index(group_dir: Path) -> int:
     try:
-        return int((group_dir / STOP_INDEX_FILE).read_text(encoding="ascii"))
+        return int((group_dir / layout.STOP_INDEX).read_text(encoding="ascii"))
     except (OSError, ValueError):
         return 0

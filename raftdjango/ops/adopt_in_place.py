@@ -29,13 +29,14 @@ from raftdjango.applier.restoring import match_pages
 from raftdjango.client import proposal_ids
 from raftdjango.client.local_database import not_adopted
 from raftdjango.conf import database_path, get_settings, group_of
+from raftdjango.data_dir import layout
+from raftdjango.data_dir.errors import StartRefused
+from raftdjango.data_dir.lock import DataDirLock
 from raftdjango.entries import LEVEL, Command, FormCluster, RaiseLevel, Restore, encode_command
 from raftdjango.files.durable import replacing
 from raftdjango.files.modes import create_private, private
 from raftdjango.files.unix import IS_UNIX, NEEDS_UNIX
-from raftdjango.node.data_dir import DataDirLock
 from raftdjango.node.database.aside import is_lost
-from raftdjango.node.errors import StartRefused
 from raftdjango.node.sole_member import check_logs
 from raftdjango.ops.adopt import prepare_file
 from raftdjango.ops.errors import CommandRefused
@@ -87,11 +88,11 @@ def adopt_in_place(alias: str, progress: Progress) -> Adopted:
         lock = DataDirLock(settings.data_dir)
         lock.acquire()
         stack.callback(lock.release)
-        lock.add_databases(settings, [database])
+        lock.add_databases(settings.node_id, [database])
         if not needs_adopting(alias):
             raise CommandRefused(gettext("Another command has just adopted the database."))
         check_logs(settings, [group])
-        work = settings.data_dir / f"{group}.adopting"
+        work = settings.data_dir / layout.ADOPT_WORK_FILE.format(group)
         shutil.rmtree(work, ignore_errors=True)
         work.mkdir(mode=0o700)
         stack.callback(shutil.rmtree, work, ignore_errors=True)

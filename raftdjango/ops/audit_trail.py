@@ -7,8 +7,8 @@ import os
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from raftdjango.client.replica_marker import is_replica
 from raftdjango.conf import get_settings, group_of
+from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.node.status.audit_trail.files import leave_note, new_event, read_all
 from raftdjango.ops.status import polling
 

@@ -11,10 +11,10 @@ from django.db import Error, connections
 from django.utils.translation import gettext
 
 from raftdjango.applier import copy_database, editing_copy, open_snapshot, remove_database
-from raftdjango.client.damage_report import report_damage
 from raftdjango.client.local_database import local_state
 from raftdjango.conf import database_path, get_settings, group_of, replicated_aliases
 from raftdjango.consistency import linearizable
+from raftdjango.data_dir.damage_report import report_damage
 from raftdjango.files.durable import replacing
 from raftdjango.files.modes import PRIVATE, pass_on_rights
 from raftdjango.files.progress import copying_and_checking, no_progress

@@ -30,13 +30,13 @@ from raftdjango.applier import (
     remove_database,
 )
 from raftdjango.applier.restoring import copy_into
-from raftdjango.client import replica_marker
 from raftdjango.client.local_database import connect_read_only
-from raftdjango.client.lost_database import noted_database
 from raftdjango.conf import DEFAULT_URL, database_path, get_settings, group_of, replicated_aliases
+from raftdjango.data_dir import layout
+from raftdjango.data_dir.database_marker import noted_database
+from raftdjango.data_dir.identity import Identity, open_identity
 from raftdjango.files.durable import sync_folder, write_atomically
 from raftdjango.models import LockPlace
-from raftdjango.node.data_dir import Identity, open_identity
 from raftdjango.node.database.aside import is_lost, set_database_aside
 from raftdjango.node.link import whereabouts
 from raftdjango.node.link.calls import CompareClusters
@@ -137,7 +137,7 @@ def _cluster_at(name: str, url: str) -> bytes:
 @contextmanager
 def work_folder() -> Iterator[Path]:
     """Yield a folder for the new databases, and turn the faults of files into refusals."""
-    folder = get_settings().data_dir / "_cloning"
+    folder = get_settings().data_dir / layout.CLONE_WORK_DIR
     try:
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir(mode=0o700)
@@ -195,16 +195,20 @@ def make_database(
 
 def replace_files(new: Mapping[str, Path]) -> list[Path]:
     """Give the first machine these databases, and leave any other empty. Return what is kept."""
-    settings, label = get_settings(), f"{KEPT}-{datetime.now(UTC):%Y%m%d-%H%M%S%f}"
+    settings = get_settings()
+    timestamp = f"{datetime.now(UTC):%Y%m%d-%H%M%S%f}"
+    label = f"{KEPT}-{timestamp}"
     data_dir, aliases = settings.data_dir, replicated_aliases()
     is_member = settings.node_id in settings.nodes
     old = {settings.group_dir(group_of(alias)) for alias in aliases}
-    old |= {each.parent for each in data_dir.glob("*/identity.json")}
-    old |= {data_dir / whereabouts.FILE, *[data_dir / replica_marker.FILE] * is_member}
+    old |= {each.parent for each in data_dir.glob(f"*/{layout.IDENTITY}")}
+    old.add(data_dir / layout.KNOWN_ADDRESSES)
+    if is_member:
+        old.add(data_dir / layout.REPLICA_MARKER)
     kept: list[Path | None] = []
     whereabouts.note_copy(data_dir, whereabouts.BEING_CLONED, INTERRUPTED)
     if present := sorted(filter(os.path.lexists, old)):
-        (folder := data_dir / f"_{label}").mkdir(mode=0o700)
+        (folder := data_dir / layout.BEFORE_CLONE_DIR.format(timestamp)).mkdir(mode=0o700)
         for path in present:
             shutil.move(path, folder)
         sync_folder(folder)
@@ -216,7 +220,7 @@ def replace_files(new: Mapping[str, Path]) -> list[Path]:
         elif is_member:
             _await_cluster(group_of(alias))
     kept += [_replace_database(database_path(alias), new.get(alias), label) for alias in aliases]
-    (data_dir / whereabouts.COPY_FILE).unlink()
+    (data_dir / layout.CLONE_MARKER).unlink()
     sync_folder(data_dir)
     return list(filter(None, kept))
 
@@ -229,7 +233,7 @@ def _await_cluster(group: str) -> None:
     """
     settings = get_settings()
     open_identity(folder := settings.group_dir(group), group=group, node_id=settings.node_id)
-    write_atomically(folder / "peers.json", json.dumps({"seen": {}, "told": bytes(16).hex()}))
+    write_atomically(folder / layout.PEERS, json.dumps({"seen": {}, "told": bytes(16).hex()}))
 
 
 def _replace_database(database: Path, new: Path | None, label: str) -> Path | None:

@@ -11,14 +11,15 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar, cast
 from django.db import DatabaseError, connections
 from django.utils import timezone, translation
 
-from raftdjango.client.replica_marker import is_replica
 from raftdjango.client.starter import starter_for
 from raftdjango.conf import get_settings, group_of, replicated_aliases
 from raftdjango.consistency import local
+from raftdjango.data_dir import layout
+from raftdjango.data_dir.errors import StartRefused
+from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.entries import member_name
 from raftdjango.files.unix import IS_UNIX, may_be_alive
 from raftdjango.models import Member
-from raftdjango.node.errors import StartRefused
 from raftdjango.node.link.calls import GetStatus
 from raftdjango.node.link.remote import Caller
 from raftdjango.node.status.reports import unreported
@@ -158,7 +159,7 @@ def _has_ended(alias: str) -> bool:
     # Both must be gone: the socket closes while a database is reopened, and the id of a process in
     # another container means nothing here.
     with suppress(OSError, ValueError), socket.socket(socket.AF_UNIX) as probe:
-        if not may_be_alive(int((settings.data_dir / "lock").read_bytes())):
+        if not may_be_alive(int((settings.data_dir / layout.LOCK).read_bytes())):
             probe.setblocking(False)  # noqa: FBT003
             path = settings.socket_path(group_of(alias))
             return probe.connect_ex(str(path)) in {errno.ECONNREFUSED, errno.ENOENT}
@@ -201,7 +202,7 @@ def _ask_member(
 
 def _is_member(alias: str) -> bool:
     with suppress(OSError):  # The folder is another user's.
-        return (get_settings().group_dir(group_of(alias)) / "identity.json").exists()
+        return (get_settings().group_dir(group_of(alias)) / layout.IDENTITY).exists()
     return False
 
 

@@ -24,23 +24,19 @@ from raftcore.types import Membership, SnapshotMeta
 from raftdjango.applier import Applier, EnvironmentFault, Gate, open_database
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import database_path, get_settings, group_of, replicated_aliases
+from raftdjango.data_dir import layout
+from raftdjango.data_dir.cluster_id import recovered_id
+from raftdjango.data_dir.database_lock import DatabaseTaken
+from raftdjango.data_dir.errors import StartRefused
+from raftdjango.data_dir.identity import Identity, open_identity, with_cluster, write_identity
+from raftdjango.data_dir.lock import DataDirLock
 from raftdjango.entries import member_name
 from raftdjango.files.durable import sync_folder
 from raftdjango.files.progress import Progress, no_progress
-from raftdjango.node.data_dir import (
-    DataDirLock,
-    Identity,
-    open_identity,
-    with_cluster,
-    write_identity,
-)
 from raftdjango.node.database.applier_runner import apply_log
 from raftdjango.node.database.damage import check_file
 from raftdjango.node.database.uploads import UploadedFiles
-from raftdjango.node.database_lock import DatabaseTaken
-from raftdjango.node.errors import StartRefused
 from raftdjango.node.link.client import BAD_GATEWAY, UNREACHABLE, describe_failure, new_session
-from raftdjango.node.members.precedence import recovered_id
 from raftdjango.node.raft.stuck.decision import rejections_in
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.sql.integrity import describe, may_be_damage
@@ -78,7 +74,7 @@ def read_surviving_state(alias: str, progress: Progress = no_progress) -> Surviv
     """Read the database and the log without changing them. Refuse if they cannot be recovered."""
     settings, database = get_settings(), database_path(alias)
     state, others = _read_database(database, settings.node_id, progress)
-    log = settings.group_dir(group_of(alias)) / "log"
+    log = settings.group_dir(group_of(alias)) / layout.LOG_DIR
     last_term, last_index = state.applied_term, state.applied_index
     if log.exists():
         with closing(_open_log(log)) as store:
@@ -170,7 +166,7 @@ def node_stopped(why_not: str = "") -> Iterator[None]:
     try:
         databases = map(database_path, replicated_aliases())
         try:
-            lock.add_databases(get_settings(), filter(os.path.exists, databases))
+            lock.add_databases(get_settings().node_id, filter(os.path.exists, databases))
         except (DatabaseTaken, OSError) as refusal:
             raise CommandRefused(f"{refusal}") from refusal
         yield
@@ -268,9 +264,12 @@ def apply_whole_log(group_dir: Path, database: Path, uploads_in: Path | None = N
     This machine can no longer tell which entries were committed, and any of them may be a write
     that was acknowledged.
     """
-    if not (group_dir / "log").exists():
+    if not (group_dir / layout.LOG_DIR).exists():
         return
-    with closing(_open_log(group_dir / "log")) as log, closing(open_database(database)) as live:
+    with (
+        closing(_open_log(group_dir / layout.LOG_DIR)) as log,
+        closing(open_database(database)) as live,
+    ):
         applier = Applier(live)
         applier.prepare()
         applier.rebuild_indexes()
@@ -287,7 +286,7 @@ def start_new_cluster(settings: Settings, group: str, database: Path) -> Path | 
     The new log begins after the database's applied index.
     """
     group_dir = settings.group_dir(group)
-    new_dir = group_dir.with_name(f"{group}.new")
+    new_dir = group_dir.with_name(layout.NEW_GROUP_DIR.format(group))
     shutil.rmtree(new_dir, ignore_errors=True)
     identity = open_identity(new_dir, group=group, node_id=settings.node_id)
     with closing(open_database(database, timeout_s=BUSY_TIMEOUT_S)) as live:
@@ -295,7 +294,7 @@ def start_new_cluster(settings: Settings, group: str, database: Path) -> Path | 
         assert state is not None
         identity = with_cluster(identity, recovered_id(state.cluster_id or b""))
         write_identity(new_dir, identity)
-        with closing(_open_log(new_dir / "log")) as log:
+        with closing(_open_log(new_dir / layout.LOG_DIR)) as log:
             members = Membership(voters=frozenset({settings.node_id}))
             base = SnapshotMeta(state.applied_index, state.applied_term, state.time_ms, members)
             align(log, base)
@@ -304,7 +303,8 @@ def start_new_cluster(settings: Settings, group: str, database: Path) -> Path | 
     # refuses to start, and the next run of the command finishes the recovery.
     old_dir = None
     if group_dir.exists():
-        old_dir = group_dir.with_name(f"{group}.before-{identity.cluster_id.hex()[:8]}")
+        old_name = layout.FORMER_GROUP_DIR.format(group, identity.cluster_id.hex()[:8])
+        old_dir = group_dir.with_name(old_name)
         group_dir.rename(old_dir)
     new_dir.rename(group_dir)
     sync_folder(settings.data_dir)

@@ -22,11 +22,12 @@ from raftdjango.applier import remove_database
 from raftdjango.backends.sqlite3.verdicts import raise_verdict
 from raftdjango.client import proposal_ids
 from raftdjango.conf import database_path, get_settings, group_of
+from raftdjango.data_dir import layout
 from raftdjango.entries import RESTORE_LEVEL, Command, Restore, encode_command
 from raftdjango.exceptions import CommitUncertain
 from raftdjango.files.durable import sync_file
 from raftdjango.files.transfer import WINDOW, digest_of
-from raftdjango.node.database.uploads import FOLDER, keep
+from raftdjango.node.database.uploads import keep
 from raftdjango.node.link.calls import Upload
 from raftdjango.node.link.remote import Caller
 from raftdjango.ops.adopt import prepare_file
@@ -156,14 +157,14 @@ class PendingRestore:
 @contextmanager
 def begin_restore(alias: str, *, timeout_s: float) -> Iterator[PendingRestore]:
     """Take this machine's lock for restores, and delete the prepared file when the context ends."""
-    folder = get_settings().group_dir(group_of(alias)) / FOLDER
+    folder = get_settings().group_dir(group_of(alias)) / layout.UPLOADS_DIR
     # Raises `Unreachable` before any work is done if no raftnode is running.
     get_status(alias, timeout_s=timeout_s, may_start=True)
     import fcntl  # Windows has no fcntl, but imports this module for raftctl and Celery's tasks.
 
     folder.mkdir(mode=0o700, exist_ok=True)
-    path = folder / "prepared"
-    descriptor = os.open(folder / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    path = folder / layout.PREPARED_RESTORE
+    descriptor = os.open(folder / layout.RESTORE_LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

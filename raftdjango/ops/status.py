@@ -12,8 +12,8 @@ from raftdjango.client.interface import reason_of
 from raftdjango.client.socket import NotRunning
 from raftdjango.client.starter import starter_for
 from raftdjango.conf import get_settings
+from raftdjango.data_dir.lock import why_it_ended
 from raftdjango.exceptions import ReplicationError
-from raftdjango.node.data_dir import why_it_ended
 from raftdjango.node.members.versions import mixed_releases
 from raftdjango.node.problems import sentence
 from raftdjango.ops.errors import CommandRefused

@@ -11,8 +11,8 @@ from raftdjango.archive import MomentMissing
 from raftdjango.archive.reader import Choice, described, has_writes, is_blank
 from raftdjango.client.local_database import has_project_tables, local_state
 from raftdjango.conf import database_path, get_settings
+from raftdjango.data_dir.cluster_id import ORIGIN_BYTES, recoveries
 from raftdjango.files.places import open_place
-from raftdjango.node.members.precedence import ORIGIN_BYTES, recoveries
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.status import Unreachable, wait_until_open
 

@@ -16,6 +16,7 @@ from django.utils.translation import gettext
 from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import database_path, get_settings, group_of
+from raftdjango.data_dir import layout
 from raftdjango.files.progress import no_progress
 from raftdjango.node.database.damage import check_file
 from raftdjango.node.database.uploads import space_problem
@@ -113,14 +114,14 @@ def keep_way_back(
         raise CommandRefused(gettext("There is no room for a backup: %(why)s.") % {"why": why})
     try:
         check.wait(checking)
-        file = folder / f"before-restore-{datetime.now(UTC):%Y%m%dT%H%M%S%f}.sqlite3"
+        file = folder / layout.UNDO_BACKUP.format(f"{datetime.now(UTC):%Y%m%dT%H%M%S%f}")
         index = write_backup(database, file, copying, is_checked=True)
     except DamagedCopy as damage:
         # A raftnode that is told of the damage leaves service, and then takes no restore.
         raise CommandRefused(
             gettext("This machine's database is damaged: %(wrong)s.") % {"wrong": damage}
         ) from damage
-    earlier = sorted(set(folder.glob("before-restore-*.sqlite3")) - {file}, reverse=True)
+    earlier = sorted(set(folder.glob(layout.UNDO_BACKUP.format("*"))) - {file}, reverse=True)
     for old in earlier[FILES_KEPT - 1 :]:
         old.unlink()
     return WayBack(file=file, file_index=index)

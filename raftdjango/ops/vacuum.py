@@ -15,9 +15,9 @@ from django.utils.translation import gettext
 
 from raftdjango.applier import open_database
 from raftdjango.conf import database_path, get_settings
+from raftdjango.data_dir.errors import StartRefused
+from raftdjango.data_dir.lock import DataDirLock
 from raftdjango.files.space import shortage
-from raftdjango.node.data_dir import DataDirLock
-from raftdjango.node.errors import StartRefused
 from raftdjango.ops.errors import CommandRefused
 
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ def vacuum(alias: str) -> Vacuumed:
             )
         ) from refusal
     try:
-        lock.add_databases(get_settings(), [path])
+        lock.add_databases(get_settings().node_id, [path])
         keep_temporary_files_in(data_dir)
         with closing(open_database(path, timeout_s=READERS_S)) as connection:
             return _rebuild(connection, [data_dir, path.resolve().parent])

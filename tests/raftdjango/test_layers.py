@@ -23,6 +23,7 @@ LAYERS = [
     "backends node",
     "applier archive client write_lock",
     "conf exceptions system_tables",
+    "data_dir",
     "entries files wire",
     "sql",
 ]
@@ -40,8 +41,7 @@ NODE_LAYERS = [
     "startup_checks",
     "database",
     "link",
-    "context data_dir",
-    "database_lock",
+    "context",
     "errors limits pace problems resources tasks",
 ]
 layered = pytest.mark.parametrize(

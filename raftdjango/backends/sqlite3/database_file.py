@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Any
 from django.db.utils import DatabaseErrorWrapper
 
 from raftdjango.backends.sqlite3.shard_limits import explain_missing_table
-from raftdjango.client.damage_report import report_damage
 from raftdjango.client.local_database import local_state
 from raftdjango.client.lost_database import awaits_its_data, is_nearly_empty
-from raftdjango.client.replica_marker import is_replica
 from raftdjango.conf import get_settings, group_of
+from raftdjango.data_dir.damage_report import report_damage
+from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.files.modes import create_private
 from raftdjango.sql.computed_indexes import is_index_mismatch

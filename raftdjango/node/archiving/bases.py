@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from raftdjango.applier import copy_database, open_snapshot, remove_database
 from raftdjango.archive import ArchiveError
 from raftdjango.client.local_database import local_state
+from raftdjango.data_dir import layout
 from raftdjango.files.durable import sync_folder
 from raftdjango.files.space import shortage
 from raftdjango.node.limits import LOG_KEPT_BYTES
@@ -25,7 +26,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-FOLDER = "archive"
 RESTORES_KEPT_MAX = 3
 """The most restored files that wait for the archive. Each is as large as a database."""
 POLL_S = 0.25
@@ -39,13 +39,13 @@ class BaseFiles:
     def __init__(self, database: Path, group_dir: Path, *, compare: Callable[[], None]) -> None:
         """`compare()` proposes a comparison. A thread calls it."""
         self._database = database
-        self.folder = group_dir / FOLDER
+        self.folder = group_dir / layout.ARCHIVE_DIR
         self._compare = compare
         self._lock = threading.Lock()
         self._is_wanted = False
         self._snapshots: SimpleQueue[tuple[int, sqlite3.Connection, Future[bool]]] = SimpleQueue()
         with suppress(OSError):
-            remove_database(self.folder / "copy")
+            remove_database(self.folder / layout.BASE_BACKUP)
 
     # -- in the thread that applies ------------------------------------------------------------
 
@@ -73,11 +73,11 @@ class BaseFiles:
 
     def restores(self) -> list[int]:
         """Return the indexes of the restores whose files are kept."""
-        return sorted(int(path.stem) for path in self.folder.glob("*.restored"))
+        return sorted(int(path.stem) for path in self.folder.glob(layout.RESTORED_BASE.format("*")))
 
     def restored(self, index: int) -> Path:
         """Return the file of a restore."""
-        return self.folder / f"{index}.restored"
+        return self.folder / layout.RESTORED_BASE.format(index)
 
     def is_finished(self, index: int) -> bool:
         """Return whether a restore's file is as of its entry. A crash may have left it half made."""
@@ -101,7 +101,7 @@ class BaseFiles:
         A node may not know that its database differs, and every restore would inherit that.
         """
         self.check_space(2 * self._database.stat().st_size)
-        path = self.folder / "copy"
+        path = self.folder / layout.BASE_BACKUP
         try:
             index, connection, is_equal = self._next_snapshot(pause)
             with closing(connection):

@@ -19,11 +19,12 @@ from typing import TYPE_CHECKING
 from raftcore.storage.errors import StorageError
 from raftcore.types import EntryKind
 from raftdjango.applier import Applied
+from raftdjango.data_dir import layout
 from raftdjango.entries import encode_verdict, entry_pb2
 from raftdjango.entries.feed import FeedEntry
 from raftdjango.node.archiving.applied import FeedGap, feed_entry, read_log, term_and_time
 from raftdjango.node.archiving.clock import SteadyClock
-from raftdjango.node.archiving.notes import FILE_NAME, Notes
+from raftdjango.node.archiving.notes import Notes
 from raftdjango.node.archiving.times import CommitTimes
 from raftdjango.node.context import Part
 from raftdjango.node.limits import APPLY_BATCH_BYTES_MAX, FEED_KEPT_BYTES, LOG_COMPACT_BYTES
@@ -52,7 +53,7 @@ CLOCK_TICKS = 5
 def remove_notes(group_dir: Path) -> None:
     """Delete the notes of an earlier run, which no archive reads or another database has made."""
     with suppress(OSError):
-        Notes(group_dir / FILE_NAME).remove()
+        Notes(group_dir / layout.FEED).remove()
 
 
 class Feed(Part):
@@ -61,7 +62,7 @@ class Feed(Part):
     def __init__(self, state: GroupState, clocks: Callable[[], Sequence[int]] = tuple) -> None:
         """`clocks()` gives the present Unix time in milliseconds by each member that is heard."""
         self._state, self._log = state, state.opened.store
-        self._notes = Notes(state.folder / FILE_NAME)
+        self._notes = Notes(state.folder / layout.FEED)
         self._clocks = clocks
         self._ticks_left = CLOCK_TICKS
         self.clock = SteadyClock()
@@ -249,7 +250,7 @@ class Feed(Part):
                 "Group %s: %s cannot be used, so this node gives no entry up to %d to the "
                 "archive: %s",
                 self._state.name,
-                FILE_NAME,
+                layout.FEED,
                 self.last_index,
                 error,
             )

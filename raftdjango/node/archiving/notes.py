@@ -14,7 +14,6 @@ from raftdjango.files.modes import create_private
 if TYPE_CHECKING:
     from pathlib import Path
 
-FILE_NAME = "feed.sqlite3"
 Note = tuple[int, bytes, str]
 """The Unix time, the verdict and the rejection of a `FeedEntry`."""
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftdjango.archive.reader import main_group
-from raftdjango.node.data_dir import cluster_ids
+from raftdjango.data_dir.identity import cluster_ids
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -19,8 +19,8 @@ from concurrent.futures import Future
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from raftdjango.data_dir.divergence_marker import DivergenceMarker, read_marker, write_marker
 from raftdjango.node.context import Part
-from raftdjango.node.database.divergence_marker import DivergenceMarker, read_marker, write_marker
 from raftdjango.node.database.examining import Damaged, Examination
 from raftdjango.node.link.calls import Declined, GetDigests
 from raftdjango.node.problems import Blocks, Kind

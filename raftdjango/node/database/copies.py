@@ -17,7 +17,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftcore.codec import encode_snapshot_meta
 from raftdjango.applier import copy_database, open_snapshot, remove_database
-from raftdjango.client.damage_report import report_damage
+from raftdjango.data_dir import layout
+from raftdjango.data_dir.damage_report import report_damage
 from raftdjango.files.space import shortage
 from raftdjango.files.transfer import CHUNK_BYTES, digest_of
 from raftdjango.node.context import Part
@@ -51,13 +52,14 @@ class Copies(Part):
     def __init__(self, context: Context, core: RaftCore | None) -> None:
         """Without a `core` the copies are for replicas, which need no Raft metadata."""
         self._context, self._tasks, self._core = context, context.tasks, core
-        self._path = context.folder / ("copy.for-replicas" if core is None else "copy.made")
+        name = layout.SNAPSHOT_FOR_REPLICAS if core is None else layout.SNAPSHOT_FOR_MEMBERS
+        self._path = context.folder / name
         self._copy: _OpenCopy | None = None
         self._is_making = False
         self._failure = ""
         """Why the last copy could not be made. The next request gets this as its answer."""
         self._asked_at = 0.0
-        for leftover in context.folder.glob("copy.*"):
+        for leftover in context.folder.glob(layout.SNAPSHOTS):
             leftover.unlink()
 
     def handlers(self) -> Handlers:

@@ -17,7 +17,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raftdjango.applier import open_database
-from raftdjango.client.damage_report import drop_damage_report, is_damage_reported, report_damage
+from raftdjango.data_dir.damage_report import drop_damage_report, is_damage_reported, report_damage
 from raftdjango.node.context import Part
 from raftdjango.node.database.aside import is_lost
 from raftdjango.node.errors import NeedsCopy

@@ -21,7 +21,8 @@ from typing import TYPE_CHECKING
 
 from raftdjango.applier import editing_copy, open_database, remove_database
 from raftdjango.applier.restoring import copy_into, match_pages
-from raftdjango.client.damage_report import drop_damage_report
+from raftdjango.data_dir import layout
+from raftdjango.data_dir.damage_report import drop_damage_report
 from raftdjango.files.durable import sync_file, sync_folder
 from raftdjango.files.modes import pass_on_rights
 from raftdjango.files.space import shortage, to_replace
@@ -56,12 +57,12 @@ class Unconfirmed(OSError):
 
 def copy_path(context: Context) -> Path:
     """Return where a downloaded copy waits until it is installed."""
-    return context.folder / "copy.taken"
+    return context.folder / layout.RECEIVED_SNAPSHOT
 
 
 def unfinished_copies(context: Context) -> dict[bytes, Path]:
     """Return what transfers that broke off have left, by the digest of the whole."""
-    paths = context.folder.glob(f"copy.{'[0-9a-f]' * 64}.part")
+    paths = context.folder.glob(layout.PARTIAL_SNAPSHOT.format("[0-9a-f]" * 64))
     return {bytes.fromhex(path.name.split(".")[1]): path for path in paths}
 
 
@@ -119,7 +120,7 @@ class Download:
         """Fetch a copy, and wait until the node has checked it. Or raise `OSError`."""
         try:
             if self._file is None:
-                path = self._context.folder / f"copy.{head.digest.hex()}.part"
+                path = self._context.folder / layout.PARTIAL_SNAPSHOT.format(head.digest.hex())
                 self._file = IncomingFile(path, head.size, head.digest)
             await self._take_chunks(node, head.name or head.digest, self._file)
         except OSError as error:

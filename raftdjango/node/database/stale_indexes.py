@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING
 
 import django
 
+from raftdjango.data_dir import layout
 from raftdjango.files.durable import sync_database, sync_folder, write_atomically
 from raftdjango.node.problems import Kind
 from raftdjango.node.tasks import post
@@ -43,7 +44,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-FILE = "indexes-built-with.json"
 REBUILDING = "it is rebuilding indexes that other software versions may have computed"
 
 
@@ -76,7 +76,7 @@ def _time_zone_versions() -> str:
 def forget_software(group_dir: Path) -> None:
     """Make the node rebuild its computed indexes the next time it opens the database."""
     with suppress(FileNotFoundError):
-        (group_dir / FILE).unlink()
+        (group_dir / layout.INDEX_VERSIONS).unlink()
         sync_folder(group_dir)
 
 
@@ -122,7 +122,7 @@ class StaleIndexes:
 
     def _recorded_software(self) -> object:
         try:
-            return json.loads((self._context.folder / FILE).read_bytes())
+            return json.loads((self._context.folder / layout.INDEX_VERSIONS).read_bytes())
         except (OSError, ValueError):
             return None
 
@@ -153,7 +153,7 @@ class StaleIndexes:
             with suppress(OSError):
                 if names:
                     sync_database(context.database)
-                write_atomically(context.folder / FILE, json.dumps(self._software))
+                write_atomically(context.folder / layout.INDEX_VERSIONS, json.dumps(self._software))
         post(self._loop, context.problems.__setitem__, Kind.REBUILDING_INDEXES, "")
 
     def _rebuild(self, names: Collection[str] | None) -> list[str]:

@@ -14,6 +14,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftdjango.applier import remove_database
+from raftdjango.data_dir import layout
 from raftdjango.files.durable import sync_folder
 from raftdjango.files.space import shortage, to_replace
 from raftdjango.files.transfer import IncomingFile
@@ -29,19 +30,17 @@ if TYPE_CHECKING:
     from raftdjango.applier import Applier
     from raftdjango.node.context import Handlers
 
-FOLDER = "given"
-
 
 class UploadedFiles:
     """The uploaded files of one group. Several threads may use it."""
 
     def __init__(self, group_dir: Path, database: Path) -> None:
-        self._folder = group_dir / FOLDER
+        self._folder = group_dir / layout.UPLOADS_DIR
         self._database = database
         self._lock = threading.Lock()
         self._incoming: IncomingFile | None = None
         self._sender, self._heard_at = b"", 0.0
-        for leftover in self._folder.glob("*.part"):
+        for leftover in self._folder.glob(layout.PARTIAL_UPLOAD.format("*")):
             leftover.unlink()
 
     def receive(self, upload: Upload) -> int:
@@ -60,15 +59,15 @@ class UploadedFiles:
 
     def find(self, digest: bytes) -> Path | None:
         """Return the path of the complete file with this digest, or None."""
-        return next(self._folder.glob(f"{digest.hex()}.*.sqlite3"), None)
+        return next(self._folder.glob(layout.UPLOAD.format(digest.hex(), "*")), None)
 
     def is_in_use(self) -> bool:
         """Return whether there is anything that `sweep` may have to remove."""
-        return self._incoming is not None or any(self._folder.glob("*.sqlite3"))
+        return self._incoming is not None or any(self._folder.glob(layout.UPLOAD.format("*", "*")))
 
     def sweep(self, time_ms: int) -> None:
         """Remove expired files and an idle upload. `time_ms` is that of the last applied entry."""
-        for path in self._folder.glob("*.sqlite3"):
+        for path in self._folder.glob(layout.UPLOAD.format("*", "*")):
             if int(path.name.split(".")[1]) < time_ms:
                 remove_database(path)
         if self._incoming is not None and time.monotonic() - self._heard_at > COPY_IDLE_S:
@@ -86,7 +85,8 @@ class UploadedFiles:
             self._folder.mkdir(mode=0o700, exist_ok=True)
             if why := space_problem(self._folder, self._database, upload.size):
                 raise OSError(why)
-            path, self._sender = self._folder / f"{upload.digest.hex()}.part", upload.name
+            path = self._folder / layout.PARTIAL_UPLOAD.format(upload.digest.hex())
+            self._sender = upload.name
             file = self._incoming = IncomingFile(path, upload.size, upload.digest)
         self._heard_at = time.monotonic()
         if upload.data:
@@ -137,6 +137,6 @@ def space_problem(folder: Path, database: Path, size: int, stored: int | None = 
 
 def keep(path: Path, digest: bytes, until_ms: int) -> None:
     """Rename a complete and synced file in the uploads' folder, so that `find` returns it."""
-    path.replace(path.with_name(f"{digest.hex()}.{until_ms}.sqlite3"))
+    path.replace(path.with_name(layout.UPLOAD.format(digest.hex(), until_ms)))
     sync_folder(path.parent)
     sync_folder(path.parent.parent)

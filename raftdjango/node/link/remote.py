@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol, Self
 from urllib.parse import urlsplit
 
-from raftdjango.client.on_demand_files import on_demand_port, read_report
-from raftdjango.node.data_dir import open_identity
+from raftdjango.data_dir.identity import open_identity
+from raftdjango.data_dir.on_demand_files import on_demand_port, read_report
 from raftdjango.node.link.calls import CompareClusters
 from raftdjango.node.link.client import (
     UNREACHABLE,
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from raftdjango.conf import Settings
-    from raftdjango.node.data_dir import Identity
+    from raftdjango.data_dir.identity import Identity
     from raftdjango.node.link.calls import Answer, Call
     from raftdjango.node.link.signing import PeerIdentity
     from raftdjango.wire.peer_pb2 import Batch, ClusterFacts

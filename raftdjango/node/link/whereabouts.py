@@ -13,6 +13,7 @@ import json
 from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING
 
+from raftdjango.data_dir import layout
 from raftdjango.files.durable import write_atomically
 
 if TYPE_CHECKING:
@@ -20,9 +21,8 @@ if TYPE_CHECKING:
 
     from raftdjango.conf import Settings
 
-FILE, COPY_FILE = "whereabouts.json", "copy"
 BEING_CLONED = b"being cloned"
-"""What `COPY_FILE` has in place of a cluster's id until `raftctl clone` has finished."""
+"""What `layout.CLONE_MARKER` has in place of a cluster's id until `raftctl clone` has finished."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,14 +38,15 @@ class Whereabouts:
     def read(cls, data_dir: Path) -> Whereabouts:
         """Return what the last start has noted. A file that is missing or damaged says nothing."""
         try:
-            fields = json.loads((data_dir / FILE).read_bytes())
+            fields = json.loads((data_dir / layout.KNOWN_ADDRESSES).read_bytes())
             return cls(str(fields["place"]), dict(fields["nodes"]), list(fields["left"]))
         except (OSError, ValueError, KeyError, TypeError):
             return cls()
 
     def write(self, data_dir: Path) -> None:
         """Replace the file durably."""
-        write_atomically(data_dir / FILE, json.dumps(asdict(self), indent=1) + "\n")
+        text = json.dumps(asdict(self), indent=1) + "\n"
+        write_atomically(data_dir / layout.KNOWN_ADDRESSES, text)
 
 
 def left_addresses(settings: Settings) -> frozenset[str]:
@@ -56,13 +57,13 @@ def left_addresses(settings: Settings) -> frozenset[str]:
 
 def note_copy(data_dir: Path, cluster_id: bytes, why: str) -> None:
     """Note durably that this folder is a copy of a member's."""
-    write_atomically(data_dir / COPY_FILE, f"{cluster_id.hex()}\n{why}\n")
+    write_atomically(data_dir / layout.CLONE_MARKER, f"{cluster_id.hex()}\n{why}\n")
 
 
 def why_copy(data_dir: Path, cluster_id: bytes) -> str:
     """Return the noted message, or "" unless this folder is a copy that is still of that cluster."""
     try:
-        noted, _, why = (data_dir / COPY_FILE).read_text(encoding="utf-8").partition("\n")
+        noted, _, why = (data_dir / layout.CLONE_MARKER).read_text(encoding="utf-8").partition("\n")
     except FileNotFoundError:
         return ""
     return why.strip() if noted == cluster_id.hex() else ""

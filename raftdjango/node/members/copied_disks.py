@@ -18,8 +18,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 from urllib.parse import urlsplit
 
+from raftdjango.data_dir import layout
+from raftdjango.data_dir.identity import Identity, open_identity
 from raftdjango.entries import MemberRole, member_name
-from raftdjango.node.data_dir import Identity, open_identity
 from raftdjango.node.errors import LogLost, StartRefused
 from raftdjango.node.link.calls import CompareClusters
 from raftdjango.node.link.client import HEALING, CallFailed
@@ -102,7 +103,7 @@ def _as_member(
 ) -> tuple[Identity | None, Sequence[MemberRow]]:
     """Return this machine's identity in a cluster, if it has one, and the members that it knows."""
     (applied, rows), name, folder = survey(database), settings.node_id, settings.group_dir(group)
-    if not (folder / "identity.json").exists() and not any(folder.glob("log/*")):
+    if not (folder / layout.IDENTITY).exists() and not any(folder.glob(f"{layout.LOG_DIR}/*")):
         return None, ()
     try:
         identity = open_identity(folder, group=group, node_id=name)

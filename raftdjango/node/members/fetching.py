@@ -20,10 +20,10 @@ from raftcore.codec import decode_snapshot_meta
 from raftcore.errors import Malformed
 from raftcore.starting import align
 from raftdjango.applier import EnvironmentFault
+from raftdjango.data_dir.identity import open_identity, with_cluster, write_identity
 from raftdjango.entries import LEVEL, member_name
 from raftdjango.files.space import is_full
 from raftdjango.files.transfer import DamagedOnItsWay
-from raftdjango.node.data_dir import open_identity, with_cluster, write_identity
 from raftdjango.node.database.installing import (
     Download,
     Unconfirmed,

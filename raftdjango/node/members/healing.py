@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING
 
 from raftdjango.applier import open_database
 from raftdjango.applier.restoring import copy_into
-from raftdjango.client.damage_report import drop_damage_report, report_damage
 from raftdjango.client.lost_database import is_nearly_empty
+from raftdjango.data_dir.damage_report import drop_damage_report, report_damage
 from raftdjango.node.database.aside import is_lost, set_database_aside
 from raftdjango.node.database.damage import BEING_CHECKED, DamageWatch, inode
 from raftdjango.node.errors import DatabaseDamaged

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING
 from raftcore.quorum import majority
 from raftcore.types import Role
 from raftdjango.conf import raftctl
+from raftdjango.data_dir.divergence_marker import COPIES_MAX, DivergenceMarker
 from raftdjango.entries import RESTORE_LEVEL, Compare
 from raftdjango.node.database.comparing import Comparer, digests_at, diverging_tables
-from raftdjango.node.database.divergence_marker import COPIES_MAX, DivergenceMarker
 from raftdjango.node.link.calls import Declined
 from raftdjango.node.link.remote import TIMEOUT_S
 from raftdjango.node.problems import Kind

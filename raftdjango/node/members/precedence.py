@@ -6,14 +6,13 @@ yields takes no writes, so its figures stand still and the verdict holds.
 
 from __future__ import annotations
 
-import hashlib
-import os
 import sqlite3
 from contextlib import closing, suppress
 from typing import TYPE_CHECKING
 
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import raftctl
+from raftdjango.data_dir.cluster_id import ORIGIN_BYTES, recoveries
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import names
 from raftdjango.sql.virtual_tables import virtual_tables
@@ -27,28 +26,6 @@ if TYPE_CHECKING:
 UNCOUNTED = -1
 ROWS_MAX = 5_000_000
 """Counting so many rows takes about a second. Between larger clusters the entries decide."""
-ID_BYTES = 16
-ORIGIN_BYTES = 8
-"""The end of a cluster's id that `raftctl recover` passes on to the new cluster."""
-
-
-def recovered_id(former: bytes) -> bytes:
-    """Return a new id for a cluster that continues the log of the cluster `former`, if any.
-
-    It has four random bytes, the number of recoveries, a checksum of both, and the origin.
-    """
-    head = os.urandom(4) + bytes([min(recoveries(former) + 1, 255)])
-    return head + _checksum(head) + (former or os.urandom(ID_BYTES))[-ORIGIN_BYTES:]
-
-
-def recoveries(cluster_id: bytes) -> int:
-    """Return how many recoveries have led to a cluster. A random id fails the checksum."""
-    head = cluster_id[:5]
-    return head[-1] if cluster_id[5:8] == _checksum(head) else 0
-
-
-def _checksum(head: bytes) -> bytes:
-    return hashlib.sha256(head).digest()[:3]
 
 
 def count_rows(database: Path) -> int:

@@ -21,13 +21,13 @@ from typing import TYPE_CHECKING
 
 from raftdjango.applier import EnvironmentFault
 from raftdjango.client.local_database import connect_read_only
+from raftdjango.data_dir import layout
+from raftdjango.data_dir.identity import open_identity, with_cluster, write_identity
 from raftdjango.entries import MemberRole, member_name
 from raftdjango.files.durable import sync_folder
-from raftdjango.node.data_dir import open_identity, with_cluster, write_identity
 from raftdjango.node.database.aside import is_lost
 from raftdjango.node.errors import LogLost, StartRefused
 from raftdjango.node.raft.marks import note_lost_entries, remove_marks
-from raftdjango.node.raft.stuck import record
 from raftdjango.node.startup_checks import check_owner
 from raftdjango.system_tables.members import read_members
 from raftdjango.system_tables.schema import AppliedState, read_state
@@ -37,11 +37,9 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
+    from raftdjango.data_dir.identity import Identity
     from raftdjango.node.context import Context
-    from raftdjango.node.data_dir import Identity
     from raftdjango.system_tables.members import MemberRow
-
-SUCCESSOR = "successor"
 
 
 class Successor:
@@ -51,7 +49,7 @@ class Successor:
         self, context: Context, applied: AppliedState, members: Sequence[MemberRow]
     ) -> None:
         """Draw the new incarnation, unless an earlier attempt has. The rest is from `survey`."""
-        self._context, self.folder = context, context.folder / SUCCESSOR
+        self._context, self.folder = context, context.folder / layout.SUCCESSOR_DIR
         rows = [row for row in members if member_name(row.node_id) == context.machine]
         row = next((row for row in rows if row.role is not MemberRole.LEAVING), None)
         try:
@@ -95,21 +93,21 @@ class Successor:
 
 def set_log_aside(group_dir: Path) -> Path | None:
     """Move the log and what belongs to it away. Return where, if there was a log."""
-    log, kept = group_dir / "log", None
-    if files := sorted(path for path in log.glob("*") if path.name != "lock"):
-        kept = group_dir / "log.damaged-1"
+    log, kept = group_dir / layout.LOG_DIR, None
+    if files := sorted(path for path in log.glob("*") if path.name != layout.LOG_LOCK):
+        kept = group_dir / layout.FIRST_CORRUPT_LOG_DIR
         if kept.exists():
-            kept = group_dir / "log.damaged-2"
+            kept = group_dir / layout.LATEST_CORRUPT_LOG_DIR
             shutil.rmtree(kept, ignore_errors=True)
         # If `log` is a link to another disk, the next log has to be on that disk, too.
         kept.mkdir()
         for path in files:
             shutil.move(path, kept)
         with suppress(OSError):
-            shutil.copy(group_dir / "identity.json", kept)
+            shutil.copy(group_dir / layout.IDENTITY, kept)
         sync_folder(kept)
         sync_folder(log)
-    for name in ("peers.json", record.FILE_NAME):
+    for name in (layout.PEERS, layout.REJECTIONS):
         (group_dir / name).unlink(missing_ok=True)
     sync_folder(group_dir)
     return kept

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from google.protobuf.message import DecodeError
 
 from raftdjango.conf import raftctl
+from raftdjango.data_dir import layout
 from raftdjango.files.durable import write_atomically
 from raftdjango.wire.peer_pb2 import History
 
@@ -26,7 +27,6 @@ if TYPE_CHECKING:
     from raftcore.storage.protocol import LogReader
     from raftcore.types import Entry
 
-FILE = "terms"
 TERMS_MAX = 10_000
 
 
@@ -34,7 +34,7 @@ def read_history(group_dir: Path, log: LogReader, applied_index: int) -> History
     """Return the history up to the applied index, from the saved terms and then from the log."""
     history, saved = History(), History()
     with suppress(OSError):
-        saved = decode((group_dir / FILE).read_bytes())
+        saved = decode((group_dir / layout.TERMS).read_bytes())
     if saved.terms and saved.last_index >= log.first_index - 1:
         history.last_index = log.first_index - 1
         history.terms.extend(each for each in saved.terms if each.index < log.first_index)
@@ -71,7 +71,7 @@ def extend(history: History, entries: Sequence[Entry]) -> None:
 
 def save_history(group_dir: Path, encoded: bytes) -> None:
     """Keep the terms, before a compaction or a copy takes the entries away. This blocks."""
-    write_atomically(group_dir / FILE, encoded)
+    write_atomically(group_dir / layout.TERMS, encoded)
 
 
 def first_difference(one: History, other: History) -> int:

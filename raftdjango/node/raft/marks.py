@@ -21,12 +21,10 @@ from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
+from raftdjango.data_dir import layout
 from raftdjango.files.durable import sync_folder
 from raftdjango.node.errors import LogLost
 
-FILE = "progress"
-LOST_FILE = "entries-lost"
-"""The file that says that the log must be replaced, where the log itself does not show that."""
 _LOG = struct.Struct("<QQ")
 """The segment and the offset."""
 _DATABASE = struct.Struct("<Q36s")
@@ -48,7 +46,7 @@ class MarksFile:
     """Writes the marks of one group. Each mark has one writer at a time."""
 
     def __init__(self, group_dir: Path) -> None:
-        descriptor = os.open(group_dir / FILE, os.O_WRONLY | os.O_CREAT, 0o600)
+        descriptor = os.open(group_dir / layout.PROGRESS, os.O_WRONLY | os.O_CREAT, 0o600)
         self._file = io.FileIO(descriptor, "w")
 
     def note_log(self, position: tuple[int, int]) -> None:
@@ -74,7 +72,7 @@ def read_marks(group_dir: Path) -> Marks:
     """Return the marks that the last raftnode has left."""
     content = b""
     with suppress(OSError):
-        content = (group_dir / FILE).read_bytes()
+        content = (group_dir / layout.PROGRESS).read_bytes()
     index, boot = _DATABASE.unpack(_checked(content[_DATABASE_AT:], _DATABASE.size))
     return Marks(_LOG.unpack(_checked(content, _LOG.size)), index, boot == boot_id())
 
@@ -82,10 +80,10 @@ def read_marks(group_dir: Path) -> Marks:
 def check_log_end(group_dir: Path, position: tuple[int, int]) -> None:
     """Raise `LogLost` if a log that was opened at this position has been longer."""
     # A power cut must not take away what has shown a loss.
-    with suppress(OSError), (group_dir / FILE).open("rb") as file:
+    with suppress(OSError), (group_dir / layout.PROGRESS).open("rb") as file:
         os.fsync(file.fileno())
         sync_folder(group_dir)
-    if (group_dir / LOST_FILE).exists():
+    if (group_dir / layout.ENTRIES_LOST).exists():
         raise LogLost("its log lacks entries that it has acknowledged to the leader", group_dir)
     if position < (noted := read_marks(group_dir).log_position):
         raise LogLost(
@@ -97,13 +95,13 @@ def check_log_end(group_dir: Path, position: tuple[int, int]) -> None:
 
 def note_lost_entries(group_dir: Path) -> None:
     """Note durably that the log lacks acknowledged entries, which the log itself does not show."""
-    (group_dir / LOST_FILE).touch()
+    (group_dir / layout.ENTRIES_LOST).touch()
     sync_folder(group_dir)
 
 
 def remove_marks(group_dir: Path) -> None:
     """Remove the marks durably, because another log is about to begin."""
-    for name in (FILE, LOST_FILE):
+    for name in (layout.PROGRESS, layout.ENTRIES_LOST):
         (group_dir / name).unlink(missing_ok=True)
     sync_folder(group_dir)
 

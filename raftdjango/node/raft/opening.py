@@ -19,10 +19,11 @@ from raftcore.errors import InvariantViolation
 from raftcore.storage.errors import LogDamaged, StorageError
 from raftcore.storage.wal import WriteAheadLog
 from raftdjango.applier import Applier, EnvironmentFault, open_database
-from raftdjango.client.lost_database import note_database
-from raftdjango.node.data_dir import open_identity, with_cluster, write_identity
+from raftdjango.data_dir import layout
+from raftdjango.data_dir.database_marker import note_database
+from raftdjango.data_dir.divergence_marker import mark_lost_commits
+from raftdjango.data_dir.identity import open_identity, with_cluster, write_identity
 from raftdjango.node.database.aside import is_lost, set_database_aside
-from raftdjango.node.database.divergence_marker import mark_lost_commits
 from raftdjango.node.database.local import APPLIER_LOCK_TIMEOUT_S
 from raftdjango.node.errors import (
     DatabaseDamaged,
@@ -44,7 +45,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from raftdjango.conf import Settings
-    from raftdjango.node.data_dir import Identity
+    from raftdjango.data_dir.identity import Identity
     from raftdjango.system_tables.members import MemberRow
     from raftdjango.wire.peer_pb2 import History
 
@@ -115,8 +116,8 @@ def open_group(settings: Settings, name: str, database: Path, *, join: bool = Fa
     """
     group_dir = settings.group_dir(name)
     identity = open_identity(group_dir, group=name, node_id=settings.node_id)
-    if identity.cluster_id and not any(group_dir.glob("log/*.wal")):
-        raise LogLost(f"its log in {group_dir / 'log'} is lost", group_dir)
+    if identity.cluster_id and not any((group_dir / layout.LOG_DIR).glob(layout.LOG_SEGMENTS)):
+        raise LogLost(f"its log in {group_dir / layout.LOG_DIR} is lost", group_dir)
     store = open_log(group_dir)
     try:
         return _open_with_log(store, settings, database, identity, join=join)
@@ -128,7 +129,7 @@ def open_group(settings: Settings, name: str, database: Path, *, join: bool = Fa
 def open_log(group_dir: Path) -> WriteAheadLog:
     """Open a group's log. Raise `LogLost` unless it has all that was written to it."""
     try:
-        store = WriteAheadLog.open(group_dir / "log")
+        store = WriteAheadLog.open(group_dir / layout.LOG_DIR)
     except LogDamaged as error:
         why = f"its log is damaged ({error.path}, offset {error.offset}: {error.what})"
         raise LogLost(why, group_dir) from error
@@ -191,7 +192,7 @@ def _open_with_log(
 
 
 def _make_roster(settings: Settings, identity: Identity) -> Roster:
-    path = settings.group_dir(identity.group) / "peers.json"
+    path = settings.group_dir(identity.group) / layout.PEERS
     try:
         return Roster(
             identity.group,

@@ -4,20 +4,18 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.node.members.precedence import ORIGIN_BYTES, recoveries
+from raftdjango.data_dir import layout
+from raftdjango.data_dir.cluster_id import ORIGIN_BYTES, recoveries
 
 if TYPE_CHECKING:
     from pathlib import Path
-
-FILE = "former-clusters"
-"""The ids of the clusters that the replica has left, one on each line."""
 
 
 class Lineage:
     """The clusters that a replica has left. Members of one that come back have old data."""
 
     def __init__(self, group_dir: Path) -> None:
-        self._path = group_dir / FILE
+        self._path = group_dir / layout.FORMER_CLUSTERS
         self._left = set(self._path.read_text().split()) if self._path.exists() else set()
 
     def has_left(self, cluster_id: bytes) -> bool:

@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING
 from raftcore.types import Entry, EntryKind
 from raftdjango.applier import Applier, EnvironmentFault, open_database
 from raftdjango.applier.restoring import FileMissing
+from raftdjango.data_dir.divergence_marker import DivergenceMarker, read_marker, write_marker
 from raftdjango.files.space import is_full
 from raftdjango.node.database.aside import is_lost, set_database_aside
 from raftdjango.node.database.damage import DamageWatch
-from raftdjango.node.database.divergence_marker import DivergenceMarker, read_marker, write_marker
 from raftdjango.node.database.installing import install
 from raftdjango.node.database.local import APPLIER_LOCK_TIMEOUT_S, LocalDatabase
 from raftdjango.node.errors import NeedsCopy, StartRefused

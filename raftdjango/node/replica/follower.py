@@ -8,10 +8,10 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
+from raftdjango.data_dir.divergence_marker import read_marker
 from raftdjango.entries import LEVEL
 from raftdjango.files.transfer import DamagedOnItsWay
 from raftdjango.node.context import Part
-from raftdjango.node.database.divergence_marker import read_marker
 from raftdjango.node.database.installing import Download, Unconfirmed, unfinished_copies
 from raftdjango.node.errors import NeedsCopy
 from raftdjango.node.link.client import CallFailed

@@ -9,18 +9,18 @@ from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from raftdjango.client.local_database import local_state
-from raftdjango.client.lost_database import note_database, noted_database
-from raftdjango.client.replica_marker import mark_as_replica
 from raftdjango.conf import NODE_ID_VARIABLE
+from raftdjango.data_dir import layout
+from raftdjango.data_dir.database_marker import note_database, noted_database
+from raftdjango.data_dir.replica_marker import mark_as_replica
 from raftdjango.files.durable import sync_folder
-from raftdjango.node.data_dir import check_socket_path
 from raftdjango.node.database.aside import is_lost
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.link.http.address import is_loopback
 from raftdjango.node.process import Node
 from raftdjango.node.replica.life import Replica
 from raftdjango.node.replica.state import ReplicaState
-from raftdjango.node.startup_checks import check_file, check_rights
+from raftdjango.node.startup_checks import check_file, check_rights, check_socket_path
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -104,7 +104,8 @@ def _may_feed_others(default_url: str, source_url: str) -> bool:
 
 def _check_files(settings: Settings, databases: Mapping[str, Path]) -> None:
     """Refuse files that may be a member's, or the only ones with some data. This writes nothing."""
-    if any(settings.data_dir.glob("*/identity.json")) or any(settings.data_dir.glob("*/log/*")):
+    has_identity = any(settings.data_dir.glob(f"*/{layout.IDENTITY}"))
+    if has_identity or any(settings.data_dir.glob(f"*/{layout.LOG_DIR}/*")):
         raise StartRefused(
             f"{settings.data_dir} is the DATA_DIR of a member, and a replica needs its own. If "
             "this machine is a member, start it without --follow. If it was one, remove it from "

@@ -5,9 +5,9 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING
 
+from raftdjango.data_dir.divergence_marker import DivergenceMarker, write_marker
 from raftdjango.entries import MemberRole, member_name
 from raftdjango.node.context import Context
-from raftdjango.node.database.divergence_marker import DivergenceMarker, write_marker
 from raftdjango.node.errors import NeedsCopy
 from raftdjango.node.limits import READY_LAG_MAX
 from raftdjango.node.problems import Kind

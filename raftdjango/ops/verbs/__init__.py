@@ -5,8 +5,8 @@ To add one, subclass `Operation` in the file of its subject, and list it here.
 
 from __future__ import annotations
 
-from raftdjango.client.replica_marker import is_replica
 from raftdjango.conf import get_settings
+from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.verbs.backups import Backup, History
 from raftdjango.ops.verbs.cloning import Clone

@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftdjango.applier import remove_database
-from raftdjango.client.replica_marker import is_replica
 from raftdjango.conf import get_settings
+from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.ops import clone
 from raftdjango.ops.audit_trail import note
 from raftdjango.ops.backup_storage import find_storage

@@ -18,9 +18,9 @@ from raftdjango.client.node_down import GRACE_S, RESTART_S
 from raftdjango.client.socket import SocketClient
 from raftdjango.client.stream import ConnectionLost
 from raftdjango.conf import Settings
+from raftdjango.data_dir.lock import DataDirLock
 from raftdjango.entries import Command, WriteSet, encode_command
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
-from raftdjango.node.data_dir import DataDirLock
 from raftdjango.wire import worker_pb2
 from raftdjango.wire.commit_token import CommitToken
 from raftdjango.wire.worker_pb2 import LockRequest

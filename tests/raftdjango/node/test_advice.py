@@ -20,7 +20,7 @@ import pytest
 from django.db import OperationalError
 
 from raftdjango.applier import EnvironmentFault
-from raftdjango.client.damage_report import report_damage
+from raftdjango.data_dir.damage_report import report_damage
 from raftdjango.entries import Compare, Restore
 from raftdjango.node.database import damage
 from raftdjango.node.database.uploads import UploadedFiles

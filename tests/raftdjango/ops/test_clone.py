@@ -12,9 +12,9 @@ from unittest import mock
 
 import pytest
 
+from raftdjango.data_dir.cluster_id import ORIGIN_BYTES
 from raftdjango.node.database.aside import is_lost
 from raftdjango.node.errors import StartRefused
-from raftdjango.node.members.precedence import ORIGIN_BYTES
 from raftdjango.ops import adopt, clone
 from raftdjango.ops.errors import CommandRefused, WrongUsage
 from raftdjango.ops.verbs.cloning import Clone

@@ -12,9 +12,9 @@ from contextlib import ExitStack, closing
 import pytest
 from django.core.management import CommandError
 
+from raftdjango.data_dir.cluster_id import recovered_id
 from raftdjango.entries import Barrier, MigrationLock, WriteSet
 from raftdjango.node.archiving.neighbours import ACTIVE_MS, Neighbours
-from raftdjango.node.members.precedence import recovered_id
 from raftdjango.ops import timelines
 from raftdjango.ops.restore_preview import preview
 from raftdjango.ops.verbs.backup_text import format_preview

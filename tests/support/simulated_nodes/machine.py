@@ -16,10 +16,10 @@ from dataclasses import replace
 from pathlib import Path
 
 from raftdjango.conf import Settings
-from raftdjango.node.database_lock import lock_path
+from raftdjango.data_dir import layout
+from raftdjango.data_dir.database_lock import lock_path
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.member import RaftNode
-from raftdjango.node.raft import marks
 from raftdjango.node.replica.node import ReplicaNode
 from raftdjango.wire.peer_pb2 import Join
 from tests.raftcore.storage.disks import PowerCut, PowerCutDisk
@@ -254,7 +254,7 @@ class Machine:
         self.disk.lose(self.rng)
         for group, database in self.databases.items():
             self._lose_frames(beside(database, "-wal"))
-            path = self.settings.group_dir(group) / marks.FILE
+            path = self.settings.group_dir(group) / layout.PROGRESS
             if self.power_cuts % 2 and path.exists():
                 path.write_bytes(self._synced_marks.get(path, b""))
 
@@ -289,10 +289,10 @@ class Machine:
 
     def on_sync(self, path: Path) -> None:
         """A file was synced by the raftnode's own code."""
-        if path.name == marks.FILE:
+        if path.name == layout.PROGRESS:
             self._synced_marks[path] = path.read_bytes()
-        elif path.name in self.databases and not (path / marks.FILE).exists():
-            self._synced_marks.pop(path / marks.FILE, None)
+        elif path.name in self.databases and not (path / layout.PROGRESS).exists():
+            self._synced_marks.pop(path / layout.PROGRESS, None)
         elif path.name.endswith("-wal"):
             content = path.read_bytes()
             self._synced[path] = content[16:24], len(content)

@@ -6,9 +6,9 @@ import sqlite3
 from contextlib import closing, suppress
 
 from raftdjango.client import LockedOut, proposal_ids
-from raftdjango.client.damage_report import report_damage
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.client.socket import SocketClient
+from raftdjango.data_dir.damage_report import report_damage
 from raftdjango.entries import (
     BlindInsert,
     Command,

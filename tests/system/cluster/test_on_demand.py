@@ -22,8 +22,9 @@ from django.test import override_settings
 
 from raftdjango.client import starter
 from raftdjango.client.local_database import not_adopted
-from raftdjango.client.on_demand_files import RUNNING, claim, is_locked, on_demand_port, read_report
 from raftdjango.conf import Settings
+from raftdjango.data_dir import layout
+from raftdjango.data_dir.on_demand_files import claim, is_locked, on_demand_port, read_report
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.raft.opening import open_group
@@ -81,7 +82,7 @@ class Project:
         return user
 
     def is_running(self) -> bool:
-        return is_locked(self.data_dir / RUNNING)
+        return is_locked(self.data_dir / layout.ON_DEMAND)
 
     def pid(self) -> int:
         return int((self.data_dir / "lock").read_text())
@@ -216,7 +217,7 @@ def test_the_node_follows_what_a_developer_does_to_the_project(project: Project)
 
     # Starting afresh while the node still runs.
     second.call("write() or connections.close_all()")
-    with (project.data_dir / RUNNING).open() as old:
+    with (project.data_dir / layout.ON_DEMAND).open() as old:
         shutil.rmtree(project.data_dir)
         for file in project.folder.glob("*.sqlite3*"):
             file.unlink()
@@ -298,7 +299,7 @@ def test_a_start_that_fails_says_why(tmp_path: Path, monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(sys, "prefix", str(tmp_path))
     with pytest.raises(ClusterUnavailable, match=r"no python3\.\d+ to run it with"):
         start()
-    assert not is_locked(tmp_path / RUNNING)
+    assert not is_locked(tmp_path / layout.ON_DEMAND)
 
 
 def test_a_database_is_adopted_in_place(project: Project) -> None:

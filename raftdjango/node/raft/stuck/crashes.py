@@ -13,6 +13,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftdjango.applier import EnvironmentFault
+from raftdjango.data_dir import layout
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -32,7 +33,7 @@ class CrashCounter:
 
     def __init__(self, group_dir: Path, *, last_index: int) -> None:
         """Watch the entries up to the log's present `last_index`, so that new ones cost nothing."""
-        self._path = group_dir / "applying"
+        self._path = group_dir / layout.APPLYING
         self._last_index = last_index
         self._descriptor: int | None = None
         self._lock = threading.Lock()

@@ -6,13 +6,12 @@ import json
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING
 
+from raftdjango.data_dir import layout
 from raftdjango.files.durable import write_atomically
 from raftdjango.node.errors import LogLost
 
 if TYPE_CHECKING:
     from pathlib import Path
-
-FILE_NAME = "rejected.json"
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +34,7 @@ class RejectionRecord:
 
     def __init__(self, group_dir: Path, *, first_index: int, applied_index: int) -> None:
         """Read the file, and forget entries before the log's `first_index`."""
-        self._path = group_dir / FILE_NAME
+        self._path = group_dir / layout.REJECTIONS
         self._applied_index = applied_index
         self._promises: dict[int, Promise] = {}
         """The undecided promises by index. One that a snapshot has passed is kept too, since the

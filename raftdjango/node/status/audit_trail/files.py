@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.message import DecodeError
 
+from raftdjango.data_dir import layout
 from raftdjango.files.durable import write_atomically
 from raftdjango.wire.peer_pb2 import AuditTrail
 
@@ -24,8 +25,6 @@ if TYPE_CHECKING:
 
 Event = AuditTrail.Event
 
-FILE = "audit_trail"
-NOTES = "audit-*.note"
 KIND_EVENTS_MAX = 25
 """So many events are kept of each kind, so that frequent elections displace no restore."""
 TEXT_MAX = 500
@@ -82,7 +81,7 @@ def read_events(path: Path) -> list[Event]:
 def read_all(group_dir: Path) -> list[Event]:
     """Return the audit trail with the notes that the raftnode has not taken yet, newest first."""
     # The notes are read first, because the raftnode moves them into the audit trail.
-    paths = [*group_dir.glob(NOTES), group_dir / FILE]
+    paths = [*group_dir.glob(layout.AUDIT_NOTE.format("*")), group_dir / layout.AUDIT_TRAIL]
     return merged(event for path in paths for event in read_events(path))
 
 
@@ -93,6 +92,6 @@ def write_events(path: Path, events: Iterable[Event]) -> None:
 
 def leave_note(group_dir: Path, event: Event) -> Path:
     """Leave an event for the raftnode, which deletes the returned file once it has taken it."""
-    path = group_dir / NOTES.replace("*", event.key)
+    path = group_dir / layout.AUDIT_NOTE.format(event.key)
     write_events(path, [event])
     return path

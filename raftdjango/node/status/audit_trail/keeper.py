@@ -11,11 +11,10 @@ from contextlib import suppress
 from copy import copy
 from typing import TYPE_CHECKING, Any
 
+from raftdjango.data_dir import layout
 from raftdjango.entries import MemberRole, member_name
 from raftdjango.node.problems import sentence
 from raftdjango.node.status.audit_trail.files import (
-    FILE,
-    NOTES,
     merged,
     new_event,
     read_events,
@@ -50,7 +49,7 @@ class AuditTrailKeeper:
         self._is_saved = True
         self._seen: dict[str, Any] = {}
         """The values in the status at the last `look`."""
-        self.add(read_events(group_dir / FILE))
+        self.add(read_events(group_dir / layout.AUDIT_TRAIL))
 
     def note(self, kind: str, text: str, *, node: str = "", **fields: Any) -> None:
         """Record an event about `node`, by default this one. `fields` are those of `new_event`."""
@@ -67,10 +66,10 @@ class AuditTrailKeeper:
     def save(self) -> None:
         """Take the notes of other processes, and write the audit trail if it has changed."""
         with suppress(OSError):  # With a full disk the other members keep the events.
-            if notes := list(self._folder.glob(NOTES)):
+            if notes := list(self._folder.glob(layout.AUDIT_NOTE.format("*"))):
                 self.add(event for path in notes for event in read_events(path))
             if not self._is_saved:
-                write_events(self._folder / FILE, self.events)
+                write_events(self._folder / layout.AUDIT_TRAIL, self.events)
                 self._is_saved = True
             for path in notes:
                 path.unlink()

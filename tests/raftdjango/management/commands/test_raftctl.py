@@ -19,8 +19,8 @@ from django.test import override_settings
 
 from raftdjango.client.socket import SocketClient
 from raftdjango.conf import get_settings
+from raftdjango.data_dir.lock import DataDirLock
 from raftdjango.management.commands.raftctl import Command
-from raftdjango.node.data_dir import DataDirLock
 from raftdjango.node.problems import Kind
 from raftdjango.ops import overview, reject, verify
 from raftdjango.ops.status import ago

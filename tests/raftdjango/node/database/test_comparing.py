@@ -15,6 +15,7 @@ import pytest
 from raftcore.types import Role
 from raftdjango.applier import open_database
 from raftdjango.applier.digests import digests_of
+from raftdjango.data_dir.divergence_marker import COPIES_MAX, DAY_MS, mark_replaced
 from raftdjango.entries import RESTORE_LEVEL
 from raftdjango.node.database import comparing, examining
 from raftdjango.node.database.comparing import (
@@ -26,7 +27,6 @@ from raftdjango.node.database.comparing import (
     encode_digests,
 )
 from raftdjango.node.database.copies import Copies
-from raftdjango.node.database.divergence_marker import COPIES_MAX, DAY_MS, mark_replaced
 from raftdjango.node.link.calls import Declined, GetChunk, GetDigests
 from raftdjango.node.link.roster import Roster
 from raftdjango.node.members.majority import HOUR_MS, MemberComparer

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.client.damage_report import report_damage
+from raftdjango.data_dir.damage_report import report_damage
 from raftdjango.entries import Compare
 from raftdjango.ops.backup import back_up
 from raftdjango.ops.errors import CommandRefused

@@ -12,7 +12,8 @@ import pytest
 from raftcore.storage.wal import WriteAheadLog
 from raftcore.types import Entry, EntryKind, HardState
 from raftdjango.applier import open_database
-from raftdjango.node.data_dir import open_identity
+from raftdjango.data_dir import layout
+from raftdjango.data_dir.identity import open_identity
 from raftdjango.node.database import healing_history as history
 from raftdjango.node.database.aside import set_database_aside
 from raftdjango.node.database.damage import check_file
@@ -61,7 +62,7 @@ def test_a_torn_write_and_damaged_marks_are_no_loss(tmp_path: Path) -> None:
     damage.write_at(path, offsets[-1], path.read_bytes()[offsets[0] :][:9])
     with closing(open_log(tmp_path)) as log:
         assert log.hard_state == HardState(2, "n2")
-    damage.flip_bit(tmp_path / marks.FILE, 7)
+    damage.flip_bit(tmp_path / layout.PROGRESS, 7)
     with closing(open_log(tmp_path)) as log:
         assert log.last_index == 5
 

@@ -14,7 +14,7 @@ import pytest
 from django.db import OperationalError
 
 from raftdjango.applier import database, open_database
-from raftdjango.client.damage_report import is_damage_reported, report_damage
+from raftdjango.data_dir.damage_report import is_damage_reported, report_damage
 from raftdjango.entries import Compare
 from raftdjango.node.database import examining, stale_indexes
 from raftdjango.node.problems import Kind

@@ -9,8 +9,8 @@ import pytest
 from raftcore import Membership, SnapshotMeta
 from raftcore.messages import Heartbeat, Removed
 from raftcore.storage import WriteAheadLog
+from raftdjango.data_dir.lock import why_it_ended
 from raftdjango.entries import ChangeMember, MemberRole
-from raftdjango.node.data_dir import why_it_ended
 from tests.support.node.members import (
     await_log,
     await_voters,

@@ -8,8 +8,8 @@ from functools import partial
 import pytest
 
 from raftcore import Config
+from raftdjango.data_dir import layout
 from raftdjango.node.errors import StartRefused
-from raftdjango.node.raft import marks
 from raftdjango.node.raft import opening as startup
 from tests.raftdjango.node.database.test_damage import (
     await_healing,
@@ -125,7 +125,7 @@ def test_the_leader_meets_damage_when_it_reads_old_entries(monkeypatch):
     [
         "successor/identity.json",
         "copy.taken",
-        marks.LOST_FILE,
+        layout.ENTRIES_LOST,
         "log.damaged-1",
         "identity.json",
         "log/base",

@@ -8,7 +8,7 @@ from contextlib import closing
 
 import pytest
 
-from raftdjango.client.lost_database import note_database
+from raftdjango.data_dir.database_marker import note_database
 from raftdjango.entries import LEVEL
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.node.errors import StartRefused

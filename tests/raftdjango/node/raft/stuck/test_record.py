@@ -9,10 +9,11 @@ import pytest
 from raftcore.storage.memory import MemoryLog
 from raftcore.types import Entry, EntryKind
 from raftdjango.applier import Halted
+from raftdjango.data_dir import layout
 from raftdjango.entries import Barrier, Command, Reject, encode_command
 from raftdjango.node.errors import LogLost
 from raftdjango.node.raft.stuck.decision import Decision, rejections_in
-from raftdjango.node.raft.stuck.record import FILE_NAME, Promise, RejectionRecord
+from raftdjango.node.raft.stuck.record import Promise, RejectionRecord
 from raftdjango.node.raft.stuck.rejection import Rejection
 from raftdjango.wire.peer_pb2 import StuckEntry
 from tests.support.node.states import member_state
@@ -86,7 +87,7 @@ def test_a_restarted_node_promises_only_if_the_operator_knew(tmp_path, restarted
 
 def test_a_damaged_record_counts_as_a_lost_log(tmp_path):
     record_in(tmp_path).save_promise(PROMISE)
-    path = tmp_path / FILE_NAME
+    path = tmp_path / layout.REJECTIONS
     path.write_bytes(path.read_bytes()[:-5])
     with pytest.raises(LogLost):
         record_in(tmp_path)

@@ -4,7 +4,8 @@ import json
 
 import pytest
 
-from raftdjango.node.database.divergence_marker import FILE, read_marker
+from raftdjango.data_dir import layout
+from raftdjango.data_dir.divergence_marker import read_marker
 
 
 @pytest.mark.parametrize(
@@ -17,5 +18,5 @@ from raftdjango.node.database.divergence_marker import FILE, read_marker
 )
 def test_a_marker_of_0_3_shows_a_fork_by_its_text(differs, has_forked, tmp_path):
     stored = {"is_suspect": False, "differs": differs, "copied_at": []}
-    (tmp_path / FILE).write_text(json.dumps(stored))
+    (tmp_path / layout.DIVERGENCE_MARKER).write_text(json.dumps(stored))
     assert read_marker(tmp_path).has_forked is has_forked

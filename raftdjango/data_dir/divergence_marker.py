@@ -1,4 +1,4 @@
-"""The file that records that this node's database differs, or may differ, from the others.
+"""The marker file that records that this node's database has diverged, or may have diverged.
 
 The file keeps a restart from putting such a database back into service.
 """
@@ -10,6 +10,7 @@ import logging
 from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING
 
+from raftdjango.data_dir import layout
 from raftdjango.files.durable import write_atomically
 
 if TYPE_CHECKING:
@@ -19,7 +20,6 @@ logger = logging.getLogger("raftdjango.node")
 
 FORKED_IN_0_3 = ("its cluster was recovered", "its cluster has gone back to an earlier state")
 """The values of `differs` that mean `has_forked` in a file of release 0.3, which lacks that key."""
-FILE = "doubt.json"
 COPIES_MAX = 3
 """The most snapshots that a node fetches by itself within a day. If it needs more, something keeps
 damaging the database.
@@ -49,7 +49,7 @@ class DivergenceMarker:
 
 def read_marker(group_dir: Path) -> DivergenceMarker:
     """Read the marker. A missing file means no divergence, and an unreadable one means suspect."""
-    path = group_dir / FILE
+    path = group_dir / layout.DIVERGENCE_MARKER
     try:
         found = json.loads(path.read_text(encoding="utf-8"))
         return DivergenceMarker(
@@ -68,7 +68,7 @@ def read_marker(group_dir: Path) -> DivergenceMarker:
 
 def write_marker(group_dir: Path, marker: DivergenceMarker) -> None:
     """Replace the marker file atomically and durably."""
-    write_atomically(group_dir / FILE, json.dumps(asdict(marker)))
+    write_atomically(group_dir / layout.DIVERGENCE_MARKER, json.dumps(asdict(marker)))
 
 
 def mark_lost_commits(group_dir: Path) -> None:

@@ -1,11 +1,12 @@
-"""The two files in `DATA_DIR` through which processes agree on a raftnode that starts on demand.
+"""The two lock files through which processes coordinate a raftnode that starts on demand.
 
-    DATA_DIR/on-demand   locked from the start of such a node to its end; holds its `Report`
-    DATA_DIR/claim       locked by a process that needs `DATA_DIR` itself, as `manage.py raftnode`
-                         does. The on-demand node then ends, and no other is started.
+* `layout.ON_DEMAND` is locked for as long as such a node runs, and contains its `Report`.
+* `layout.CLAIM` is locked by a process that needs `DATA_DIR` for itself, such as `manage.py
+  raftnode`. The on-demand node then exits, and no new one is started.
 
-The system releases the locks of a killed process, and no process id is involved that could be stale
-or belong to another container. These files only decide who waits: `DATA_DIR/lock` admits one node.
+The kernel releases the locks of a killed process, and no process id is involved that could be stale
+or belong to another container. These files only decide who waits: it is `lock.py` that keeps a
+second node out.
 """
 
 from __future__ import annotations
@@ -17,15 +18,14 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING
 
+from raftdjango.data_dir import layout
+
 if TYPE_CHECKING:
     from pathlib import Path
 
-RUNNING = "on-demand"
-CLAIM = "claim"
-LOG = "raftnode.log"
 POLL_S = 0.02
 END_S = 60.0
-"""How long a claim waits for the on-demand node to end."""
+"""How long a claim waits for the on-demand node to exit."""
 
 
 @dataclass(frozen=True)
@@ -88,16 +88,18 @@ def is_locked(path: Path) -> bool:
 
 
 def claim(data_dir: Path) -> FileLock | None:
-    """Have the on-demand node end, wait for that, and keep others from starting until the release.
+    """Make the on-demand node exit and wait for it. No new node starts while the lock is held.
 
-    Return None if another process has claimed the folder.
+    Return None if another process has claimed the directory.
     """
     deadline = time.monotonic() + END_S
     lock = None
     while True:
-        lock = lock or FileLock.take(data_dir / CLAIM)
-        is_decided = lock is not None or is_locked(data_dir / CLAIM)
-        if (is_decided and not is_locked(data_dir / RUNNING)) or time.monotonic() > deadline:
+        lock = lock or FileLock.take(data_dir / layout.CLAIM)
+        is_decided = lock is not None or is_locked(data_dir / layout.CLAIM)
+        if (
+            is_decided and not is_locked(data_dir / layout.ON_DEMAND)
+        ) or time.monotonic() > deadline:
             return lock
         time.sleep(POLL_S)
 
@@ -113,7 +115,7 @@ def write_report(running: FileLock, report: Report) -> None:
 def read_report(data_dir: Path) -> Report:
     """Return the report, or an empty one if there is none or it is just being written."""
     try:
-        return Report(**json.loads((data_dir / RUNNING).read_bytes()))
+        return Report(**json.loads((data_dir / layout.ON_DEMAND).read_bytes()))
     except (OSError, ValueError, TypeError):
         return Report()
 
@@ -121,4 +123,4 @@ def read_report(data_dir: Path) -> Report:
 def on_demand_port(data_dir: Path) -> int:
     """Return the loopback port of the on-demand node, or 0 if none runs."""
     port = read_report(data_dir).port
-    return port if port and is_locked(data_dir / RUNNING) else 0
+    return port if port and is_locked(data_dir / layout.ON_DEMAND) else 0

@@ -1,11 +1,11 @@
-"""Admits one raftnode to a database file, whichever `DATA_DIR` it has.
+"""Allows only one raftnode to use a database file, even among nodes with different `DATA_DIR`s.
 
-The lock is that of a file `.NAME.lock` beside the real database, which names its holder. The
-database itself cannot have it: healing replaces that file, and closing a descriptor of it would
-release SQLite's locks. The dot keeps the lock in place if somebody deletes `NAME*`.
+The lock is taken on a file `.NAME.lock` beside the real database, and that file names its holder.
+The database itself cannot be locked: healing replaces that file, and closing a descriptor of it
+would release SQLite's locks. The leading dot protects the lock file if somebody deletes `NAME*`.
 
-So two hard links to one database count as two files. Refusing every file that has a second link
-would also stop a node whose file is only linked into a snapshot.
+Two hard links to one database therefore count as two files. Rejecting every file with a second
+link would also stop a node whose file is merely linked into a file system snapshot.
 """
 
 from __future__ import annotations
@@ -16,13 +16,11 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from raftdjango.client.on_demand_files import POLL_S, FileLock, is_locked
-from raftdjango.node.errors import StartRefused
+from raftdjango.data_dir.errors import StartRefused
+from raftdjango.data_dir.on_demand_files import POLL_S, FileLock, is_locked
 
 if TYPE_CHECKING:
     from pathlib import Path
-
-    from raftdjango.conf import Settings
 
 
 class DatabaseTaken(StartRefused):
@@ -32,14 +30,14 @@ class DatabaseTaken(StartRefused):
 class DatabaseLock:
     """The lock on one database file. Its file exists only while it is held, or after a crash."""
 
-    def __init__(self, database: Path, settings: Settings) -> None:
+    def __init__(self, database: Path, node_id: str, data_dir: Path) -> None:
         """Take the lock, or raise `DatabaseTaken`."""
         self._path = lock_path(database)
         while not self._take():
             if is_locked(self._path):
                 raise _taken(database, _holder(database))
             time.sleep(POLL_S)  # Another process was only looking.
-        holder = {"node": settings.node_id, "process": os.getpid(), "dir": str(settings.data_dir)}
+        holder = {"node": node_id, "process": os.getpid(), "dir": str(data_dir)}
         with suppress(OSError):  # On a full disk the holder has no name.
             os.ftruncate(self._lock.descriptor, 0)
             os.pwrite(self._lock.descriptor, json.dumps(holder).encode(), 0)

@@ -1,0 +1,16 @@
+"""The layout of `DATA_DIR`, and the small files that the raftnode shares with other processes.
+
+    layout.py              the name and purpose of every file in the directory; start here
+    identity.py            which node, group and cluster a group's directory belongs to
+    cluster_id.py          the structure of a cluster id, which records recoveries
+    lock.py                allows only one raftnode per data directory
+    database_lock.py       allows only one raftnode per database file
+    on_demand_files.py     coordinates the processes that start a raftnode on demand
+    replica_marker.py      marks the directory as a replica's
+    database_marker.py     records which database file has held a group's data
+    damage_report.py       asks the raftnode to check its database for corruption
+    divergence_marker.py   records that a database has diverged, or may have
+    errors.py              the errors raised when the directory cannot be used
+
+Application processes, the raftnode and `raftctl` all use this package, so it imports none of them.
+"""

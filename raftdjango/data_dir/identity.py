@@ -1,0 +1,123 @@
+"""Reads and writes `identity.json`, which says which node, group and cluster a directory is for.
+
+The identity includes an incarnation: a random number that is generated when the group's directory
+is created. A wiped directory gets a new incarnation, so peers can tell a node that has forgotten
+its votes from the node that they knew.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import zlib
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from raftdjango.data_dir import layout
+from raftdjango.data_dir.errors import LogLost, StartRefused
+from raftdjango.data_dir.replica_marker import check_is_no_replica
+from raftdjango.files.durable import sync_folder, write_atomically
+
+FORMAT = 1
+INCARNATION_BYTES = 16
+
+
+@dataclass(frozen=True, slots=True)
+class Identity:
+    """The contents of a group's `identity.json`."""
+
+    group: str
+    node_id: str
+    incarnation: bytes
+    cluster_id: bytes = b""
+    """Empty until the cluster has formed."""
+
+
+def open_identity(group_dir: Path, *, group: str, node_id: str) -> Identity:
+    """Read the identity of a group's directory, or create it if the directory is new.
+
+    Raise `StartRefused` if the directory belongs to another node or group, and `LogLost` if the
+    identity is corrupt.
+    """
+    check_is_no_replica(group_dir.parent)
+    path = group_dir / layout.IDENTITY
+    if not path.exists():
+        if any((group_dir / layout.LOG_DIR).glob("*")):
+            raise LogLost(f"its file {path} is missing beside a log", group_dir)
+        identity = Identity(group, node_id, os.urandom(INCARNATION_BYTES))
+        group_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+        write_identity(group_dir, identity)
+        return identity
+    identity = _read_identity(path)
+    if identity.node_id != node_id:
+        raise StartRefused(
+            f"{group_dir} belongs to node {identity.node_id!r}, and this is node {node_id!r}. "
+            "Correct RAFTDJANGO['NODE_ID'] or RAFTDJANGO['DATA_DIR']. If both are right, the "
+            "folder was copied from another machine or made by a start with a wrong id: move it "
+            "and the database file away."
+        )
+    if identity.group != group:
+        raise StartRefused(
+            f"{group_dir} belongs to group {identity.group!r}, not to {group!r}. "
+            "Correct OPTIONS['raft']['group'] of the database, or DATA_DIR."
+        )
+    # The raftnode that wrote the file may have been killed before it synced the directory.
+    sync_folder(group_dir)
+    sync_folder(group_dir.parent)
+    return identity
+
+
+def cluster_ids(data_dir: Path) -> dict[str, bytes]:
+    """Return the cluster id of each group in `data_dir`. It is b"" until the cluster has formed."""
+    found = {}
+    for path in data_dir.glob(f"*/{layout.IDENTITY}"):
+        with suppress(OSError, StartRefused, LogLost):
+            # Skip the directories that a recovery has renamed.
+            if (identity := _read_identity(path)).group == path.parent.name:
+                found[identity.group] = identity.cluster_id
+    return found
+
+
+def with_cluster(identity: Identity, cluster_id: bytes) -> Identity:
+    """Return the identity with this cluster id."""
+    return replace(identity, cluster_id=cluster_id)
+
+
+def write_identity(group_dir: Path, identity: Identity) -> None:
+    """Replace the identity file atomically and durably."""
+    fields = {
+        "format": FORMAT,
+        "group": identity.group,
+        "node_id": identity.node_id,
+        "incarnation": identity.incarnation.hex(),
+        "cluster_id": identity.cluster_id.hex(),
+    }
+    text = json.dumps({**fields, "checksum": _checksum(fields)}, indent=1)
+    write_atomically(group_dir / layout.IDENTITY, text + "\n")
+    sync_folder(group_dir.parent)
+
+
+def _read_identity(path: Path) -> Identity:
+    try:
+        fields = json.loads(path.read_text(encoding="utf-8"))
+        # Earlier releases wrote no checksum.
+        if "checksum" in fields and fields.pop("checksum") != _checksum(fields):
+            raise ValueError("its checksum is wrong")
+        if fields["format"] != FORMAT:
+            raise StartRefused(
+                f"{path} has format {fields['format']}; this release knows {FORMAT}. "
+                "Run the release that wrote it, or a newer one."
+            )
+        return Identity(
+            group=str(fields["group"]),
+            node_id=str(fields["node_id"]),
+            incarnation=bytes.fromhex(fields["incarnation"]),
+            cluster_id=bytes.fromhex(fields["cluster_id"]),
+        )
+    except (ValueError, KeyError, TypeError, AttributeError) as error:
+        raise LogLost(f"its file {path} cannot be read ({error})", path.parent) from error
+
+
+def _checksum(fields: object) -> int:
+    return zlib.crc32(json.dumps(fields, sort_keys=True).encode())

@@ -1,0 +1,34 @@
+"""The marker file that distinguishes a replica's data directory from a member's."""
+
+from __future__ import annotations
+
+import os
+from typing import TYPE_CHECKING
+
+from raftdjango.data_dir import layout
+from raftdjango.data_dir.errors import StartRefused
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+TEXT = "This is the DATA_DIR of a replica: manage.py raftnode --follow URL\n"
+
+
+def is_replica(data_dir: Path) -> bool:
+    """Return whether a replica has ever been started on this data directory."""
+    return os.path.exists(data_dir / layout.REPLICA_MARKER)  # noqa: PTH110 - `Path.exists` may raise
+
+
+def mark_as_replica(data_dir: Path) -> None:
+    """Record that the data directory is a replica's."""
+    if not is_replica(data_dir):
+        (data_dir / layout.REPLICA_MARKER).write_text(TEXT, encoding="ascii")
+
+
+def check_is_no_replica(data_dir: Path) -> None:
+    """Raise `StartRefused` if the data directory is a replica's."""
+    if is_replica(data_dir):
+        raise StartRefused(
+            f"{data_dir} is the DATA_DIR of a replica. Start it with: manage.py raftnode --follow "
+            "URL. To make this machine a member, move that folder and the database files away."
+        )

@@ -100,7 +100,7 @@ class CommitterUnderTest(committer.Committer):
     def start_writing(self) -> None:
         """Take SQLite's own write lock, without the cluster's."""
         if self.local.state is not LocalState.WRITING:
-            self.executor.replay(writes=True)
+            self.executor.catch_up(writes=True)
 
     # -- which savepoint stands for the transaction ---------------------------------------------
 

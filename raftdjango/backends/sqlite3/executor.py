@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from raftdjango.backends.sqlite3.cursor import UserStatement
-    from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
+    from raftdjango.backends.sqlite3.local_transaction import LocalTransaction, Snapshot
     from raftdjango.backends.sqlite3.planner import Unexecuted
     from raftdjango.backends.sqlite3.proposer import Proposer
     from raftdjango.backends.sqlite3.write_lock import WriteLock
@@ -57,9 +57,9 @@ class Progress:
     """Whether the next query takes the write lock. After a yield, queries go on without it."""
     history: History = field(default_factory=History)
     is_caught_up: bool = False
-    """Whether the local transaction has executed the whole history. If not, a replay is due."""
+    """Whether the local transaction has executed the whole history. If not, call `catch_up`."""
     unexecuted: Unexecuted | None = None
-    """The plan of the transaction's only statement, until a replay executes that statement."""
+    """The plan of the transaction's only statement, until `catch_up` executes that statement."""
     autocommit_statement: UserStatement | None = None
     """The statement, if it is a transaction of its own. Its answer is given after the commit."""
     error_after_commit: sqlite3.Error | None = None
@@ -181,7 +181,7 @@ class Executor:
     def prepare(
         self, *, writes: bool = False, needs_lock: bool = False, may_lock: bool = False
     ) -> None:
-        """Take the lock if the next statement needs it, and replay the history if that is due."""
+        """Take the lock if the next statement needs it, and open a local transaction if needed."""
         progress, lock = self.progress, self.lock
         writes |= progress.history.writes
         self.refuses_writes = True
@@ -198,7 +198,7 @@ class Executor:
                 if not progress.is_caught_up or (
                     writes and self.local.state is not LocalState.WRITING
                 ):
-                    self.replay(writes=writes)
+                    self.catch_up(writes=writes)
             except Interrupted:
                 self._yield_in_statement()
             else:
@@ -258,7 +258,7 @@ class Executor:
             return refused or None
         return refused
 
-    # -- replay -----------------------------------------------------------------------------------
+    # -- the local transaction, and replay --------------------------------------------------------
 
     def close_local(self) -> None:
         """Roll the local transaction back. A replay can bring it to the same point again."""
@@ -267,28 +267,57 @@ class Executor:
         if progress.is_caught_up and state is LocalState.WRITING:
             progress.keys.note_used()
         elif progress.is_caught_up and has_read and not history.snapshot.index:
-            history.snapshot = self.local.snapshot()  # Only a replay notes it in advance.
+            history.snapshot = self.local.snapshot()  # Only `catch_up` records it in advance.
         progress.is_caught_up = False
         self.local.close()
 
-    def replay(self, *, writes: bool) -> None:
-        """Open a local transaction on the latest snapshot, and execute the history in it."""
-        progress, history, local = self.progress, self.progress.history, self.local
+    def catch_up(self, *, writes: bool) -> None:
+        """Open a new local transaction, and bring it to the point that the project's code is at.
+
+        There is nothing to replay before a transaction's first statement, or for a statement
+        outside `atomic()`.
+        """
+        progress = self.progress
+        snapshot = self._open_local(writes=writes)
+        table_with_lost_keys = progress.keys.advance_past_leases() if writes else None
+        if progress.history.count:
+            self._replay(snapshot, table_with_lost_keys)
+        else:
+            progress.history.savepoints.clear()  # Any savepoint ended with the old transaction.
+        if progress.autocommit_statement is not None:
+            try:
+                progress.error_after_commit = None
+                self.perform(progress.autocommit_statement)
+            except sqlite3.Error as error:
+                progress.error_after_commit = error
+        progress.history.snapshot = snapshot
+        progress.is_caught_up = True
+
+    def _open_local(self, *, writes: bool) -> Snapshot:
+        """Replace the local transaction with an empty one, and return its snapshot."""
         self.close_local()
-        progress.unexecuted = None
+        self.progress.unexecuted = None
         if not writes:
-            local.capture.follow_schema()
-            local.open_to_read()
+            self.local.capture.follow_schema()
+            self.local.open_to_read()
         elif not self._open_to_write():
             raise Interrupted
-        snapshot = local.snapshot()
-        lost_keys_of = progress.keys.advance_past_leases() if writes else None
-        if lost_keys_of and history.count:
-            conflict: TransactionConflict | None = conflicts.key_taken(lost_keys_of)
+        return self.local.snapshot()
+
+    def _replay(self, snapshot: Snapshot, table_with_lost_keys: str | None) -> None:
+        """Execute the history on `snapshot`, and abort the transaction if an answer has changed.
+
+        Also abort if another transaction has taken a primary key that this transaction has already
+        returned to the project's code. `table_with_lost_keys` then names the table.
+        """
+        progress = self.progress
+        conflict: TransactionConflict | None
+        if table_with_lost_keys:
+            conflict = conflicts.key_taken(table_with_lost_keys)
         else:
             conflict = replay(
-                history,
-                local,
+                progress.history,
+                self.local,
                 snapshot,
                 perform=self.perform,
                 must_yield=self.lock.must_yield,
@@ -299,13 +328,6 @@ class Executor:
             )
             self.lock.note(conflicts.event_of(progress.mode, met_outage=progress.met_outage))
             self._abort(conflict)
-        if progress.autocommit_statement is not None:
-            try:
-                progress.error_after_commit = None
-                self.perform(progress.autocommit_statement)
-            except sqlite3.Error as error:
-                progress.error_after_commit = error
-        history.snapshot, progress.is_caught_up = snapshot, True
 
     def _open_to_write(self) -> bool:
         wait_s = LOCAL_WAIT_S if self.lock.hold else self.lock.timeout_s

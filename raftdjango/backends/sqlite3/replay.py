@@ -49,8 +49,6 @@ def replay(
     """Execute the history on a new snapshot. Return the conflict if an answer has changed."""
     if history.complete:
         history.savepoints.clear()  # The replay opens them again.
-    if not history.count:
-        return None
     seen = history.snapshot.index
     if snapshot.schema_version != history.snapshot.schema_version:
         # To rebuild a table as it was planned would drop the columns that were added since.

@@ -8,7 +8,8 @@ from django.utils.translation import gettext
 
 from raftdjango.entries import MEMBERS_LEVEL
 from raftdjango.exceptions import ReplicationError
-from raftdjango.node.status.summary import LOST, listed
+from raftdjango.node.problems import Severity
+from raftdjango.node.status.summary import listed
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.overview import patience_s
 from raftdjango.ops.site_view import scope_of
@@ -70,7 +71,11 @@ def _suits(action: Action, site: Site) -> bool:
     verb, node, button, _ = action.offer
     if verb in FOR_ONE_DATABASE:
         return False
-    if button.is_destructive and any(a.code in LOST and a.machine == node for a in site.alarms):
+    is_data_at_risk = any(
+        problem.machine == node and problem.severity is Severity.DATA_AT_RISK
+        for problem in site.problems
+    )
+    if button.is_destructive and is_data_at_risk:
         return False  # Its writes are saved database by database.
     if not issubclass(BY_VERB[verb], MemberChange):
         return True

@@ -26,8 +26,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
 
     from raftdjango.admin.actions import Action
+    from raftdjango.node.problems import Problem
     from raftdjango.ops.overview import Overview
-    from raftdjango.ops.site_view import Alarm, Machine
+    from raftdjango.ops.site_view import Machine
     from raftdjango.wire.status import EventStatus, ReplicasStatus
 
     Question = tuple[Callable[[str], Any], str]
@@ -63,7 +64,6 @@ def page_context(aliases: Sequence[str], verbs: Collection[str]) -> dict[str, An
     now, tree = datetime.now(UTC), site.with_replicas
     members = [_member(machine, actions, now) for machine in site.machines]
     _mark_versions(members)
-    unresponsive = {member["id"] for member in members if member.get("is_unresponsive")}
     if len(aliases) == 1:
         context["database"] = _database(site.databases[0], members, now) | answers[1]
     else:
@@ -71,7 +71,8 @@ def page_context(aliases: Sequence[str], verbs: Collection[str]) -> dict[str, An
         context["has_archive"] = any(each.status.get("archive") for each in site.databases)
     return context | {
         "cluster": site,
-        "alarms": [_alarm(each, actions, unresponsive) for each in site.alarms],
+        "problems": [(problem, _remedies(problem, actions)) for problem in site.problems],
+        "unresponsive": {member["id"] for member in members if member.get("is_unresponsive")},
         "members": members,
         "expected": [
             {"id": name, "address": address, "actions": _on(name, actions)}
@@ -123,22 +124,16 @@ def _row(overview: Overview, now: datetime) -> dict[str, Any]:
     }
 
 
-def _alarm(
-    alarm: Alarm, actions: Sequence[Action], unresponsive: Collection[str]
-) -> dict[str, Any]:
-    """Return an alarm with the button that mends it, in the databases that it touches."""
+def _remedies(problem: Problem, actions: Sequence[Action]) -> list[Action]:
+    """Return the buttons that fix a problem, limited to the databases that it affects."""
+    if not problem.machine_state:
+        return []
     remedies = [
-        action.within(alarm.aliases)
-        for action in _on(alarm.machine or "", actions)
-        if alarm.state and alarm.state == action.offer.button.remedy_for
+        action.within(problem.databases)
+        for action in _on(problem.machine or "", actions)
+        if action.offer.button.remedy_for == problem.machine_state
     ]
-    buttons = [each for each in remedies if each.aliases]
-    return {
-        **alarm._asdict(),
-        "manual": alarm.manual,
-        "actions": buttons,
-        "is_unresponsive": alarm.machine in unresponsive,
-    }
+    return [action for action in remedies if action.aliases]
 
 
 def _member(machine: Machine, actions: Sequence[Action], now: datetime) -> dict[str, Any]:

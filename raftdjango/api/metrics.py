@@ -6,18 +6,20 @@ queues of tasks have sources of their own.
 
 from __future__ import annotations
 
+from collections import Counter
 from contextlib import suppress
 from itertools import accumulate
 from operator import attrgetter
 from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
 
+from raftdjango.node.problems import Problem
 from raftdjango.wire.status import Health, MemberState
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
 
     from raftdjango.ops.queues import Queue
-    from raftdjango.wire.status import CountsStatus, Histogram, MemberStatus, Status
+    from raftdjango.wire.status import CountsStatus, HealthStatus, Histogram, MemberStatus, Status
 
 T = TypeVar("T")
 Sample = tuple[str, dict[str, str], float | None]
@@ -84,6 +86,14 @@ def _one_of(states: Iterable[str], present: str) -> list[Sample]:
     return [("", {"state": state}, state == present) for state in states]
 
 
+def _problems(health: HealthStatus) -> Iterator[Sample]:
+    """Count the current problems by code and member. A member may have several of one kind."""
+    problems = map(Problem.from_health_json, health["problems"])
+    counts = Counter((problem.code, problem.severity, problem.machine) for problem in problems)
+    for (code, severity, machine), count in counts.items():
+        yield "", {"code": code, "severity": severity.name.lower(), "member": machine or ""}, count
+
+
 def _by_cause(counts: CountsStatus, prefix: str) -> list[Sample]:
     return [
         ("", {"cause": event.removeprefix(prefix)}, count)
@@ -130,6 +140,11 @@ METRICS = (
         "health",
         _health.samples(lambda it: _one_of(Health, it["state"])),
         "1 for the state that the cluster is in.",
+    ),
+    Metric(
+        "problems",
+        _health.samples(_problems),
+        "The number of current problems, by code, severity and member.",
     ),
     Metric(
         "tolerated_failures",

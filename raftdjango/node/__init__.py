@@ -13,5 +13,5 @@ on the folders are layers, and each imports only those after it:
     database/    the local database: applying, damage, comparing, copies
     link/        messages and calls between nodes, and the HTTP server
 
-All parts plug into `context.py`, `problems.py` and `tasks.py`.
+All parts plug into `context.py`, `problems/` and `tasks.py`.
 """

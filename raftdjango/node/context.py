@@ -75,7 +75,7 @@ class Context:
         self.folder = self.settings.group_dir(name)
         self.folders = self.settings.data_dir, database.resolve().parent
         """The folders that the group writes to."""
-        self.problems = Problems()
+        self.problems = Problems(self.machine, name)
         self.tasks = Tasks()
         """What runs until the database is closed."""
         self.applied_index = 0

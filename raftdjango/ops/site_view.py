@@ -1,21 +1,27 @@
-"""Makes one view of the site from the statuses of its databases, for `raftctl status` and the admin.
+"""Combines the statuses of all databases into one view, for `raftctl status` and the admin page.
 
-Each database is a cluster of its own, so a dead machine is a problem in each of them. The operator
-gets one verdict, one alarm for each cause, and one row for each machine.
+Each database is a separate cluster, so a machine that is down is a problem in every one of them.
+The operator sees one headline, one problem for each cause, and one row for each machine.
+
+Problems that put data at risk come first. Next come the problems that explain an outage, and then
+all others in the order of `Kind.rank`. The problems of one database always keep the order that its
+raftnode gave them.
 """
 
 from __future__ import annotations
 
 import heapq
 from collections import Counter
+from dataclasses import replace
+from operator import itemgetter
 from typing import TYPE_CHECKING, NamedTuple
 
 from django.utils.translation import gettext
 
-from raftdjango.node.problems import Kind, manual_entry
-from raftdjango.node.status.summary import LOST, Cause, gravity, listed
-from raftdjango.ops.status import remarks
-from raftdjango.wire.status import Health, MemberState
+from raftdjango.node.problems import Kind, Problem, Severity
+from raftdjango.node.status.summary import listed
+from raftdjango.ops.status import notes_of
+from raftdjango.wire.status import Health
 
 if TYPE_CHECKING:
     from collections.abc import Hashable, Iterable, Iterator, Sequence
@@ -23,38 +29,11 @@ if TYPE_CHECKING:
     from raftdjango.ops.overview import Overview
     from raftdjango.wire.status import HealthStatus, MemberStatus
 
+    SortKey = tuple[bool, int, tuple[int, int]]
+
 UNKNOWN: HealthStatus = {"state": "unknown", "survives": 0, "summary": "", "problems": []}
-WORST_HEALTH: list[str] = [*reversed(Health), UNKNOWN["state"]]
-WORST_STATE: list[str] = [
-    *(MemberState.DIFFERS, MemberState.DOWN, MemberState.NOT_READY),
-    *(MemberState.BEHIND, MemberState.UNKNOWN, MemberState.UP),
-]
-OF_NO_MACHINE = {
-    kind.name.lower()
-    for kind in (Kind.STUCK_ENTRY, Kind.ARCHIVE, Kind.ARCHIVE_IS_SHARED, Kind.ARCHIVE_HAS_THE_SITE)
-}
-"""These have one cause, whichever member reports them."""
+HEALTH_WORST_FIRST: list[str] = [*reversed(Health), UNKNOWN["state"]]
 ALIASES_NAMED = 3
-
-
-class Alarm(NamedTuple):
-    """One cause, in the words of the first database that it touches."""
-
-    code: str
-    """A `Cause`, or a `Kind` in lower case."""
-    machine: str | None
-    text: str
-    next_step: str
-    aliases: list[str]
-    state: str = ""
-    """The machine's state, if this is the reason for it and a remedy for that state is safe."""
-    scope: str = ""
-    """A sentence that names the databases, unless these words hold for all."""
-
-    @property
-    def manual(self) -> str:
-        """The entry of the manual that explains it."""
-        return manual_entry(self.code)
 
 
 class Machine(NamedTuple):
@@ -73,11 +52,11 @@ class Site(NamedTuple):
 
     state: str
     headline: str
-    """The verdict, with the text of the first alarm if there is one."""
-    alarms: list[Alarm]
-    """The gravest comes first."""
-    notes: list[Alarm]
-    """What the operator should know, although it is no problem of the health."""
+    """The site's health, with the text of the first problem if there is one."""
+    problems: list[Problem]
+    """One problem for each cause, the most urgent first."""
+    notes: list[Problem]
+    """What the operator should know, although it does not affect the health."""
     machines: list[Machine]
     expected: dict[str, str]
     """The addresses of the machines that may join."""
@@ -103,18 +82,20 @@ def view_of(overviews: Sequence[Overview]) -> Site:
             each if each.source else each._replace(status={"members": [], "health": UNKNOWN})
             for each in overviews
         ]
-    databases = sorted(overviews, key=_need_of_attention)
-    # Merging keeps the order in which each raftnode has put its own problems.
-    problems = heapq.merge(*map(_problems, databases), key=lambda pair: pair[0])
-    alarms = _one_for_each_cause((alarm for _, alarm in problems), len(databases))
+    databases = sorted(overviews, key=_database_rank)
+    # Unlike sorting, merging keeps the order that each raftnode gave its own problems.
+    ranked = heapq.merge(*map(_ranked_problems, databases), key=itemgetter(0))
+    problems = _combine((problem for _, problem in ranked), len(databases))
+    notes = _combine((note for overview in overviews for note in _notes(overview)), len(databases))
     health = databases[0].status["health"]
+    headline = health["summary"]
+    if problems:
+        headline = f"{health['state'].capitalize()}: {problems[0].text}"
     return Site(
         state=health["state"],
-        headline=f"{health['state'].capitalize()}: {alarms[0].text}"
-        if alarms
-        else health["summary"],
-        alarms=alarms,
-        notes=_one_for_each_cause((n for each in overviews for n in _notes(each)), len(databases)),
+        headline=headline,
+        problems=problems,
+        notes=notes,
         machines=_machines(answered or overviews),
         expected={
             k: v for each in answered for k, v in (each.status.get("expected") or {}).items()
@@ -137,55 +118,76 @@ def scope_of(aliases: Sequence[str]) -> str:
     }
 
 
-def _need_of_attention(overview: Overview) -> tuple[int, int, int, int]:
+def _problems_of(overview: Overview) -> list[Problem]:
+    listed_problems = overview.status["health"]["problems"]
+    return [Problem.from_health_json(data, overview.alias) for data in listed_problems]
+
+
+def _database_rank(overview: Overview) -> tuple[int, tuple[int, int], int, int]:
+    """Return a sort key that puts the database which needs attention most urgently first."""
     health = overview.status["health"]
-    codes = [each.get("code", "") for each in health["problems"]]
-    gravest = min(map(gravity, codes), default=0)
-    return WORST_HEALTH.index(health["state"]), gravest, -len(codes), health["survives"]
+    problems = _problems_of(overview)
+    most_urgent = min((problem.kind.rank for problem in problems), default=(0, 0))
+    health_rank = HEALTH_WORST_FIRST.index(health["state"])
+    return health_rank, most_urgent, -len(problems), health["survives"]
 
 
-def _problems(overview: Overview) -> Iterator[tuple[tuple[bool, int, int], Alarm]]:
-    """Yield a database's problems, each after a key by which the graver sorts first."""
-    alias, health = overview.alias, overview.status["health"]
-    voters = {row["id"] for row in overview.status["members"] if row.get("voter")}
-    states = {row["id"]: row["state"] for row in overview.members}
-    verdict = health["state"]
-    has_no_majority = any(each.get("code") == Cause.NO_MAJORITY for each in health["problems"])
-    for problem in health["problems"]:
-        code, member, next_step = problem.get("code", ""), problem["member"], problem["next_step"]
-        if has_no_majority and code == Cause.DOWN and member in voters:
-            continue  # That alarm names it.
-        state = states.pop(member or "", "")
-        alarm = Alarm(
-            code, member, problem["text"], next_step, [alias], "" if code in LOST else state
-        )
-        yield (code not in LOST, WORST_HEALTH.index(verdict), gravity(code)), alarm
-        verdict = Health.DEGRADED  # Only the first is the reason for a worse one.
+def _ranked_problems(overview: Overview) -> Iterator[tuple[SortKey, Problem]]:
+    """Yield the problems of one database, each with its sort key."""
+    problems = _problems_of(overview)
+    if any(problem.kind is Kind.NO_MAJORITY for problem in problems):
+        # That problem already names the voters that are down.
+        voters = {row["id"] for row in overview.status["members"] if row.get("voter")}
+        problems = [
+            problem
+            for problem in problems
+            if problem.kind is not Kind.DOWN or problem.machine not in voters
+        ]
+
+    unexplained_states = {row["id"]: row["state"] for row in overview.members}
+    health = overview.status["health"]["state"]
+    for problem in problems:
+        # The first problem of a machine explains its state. The remedy for that state, such as a
+        # resync, is not safe while the machine may have the last copy of a write.
+        state = unexplained_states.pop(problem.machine or "", "")
+        is_data_safe = problem.severity is not Severity.DATA_AT_RISK
+        key = (is_data_safe, HEALTH_WORST_FIRST.index(health), problem.kind.rank)
+        yield key, replace(problem, machine_state=state if is_data_safe else "")
+        health = Health.DEGRADED  # Only the first problem counts as the cause of an outage.
 
 
-def _notes(overview: Overview) -> Iterator[Alarm]:
-    if overview.source is not None:  # Otherwise the health says what there is to say.
-        for code, text in ({"local": overview.local_problem} | remarks(overview.status)).items():
-            if text:
-                yield Alarm(code, None, text, "", [overview.alias])
+def _notes(overview: Overview) -> Iterator[Problem]:
+    if overview.source is None:  # The health already says why there is no status.
+        return
+    if overview.local_problem:
+        yield Problem.create(Kind.LOCAL, overview.local_problem, database=overview.alias)
+    yield from notes_of(overview.status, overview.alias)
 
 
-def _one_for_each_cause(alarms: Iterable[Alarm], databases: int) -> list[Alarm]:
-    """Join the alarms of single databases by their codes: their texts have paths and figures."""
-    causes: dict[Hashable, list[Alarm]] = {}
-    seen: Counter[Hashable] = Counter()
-    for alarm in alarms:
-        cause = alarm.code or alarm.text, None if alarm.code in OF_NO_MACHINE else alarm.machine
-        # One database may have several of a kind, such as a fault with each peer.
-        seen[cause, alarm.aliases[0]] += 1
-        causes.setdefault((cause, seen[cause, alarm.aliases[0]]), []).append(alarm)
-    joined = []
-    for alike in causes.values():
-        aliases = [each.aliases[0] for each in alike]
-        words = {(each.text, each.next_step) for each in alike}
-        scope = "" if len(alike) == databases and len(words) == 1 else scope_of(aliases)
-        joined.append(alike[0]._replace(aliases=aliases, scope=scope))
-    return joined
+def _combine(problems: Iterable[Problem], database_count: int) -> list[Problem]:
+    """Combine the problems that have the same cause in different databases.
+
+    A cause is identified by its code and its machine, because the texts contain paths and figures
+    that differ between databases. The combined problem has the wording of the first database.
+    """
+    groups: dict[Hashable, list[Problem]] = {}
+    occurrences: Counter[Hashable] = Counter()
+    for problem in problems:
+        machine = None if problem.kind.row.is_cluster_wide else problem.machine
+        cause = (problem.code, machine)
+        # One database can have several problems of the same kind, such as one for each peer.
+        occurrences[cause, problem.databases] += 1
+        number = occurrences[cause, problem.databases]
+        groups.setdefault((cause, number), []).append(problem)
+
+    combined = []
+    for group in groups.values():
+        aliases = tuple(alias for problem in group for alias in problem.databases)
+        wordings = {(problem.text, problem.next_step) for problem in group}
+        applies_to_all = len(group) == database_count and len(wordings) == 1
+        scope = "" if applies_to_all else scope_of(aliases)
+        combined.append(replace(group[0], databases=aliases, scope=scope))
+    return combined
 
 
 def _machines(overviews: Sequence[Overview]) -> list[Machine]:
@@ -201,7 +203,7 @@ def _machines(overviews: Sequence[Overview]) -> list[Machine]:
 
 
 def _machine(rows: Sequence[MemberStatus], leads: int, databases: int) -> Machine:
-    row = min(rows, key=lambda each: WORST_STATE.index(each["state"])).copy()
+    row = min(rows, key=lambda candidate: Severity.of_state(candidate["state"])).copy()
     row["lag"] = max((lag for each in rows if (lag := each.get("lag")) is not None), default=None)
     row["database_bytes"] = _total([each.get("database_bytes") for each in rows])
     row["log_bytes"] = _total([each.get("log_bytes") for each in rows])

@@ -15,7 +15,7 @@ from raftdjango.conf import get_settings
 from raftdjango.data_dir.lock import why_it_ended
 from raftdjango.exceptions import ReplicationError
 from raftdjango.node.members.versions import mixed_releases
-from raftdjango.node.problems import sentence
+from raftdjango.node.problems import Kind, Problem
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.local_node import node_client
 from raftdjango.ops.replicas import replica_problem, with_cluster
@@ -154,24 +154,26 @@ def role_name(role: str | None) -> str:
     return (role or "").replace("_", "-")
 
 
-def remarks(status: Status) -> dict[str, str]:
-    """Return by subject what an operator should know of a node, besides its health."""
-    node, found = status.get("node"), {}
-    if problem := replica_problem(status):
-        found["replica"] = problem
-    if mixed := mixed_releases(status.get("members") or ()):
-        found["releases"] = mixed
+def notes_of(status: Status, alias: str) -> list[Problem]:
+    """Return what an operator should know about a node, although it does not affect the health."""
+    node = status.get("node")
+    details = {
+        Kind.REPLICA: replica_problem(status),
+        Kind.RELEASES: mixed_releases(status.get("members") or ()),
+    }
     if held_up_by := status.get("log_held_up_by"):
         text = gettext("The log is long, since part of it is kept for %(members)s to catch up.")
-        found["log"] = text % {"members": ", ".join(held_up_by)}
-    if long := status.get("long_entry"):
-        found["long_entry"] = (
-            f"{node} has been applying entry {long['index']} for {long['seconds']} s "
-            f"(tables: {', '.join(long['tables']) or 'unknown'}); later writes wait for it."
+        details[Kind.LOG] = text % {"members": ", ".join(held_up_by)}
+    if entry := status.get("long_entry"):
+        details[Kind.LONG_ENTRY] = (
+            f"{node} has been applying entry {entry['index']} for {entry['seconds']} s "
+            f"(tables: {', '.join(entry['tables']) or 'unknown'}); later writes wait for it."
         )
     if healed := status.get("healed"):
-        found["healed"] = sentence(f"{node} has {healed}")
-    return found
+        details[Kind.HEALED] = f"{node} has {healed}"
+    return [
+        Problem.create(kind, detail, database=alias) for kind, detail in details.items() if detail
+    ]
 
 
 def ago(milliseconds: int | None) -> str:

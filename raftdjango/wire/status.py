@@ -34,15 +34,17 @@ class Health(StrEnum):
 
 
 class MemberProblem(TypedDict):
-    """Something that is wrong, and what the operator should do. Both are whole sentences."""
+    """The view of a `Problem` (node/problems/record.py) in a member's row."""
 
     code: str
-    """A `Kind` in lower case, or a `Cause` of the summary."""
+    """The name of the problem's `Kind` in lower case."""
     text: str
     next_step: str
 
 
 class ClusterProblem(MemberProblem):
+    """The view of a `Problem` under `health`."""
+
     member: str | None
     manual: str
     """The entry of the manual that explains it."""

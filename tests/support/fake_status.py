@@ -8,7 +8,7 @@ from typing import Any
 from unittest import mock
 
 from raftdjango.client.interface import not_reached
-from raftdjango.node.problems import Kind, Problem
+from raftdjango.node.problems import Kind, Problems
 from raftdjango.node.status.condition import LAG_ENTRIES_MAX, condition_of
 from raftdjango.node.status.reports import unreported
 from raftdjango.node.status.summary import down, summarize
@@ -90,9 +90,11 @@ def not_ready(kind: Kind, text: str) -> dict[str, Any]:
 def own_facts(status: dict[str, Any], *, is_behind: bool = False) -> dict[str, Any]:
     """Return the keys of its own row that a node with this status would report."""
     text, code = status.get("not_ready_reason", ""), status.get("reason_code", "")
-    reason = Problem(Kind[code.upper()], text) if text else None
-    warnings = [Problem(kind, status[key]) for key, kind in WARNINGS.items() if key in status]
-    state, problems = condition_of(status["node"], "default", reason, warnings, is_behind=is_behind)
+    record = Problems(status["node"], "default").record
+    reason = record(Kind[code.upper()], text) if text else None
+    warnings = [record(kind, status[key]) for key, kind in WARNINGS.items() if key in status]
+    state, reported = condition_of(reason, warnings, is_behind=is_behind)
+    problems = [problem.to_member_json() for problem in reported]
     return unreported(state) | {"reason": text, "reason_code": code, "problems": problems}
 
 

@@ -217,10 +217,10 @@ class Replication(Part):
     def _leave_service(self, problem: Problem) -> None:
         """Refuse writes and fresh reads until the group is reopened. The log keeps replicating."""
         state = self._state
-        why = f"Node {state.machine} has {problem.text}"
+        why = f"Node {state.machine} has {problem.detail}"
         if problem.kind is not Kind.STOPPED_APPLYING:
-            logger.critical("Group %s, node %s: %s.", state.name, state.machine, problem.text)
-            why = f"Nothing was written: on node {state.machine} {problem.text}."
+            logger.critical("Group %s, node %s: %s.", state.name, state.machine, problem.detail)
+            why = f"Nothing was written: on node {state.machine} {problem.detail}."
             # A leader learns much of what it has to do for the others from its own database.
             self.leadership.begin_handover()
         self.proposals.fail_all(NodeRefusal(Reason.STOPPED_APPLYING, why))

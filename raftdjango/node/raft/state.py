@@ -67,7 +67,7 @@ class GroupState(Context):
         return {
             member_name(member)
             for member, each in self.peers.recent(MemberReport, HEARD_S).items()
-            if not each.reason or each.reason_code == Kind.NO_LEADER.name.lower()
+            if not each.reason or each.reason_code == Kind.NO_LEADER.code
         }
 
     @property

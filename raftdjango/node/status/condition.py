@@ -1,6 +1,6 @@
-"""Turns a node's own problems into what it tells the other members about itself.
+"""Decides which state and which problems a node reports to the other members.
 
-Each node judges only itself, so all machines show the same about it.
+Each node judges only itself, so all machines display the same information about it.
 """
 
 from __future__ import annotations
@@ -8,15 +8,11 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.conf import raftctl
-from raftdjango.node.problems import DIFFERING, Kind, sentence
+from raftdjango.node.problems import Kind, Problem, Severity
 from raftdjango.wire.status import MemberState
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
-
-    from raftdjango.node.problems import Problem
-    from raftdjango.wire.status import MemberProblem
 
 LAG_ENTRIES_MAX = 1000
 """A member that catches up is behind with a larger lag than this."""
@@ -25,11 +21,11 @@ LATE_S = 5.0
 
 
 class Condition(NamedTuple):
-    """What a node says of itself."""
+    """What a node reports about itself."""
 
     state: MemberState
-    problems: list[MemberProblem]
-    """If the node is not ready, the first says why, unless the node only lacks a leader."""
+    problems: list[Problem]
+    """If the node is not ready, the first problem is the reason, unless that is `NO_LEADER`."""
 
 
 class Lateness:
@@ -55,34 +51,18 @@ class Lateness:
 
 
 def condition_of(
-    node: str, group: str, reason: Problem | None, warnings: Sequence[Problem], *, is_behind: bool
+    reason: Problem | None, warnings: Sequence[Problem], *, is_behind: bool
 ) -> Condition:
-    """Judge a node by the `reason` for which it is not ready, if any, and its other problems."""
-    told = [
-        (each.kind, _warning(node, each))
-        for each in warnings
-        if not reason or each.text != reason.text
-    ]
+    """Return a node's condition, given the `reason` why it is not ready, if there is one."""
     if reason is None:
-        is_stuck = any(each.kind is Kind.STUCK_ENTRY for each in warnings)
+        # While an entry is stuck, all members are late, and none is behind the others.
+        is_stuck = any(warning.kind is Kind.STUCK_ENTRY for warning in warnings)
         state = MemberState.BEHIND if is_behind and not is_stuck else MemberState.UP
-    else:
-        state = MemberState.DIFFERS if reason.kind in DIFFERING else MemberState.NOT_READY
-        if reason.kind is not Kind.NO_LEADER:
-            told.insert(0, (reason.kind, f"{node} is not ready: {reason.text}"))
-    commands = {verb: raftctl(verb, group) for verb in ("reject", "resync", "verify") if told}
-    return Condition(
-        state,
-        [
-            {
-                "code": kind.name.lower(),
-                "text": sentence(text),
-                "next_step": kind.next_step.format(node=node, **commands),
-            }
-            for kind, text in told
-        ],
-    )
+        return Condition(state, list(warnings))
 
-
-def _warning(node: str, problem: Problem) -> str:
-    return problem.text if problem.text.endswith(".") else f"{node}: {problem.text}"
+    state = MemberState.DIFFERS if reason.severity is Severity.DIVERGED else MemberState.NOT_READY
+    problems = [warning for warning in warnings if warning.kind.row.superseded_by != reason.code]
+    # Only the summary can tell whether the cluster has no leader or this node fails to hear it.
+    if reason.kind is not Kind.NO_LEADER:
+        problems.insert(0, reason)
+    return Condition(state, problems)

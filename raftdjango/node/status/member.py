@@ -67,6 +67,7 @@ class RaftStatus(Part):
             "peer_faults": state.transport.faults(),
             "members_told_ms": age_ms,
             "read_only": state.is_read_only,
+            # Released keys that repeat some problems. New kinds appear only under `health`.
             "disk_low": problems[Kind.DISK_LOW] or problems[Kind.DISK_FULL],
             "differs": problems[Kind.RESYNCING] or problems[Kind.DIFFERS],
             "damage": damage + state.waits_for if damage else problems[Kind.MAY_BE_DAMAGED],

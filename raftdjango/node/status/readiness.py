@@ -18,16 +18,16 @@ logger = logging.getLogger("raftdjango.node")
 
 
 def why_not_ready(context: Context) -> Problem | None:
-    """Return the gravest problem that keeps a group from being ready."""
+    """Return the problem that keeps a group from being ready, or None if the group is ready."""
     problem = context.problems.first(Blocks.READINESS)
     if problem is not None and problem.kind in {Kind.DAMAGED, Kind.LEFT_OUT}:
-        return Problem(problem.kind, problem.text + context.waits_for)
+        return context.problems.record(problem.kind, problem.detail + context.waits_for)
     return problem
 
 
 def not_ready_reason(context: Context) -> str:
-    """Return the text of that problem, or "" if the group is ready."""
-    return problem.text if (problem := why_not_ready(context)) else ""
+    """Return the reason why a group is not ready, or "" if it is ready."""
+    return problem.detail if (problem := why_not_ready(context)) else ""
 
 
 def may_serve_reads(context: Context) -> bool:

@@ -7,12 +7,13 @@ carry the audit trail to members that have another one.
 from __future__ import annotations
 
 import logging
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raftdjango.entries import member_name
 from raftdjango.node.context import Part
 from raftdjango.node.members.versions import differences
-from raftdjango.node.problems import Kind, Problem, sentence
+from raftdjango.node.problems import Kind, Problem
 from raftdjango.node.status.audit_trail.files import storable, wall_time
 from raftdjango.node.status.clocks import ROUND_TRIP_S_MAX, describe_wrong_clock
 from raftdjango.node.status.condition import LAG_ENTRIES_MAX, Lateness, condition_of
@@ -151,13 +152,12 @@ class MemberReports(Part):
         return describe_wrong_clock(self._state.machine, ahead_s)
 
     def _make_own(self, status: Status, lag: int, now: float) -> MemberReport:
-        state, reason = self._state, why_not_ready(self._state)
+        state = self._state
+        reason = why_not_ready(state)
         is_late = self._lateness.is_late(now, self._commit_index, state.applied_index)
         is_catching_up = self._own.state != MemberState.UP and lag > LAG_ENTRIES_MAX
-        warnings = [*state.problems.warnings(), *network_problems(status)]
-        condition = condition_of(
-            state.machine, state.name, reason, warnings, is_behind=is_late or is_catching_up
-        )
+        warnings = [*state.problems.warnings(), *self._network_problems(status)]
+        condition = condition_of(reason, warnings, is_behind=is_late or is_catching_up)
         if condition.state != self._own.state:
             self._own_since = now
         report = MemberReport(
@@ -170,13 +170,23 @@ class MemberReports(Part):
             log_bytes=status["log_disk_bytes"],
         )
         if reason is not None:
-            report.reason = storable(reason.text, TEXT_MAX)
-            report.reason_code = reason.kind.name.lower()
+            report.reason = storable(reason.detail, TEXT_MAX)
+            report.reason_code = reason.code
         self._machine.describe(state, report)
-        for each in condition.problems:
-            text = storable(each["text"], TEXT_MAX)
-            report.problems.add(code=each["code"], text=text, next_step=each["next_step"])
+        for problem in condition.problems:
+            shortened = replace(problem, text=storable(problem.text, TEXT_MAX))
+            report.problems.add(**shortened.to_member_json())
         return report
+
+    def _network_problems(self, status: Status) -> Iterator[Problem]:
+        """Yield the problems between this node and other members. Each peer may have its own."""
+        problems = self._state.problems
+        faults = status["peer_faults"]
+        for peer, fault in faults.items():
+            yield problems.record(Kind.PEER_FAULT, f"{peer} {fault}")
+        for peer in status["unreached"]:
+            if peer not in faults:
+                yield problems.record(Kind.UNREACHED, " and ".join(sorted([status["node"], peer])))
 
     def _describe_peer(self, row: MemberStatus, now: float) -> None:
         peer = self._peers[row["member"]]
@@ -222,18 +232,6 @@ class MemberReports(Part):
     def _commit_index(self) -> int:
         """The last entry that any member knows to be committed. A full disk stops the core."""
         return max(self._state.commit_index, self._committed)
-
-
-def network_problems(status: Status) -> Iterator[Problem]:
-    """Yield what is wrong between this node and each other member."""
-    node, faults = status["node"], status["peer_faults"]
-    for peer, fault in faults.items():
-        yield Problem(Kind.PEER_FAULT, sentence(f"{node} calls {peer} {fault}"))
-    for peer in status["unreached"]:
-        if peer not in faults:
-            both = " and ".join(sorted([node, peer]))
-            text = f"{both} do not hear each other, although the leader hears both."
-            yield Problem(Kind.UNREACHED, text)
 
 
 def _facts_of(report: MemberReport | None, age_s: float) -> MemberStatus:

@@ -1,247 +1,269 @@
-"""Says in one sentence whether the cluster is healthy, or what is wrong and what to do next.
+"""Decides how healthy a cluster is, and which of its problems the operator sees first.
 
-`raftctl status`, its exit code, the admin page and the metrics all show this result, and none of
-them judges by itself.
+The input is a status whose rows contain what each member has reported about itself. This module
+adds the problems that no member can report, such as a member being down, and orders them all:
+
+1. Problems that put data at risk, because any other advice could destroy the last copy of a write.
+2. A split brain that this node has detected, for the same reason.
+3. The reason why the cluster accepts no writes, or else an election in progress.
+4. The remaining problems, member by member, starting with the member in the worst state.
+5. Machines that have yet to join, if the cluster accepts writes.
+
+The result is `health` in the status. `raftctl status`, its exit status, the admin page and the
+metrics all display this result, and none of them judges the cluster itself.
 """
 
 from __future__ import annotations
 
-from enum import StrEnum, auto
+from collections import Counter
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raftcore.quorum import majority
-from raftdjango.node.problems import DIFFERING, Kind, manual_entry, sentence
+from raftdjango.node.problems import Kind, Problem, Severity
 from raftdjango.wire.status import Health, MemberState
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from raftdjango.wire.status import (
-        ClusterProblem,
-        HealthStatus,
-        MemberProblem,
-        MemberStatus,
-        Status,
-    )
+    from raftdjango.wire.status import HealthStatus, MemberStatus, Status
 
 SILENT = (MemberState.DOWN, MemberState.UNKNOWN)
 SERVING = (MemberState.UP, MemberState.BEHIND)
-URGENCY = (MemberState.DIFFERS, MemberState.DOWN, MemberState.NOT_READY)
-"""The problems of members in these states come first, in this order."""
-
-
-class Cause(StrEnum):
-    """The `code` of a problem that no member reports of itself. Those have that of their `Kind`."""
-
-    OTHER_HISTORY = auto()
-    NO_STATUS = auto()
-    NO_MAJORITY = auto()
-    DISKS_HANG = auto()
-    NOT_ELECTED = auto()
-    ELECTING = auto()
-    DOWN = auto()
-    UNHEARD = auto()
-    LEAVING = auto()
-    AWAITS_VOTE = auto()
-    AWAITED = auto()
-
-
-LOST = (Kind.LOST_WRITES.name.lower(), Kind.KEPT_WRITES.name.lower(), Cause.OTHER_HISTORY)
-"""The codes of members that may have the last copy of a write."""
-_GRAVEST = [
-    *LOST,
-    *(Cause.NO_STATUS, Cause.NO_MAJORITY, Cause.DISKS_HANG, Cause.NOT_ELECTED),
-    *(kind.name.lower() for kind in DIFFERING),
-    *(Cause.DOWN, Cause.ELECTING),
-    *(kind.name.lower() for kind in Kind),
-]
-
-
-def gravity(code: str) -> int:
-    """Return a number by which the graver of two problems sorts first."""
-    return _GRAVEST.index(code) if code in _GRAVEST else len(_GRAVEST)
+SPLIT_BRAIN = (Kind.YIELDS, Kind.OTHER_CLUSTER)
 
 
 def summarize(status: Status) -> HealthStatus:
-    """Return the `health` of a status whose members have their states and problems."""
-    members = status["members"]
-    if not members or status.get("cluster_id") == "":
-        why = status.get("not_ready_reason") or "it is in no cluster yet"
-        return down(f"{status['node']} is not ready: {why}")
-    voters = [member for member in members if member.get("voter", True)]
-    needed = majority(len(voters))
-    survives = max(0, sum(member["state"] == MemberState.UP for member in voters) - needed)
-    outage = _outage(status, voters, needed)
-    # These come first, since any other advice could destroy the last copy of a write.
-    lost = list(_lost_writes(status))
-    others = [each for each in members if each["id"] not in {p["member"] for p in lost}]
-    problems = _distinct(_problems(others, members, can_commit=outage is None))
-    lost += [each for each in problems if each["code"] in LOST]
-    if conflict := status.get("other_cluster"):
-        lost += [each for each in problems if conflict in each["text"]][:1]
-    if outage:
-        return _health(Health.READ_ONLY, 0, _distinct([*lost, outage, *problems]))
-    problems += map(_awaited, sorted(status.get("expected") or ()))
-    if not _leaders(members):
-        text = "The members are electing a leader, and writes wait."
-        problems.insert(0, _problem(Cause.ELECTING, None, text))
-    problems = _distinct([*lost, *problems])
-    if problems:
-        return _health(Health.DEGRADED, survives, problems)
-    if survives:
-        margin = f"survives the loss of {survives} more machine{'s' * (survives > 1)}."
-    elif len(members) == 1:
-        margin = "runs on one machine. It takes three to survive the loss of one."
-    else:
-        names = " or ".join(member["id"] for member in voters)
-        margin = f"writes stop if {names} is lost. To survive that, three machines need a vote."
-    return _health(Health.HEALTHY, survives, [], f"Healthy: {margin}")
+    """Return the `health` of a status whose rows have the members' states and problems."""
+    if not status["members"] or status.get("cluster_id") == "":
+        reason = status.get("not_ready_reason") or "it is in no cluster yet"
+        return down(f"{status['node']} is not ready: {reason}")
+    return _Cluster(status).health()
 
 
-def down(why: str) -> HealthStatus:
-    """Return the `health` of a cluster of which this machine knows no running member."""
-    return _health(Health.DOWN, 0, [_problem(Cause.NO_STATUS, None, sentence(why))])
+def down(reason: str) -> HealthStatus:
+    """Return the `health` of a cluster in which this machine knows of no running member."""
+    return _unhealthy(Health.DOWN, 0, [Problem.create(Kind.NO_STATUS, reason)])
 
 
 def of_replica(node: str, not_ready_reason: str, source: str) -> HealthStatus:
-    """Return the `health` that a replica knows without asking a member: its own."""
+    """Return a replica's own `health`, which is all that it knows without asking a member."""
     if not_ready_reason:
         return down(f"{node} is not ready: {not_ready_reason}")
-    return _health(Health.HEALTHY, 0, [], f"Healthy: {node} is a replica, and follows {source}.")
+    return _healthy(0, f"{node} is a replica, and follows {source}.")
 
 
-def _health(
-    state: Health, survives: int, problems: list[ClusterProblem], summary: str = ""
-) -> HealthStatus:
-    if problems:
-        first = problems[0]
-        summary = f"{state.capitalize()}: {first['text']} {first['next_step']}".rstrip()
-    return {"state": state.value, "survives": survives, "summary": summary, "problems": problems}
+def _healthy(survives: int, text: str) -> HealthStatus:
+    return {
+        "state": Health.HEALTHY.value,
+        "survives": survives,
+        "summary": f"Healthy: {text}",
+        "problems": [],
+    }
 
 
-def _problem(
-    cause: Cause | Kind, member: str | None, text: str, next_step: str = ""
-) -> ClusterProblem:
-    return _reported(member, {"code": cause.name.lower(), "text": text, "next_step": next_step})
+def _unhealthy(state: Health, survives: int, problems: Sequence[Problem]) -> HealthStatus:
+    first = problems[0]
+    return {
+        "state": state.value,
+        "survives": survives,
+        "summary": f"{state.capitalize()}: {first.text} {first.next_step}".rstrip(),
+        "problems": [problem.to_health_json() for problem in problems],
+    }
 
 
-def _reported(member: str | None, problem: MemberProblem) -> ClusterProblem:
-    return {"member": member, **problem, "manual": manual_entry(problem["code"])}
+class _Cluster:
+    """The cluster of one database, as one node's status describes it."""
 
-
-def _has(member: MemberStatus, kind: Kind) -> bool:
-    return member.get("reason_code") == kind.name.lower()
-
-
-def _leaders(members: Sequence[MemberStatus]) -> list[MemberStatus]:
-    return [each for each in members if each["role"] == "leader" and each["state"] not in SILENT]
-
-
-def _outage(status: Status, voters: Sequence[MemberStatus], needed: int) -> ClusterProblem | None:
-    """Return why the cluster cannot accept writes, or None if it can or soon will."""
-    members = status["members"]
-    lost = [member["id"] for member in voters if member["state"] == MemberState.DOWN]
-    if len(voters) - len(lost) < needed:
-        advice = (
-            "Start the missing raftnodes, or mend the network. If those machines are gone for "
-            "good: manage.py raftctl recover."
+    def __init__(self, status: Status) -> None:
+        self._status = status
+        self._database = status.get("group", "")
+        self._members = status["members"]
+        self._voters = [member for member in self._members if member.get("voter", True)]
+        self._quorum = majority(len(self._voters))
+        self._has_leader = any(
+            member["role"] == "leader" and member["state"] not in SILENT for member in self._members
         )
-        if unresponsive := [member["id"] for member in voters if member.get("is_unresponsive")]:
-            advice = f"{_check_load(unresponsive)} {advice}"
-        return _problem(
-            Cause.NO_MAJORITY,
-            None,
-            f"{listed(lost)} {'are' if len(lost) > 1 else 'is'} down or out of reach, and writes "
-            f"need {needed} of the {len(voters)} members with a vote.",
-            advice,
-        )
-    # Such members answer heartbeats, so the leader stays although it can commit nothing.
-    hung = [member["id"] for member in voters if _has(member, Kind.DISK_HANGS)]
-    if len(voters) - len(lost) - len(hung) < needed:
-        return _problem(
-            Cause.DISKS_HANG,
-            None,
-            f"{listed(hung)} cannot write to disk, and writes need {needed} of the "
-            f"{len(voters)} members with a vote.",
-            "Check the disks.",
-        )
-    leaders = _leaders(members)
-    is_unserved = leaders and not any(member["state"] in SERVING for member in members)
-    has_failed = [member for member in members if member["problems"]]
-    if not (is_unserved and has_failed) and (leaders or not status.get("read_only")):
+
+    def health(self) -> HealthStatus:
+        outage = self._outage()
+        urgent, others = self._problems_of_members(can_commit=outage is None)
+        if outage is not None:
+            return _unhealthy(Health.READ_ONLY, 0, _without_repeats([*urgent, outage, *others]))
+
+        election = [] if self._has_leader else [self._create(Kind.ELECTING)]
+        # A replacement is not complete until the new machine has joined.
+        expected = sorted(self._status.get("expected") or ())
+        awaited = [self._create(Kind.AWAITED, name) for name in expected]
+        problems = _without_repeats([*urgent, *election, *others, *awaited])
+
+        voters_up = sum(member["state"] == MemberState.UP for member in self._voters)
+        survives = max(0, voters_up - self._quorum)
+        if problems:
+            return _unhealthy(Health.DEGRADED, survives, problems)
+        return _healthy(survives, self._describe_fault_tolerance(survives))
+
+    def _describe_fault_tolerance(self, survives: int) -> str:
+        if survives:
+            machines = "machine" if survives == 1 else "machines"
+            return f"survives the loss of {survives} more {machines}."
+        if len(self._members) == 1:
+            return "runs on one machine. It takes three to survive the loss of one."
+        names = " or ".join(member["id"] for member in self._voters)
+        return f"writes stop if {names} is lost. To survive that, three machines need a vote."
+
+    def _create(self, kind: Kind, detail: str = "", *, machine: str | None = None) -> Problem:
+        return Problem.create(kind, detail, machine=machine, database=self._database)
+
+    def _reported_by(self, member: MemberStatus) -> list[Problem]:
+        return [
+            Problem.from_member_json(data, member["id"], self._database)
+            for data in member["problems"]
+        ]
+
+    # -- Outages --------------------------------------------------------------------------------
+
+    def _outage(self) -> Problem | None:
+        """Return the reason why the cluster accepts no writes, or None if it does or soon will."""
+        missing = [member["id"] for member in self._voters if member["state"] == MemberState.DOWN]
+        running = len(self._voters) - len(missing)
+        if running < self._quorum:
+            return self._no_majority(missing)
+
+        # A member whose disk hangs still answers heartbeats, so the leader stays in office although
+        # it cannot commit anything.
+        hung = [member["id"] for member in self._voters if _reason(member) is Kind.DISK_HANGS]
+        if running - len(hung) < self._quorum:
+            detail = f"{listed(hung)} cannot write to disk, and {self._describe_quorum()}"
+            return self._create(Kind.DISKS_HANG, detail)
+
+        if self._has_leader:
+            is_serving = any(member["state"] in SERVING for member in self._members)
+            return None if is_serving else self._likeliest_cause()
+        if self._status.get("read_only"):
+            return self._likeliest_cause() or self._create(Kind.NOT_ELECTED)
         return None
-    if not has_failed:
-        return _problem(
-            Cause.NOT_ELECTED, None, "No leader has been elected.", "Read the raftnodes' logs."
+
+    def _no_majority(self, missing: Sequence[str]) -> Problem:
+        verb = "are" if len(missing) > 1 else "is"
+        detail = f"{listed(missing)} {verb} down or out of reach, and {self._describe_quorum()}"
+        problem = self._create(Kind.NO_MAJORITY, detail)
+        unresponsive = [member["id"] for member in self._voters if member.get("is_unresponsive")]
+        if unresponsive:
+            return replace(problem, next_step=f"{_check_load(unresponsive)} {problem.next_step}")
+        return problem
+
+    def _describe_quorum(self) -> str:
+        return f"writes need {self._quorum} of the {len(self._voters)} members with a vote"
+
+    def _likeliest_cause(self) -> Problem | None:
+        """Return the reported problem that most likely explains an outage, if there is any.
+
+        A problem that several members report identically, such as a stuck entry, is a likelier
+        cause than a problem of one machine.
+        """
+        problems = [problem for member in self._members for problem in self._reported_by(member)]
+        reports = Counter(problem.text for problem in problems)
+        return max(problems, key=lambda problem: reports[problem.text], default=None)
+
+    # -- Problems of individual members ---------------------------------------------------------
+
+    def _problems_of_members(self, *, can_commit: bool) -> tuple[list[Problem], list[Problem]]:
+        """Return the problems that must be shown first, and all others. The lists may overlap."""
+        urgent = list(self._lost_writes())
+        # A member with lost writes gets no other advice, such as to replace it.
+        with_lost_writes = {problem.machine for problem in urgent}
+        members = [member for member in self._members if member["id"] not in with_lost_writes]
+        others = _without_repeats(
+            problem
+            for member in sorted(members, key=_member_rank)
+            for problem in self._problems_of(member, can_commit=can_commit)
         )
-    # What all members report, such as a stuck entry, is more likely the cause than what one does.
-    causes = [(each["id"], problem) for each in has_failed for problem in each["problems"]]
-    shared = [problem["text"] for _, problem in causes]
-    name, cause = max(causes, key=lambda pair: shared.count(pair[1]["text"]))
-    return _reported(name, cause)
+        urgent += [problem for problem in others if problem.severity is Severity.DATA_AT_RISK]
+        if self._status.get("other_cluster"):
+            urgent += [problem for problem in others if problem.kind in SPLIT_BRAIN][:1]
+        return urgent, others
 
+    def _lost_writes(self) -> Iterator[Problem]:
+        """Yield a problem for each member that may have writes which the cluster has lost."""
+        node = self._status.get("node", "")
+        # If this node has the lost writes, all other members differ from it through no fault of
+        # their own.
+        is_this_node_at_fault = any(
+            member["id"] == node and _reason(member) is Kind.LOST_WRITES for member in self._members
+        )
+        other_history = () if is_this_node_at_fault else self._status.get("other_history", ())
+        for member in self._members:
+            if _reason(member) is Kind.LOST_WRITES:
+                yield self._reported_by(member)[0]
+            elif member["id"] in other_history:
+                yield self._create(Kind.OTHER_HISTORY, node, machine=member["id"])
 
-def _lost_writes(status: Status) -> Iterator[ClusterProblem]:
-    """Yield the problems of the members that have, or may have, writes which the cluster lacks."""
-    node, members = status.get("node"), status["members"]
-    is_outside = any(each["id"] == node and _has(each, Kind.LOST_WRITES) for each in members)
-    for member in members:
-        if _has(member, Kind.LOST_WRITES):
-            yield _reported(member["id"], member["problems"][0])
-        elif member["id"] in status.get("other_history", ()) and not is_outside:
-            yield _problem(
-                Cause.OTHER_HISTORY,
-                member["id"],
-                f"{member['id']} and {node} each have writes that the other lacks.",
-                "Wipe neither. Start all raftnodes: the status then says how to save them.",
+    def _problems_of(self, member: MemberStatus, *, can_commit: bool) -> Iterator[Problem]:
+        """Yield what a member has reported, and what follows from its row in the status."""
+        name = member["id"]
+        state = member["state"]
+        wanted_role = member.get("wanted")
+
+        if state == MemberState.DOWN and wanted_role != "leaving":
+            yield self._member_down(member, can_commit=can_commit)
+        if state == MemberState.UNKNOWN and not member.get("is_unreached"):
+            yield self._create(Kind.UNHEARD, machine=name)
+
+        yield from self._reported_by(member)
+
+        # The rows of these two kinds are worded for a node that explains why it is not ready.
+        if _reason(member) is Kind.NO_LEADER and self._has_leader:
+            yield replace(
+                self._create(Kind.NO_LEADER, machine=name),
+                text=f"{name} does not hear the leader.",
+                next_step="If this lasts, check the network.",
+            )
+        if state == MemberState.BEHIND:
+            yield replace(
+                self._create(Kind.BEHIND, machine=name),
+                text=f"{name} is behind.",
+                next_step="If its lag does not fall, check its disk, processor and network.",
             )
 
+        if wanted_role == "leaving":
+            yield self._create(Kind.LEAVING, machine=name)
+        if wanted_role == "voter" and not member.get("voter", True):
+            yield self._create(Kind.AWAITS_VOTE, machine=name)
 
-def _problems(
-    judged: Sequence[MemberStatus], members: Sequence[MemberStatus], *, can_commit: bool
-) -> Iterator[ClusterProblem]:
-    """Yield the problems of some of the members, the most urgent first."""
-
-    def urgency(member: MemberStatus) -> tuple[int, int, str]:
-        state, kind = member["state"], next((k for k in Kind if _has(member, k)), None)
-        place = URGENCY.index(state) if state in URGENCY else len(URGENCY)
-        return place, len(Kind) if kind is None else kind.value, member["id"]
-
-    for member in sorted(judged, key=urgency):
+    def _member_down(self, member: MemberStatus, *, can_commit: bool) -> Problem:
         name = member["id"]
-        if member["state"] == MemberState.DOWN:
-            if member.get("wanted") != "leaving":
-                yield _missing(member, can_commit=can_commit)
-        elif member["state"] == MemberState.UNKNOWN and not member.get("is_unreached"):
-            text = f"{name} has not been heard yet."
-            yield _problem(Cause.UNHEARD, name, text, "Wait a few seconds.")
-        yield from (_reported(name, problem) for problem in member["problems"])
-        if _has(member, Kind.NO_LEADER) and _leaders(members):
-            text = f"{name} does not hear the leader."
-            yield _problem(Kind.NO_LEADER, name, text, "If this lasts, check the network.")
-        if member["state"] == MemberState.BEHIND:
-            advice = "If its lag does not fall, check its disk, processor and network."
-            yield _problem(Kind.BEHIND, name, f"{name} is behind.", advice)
-        if member.get("wanted") == "leaving":
-            yield _problem(Cause.LEAVING, name, f"{name} is being removed.")
-        elif member.get("wanted") == "voter" and not member.get("voter", True):
-            text = f"{name} gets its vote as soon as it has caught up."
-            yield _problem(Cause.AWAITS_VOTE, name, text)
+        problem = self._create(Kind.DOWN, machine=name)
+        if member.get("is_unresponsive"):
+            problem = replace(
+                problem,
+                text=f"{name} is not responding.",
+                next_step=f"{_check_load([name])} If its raftnode is not running, start it.",
+            )
+        if not can_commit:  # Removing or replacing a member requires a commit.
+            return problem
+        subcommand = "remove" if member.get("wanted") == "observer" else "replace"
+        last_resort = f"If the machine is gone for good: manage.py raftctl {subcommand} {name}."
+        return replace(problem, next_step=f"{problem.next_step} {last_resort}")
 
 
-def _missing(member: MemberStatus, *, can_commit: bool) -> ClusterProblem:
-    """Return the problem of a member that is down. Changing the members takes a commit."""
-    name = member["id"]
-    if member.get("is_unresponsive"):
-        text = f"{name} is not responding."
-        advice = f"{_check_load([name])} If its raftnode is not running, start it."
-    else:
-        text = f"{name} is down."
-        advice = "Start its raftnode."
-    if can_commit:
-        verb = "remove" if member.get("wanted") == "observer" else "replace"
-        advice += f" If the machine is gone for good: manage.py raftctl {verb} {name}."
-    return _problem(Cause.DOWN, name, text, advice)
+def _reason(member: MemberStatus) -> Kind:
+    """Return the kind of problem that keeps a member from being ready, or else `UNKNOWN`."""
+    return Kind.from_code(member.get("reason_code", ""))
+
+
+def _member_rank(member: MemberStatus) -> tuple[Severity, tuple[int, int], str]:
+    """Return a sort key: members that are out of service by urgency, then the others by name."""
+    severity = min(Severity.of_state(member["state"]), Severity.WARNING)
+    return severity, _reason(member).rank, member["id"]
+
+
+def _without_repeats(problems: Iterable[Problem]) -> list[Problem]:
+    """Keep only the first of several problems that would be shown as the same sentence."""
+    by_text: dict[str, Problem] = {}
+    for problem in problems:
+        by_text.setdefault(problem.text, problem)
+    return list(by_text.values())
 
 
 def _check_load(names: Sequence[str]) -> str:
@@ -250,19 +272,8 @@ def _check_load(names: Sequence[str]) -> str:
     return f"Check whether {listed(names)} {verb} overloaded, paused or cut off from the network."
 
 
-def _awaited(name: str) -> ClusterProblem:
-    """Return the problem of a machine that may join. A replacement is not over until it has."""
-    advice = f"Start its raftnode. If it is not to come: manage.py raftctl remove {name}."
-    return _problem(Cause.AWAITED, None, f"{name} has yet to join.", advice)
-
-
-def _distinct(problems: Iterable[ClusterProblem]) -> list[ClusterProblem]:
-    by_text: dict[str, ClusterProblem] = {}
-    for problem in problems:
-        by_text.setdefault(problem["text"], problem)
-    return list(by_text.values())
-
-
 def listed(names: Sequence[str]) -> str:
     """Return names as "a, b and c"."""
-    return f"{', '.join(names[:-1])} and {names[-1]}" if len(names) > 1 else names[0]
+    if len(names) == 1:
+        return names[0]
+    return f"{', '.join(names[:-1])} and {names[-1]}"

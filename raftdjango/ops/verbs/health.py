@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from functools import partial
 
+from raftdjango.node.problems import Kind
 from raftdjango.ops.errors import CommandRefused, WrongUsage
 from raftdjango.ops.overview import look_at, side_by_side
 from raftdjango.ops.replicas import describe_place, replica_problem
 from raftdjango.ops.site_view import view_of
 from raftdjango.ops.status import Unreachable, wait_until_open
 from raftdjango.ops.verbs.operation import NOT_WITH_ALL, NOTHING_CHANGED, Argument, Operation
-from raftdjango.ops.verbs.status_text import format_members, format_site, verdict_lines
+from raftdjango.ops.verbs.status_text import format_members, format_site, health_lines
 from raftdjango.shards.databases import all_shards
 from raftdjango.wire.status import Health
 
@@ -54,14 +55,14 @@ class ShowStatus(Operation):
         elif shows_all and not unreachable:
             dialog.report({name: each.status for name, each in found.items()}, indent=2)
         site = view_of(list(found.values()))
-        if unreachable:  # The error says it.
-            site = site._replace(notes=[each for each in site.notes if each.code != "local"])
+        if unreachable:  # The error below already says so.
+            site = site._replace(notes=[note for note in site.notes if note.kind is not Kind.LOCAL])
         if any(each.source for each in site.databases):
             dialog.say(format_site(site, dialog.style, lists_all=options.all))
         if unreachable:
             raise Unreachable(unreachable)
         if options.check and site.state != Health.HEALTHY:
-            raise CommandRefused(verdict_lines(site)[0])
+            raise CommandRefused(health_lines(site)[0])
         if options.check and any(why := [replica_problem(each.status) for each in site.databases]):
             raise CommandRefused(next(filter(None, why)))
 

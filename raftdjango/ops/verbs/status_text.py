@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raftdjango.conf import get_settings, group_of
@@ -16,38 +17,39 @@ if TYPE_CHECKING:
 
     from django.core.management.color import Style
 
-    from raftdjango.ops.site_view import Alarm, Site
+    from raftdjango.node.problems import Problem
+    from raftdjango.ops.site_view import Site
     from raftdjango.wire.status import MemberStatus, Status
 
 
 STATES = {"up": "in step", "not-ready": "not ready", "unknown": "not heard"}
 """The words for those states of members that are not shown by their names."""
 DATABASES_LISTED = 10
-"""More would push the verdict off the screen."""
+"""More would push the headline off the screen."""
 
 
-def verdict_lines(site: Site) -> list[str]:
-    """Return the verdict with the first alarm, and a line for each further alarm."""
-    if not site.alarms:
+def health_lines(site: Site) -> list[str]:
+    """Return the headline with the first problem, and a line for each further problem."""
+    if not site.problems:
         return [site.headline]
-    first, *others = site.alarms
-    return [_line(each) for each in (first._replace(text=site.headline), *others)]
+    first, *others = site.problems
+    return [_line(replace(first, text=site.headline)), *map(_line, others)]
 
 
-def _line(alarm: Alarm) -> str:
-    return " ".join(filter(None, (alarm.text, alarm.next_step, alarm.scope)))
+def _line(problem: Problem) -> str:
+    return " ".join(filter(None, (problem.text, problem.next_step, problem.scope)))
 
 
 def format_site(site: Site, style: Style, *, lists_all: bool) -> str:
-    """Return the text of `raftctl status`: the verdict, the machines, and the databases."""
+    """Return the output of `raftctl status`: the health, the machines, and the databases."""
     paint: dict[str, Callable[[str], str]] = {
         Health.HEALTHY: style.SUCCESS,
         Health.DEGRADED: style.WARNING,
     }
-    verdict, *alarms = verdict_lines(site)
-    lines = [paint.get(site.state, style.ERROR)(verdict), *map(style.WARNING, alarms)]
+    headline, *further_problems = health_lines(site)
+    lines = [paint.get(site.state, style.ERROR)(headline), *map(style.WARNING, further_problems)]
     lines += [style.WARNING(_line(note)) for note in site.notes]
-    if entries := dict.fromkeys(each.manual for each in (*site.alarms, *site.notes)):
+    if entries := dict.fromkeys(problem.manual for problem in (*site.problems, *site.notes)):
         lines.append(f"In the manual: {', '.join(entries)}")
     alias, status, *_ = site.databases[0]
     is_single = len(site.databases) == 1 and not lists_all

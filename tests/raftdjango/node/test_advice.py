@@ -26,7 +26,7 @@ from raftdjango.node.database import damage
 from raftdjango.node.database.uploads import UploadedFiles
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.link.client import UNKNOWN_GROUP
-from raftdjango.node.problems import Kind
+from raftdjango.node.problems import Kind, Severity
 from raftdjango.node.raft import log_writer
 from raftdjango.ops.resync import resync
 from tests.raftdjango.node.link.http.test_tls import issue
@@ -34,6 +34,7 @@ from tests.raftdjango.node.members.test_bootstrap import run_alone, set_nodes
 from tests.raftdjango.node.members.test_copied_disks import copy_of
 from tests.raftdjango.node.members.test_lost_writes import lose_writes, take_kept_rows
 from tests.raftdjango.node.raft.stuck import test_rejection as stuck
+from tests.raftdjango.node.status import test_summary_advice
 from tests.support import harness
 from tests.support.advice import TESTS, await_health, await_problem, carries_out
 from tests.support.node.members import change, expect, transfer, wipe
@@ -62,6 +63,7 @@ NOT_SHOWN = {
     Kind.LEFT_BEHIND: "it only keeps pages from being served",
     Kind.SUSPECT: "it only keeps copies from being given",
     Kind.EVICTED: "the raftnode ends at once: see test_removal.py",
+    Kind.UNKNOWN: "it only stands for the codes of newer releases",
 }
 READ_THE_LOG = "If this lasts, read the log of its raftnode."
 
@@ -470,7 +472,9 @@ def test_each_problem_has_a_case():
     for module in ELSEWHERE:
         import_module(module)
     covered = {kind for kind, _ in CASES} | TESTS.keys() | NOT_SHOWN.keys()
-    assert set(Kind) - covered == set()
+    covered |= {kind for _, kinds in test_summary_advice.CASES.values() for kind in kinds}
+    notes = {kind for kind in Kind if kind.row.severity is Severity.NOTE}
+    assert set(Kind) - notes - covered == set()
 
 
 @pytest.mark.parametrize("steps", ["", "health", "problem", "health problem"])

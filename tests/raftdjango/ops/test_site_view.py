@@ -15,8 +15,7 @@ import pytest
 from django.core.management import CommandError
 
 from raftdjango.admin.activity import context_of
-from raftdjango.node.problems import Kind, Problem
-from raftdjango.node.status.condition import condition_of
+from raftdjango.node.problems import Kind, Problems
 from raftdjango.node.status.summary import down
 from raftdjango.ops import overview
 from raftdjango.ops.errors import CommandRefused
@@ -77,7 +76,7 @@ def site_is(statuses: dict[str, Any]) -> Iterator[None]:
 
 def test_a_cause_has_one_alarm_although_its_figures_differ() -> None:
     shown = view({alias: status(DOWN, low("n2", n)) for n, alias in enumerate(ALIASES)})
-    assert [(each.text, each.scope) for each in shown.alarms] == [
+    assert [(each.text, each.scope) for each in shown.problems] == [
         ("n3 is down.", ""),
         ("n2: 0 MiB are free.", "In database default, and likewise in 33 others."),
     ]
@@ -88,14 +87,14 @@ def test_the_archive_has_one_alarm_whichever_machine_writes_it() -> None:
         problem = {"code": "archive", "text": f"{name} cannot archive.", "next_step": ""}
         return status(member(name, problems=[problem]))
 
-    (alarm,) = view(site(files=unarchived("n1"), shard_3=unarchived("n2"))).alarms
+    (alarm,) = view(site(files=unarchived("n1"), shard_3=unarchived("n2"))).problems
     assert alarm.scope == "In database files, and likewise in shard_3."
 
 
 @pytest.mark.parametrize("code", ["peer_fault", ""])  # Release 0.3 tells no codes.
 def test_two_problems_of_one_kind_stay_two(code: str) -> None:
     problems = [{"code": code, "text": f"n1 calls {n}.", "next_step": ""} for n in ("n2", "n3")]
-    alarms = view(site(member("n1", problems=problems))).alarms
+    alarms = view(site(member("n1", problems=problems))).problems
     assert [each.text for each in alarms] == ["n1 calls n2.", "n1 calls n3."]
 
 
@@ -105,7 +104,7 @@ def test_the_graver_comes_first_from_whichever_database() -> None:
         site(low("n1", 9), shard_5=status(DIFFERS), shard_7=no_majority, shard_9=status(LOST))
     )
     assert shown.headline.startswith("Read-only: n2 is not ready: it has writes")
-    assert [each.code for each in shown.alarms] == [
+    assert [each.code for each in shown.problems] == [
         "lost_writes",
         "no_majority",
         "differs",
@@ -120,9 +119,8 @@ def test_the_graver_comes_first_from_whichever_database() -> None:
 
 
 def test_an_advice_names_the_database() -> None:
-    stopped = Problem(Kind.STOPPED_APPLYING, "stopped applying")
-    (problem,) = condition_of("n2", "shard_5", stopped, [], is_behind=False).problems
-    assert problem["next_step"].endswith("manage.py raftctl resync --database shard_5 n2.")
+    problem = Problems("n2", "shard_5").record(Kind.STOPPED_APPLYING, "stopped applying")
+    assert problem.next_step.endswith("manage.py raftctl resync --database shard_5 n2.")
 
 
 def test_a_site_is_as_safe_as_its_weakest_database() -> None:

@@ -22,7 +22,7 @@ class FakeGroup:
         self.leader: str | None = None
         self.term = 1
         self.applied_index = self.commit_index = 0
-        self.problems = Problems()
+        self.problems = Problems("me", "default")
         self.time = 100.0
         self.appended: list[bytes] = []
         self.forwarded: list[tuple[str, bytes]] = []

@@ -14,8 +14,6 @@ import pytest
 from raftdjango import conf, exceptions
 from raftdjango.api.urls import urlpatterns
 from raftdjango.node.problems import Kind, manual_entry
-from raftdjango.node.status.summary import Cause
-from raftdjango.ops.status import remarks
 from raftdjango.ops.verbs import BY_VERB
 from raftdjango.ops.verbs.operation import Dialog
 from tests import ROOT
@@ -84,8 +82,7 @@ def test_every_url() -> None:
 
 
 def test_every_problem_has_an_entry_in_troubleshooting() -> None:
-    notes = ["local", *re.findall(r'found\["(\w+)"\]', inspect.getsource(remarks))]
-    codes = [each.name.lower() for each in (*Kind, *Cause)] + notes
+    codes = [kind.code for kind in Kind if kind is not Kind.UNKNOWN]
     page = manual_entry("")
     entries = re.findall(r"^(<a .+)\n\n### ", (ROOT / page).read_text(), re.MULTILINE)
     named = [f"{page}#{name}" for name in re.findall(r'<a name="(\w+)"></a>', "".join(entries))]

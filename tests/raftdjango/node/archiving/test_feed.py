@@ -52,7 +52,7 @@ class Node:
             cluster_time_ms=lambda: self.applier.state.time_ms,
             has_caught_up=True,
             folder=self.folder,
-            problems=Problems(),
+            problems=Problems("n1", "default"),
             opened=SimpleNamespace(
                 store=self.log,
                 connection=self.connection,

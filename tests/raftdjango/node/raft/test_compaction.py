@@ -17,7 +17,7 @@ from raftdjango.node.limits import AWAY_MS
 from raftdjango.node.link.peers import Peers
 from raftdjango.node.members import facts
 from raftdjango.node.raft import compaction
-from raftdjango.ops.status import remarks
+from raftdjango.ops.status import notes_of
 from tests.support.node.nodes import NODE_TIMEOUT_S, make_table
 from tests.support.node.notes import (
     ENOUGH,
@@ -103,9 +103,8 @@ def test_a_member_that_was_away_for_long_takes_a_copy(cluster):
     cluster.pass_time(AWAY_MS / 1000 + 3)
     await_held_up(cluster, ["n3"])
     assert [first_index(cluster, name) for name in cluster.running] == [1, 1]
-    assert (
-        "The log is long, since part of it is kept for n3" in remarks(cluster.status("n1"))["log"]
-    )
+    notes = {note.code: note.text for note in notes_of(cluster.status("n1"), "default")}
+    assert "The log is long, since part of it is kept for n3" in notes["log"]
     notes.write(2 * ENOUGH)
     await_compaction(cluster)
     # A connection that stays open sees the copy.

@@ -17,7 +17,6 @@ import pytest
 from raftcore.messages import AppendEntries, Heartbeat, PreVote
 from raftdjango.node.problems import Kind
 from raftdjango.node.status import summary
-from raftdjango.node.status.summary import Cause
 from raftdjango.wire.peer_pb2 import MemberReport
 from tests.raftdjango.node.members.test_lost_writes import lose_writes, take_kept_rows
 from tests.raftdjango.write_lock.slow_machines import keep_logs_off_the_loop
@@ -57,14 +56,14 @@ def lose(cluster, *kinds, to=None, sender=None):
     )
 
 
-@case(Cause.DOWN)
+@case(Kind.DOWN)
 def a_member_is_down_and_is_started(cluster):
     cluster.kill("n3")
     yield "n1", "replace n3"
     cluster.start("n3")
 
 
-@case(Cause.DOWN, Cause.AWAITED)
+@case(Kind.DOWN, Kind.AWAITED)
 def a_member_is_gone_and_is_replaced(cluster):
     wipe(cluster, "n3")
     (yield "n1", "replace n3")()
@@ -74,27 +73,27 @@ def a_member_is_gone_and_is_replaced(cluster):
     await_voters(cluster, "n1", "n2", "n3")
 
 
-@case(Cause.DOWN)
+@case(Kind.DOWN)
 def an_observer_is_gone_and_is_removed(cluster):
     join(cluster, "n4", observer=True)
     wipe(cluster, "n4")
     (yield "n1", "remove n4")()
 
 
-@case(Cause.AWAITED)
+@case(Kind.AWAITED)
 def an_awaited_machine_is_not_to_come(cluster):
     raftctl(cluster, "n1", "add", node="n4", url="http://n4:7001")
     (yield "n2", "remove n4")()
 
 
-@case(Cause.NO_MAJORITY)
+@case(Kind.NO_MAJORITY)
 def the_majority_is_down_and_is_started(cluster):
     cluster.kill("n2", "n3")
     yield "n1", "recover"
     cluster.start("n2", "n3")
 
 
-@case(Cause.NO_MAJORITY)
+@case(Kind.NO_MAJORITY)
 def the_majority_is_gone_and_the_last_member_recovers(cluster):
     write(cluster, cluster.client("n1"), 1)
     wipe(cluster, "n2", "n3")
@@ -107,7 +106,7 @@ def the_majority_is_gone_and_the_last_member_recovers(cluster):
     assert [key for key, _ in cluster.rows("n3")] == [1]
 
 
-@case(Cause.DISKS_HANG)
+@case(Kind.DISKS_HANG)
 def the_disks_of_the_majority_hang(cluster):
     answer = Event()
     for name in ("n2", "n3"):
@@ -120,7 +119,7 @@ def the_disks_of_the_majority_hang(cluster):
     writing.result()
 
 
-@case(Cause.ELECTING, Cause.NOT_ELECTED)
+@case(Kind.ELECTING, Kind.NOT_ELECTED)
 def an_election_does_not_end(cluster):
     lose(cluster, Heartbeat, AppendEntries, PreVote)
     for name in cluster.names:
@@ -139,7 +138,7 @@ def a_member_does_not_hear_the_leader(cluster):
     cluster.network.mend()
 
 
-@case(Cause.UNHEARD)
+@case(Kind.UNHEARD)
 def a_member_has_not_been_heard_yet(cluster):
     cluster.stop("n2")
     lose(cluster, MemberReport, to="n2", sender="n3")
@@ -157,7 +156,7 @@ def a_member_is_behind(cluster):
         yield "n1", ""
 
 
-@case(Cause.AWAITS_VOTE)
+@case(Kind.AWAITS_VOTE)
 def an_observer_gets_its_vote_when_it_has_caught_up(cluster):
     join(cluster, "n4", observer=True)
     lose(cluster, AppendEntries, to="n4")
@@ -168,7 +167,7 @@ def an_observer_gets_its_vote_when_it_has_caught_up(cluster):
     await_member(cluster, "n4", voter=True)
 
 
-@case(Cause.LEAVING)
+@case(Kind.LEAVING)
 def a_member_is_being_removed(cluster):
     join(cluster, "n4")
     await_voters(cluster, "n1", "n2", "n3", "n4")
@@ -180,7 +179,7 @@ def a_member_is_being_removed(cluster):
     cluster.await_end("n4")
 
 
-@case(Cause.OTHER_HISTORY)
+@case(Kind.OTHER_HISTORY)
 def a_member_with_other_writes_is_down(cluster):
     lose_writes(cluster)
     cluster.kill("n1")
@@ -194,7 +193,7 @@ def a_member_with_other_writes_is_down(cluster):
     take_kept_rows(cluster)
 
 
-@case(Cause.NO_STATUS)
+@case(Kind.NO_STATUS)
 def only_one_of_the_first_machines_runs(cluster):
     wipe(cluster, *cluster.names)
     cluster.pass_time(1)  # A message that is still on its way would tell of the former cluster.
@@ -242,6 +241,6 @@ def test_the_advice_ends_in_a_healthy_cluster(monkeypatch, name):
 
 def test_each_problem_of_the_summary_has_a_case():
     covered = {cause for _, causes in CASES.values() for cause in causes}
-    borrowed = re.findall(r"_problem\(\s*Kind\.(\w+)", inspect.getsource(summary))
-    assert borrowed
-    assert {*Cause, *(Kind[name] for name in borrowed)} - covered == set()
+    detected = re.findall(r"create\(\s*Kind\.(\w+)", inspect.getsource(summary))
+    assert detected
+    assert {Kind[name] for name in detected} - covered == set()

@@ -10,7 +10,7 @@ from raftdjango.exceptions import CommitUncertain
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.reject import find_stuck_entry, format_stuck_entry, reject
 from raftdjango.ops.resync import resync
-from raftdjango.ops.status import remarks
+from raftdjango.ops.status import notes_of
 from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, command, write
 from tests.support.simulated_nodes.clockwork import sleep
 from tests.support.simulated_nodes.cluster import running_on
@@ -90,7 +90,8 @@ def test_an_operator_rejects_an_endless_entry(cluster):
     behind = cluster.begin(write, cluster, cluster.client("n2"), 2, timeout_s=90)
     entry = stuck_entry(cluster, "n3", n1="applying", n2="applying")
     index = entry["index"]
-    assert f"n3 has been applying entry {index} for" in remarks(cluster.status("n3"))["long_entry"]
+    notes = {note.code: note.text for note in notes_of(cluster.status("n3"), "default")}
+    assert f"n3 has been applying entry {index} for" in notes["long_entry"]
     wait_until(
         lambda: f"No member has applied entry {index} yet" in f"{cluster.status('n3')['health']}",
         "the status to name the entry",

@@ -4,25 +4,21 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.node.problems import Blocks, Kind, Problem, Problems, sentence
+from raftdjango.node.problems import Blocks, Kind, Problems, sentence
 
 
 def having(*kinds: Kind) -> Problems:
-    problems = Problems()
+    problems = Problems("n1", "default")
     for kind in kinds:
         problems[kind] = kind.name
     return problems
-
-
-def test_no_kind_is_an_alias_of_another():
-    assert [kind.name for kind in Kind] == list(Kind.__members__)
 
 
 def test_the_gravest_problem_is_reported_whichever_came_first():
     gravest_first = [Kind.DISK_FULL, Kind.DAMAGED, Kind.DIFFERS, Kind.NO_LEADER, Kind.BEHIND]
     problems = having(*reversed(gravest_first))
     for kind in gravest_first:
-        assert problems.first(Blocks.READINESS) == Problem(kind, kind.name)
+        assert problems.first(Blocks.READINESS) == problems.record(kind, kind.name)
         problems[kind] = ""
     assert problems.first(Blocks.READINESS) is None
     assert problems.blocking(Blocks.READINESS) == ""
@@ -73,21 +69,21 @@ def test_a_watch_is_asked_each_time_and_takes_its_place_in_the_order():
 
 
 def test_a_thread_that_asks_about_copies_runs_no_watch_of_the_write_path():
-    problems = Problems()
+    problems = Problems("n1", "default")
     for kind in (Kind.NO_LEADER, Kind.BEHIND, Kind.DISK_HANGS, Kind.STUCK_ENTRY):
         problems.watch(kind, lambda: pytest.fail("only the event loop may ask this"))
     assert problems.blocking(Blocks.COPIES | Blocks.ARCHIVE) == ""
 
 
 def test_a_node_leaves_service_once_for_each_new_reason():
-    problems, left = Problems(), []
+    problems, left = Problems("n1", "default"), []
     problems.on_leaving_service = lambda problem: left.append(
         (problem, problems.blocking(Blocks.SERVICE))
     )
     problems[Kind.BEHIND] = "behind"
     for text in ("", "checked", "checked", "damaged", "", ""):
         problems[Kind.DAMAGED] = text
-    assert left == [(Problem(Kind.DAMAGED, text), text) for text in ("checked", "damaged")]
+    assert left == [(problems.record(Kind.DAMAGED, text), text) for text in ("checked", "damaged")]
 
 
 def test_a_sentence_ends_with_one_full_stop():

@@ -1,0 +1,86 @@
+"""The problems that one database currently has on this node.
+
+A part of the raftnode that detects a problem only describes it. Code that wants to use the database
+asks `Problems.blocking`, so neither side has to know about the other.
+"""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import TYPE_CHECKING
+
+from raftdjango.node.problems.kinds import Blocks, Kind, Severity
+from raftdjango.node.problems.record import Problem
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+_WARNINGS = tuple(
+    kind
+    for kind in Kind
+    if Blocks.READINESS not in kind.row.blocks and kind.row.severity is not Severity.HIDDEN
+)
+
+
+class Problems:
+    """Maps each kind of problem to its detail, which is "" while the node does not have it.
+
+    Only the event loop may change the problems. Other threads may ask what blocks `COPIES` or
+    `ARCHIVE`.
+    """
+
+    def __init__(self, machine: str, database: str) -> None:
+        self._machine = machine
+        self._database = database
+        self._details: dict[Kind, str] = {}
+        self._watches: dict[Kind, Callable[[], str]] = {}
+        self.on_leaving_service: Callable[[Problem], None] = lambda problem: None
+        """Called when a problem that blocks `SERVICE` is set, or its detail changes."""
+
+    def __getitem__(self, kind: Kind) -> str:
+        """Return the detail of a problem, or "" if the node does not have the problem."""
+        if watch := self._watches.get(kind):
+            return watch()
+        return self._details.get(kind, "")
+
+    def __setitem__(self, kind: Kind, detail: str) -> None:
+        """Raise a problem or change its detail. An empty detail clears the problem."""
+        is_new = detail and detail != self._details.get(kind)
+        self._details[kind] = detail
+        if is_new and Blocks.SERVICE in kind.row.blocks:
+            self.on_leaving_service(self.record(kind, detail))
+
+    def watch(self, kind: Kind, describe: Callable[[], str]) -> None:
+        """Call `describe` for the detail whenever it is needed, instead of storing the detail.
+
+        Use this for a problem that no event announces, such as a timeout. A problem that blocks
+        `SERVICE` has to be set instead, because a watch never calls `on_leaving_service`.
+        """
+        self._watches[kind] = describe
+
+    def record(self, kind: Kind, detail: str) -> Problem:
+        """Return the record of a problem with this database on this machine."""
+        return Problem.create(kind, detail, machine=self._machine, database=self._database)
+
+    def first(self, activity: Blocks) -> Problem | None:
+        """Return the first problem in the table that blocks this activity."""
+        for kind in _kinds_that_block(activity):
+            if detail := self[kind]:
+                return self.record(kind, detail)
+        return None
+
+    def blocking(self, activity: Blocks) -> str:
+        """Return the detail of the first problem that blocks this activity, or "" if none does."""
+        for kind in _kinds_that_block(activity):
+            if detail := self[kind]:
+                return detail
+        return ""
+
+    def warnings(self) -> list[Problem]:
+        """Return the problems that the node reports although they do not block readiness."""
+        return [self.record(kind, detail) for kind in _WARNINGS if (detail := self[kind])]
+
+
+@cache
+def _kinds_that_block(activity: Blocks) -> tuple[Kind, ...]:
+    return tuple(kind for kind in Kind if kind.row.blocks & activity)

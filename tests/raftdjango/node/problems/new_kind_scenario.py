@@ -10,6 +10,7 @@ import sys
 from importlib.machinery import PathFinder, SourceFileLoader
 
 import pytest
+from django.template.loader import render_to_string
 
 KINDS_MODULE = "raftdjango.node.problems.kinds"
 NEXT_ROW = "    DISK_LOW = Row("
@@ -37,11 +38,12 @@ class LoaderWithNewRow(SourceFileLoader):
         return compile(source.replace(NEXT_ROW, NEW_ROW + NEXT_ROW), self.path, "exec")
 
 
-def test_the_new_kind_is_shown_everywhere(admin_client):
+def test_the_new_kind_is_shown_everywhere():
     # Nothing of raftdjango may be imported before the loader is installed.
+    from raftdjango.admin.context import page_context
     from raftdjango.api.metrics import exposition
     from raftdjango.node.problems import Kind
-    from tests.raftdjango.admin.test_cluster_page import PAGE, text_of
+    from tests.raftdjango.admin.test_cluster_page import text_of
     from tests.raftdjango.management.commands.test_raftctl import raftctl
     from tests.raftdjango.ops.test_site_view import site_is
     from tests.support.advice import await_health, await_problem
@@ -78,7 +80,8 @@ def test_the_new_kind_is_shown_everywhere(admin_client):
 
     with site_is({"default": status}):
         output = raftctl("status")
-        page = text_of(admin_client.get(PAGE).content.decode())
+        context = page_context(["default"], verbs=())
+    page = text_of(render_to_string("admin/raftdjango/_health.html", context))
     for shown in (output, page):
         assert f"Degraded: {TEXT} {NEXT_STEP}" in shown
         assert MANUAL in shown

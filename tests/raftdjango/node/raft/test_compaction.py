@@ -103,8 +103,8 @@ def test_a_member_that_was_away_for_long_takes_a_copy(cluster):
     cluster.pass_time(AWAY_MS / 1000 + 3)
     await_held_up(cluster, ["n3"])
     assert [first_index(cluster, name) for name in cluster.running] == [1, 1]
-    notes = {note.code: note.text for note in notes_of(cluster.status("n1"), "default")}
-    assert "The log is long, since part of it is kept for n3" in notes["log"]
+    shown = {note.code: note.text for note in notes_of(cluster.status("n1"), "default")}
+    assert "The log is long, since part of it is kept for n3" in shown["log"]
     notes.write(2 * ENOUGH)
     await_compaction(cluster)
     # A connection that stays open sees the copy.

@@ -90,8 +90,8 @@ def test_an_operator_rejects_an_endless_entry(cluster):
     behind = cluster.begin(write, cluster, cluster.client("n2"), 2, timeout_s=90)
     entry = stuck_entry(cluster, "n3", n1="applying", n2="applying")
     index = entry["index"]
-    notes = {note.code: note.text for note in notes_of(cluster.status("n3"), "default")}
-    assert f"n3 has been applying entry {index} for" in notes["long_entry"]
+    shown = {note.code: note.text for note in notes_of(cluster.status("n3"), "default")}
+    assert f"n3 has been applying entry {index} for" in shown["long_entry"]
     wait_until(
         lambda: f"No member has applied entry {index} yet" in f"{cluster.status('n3')['health']}",
         "the status to name the entry",

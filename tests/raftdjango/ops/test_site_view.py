@@ -302,3 +302,7 @@ class PageTests(OperatorTestCase):
             answer = self.click(site(), self.get(site()), "resync")
         self.assertContains(answer, "Not now. In database files. It was done only in default.")
         assert self.logged.call_args.kwargs == {"has_failed": True}
+
+    def test_a_confirmation_shows_the_first_problem_with_its_next_step(self) -> None:
+        form = text_of(self.get(site(files=status(low("n1", 9))), "?verb=resync&node=n2"))
+        assert "Degraded: n1: 9 MiB are free. Free some space there. In database files." in form

@@ -1,5 +1,5 @@
 # Cases for `promtool test rules`. Each lists all alerts that fire, so it also shows which do not.
-rule_files: [../../raftdjango/monitoring/alerts.yml]
+rule_files: [../../../raftdjango/monitoring/alerts.yml]
 evaluation_interval: 1m
 tests:
   - name: a healthy cluster with one election, a restart and a few slow writes

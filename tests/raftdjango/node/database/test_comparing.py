@@ -78,11 +78,11 @@ class Compared:
         state.folder.mkdir(exist_ok=True)
         state.role, state.level, state.applied_index = Role.LEADER, RESTORE_LEVEL, 4
         state.cluster_time_ms = lambda: self.now_ms
-        state.problems.on_leaving_service = lambda problem: self.left.append(problem.text)
+        state.problems.on_leaving_service = lambda problem: self.left.append(problem.detail)
         self.applier = SimpleNamespace(state=SimpleNamespace(applied_index=4, time_ms=self.now_ms))
         self.comparer = MemberComparer(
             state,
-            SimpleNamespace(applier=self.applier),
+            SimpleNamespace(applier=self.applier, stale_indexes=mock.Mock()),
             mock.Mock(),
             SimpleNamespace(submit_own=self.proposed.append),
         )

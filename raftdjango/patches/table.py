@@ -107,6 +107,7 @@ BUILT_ON = (
     "db.backends.sqlite3.features:DatabaseFeatures",
     "db.backends.sqlite3.operations:DatabaseOperations",
     "db.backends.sqlite3.schema:DatabaseSchemaEditor",
+    "db.models.deletion:Collector",
     *_of("db.models.sql.compiler:SQL", "Compiler", "AggregateCompiler", "DeleteCompiler"),
     *_of("db.models.sql.compiler:SQL", "InsertCompiler", "UpdateCompiler"),
     *_of("db.models.sql.constants:", "CURSOR", "MULTI", "SINGLE"),
@@ -188,6 +189,16 @@ FEATURES = (
                 "db.models.query:QuerySet.", "_chain", "_clone", "_combinator_query", "_fetch_all"
             ),
             "db.models.query#_result_cache",
+        ),
+        guards_data=True,
+    ),
+    Feature(
+        "save and delete its own rows without sending model signals",
+        uses=(
+            *_of("db.models.base:", "ModelState", "Model._save_table", "Model.save_base"),
+            "db.models.deletion:Collector._has_signal_listeners",
+            *_of("db.models.query#", "_db", "_result_cache"),
+            "db.transaction:mark_for_rollback_on_error",
         ),
         guards_data=True,
     ),

@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from django.db import models, router, transaction
-from django.db.models.base import DEFERRED, ModelState
+from django.db.models import DEFERRED, base
 from django.db.models.deletion import Collector
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ class InternalModel(models.Model):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         """Set the fields without sending `pre_init` and `post_init`."""
-        self._state = ModelState()
+        self._state = base.ModelState()
         fields = self._meta.concrete_fields
         values = {field.attname: value for field, value in zip(fields, args, strict=False)}
         for field in fields[len(args) :]:

@@ -383,7 +383,7 @@ QUEUES: dict[Metric, Callable[[Queue], float]] = {
     for name, read, text in (
         ("depth", attrgetter("depth"), "Tasks of a queue that are due and have not begun."),
         ("age_seconds", attrgetter("age_s"), "For how long the oldest of them has been due."),
-        ("aside", attrgetter("aside"), "Tasks of a queue that were put aside."),
+        ("aside", attrgetter("aside"), "Dead-lettered tasks of a queue."),
     )
 }
 

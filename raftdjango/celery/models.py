@@ -63,7 +63,7 @@ class QueuedTask(InternalModel, ReplicatedModel):
     redelivered = models.BooleanField(default=False)
     """Whether a worker has had the message before. Tasks find this in their `delivery_info`."""
     error = models.TextField(_("error"), blank=True)
-    """Why the task was dead-lettered."""
+    """Why the task was dead-lettered. A waiting task may have `queues.PREFETCHED_AT_DEATH`."""
     expires_ms = models.BigIntegerField(_("expires"), null=True, blank=True)
     """The cluster time at which a result of `rpc://` is deleted unread. Tasks have none."""
     payload = models.TextField(_("message"))

@@ -81,7 +81,7 @@ FEATURES = (
         uses=(
             *_of(
                 "celery.worker.state:",
-                *("active_requests", "requests", "reserved_requests", "task_ready"),
+                *("active_requests", "requests", "reserved_requests", "revoked", "task_ready"),
                 *("should_stop", "should_terminate"),
             ),
             *_of("celery.concurrency.base:BasePool.", "is_green", "num_processes"),

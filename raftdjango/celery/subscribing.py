@@ -123,7 +123,7 @@ class Upkeep:
 def return_to_outbox(message: Any, name: str, **kwargs: Any) -> None:
     """Keep the task of a change that has reached a worker with older code. Celery drops it."""
     if not (message.headers or {}).get(HEADER) or getattr(message, "held", None):
-        return  # The cluster as a broker puts the task aside itself.
+        return  # Our own broker dead-letters the task.
     args, arguments, _ = message.decode()
     route = {key: message.delivery_info.get(key) for key in ("exchange", "routing_key")}
     options = {**route, "task_id": kwargs["id"], "headers": {HEADER: True}}

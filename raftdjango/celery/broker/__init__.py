@@ -4,7 +4,7 @@
 * `transport.py` is what kombu calls, and `sending.py` writes the messages of a sender.
 * `holder.py` is the thread that takes messages for a worker, and writes what becomes of them.
 * `cancelling.py` deletes the tasks that are revoked or cancelled.
-* `leases.py` finds the workers that have died.
+* `leases.py` finds the workers that have died, and `probation.py` the messages that killed them.
 * `gate.py` lets a task begin only when the table says so, and `worker.py` puts it into a worker.
 """
 

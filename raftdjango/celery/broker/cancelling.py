@@ -126,9 +126,14 @@ def _revoke_ids(app: Celery, using: str, task_ids: Sequence[str]) -> None:
         # Tasks move from an outbox to the queues, so this order cannot miss one on its way.
         for alias in {router.db_for_write(Message), current.chosen()} & {*replicated_aliases()}:
             _cancel_unsent(app, str(alias), batch)
-        with transaction.atomic(using):
-            _take_write_lock(using)
-            cancel(app, QueuedTask.objects.using(using).filter(task_id__in=batch))
+        _catch_up(using)
+        cancel(app, QueuedTask.objects.using(using).filter(task_id__in=batch))
+
+
+def _catch_up(using: str) -> None:
+    """Wait for the tasks that other processes have just sent, or are committing."""
+    with transaction.atomic(using):
+        _take_write_lock(using)
 
 
 def _cancel_unsent(app: Celery, using: str, task_ids: Sequence[str]) -> None:
@@ -144,8 +149,7 @@ def _cancel_unsent(app: Celery, using: str, task_ids: Sequence[str]) -> None:
 def _revoke_stamped(app: Celery, using: str, stamps: Mapping[str, Any] | list[str]) -> None:
     if isinstance(stamps, list):  # The command line passes ["name=value", ...].
         stamps = dict(stamp.split("=")[:2] for stamp in stamps)
-    if not connections[using].in_atomic_block:
-        replication_of(connections[using]).refresh()
+    _catch_up(using)
     table = QueuedTask.objects.using(using)
     keys = []
     for name, values in stamps.items():
@@ -166,14 +170,18 @@ def _request_of(app: Celery, payload: str) -> Context | None:
     try:
         message = loads(payload)
         headers, properties = message["headers"], message["properties"]
-        request = Context(headers, task=headers["task"], id=headers["id"])
-        request.reply_to = properties.get("reply_to")
-        request.correlation_id = properties.get("correlation_id")
+        request = Context(
+            headers,
+            task=headers["task"],
+            id=headers["id"],
+            reply_to=properties.get("reply_to"),
+            correlation_id=properties.get("correlation_id"),
+        )
     except (KeyError, TypeError, ValueError):
         return None
     if request.group:
         try:
-            request.chord = _decode_body(app, message)[2].get("chord")
+            request.update(chord=_decode_body(app, message)[2].get("chord"))
         except Exception as error:  # A message that cannot be read must still be cancellable.
             logger.warning("The message of the task %s cannot be read: %r", request.id, error)
     return request

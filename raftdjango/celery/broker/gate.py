@@ -16,6 +16,7 @@ from billiard.einfo import ExceptionInfo  # type: ignore[import-untyped]
 from celery.exceptions import Reject, TaskRevokedError
 from celery.worker import state
 
+from raftdjango.celery.broker import probation
 from raftdjango.celery.broker.holder import End
 from raftdjango.celery.broker.queues import State
 
@@ -28,7 +29,9 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.celery")
 
 SUSPECT_DEATHS = 2
-"""Such tasks run one at a time, so that a killer does not take its neighbours aside with it."""
+"""Tasks with this many deaths run one at a time, so that a task that crashes its worker does not
+get the others dead-lettered too.
+"""
 DROPPED_S = 1.0
 """A task that has left the pool of a closed channel is acknowledged within this time, or never."""
 
@@ -132,6 +135,8 @@ class Gate:
             busy = {held for held in waiting if held.state != State.TAKEN} | self._running()
         if not waiting:
             return  # A pool that has stopped cannot tell its size.
+        if probation.is_under_way(self._holder.messages()):
+            return
         # A pool of greenlets counts only those that are at work.
         size = max(self._pool.num_processes or 1, self._pool.limit if self._pool.is_green else 0)
         for held, request in waiting.items():
@@ -140,6 +145,10 @@ class Gate:
             if held not in busy and not (_is_suspect(held) and any(map(_is_suspect, busy))):
                 held.state = State.RUNNING if request.task.acks_late else State.STARTING
                 busy.add(held)
+
+    def revoked_ids(self) -> list[str]:
+        """Return the task ids whose revocation this worker remembers."""
+        return [str(task_id) for task_id in state.revoked]
 
     def _running(self) -> set[Held]:
         running = set()

@@ -24,8 +24,9 @@ from typing import TYPE_CHECKING
 from django.db import Error, connections, transaction
 
 from raftdjango.backends.sqlite3.replication import replication_of
-from raftdjango.celery.broker import notices, queues
+from raftdjango.celery.broker import notices, probation, queues
 from raftdjango.celery.broker.leases import Leases
+from raftdjango.celery.broker.probation import Probation
 from raftdjango.events.poller import POLL_S
 from raftdjango.exceptions import TransactionTooLarge
 from raftdjango.transaction import transaction_mode
@@ -41,6 +42,8 @@ logger = logging.getLogger("raftdjango.celery")
 QUICK_POLL_S = 0.001
 """The pause after a transaction, when a task may be about to end. It grows to `POLL_S`."""
 ERROR_PAUSE_S = 0.5
+REVOKED_POLL_S = 10.0
+"""The interval at which a worker looks for scheduled tasks that it knows to be revoked."""
 HELD_MAX = 1000
 REASON_MAX = 1000
 """An error may quote any amount of data, and a transaction that is too large would never commit."""
@@ -73,6 +76,7 @@ class Held:
     deaths: int
     redelivered: bool
     payload: str
+    probation: Probation | None = None
     state: int = queues.State.TAKEN
     """What the row is to say."""
     has_begun: bool = False
@@ -103,6 +107,9 @@ class Holder:
         """The messages that the channel has yet to deliver."""
         self.notices: deque[Notice] = deque(maxlen=NOTICES_MAX)
         self._leases = Leases(using, self.name, clock)
+        self._revoked: list[queues.Key] = []
+        """The scheduled messages that the next transaction takes, for Celery to discard them."""
+        self._revoked_poll_at = 0.0
         self._written_at, self._turn = -POLL_S, 0
         self._is_unsure = self.is_closed = False
         self._hurry = threading.Event()
@@ -120,6 +127,12 @@ class Holder:
         """Say what is to become of a message. The first word counts."""
         held.end = held.end or end
         self.hurry()
+
+    def note_decoded(self, held: Held) -> None:
+        """Record that the worker has survived decoding a message."""
+        if held.probation is Probation.DECODING:
+            held.probation = Probation.PASSED
+            self.hurry()
 
     def cancel(self, queue: str) -> None:
         """Stop taking from a queue. Its messages go back unless their tasks have begun."""
@@ -177,6 +190,7 @@ class Holder:
         """Write what is due, and return whether anything was."""
         if self.gate is not None:
             self.gate.choose()
+            self._find_revoked(self.gate)
         for held in self.messages():
             if held.queue not in self.queues and held.state == queues.State.TAKEN:
                 held.end = held.end or End.RETURNED
@@ -188,6 +202,7 @@ class Holder:
             if self.gate is not None:
                 self.gate.choose()  # More tasks have ended during the wait for the lock.
             ended = self._write_ends()
+            passed, to_decode = self._write_probations()
             states, new = self._write_holdings(ended)
             posted = list(self.notices.copy())[: notices.BATCH]
             if posted:
@@ -195,12 +210,26 @@ class Holder:
         self._is_unsure, self._written_at = False, self._clock()
         for _ in posted:
             self.notices.popleft()
+        self._revoked = []
         self._learn(ended, states, new)
+        self._advance_probations(passed, to_decode)
         self._wake()
         return True
 
+    def _find_revoked(self, gate: Gate) -> None:
+        """Look for delayed tasks that were sent after their revocation, such as a retry.
+
+        `revoke()` could not delete them, and the workers may forget the revocation before they are
+        due. So this worker takes them now, and Celery discards them, as it does with Redis.
+        """
+        if self._clock() >= self._revoked_poll_at:
+            self._revoked_poll_at = self._clock() + REVOKED_POLL_S
+            self._revoked = queues.scheduled_among(self.using, self.queues, gate.revoked_ids())
+
     def _is_due(self) -> bool:
         """Tasks begin at once. The rest waits a moment, to share a transaction with them."""
+        if self._revoked or self._passed_probation() or probation.next_to_decode(self.messages()):
+            return True
         unbegun = [held for held in self.messages() if not held.has_begun and not held.end]
         if self._is_unsure or any(held.state != queues.State.TAKEN for held in unbegun):
             return True
@@ -222,6 +251,9 @@ class Holder:
         ended = [held for held in self.messages() if held.end][:HELD_MAX]
         keys = defaultdict(list)
         for held in ended:
+            died_decoding = held.probation is Probation.DECODING and held.end is End.DIED
+            if held.probation is not None and not died_decoding:
+                probation.withdraw_death(self.using, self.name, held)
             keys[held.end, "" if held.end is End.FINISHED else held.reason[:REASON_MAX]].append(
                 held.key
             )
@@ -236,8 +268,28 @@ class Holder:
                 queues.bury(rows, reason or "It exceeded its time limit")
             else:
                 why = reason or "It does not know the task, or cannot read the message"
-                queues.put_aside(rows, f"The worker {self.name} rejected it: {why}.")
+                queues.dead_letter(rows, f"The worker {self.name} rejected it: {why}.")
         return ended
+
+    def _passed_probation(self) -> list[Held]:
+        return [held for held in self.messages() if held.probation is Probation.PASSED]
+
+    def _write_probations(self) -> tuple[list[Held], Held | None]:
+        """Return the messages whose probation ends with this transaction, and the next to decode."""
+        to_decode = probation.next_to_decode(self.messages())
+        if to_decode is not None:
+            probation.count_death(self.using, self.name, to_decode)
+        passed = self._passed_probation()
+        for held in passed:
+            probation.withdraw_death(self.using, self.name, held)
+        return passed, to_decode
+
+    def _advance_probations(self, passed: list[Held], to_decode: Held | None) -> None:
+        for held in passed:
+            held.probation = None
+        if to_decode is not None:
+            to_decode.probation = Probation.DECODING
+            self.arrived.append(to_decode)
 
     def _write_holdings(self, ended: list[Held]) -> tuple[dict[queues.Key, int], list[Held]]:
         """Begin and take messages. Return the states of the holder's rows, and the new messages."""
@@ -249,13 +301,19 @@ class Holder:
         if names and (room := self._room()) > 0:
             first = self._turn % len(names)
             queues.take(self.using, self.name, names[first:] + names[:first], room)
+        if self._revoked:
+            queues.take_early(self.using, self.name, self._revoked)
         mine = queues.held_by(self.using, self.name)
         states = {(pk, tag): state for pk, tag, state in mine.values_list("pk", "tag", "state")}
         new = []
         if unknown := states.keys() - kept.keys():
             rows = queues.own(self.using, self.name, unknown).order_by("-priority", "pk")
-            found = rows.values_list("pk", "tag", "queue", "deaths", "redelivered", "payload")
-            new = [Held(row[:2], *row[2:]) for row in found]
+            columns = ("pk", "tag", "error", "queue", "deaths", "redelivered", "payload")
+            for pk, tag, error, *fields in rows.values_list(*columns):
+                held = Held((pk, tag), *fields)
+                if error == queues.PREFETCHED_AT_DEATH and self.gate is not None:
+                    held.probation = Probation.WAITING
+                new.append(held)
         self._leases.write(is_holding=bool(states))
         return states, new
 
@@ -271,4 +329,4 @@ class Holder:
             elif states.get(held.key) == held.state != queues.State.TAKEN:
                 held.has_begun = True
         self.held.update((held.key, held) for held in new)
-        self.arrived.extend(new)
+        self.arrived.extend(held for held in new if held.probation is None)

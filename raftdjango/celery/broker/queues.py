@@ -41,6 +41,8 @@ BATCH = 200
 """The most messages that one transaction takes, or finds to be due."""
 DEATHS_MAX = 4
 """A task is dead-lettered when the process that ran it has died this often."""
+PREFETCHED_AT_DEATH = "A worker died after it had prefetched this task."
+"""The `error` of a waiting message that must pass `probation.py`."""
 PRIORITY_MAX = 255
 HELD = (State.TAKEN, State.RUNNING, State.STARTING)
 
@@ -118,6 +120,22 @@ def has_work(using: str, names: Sequence[str]) -> bool:
         return bool(found.fetchall())
 
 
+def scheduled_among(using: str, names: Sequence[str], task_ids: Sequence[str]) -> list[Key]:
+    """Return up to `BATCH` scheduled messages of these queues that have one of these task ids."""
+    keys: list[Key] = []
+    for start in range(0, len(task_ids), BATCH):
+        batch = task_ids[start : start + BATCH]
+        sql = (
+            f"SELECT id, tag, queue, state FROM {TABLE}"  # noqa: S608
+            f" WHERE task_id IN ({', '.join('?' * len(batch))})"
+        )
+        with local_database(using) as database:
+            for pk, tag, queue, state in database.execute(sql, batch).fetchall():
+                if state == State.SCHEDULED and queue in names:
+                    keys.append((pk, tag))
+    return keys[:BATCH]
+
+
 # -- under the write lock ------------------------------------------------------------------------
 
 
@@ -125,6 +143,13 @@ def take(using: str, holder: str, names: Sequence[str], count: int) -> None:
     """Give a holder up to `count` messages, from each of these queues in turn."""
     if keys := _next(using, names, min(count, BATCH)):
         _rows(using).filter(pk__in=keys).update(state=State.TAKEN, holder=holder)
+
+
+def take_early(using: str, holder: str, keys: Collection[Key]) -> None:
+    """Give a holder these scheduled messages, although they are not due."""
+    # Excluding the other states keeps SQLite from preferring their index to the primary key.
+    scheduled = _with_keys(using, keys).exclude(state__gt=State.SCHEDULED)
+    scheduled.update(state=State.TAKEN, holder=holder)
 
 
 def pop(using: str, queue: str) -> str | None:
@@ -170,26 +195,38 @@ def give_back(rows: QuerySet[QueuedTask]) -> None:
     rows.update(state=State.READY, holder="", redelivered=True)
 
 
-def put_aside(rows: QuerySet[QueuedTask], why: str, **changes: Any) -> None:
+def dead_letter(rows: QuerySet[QueuedTask], reason: str, **changes: Any) -> None:
     """Keep held messages from all workers, until an operator sends them again."""
     for task, task_id in rows.values_list("task", "task_id"):
         logger.error(
             "The task %s %s is dead-lettered. %s To run it, choose 'Send again' in the admin's "
             "'Queued tasks'.",
-            *(task, task_id, why),
+            task,
+            task_id,
+            reason,
         )
-    rows.update(state=State.ASIDE, holder="", redelivered=True, error=why, **changes)
+    rows.update(state=State.ASIDE, holder="", redelivered=True, error=reason, **changes)
 
 
 def bury(rows: QuerySet[QueuedTask], how: str) -> None:
-    """Deal with held messages whose process has died. Only tasks that had begun are blamed."""
-    put_aside(
+    """Deal with held messages whose process has died.
+
+    This counts a death only for tasks that had begun. If the process was decoding a message on
+    probation, that death was counted in advance.
+    """
+    prefetched = rows.filter(state=State.TAKEN)
+    dead_letter(
+        prefetched.filter(deaths__gte=DEATHS_MAX),
+        f"Workers have died repeatedly while decoding its message. The last time: {how}.",
+    )
+    prefetched.update(error=PREFETCHED_AT_DEATH)
+    dead_letter(
         rows.filter(state=State.STARTING),
         f"{how} just as the task began. It may have run, and without acks_late it must not run "
         "twice.",
     )
     running = rows.filter(state=State.RUNNING)
-    put_aside(
+    dead_letter(
         running.filter(deaths__gte=DEATHS_MAX - 1),
         f"The process that ran it has died {DEATHS_MAX} times. The last time: {how}.",
         deaths=DEATHS_MAX,

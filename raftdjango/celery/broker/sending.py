@@ -91,6 +91,8 @@ class Batch:
         self._rows: list[Row] = []
         self.is_streaming = False
         """Whether each task is written as soon as it is added."""
+        self.is_closed = False
+        """Whether its block has ended. A copied context, as of an asyncio task, can outlive it."""
 
     def add_task(self, queue: str, message: dict[str, Any]) -> None:
         """Add one of kombu's messages."""
@@ -167,7 +169,7 @@ def _is_in_transaction(using: str) -> bool:
 def current_batch(using: str) -> Batch | None:
     """Return the batch that collects the caller's writes to this database, if there is one."""
     batch = _batch.get()
-    if batch is None or batch.using != using or _is_in_transaction(using):
+    if batch is None or batch.is_closed or batch.using != using or _is_in_transaction(using):
         return None
     return batch
 
@@ -197,6 +199,8 @@ def together(using: str | None) -> Iterator[Batch | None]:
             "failed before the rest were confirmed. If you send the group again, those tasks will "
             "run twice."
         ) from error
+    finally:
+        batch.is_closed = True
 
 
 def _broker_of(canvas: Any) -> str | None:

@@ -248,16 +248,23 @@ class Channel(virtual.Channel):
             if (receive := self._receivers.get(held.queue)) is None:
                 holder.end(held, End.RETURNED)
             elif not held.end:
-                try:
-                    receive(loads(held.payload) | {"held": held})
-                except Exception as error:
-                    if holder.gate is None:
-                        raise
-                    # The message would end each worker in turn, and is never blamed for that.
-                    held.reason = repr(error)
-                    holder.end(held, End.REJECTED)
+                self._decode(holder, held, receive)
                 return True
         return False
+
+    def _decode(self, holder: Holder, held: Held, receive: Callable[[Any], None]) -> None:
+        """Pass a message to its consumer, without letting it stop each worker in turn."""
+        try:
+            receive(loads(held.payload) | {"held": held})
+        except BaseException as error:
+            if holder.gate is None:
+                raise
+            held.reason = repr(error)
+            if not isinstance(error, Exception):
+                holder.end(held, End.DIED)
+                raise
+            holder.end(held, End.REJECTED)
+        holder.note_decoded(held)
 
     def poll(self) -> bool:
         """Deliver one notice or unheld message, and return whether there was one."""

@@ -62,6 +62,7 @@ def assigned_attributes(tree: ast.Module) -> Iterator[str]:
 
 def test_the_table_has_exactly_the_attributes_that_the_code_replaces() -> None:
     assigned = {name for tree in modules().values() for name in assigned_attributes(tree)}
+    assigned -= {"current_app"}  # The admin sets it on Django's request.
     assert assigned == {last_part(name) for each in FEATURES for name in each.wraps_on_objects}
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import time
 from collections.abc import Iterator
@@ -11,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from raftdjango.celery.broker import leases, queues
+from tests import ROOT
 from tests.support.harness import STEADY
 from tests.support.waiting import wait_until
 from tests.system.celery.brokers import Itself
@@ -64,9 +66,11 @@ def test_chords_countdowns_and_revoking(site: Machines) -> None:
 
 
 def test_idle_workers_write_nothing_unless_events_are_on(site: Machines) -> None:
-    site.call("n1", "control", "enable_events")
+    site.call("n1", "control", "enable_events")  # Flower does this, and never undoes it.
     assert site.call("n1", "next_event", "worker-heartbeat").startswith("celery@")
-    site.call("n1", "control", "disable_events")
+    (advice,) = re.findall(r"celery .* disable_events", (ROOT / "docs/celery.md").read_text())
+    command = advice.replace("mysite", "tests.support.shop").split()
+    site.spawn("n1", command, log="disable_events.log").wait(120)
 
     def is_quiet() -> bool:
         before = site.status("n1")["commit_index"]
@@ -79,7 +83,9 @@ def test_idle_workers_write_nothing_unless_events_are_on(site: Machines) -> None
 @pytest.mark.parametrize(
     ("task", "error"), [("die", "WorkerLostError"), ("exhaust_memory", "MemoryError")]
 )
-def test_a_task_that_kills_its_process_is_put_aside(site: Machines, task: str, error: str) -> None:
+def test_a_task_that_kills_its_process_is_dead_lettered(
+    site: Machines, task: str, error: str
+) -> None:
     site.call("n1", "delay", task, [], {"queue": "n1"})
     wait_until(lambda: site.call("n1", "queued")[0][0] == "dead-lettered", "the last death")
     assert error in site.call("n1", "queued")[0][1]

@@ -85,6 +85,7 @@ def test_revoking_rolls_back_with_the_callers_transaction(app: Celery) -> None:
         result.revoke()
         raise KeyError
     assert (queued(), result.state) == (["kept"], "PENDING")
+    assert not Notice.objects.exists(), "the workers must not discard it either"
 
 
 def test_a_prefetched_task_never_starts_and_a_running_one_keeps_its_row(app: Celery) -> None:
@@ -127,6 +128,21 @@ def test_large_messages_are_cancelled_in_several_transactions(app: Celery, monke
         echo(app, name).delay()
     assert cancelling.cancel(app, QueuedTask.objects.all()) == 3
     assert queued() == []
+
+
+def test_revoke_divides_large_messages_too(app: Celery, monkeypatch) -> None:
+    def receiver(request, **kwargs) -> None:
+        remaining.append(len(queued()))
+
+    monkeypatch.setattr(cancelling, "BATCH_BYTES", 1)
+    remaining: list[int] = []
+    result = group([echo(app, name) for name in "abc"]).delay()
+    task_revoked.connect(receiver)
+    try:
+        result.revoke()
+    finally:
+        task_revoked.disconnect(receiver)
+    assert remaining == [2, 1, 0]
 
 
 def run_command(app: Celery, *arguments: str, **options):

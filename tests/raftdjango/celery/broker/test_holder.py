@@ -54,6 +54,8 @@ class Worker:
         self.pool = SimpleNamespace(num_processes=size, is_green=False)
         self.gate = self.holder.gate = Gate(self.holder, self.pool, self._run)
         self.running: list[Request] = []
+        self.crashes_on = ""
+        """The id of a message that kills this worker while it is decoded."""
 
     def step(self) -> None:
         with suppress(ReplicationError):
@@ -61,8 +63,12 @@ class Worker:
         self.gate.open()
         while self.holder.arrived:
             request = Request(self.holder.arrived.popleft())
+            if request.id == self.crashes_on:
+                self.world.workers.remove(self)
+                return
             state.reserved_requests.add(request)
             self.gate.add(request.held, request)
+            self.holder.note_decoded(request.held)
 
     def _run(self, request: Request) -> None:
         self.running.append(request)
@@ -181,7 +187,7 @@ def test_higher_priorities_go_first_and_queues_take_turns(world: World) -> None:
     assert world.runs.index("b1") < 2
 
 
-def test_a_killer_is_put_aside_and_its_neighbours_are_not(world: World) -> None:
+def test_a_killer_is_dead_lettered_and_its_neighbours_are_not(world: World) -> None:
     for name in ("neighbour", "killer", "prefetched"):
         put(name)
     world.add(size=2)
@@ -205,6 +211,41 @@ def test_a_killer_is_put_aside_and_its_neighbours_are_not(world: World) -> None:
     assert queues.send_again(QueuedTask.objects.all()) == 1
     world.pass_time(10, finish=True)
     assert not rows()
+
+
+def test_a_message_that_kills_its_worker_while_it_is_decoded(world: World) -> None:
+    for name in ("before", "poison", "after"):
+        put(name)
+    workers_started = 0
+    while rows() != {"poison": (State.ASIDE, queues.DEATHS_MAX)}:
+        assert world.now < 300
+        if not world.workers:
+            world.add().crashes_on = "poison"
+            workers_started += 1
+        world.pass_time(2, finish=True)
+    assert sorted(world.runs) == ["after", "before"]
+    assert workers_started == queues.DEATHS_MAX + 2, "the first death cannot be attributed"
+    assert "decoding" in QueuedTask.objects.get().error
+
+    world.workers[0].crashes_on = ""
+    assert queues.send_again(QueuedTask.objects.all()) == 1
+    world.pass_time(10, finish=True)
+    assert (world.runs[-1], rows()) == ("poison", {})
+
+
+@pytest.mark.parametrize("fault", ["", "committed", "not committed"])
+def test_a_worker_that_stops_during_a_probation_counts_no_death(world: World, fault: str) -> None:
+    put("innocent")
+    QueuedTask.objects.update(error=queues.PREFETCHED_AT_DEATH)
+    holder = world.add().holder
+    holder.step()
+    world.fault = fault
+    with suppress(CommitUncertain):
+        holder.step()
+    world.fault = ""
+    holder.close()
+    holder.step()
+    assert rows() == {"innocent": (State.READY, 0)}
 
 
 def test_a_dead_workers_tasks_run_elsewhere_within_30_seconds(world: World) -> None:

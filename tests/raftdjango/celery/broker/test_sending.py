@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from contextvars import copy_context
 from unittest.mock import patch
 
 import pytest
 from celery import Celery, chord, group
+from celery.signals import before_task_publish
 from django.db import connection, connections
 from django.db.models import QuerySet
 from django_celery_results.models import ChordCounter
@@ -99,6 +101,22 @@ def test_async_code_can_send_a_group(app: Celery) -> None:
 
     asyncio.run(view())
     assert queued() == ["a", "b", "c"]
+
+
+def test_a_context_that_outlives_its_group_still_sends_tasks(app: Celery) -> None:
+    """An asyncio task that a signal receiver creates has such a context."""
+
+    def receiver(**kwargs) -> None:
+        contexts.append(copy_context())
+
+    contexts = []
+    before_task_publish.connect(receiver)
+    try:
+        CANVASES["list"](app).delay()
+    finally:
+        before_task_publish.disconnect(receiver)
+    contexts[0].run(echo(app, "later").delay)
+    assert queued() == ["a", "b", "c", "later"]
 
 
 def test_a_generator_runs_outside_the_transaction(app: Celery) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from contextlib import suppress
 from types import SimpleNamespace
 from unittest.mock import patch
@@ -30,7 +31,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 def work(
     app: Celery, run=lambda request, pool: request.execute_using_pool(pool), pool_class=TaskPool
 ) -> dict[str, str]:
-    """Run a worker with one thread until the queue is empty. Return what was put aside, and why."""
+    """Run a worker with one thread until the queue is empty. Return the dead letters' reasons."""
 
     def is_done() -> bool:
         with suppress(TimeoutError):
@@ -60,6 +61,8 @@ def work(
             wait_until(is_done, "an empty queue")
         finally:
             pool.stop()
+            holder = consumer.task_consumer.channel.holder
+    wait_until(lambda: holder.join(0), "the worker's last write")
     return dict(QueuedTask.objects.values_list("task_id", "error"))
 
 
@@ -83,13 +86,36 @@ def acks_late(app: Celery):
     ],
     ids=["body", "compression", "header"],
 )
-def test_a_message_that_cannot_be_read_is_put_aside(app: Celery, part, change) -> None:
+def test_a_message_that_cannot_be_read_is_dead_lettered(app: Celery, part, change) -> None:
     echo(app, "unreadable").delay()
     message = json.loads(QueuedTask.objects.get().payload)
     message.get(part, message).update(change)
     QueuedTask.objects.update(payload=json.dumps(message))
     echo(app, "next").delay()
     assert list(work(app)) == ["unreadable"]
+
+
+class ExitsWhenUnpickled:
+    def __reduce__(self):
+        return sys.exit, ()
+
+
+def test_a_message_that_makes_its_worker_exit_is_dead_lettered(app: Celery) -> None:
+    app.conf.accept_content = ["pickle", "json"]
+    echo(app, "poison", args=[ExitsWhenUnpickled()], serializer="pickle").delay()
+    for _ in range(1 + DEATHS_MAX):
+        with pytest.raises(SystemExit):
+            work(app)
+        wait_until(lambda: not QueuedTask.objects.get().holder, "the message to be returned")
+    echo(app, "next").delay()
+    assert "SystemExit" in work(app)["poison"]
+
+
+def test_a_delayed_task_that_is_sent_after_its_revocation_is_discarded(app: Celery) -> None:
+    """A task that was revoked while it ran may call `retry()`, for example."""
+    state.revoked.add("revoked")
+    echo(app, "revoked").apply_async(countdown=86400)
+    assert work(app) == {}
 
 
 def test_pickle_compression_and_expiry(app: Celery) -> None:
@@ -127,7 +153,7 @@ def test_a_pool_of_greenlets_gets_a_warning(app: Celery, caplog, is_green: bool)
     assert ("--pool=prefork" in caplog.text) == is_green
 
 
-def test_a_failure_that_is_not_acknowledged_is_put_aside_with_a_short_reason(app: Celery) -> None:
+def test_an_unacknowledged_failure_is_dead_lettered_with_a_short_reason(app: Celery) -> None:
     @app.task(shared=False, acks_on_failure_or_timeout=False)
     def fail() -> None:
         raise ValueError("x" * 100_000)

@@ -48,7 +48,8 @@ class Command(migrate.Command):
 
     def get_check_kwargs(self, options: dict[str, Any]) -> dict[Any, Any]:
         """Have the checks of databases run for all that are migrated."""
-        return {**super().get_check_kwargs(options), "databases": _aliases(options)}
+        aliases = _aliases(options) or [DEFAULT_DB_ALIAS]
+        return {**super().get_check_kwargs(options), "databases": aliases}
 
     def execute(self, *args: Any, **options: Any) -> Any:
         """Run the system checks and the migrations, either of which may use the cache."""
@@ -58,6 +59,8 @@ class Command(migrate.Command):
     def handle(self, *args: Any, **options: Any) -> Any:
         """Migrate one database after the other."""
         aliases = _aliases(options)
+        if not aliases:  # An app's `handle()` chooses them, and `Innermost` takes their locks.
+            return super().handle(*args, **options)
         output = None
         for alias in aliases:
             if len(aliases) > 1 and options["verbosity"] >= 1:
@@ -111,8 +114,12 @@ def _migrate(
 
 
 def _aliases(options: dict[str, Any]) -> list[str]:
-    chosen = options.get("database", DEFAULT_DB_ALIAS)
-    return [DEFAULT_DB_ALIAS, KEYS_ALIAS, *all_shards()] if chosen is None else [chosen]
+    """Return the databases to migrate, or none if an app's command has no default for them."""
+    if (chosen := options.get("database")) is not None:
+        return [chosen]
+    if "database" in options and all_shards():
+        return [DEFAULT_DB_ALIAS, KEYS_ALIAS, *all_shards()]
+    return []
 
 
 def _is_being_added(alias: str) -> bool:

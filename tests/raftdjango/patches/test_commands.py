@@ -98,6 +98,24 @@ def test_an_apps_migrate_takes_the_lock_of_each_database_that_it_migrates(instal
     assert fenced == {("default", True), ("other", True)}
 
 
+@pytest.mark.parametrize("has_option", [True, False], ids=["default None", "no option"])
+def test_an_apps_migrate_may_choose_the_databases_itself(install, fenced, has_option):
+    body = [
+        "def add_arguments(self, parser):",
+        "    super().add_arguments(parser)",
+        "    parser.set_defaults(database=None)",
+        "def execute(self, *args, **options):",
+        f"    {has_option} or options.pop('database')",
+        "    return super().execute(*args, **options)",
+        "def handle(self, *args, database=None, **options):",
+        "    for alias in [database] if database else ['other', 'default']:",
+        "        super().handle(*args, database=alias, **options)",
+    ]
+    install("migrate", subclass("migrate", body))
+    run("migrate")
+    assert fenced == {("default", True), ("other", True)}
+
+
 def test_an_apps_migrate_may_call_another_migrate(install, fenced):
     body = [
         "def handle(self, *args, **options):",

@@ -84,6 +84,21 @@ def test_a_replay_crosses_an_upgrade_and_leaves_no_events(tmp_path: Path, monkey
     assert rows(target, "SELECT name FROM sqlite_master WHERE name LIKE 'raft%'") == []
 
 
+def test_a_base_backup_of_other_software_gets_rebuilt_indexes(shop: Shop, tmp_path: Path) -> None:
+    shop.order(2)
+    shop.connection.create_function("abs", 1, lambda total: 0, deterministic=True)
+    shop.write(sql("CREATE INDEX by_total ON shop_order (abs(total))"))
+    shop.flush()
+    shop.base()
+    shop.connection.create_function("abs", 1, abs, deterministic=True)
+    shop.applier.rebuild_indexes()
+    index = shop.write(sql("UPDATE shop_order SET total = 7 WHERE abs(total) = 10"))
+    shop.flush()
+    shop.timeline.refresh()
+    back_up_as_of(shop.timeline, index, tmp_path / "then")
+    assert contents_of(tmp_path / "then")["shop_order"] == [(1, 7), (2, 7)]
+
+
 def test_an_entry_that_ends_differently_is_refused(shop: Shop, tmp_path: Path) -> None:
     sound = shop.order(2)
     shop.connection.execute("INSERT INTO shop_order VALUES (9, 0)")  # As another program would.

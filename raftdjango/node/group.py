@@ -81,6 +81,7 @@ class Group:
         self.rejection = Rejection(state, raft, database, lasting.passed_index)
         self._healer = Healer(state, database, self.rejection)
         self.comparer = MemberComparer(state, database, self._healer, raft.proposals)
+        self._healer.is_shared = self.comparer.is_shared_by_damaged_members
         self._feed = self._archiver = None
         if lasting.is_from_copy or not state.settings.archive:
             remove_notes(state.folder)

@@ -2,7 +2,7 @@
 
 When a node applies a `Compare` entry, it has SQLite check the file for damage, and computes a digest
 of each table: see `examining.py`. Such an entry is proposed on a schedule, at an operator's request,
-and by a node that notices that another program has written to its database.
+and by a node that notices that another program has written to its database, or that an index is stale.
 
 Whom a node believes is up to its role: see `members/majority.py` and `replica/comparing.py`.
 """
@@ -17,6 +17,7 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from concurrent.futures import Future
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 from raftdjango.data_dir.divergence_marker import DivergenceMarker, read_marker, write_marker
@@ -56,6 +57,16 @@ RETRY_S = 10.0, 900.0
 """The first and the longest pause between the comparisons that a suspect node proposes. It grows,
 since all machines read all their rows each time.
 """
+FOREIGN_WRITE = (
+    "Group %s: another program has written to %s. Only Django may do that: what it "
+    "changed is not on the other nodes. The database is compared with theirs. (Rarely, a "
+    "large migration on this machine looks the same; the comparison then finds nothing.)"
+)
+STALE_INDEX = (
+    "Group %s: an index in %s does not match its table, and is rebuilt. Unless SQLite, Python or "
+    "the time zone data has been upgraded, the disk may have changed a row. The database is "
+    "compared with the other nodes, if there are any."
+)
 
 
 class Comparer(Part, ABC):
@@ -64,7 +75,7 @@ class Comparer(Part, ABC):
     def __init__(self, context: Context, database: LocalDatabase, watch: DamageWatch) -> None:
         self._context, self._tasks = context, context.tasks
         self._watch = watch
-        self._loop = loop = asyncio.get_running_loop()
+        self._loop = asyncio.get_running_loop()
         self._digests: dict[int, Digests] = {}
         """This node's digests by the index of the `Compare` entry."""
         self._examinations: dict[int, Examination] = {}
@@ -76,17 +87,19 @@ class Comparer(Part, ABC):
         self._propose_at, self._pauses = 0.0, back_off(*RETRY_S)
         self._take_marker(read_marker(context.folder))
         self.foreign_write_after = 0
-        """The applied index at another program's last write. Only a later comparison can clear the
-        suspicion.
+        """The applied index at another program's last write, or at the last stale index. Only a
+        later comparison can clear the suspicion.
         """
         self.equal_at = 0
         """The index of the last comparison that found this database equal to the others."""
         self.on_comparison: Callable[[int, Future[bool]], None] = lambda index, is_equal: None
         """Called as a comparison begins, while the database is as of its entry."""
-        watch.compare = database.stale_indexes.compare = self.propose
-        applier = database.applier
+        self._applier = applier = database.applier
+        watch.compare = self.propose
+        watch.on_stale_indexes = lambda names: self._on_stale(names, applier.state.applied_index)
         applier.on_compare = self._begin
-        applier.on_foreign_write = lambda: post(loop, self._suspect, applier.state.applied_index)
+        applier.on_foreign_write = partial(self._suspect_from_applier, FOREIGN_WRITE)
+        applier.on_stale_index = partial(self._suspect_from_applier, STALE_INDEX)
 
     @abstractmethod
     def propose(self) -> bool:
@@ -179,7 +192,8 @@ class Comparer(Part, ABC):
             digests = await offload(examination.run)
         finally:
             del self._examinations[index]
-        self._context.stale_indexes |= examination.stale_indexes
+        if examination.stale_indexes:
+            self._on_stale(examination.stale_indexes, index - 1)  # This comparison can clear it.
         self._watch.on_check_passed()
         return digests
 
@@ -212,17 +226,22 @@ class Comparer(Part, ABC):
 
     # -- a suspect database --------------------------------------------------------------------
 
-    def _suspect(self, applied_index: int) -> None:
-        context, self.foreign_write_after = self._context, applied_index
+    def _on_stale(self, names: set[str], applied_index: int) -> None:
+        """Have these indexes rebuilt, and suspect the rows: see `stale_indexes.py`."""
+        # An index that cannot be rebuilt is found by every check, and has its own warning.
+        if names - self._applier.unbuilt_indexes.keys():
+            self._suspect(applied_index, STALE_INDEX)
+        self._context.stale_indexes |= names
+
+    def _suspect_from_applier(self, warning: str) -> None:
+        post(self._loop, self._suspect, self._applier.state.applied_index, warning)
+
+    def _suspect(self, applied_index: int, warning: str) -> None:
+        context = self._context
+        self.foreign_write_after = max(self.foreign_write_after, applied_index)
         if self._marker.is_suspect or self._marker.differs or self._tasks.is_closed:
             return
-        logger.warning(
-            "Group %s: another program has written to %s. Only Django may do that: what it "
-            "changed is not on the other nodes. The database is compared with theirs. (Rarely, a "
-            "large migration on this machine looks the same; the comparison then finds nothing.)",
-            context.name,
-            context.database,
-        )
+        logger.warning(warning, context.name, context.database)
         if not context.is_alone:
             self._save_marker(replace(self._marker, is_suspect=True))
             self._propose_at = 0.0
@@ -247,7 +266,9 @@ class Comparer(Part, ABC):
         if marker.has_lost_commits:
             why = "its database has lost commits, and is being compared"
         elif marker.is_suspect:
-            why = "another program has written to its database, which is being compared"
+            why = (
+                "another program or the disk may have changed its database, which is being compared"
+            )
         self._context.problems[Kind.SUSPECT] = why
 
 

@@ -50,6 +50,8 @@ class DamageWatch(Part):
         self._check_at = 0.0
         self.compare: Callable[[], bool] = lambda: False
         """Proposes a comparison of the nodes' databases, and returns whether that was possible."""
+        self.on_stale_indexes: Callable[[set[str]], None] = lambda names: None
+        """Called with the computed indexes that a check has found not to match their tables."""
         self.shared_finding = ""
         """What the last comparison has found in the databases of a majority, including this one."""
         is_reported = is_damage_reported(context.folder)
@@ -130,8 +132,7 @@ class DamageWatch(Part):
             self._on_finding(finding)
             return
         if stale:
-            context.stale_indexes |= stale
-            self.compare()  # The disk may have changed a row: see `stale_indexes.py`.
+            self.on_stale_indexes(stale)
         elif not finding:
             logger.info("Damage to %s was reported, but SQLite finds none.", self._path)
         drop_damage_report(context.folder)

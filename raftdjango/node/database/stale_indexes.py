@@ -5,12 +5,15 @@
   or becomes ready. Installing a snapshot deletes that file, since the sender's software may differ.
 * **When a check finds a stale index**, for example because the time zone data has changed while the
   node was running.
+* **When a majority has the same mismatch in another index**, and a write has failed on it. The node
+  then reopens the database and rebuilds all indexes: see `members/healing.py`.
 
 The applier also rebuilds the indexes by itself, during a restore and when an entry meets a stale
 index.
 
 Without an upgrade, the mismatch may also mean that the disk has changed a row. Only the other nodes
-can tell, so such a rebuild is accompanied by a comparison.
+can tell, and the rebuild destroys the evidence. So the database counts as suspect until a comparison
+has found it equal to the others: see `comparing.py`.
 """
 
 from __future__ import annotations
@@ -29,14 +32,16 @@ from typing import TYPE_CHECKING
 import django
 
 from raftdjango.data_dir import layout
+from raftdjango.data_dir.damage_report import report_damage
 from raftdjango.files.durable import sync_database, sync_folder, write_atomically
 from raftdjango.node.problems import Kind
 from raftdjango.node.tasks import post
 from raftdjango.sql.computed_indexes import computed_indexes
+from raftdjango.sql.schema import names as schema_names
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
-    from collections.abc import Callable, Collection
+    from collections.abc import Collection
 
     from raftdjango.applier import Applier
     from raftdjango.node.context import Context
@@ -44,6 +49,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
+ALL_STALE = {"are_all_stale": True}
+"""Is recorded instead of the versions if the indexes that are not computed are stale too."""
 REBUILDING = "it is rebuilding indexes that other software versions may have computed"
 
 
@@ -80,6 +87,11 @@ def forget_software(group_dir: Path) -> None:
         sync_folder(group_dir)
 
 
+def mark_all_stale(group_dir: Path) -> None:
+    """Make the node rebuild all its indexes the next time it opens the database."""
+    write_atomically(group_dir / layout.INDEX_VERSIONS, json.dumps(ALL_STALE))
+
+
 class StaleIndexes:
     """Has the applier's thread rebuild the indexes of one database."""
 
@@ -99,11 +111,12 @@ class StaleIndexes:
         self._software = software()
         self._retried_at = applier.state.schema_version
         """The schema version at which the indexes that cannot be rebuilt were last tried."""
-        self.compare: Callable[[], object] = lambda: None
-        """Proposes a comparison of the nodes' databases."""
-        applier.on_stale_index = lambda: post(loop, self._on_rebuilt_by_applier)
         context.problems.watch(Kind.STALE_INDEX, self._describe_failures)
-        if self._recorded_software() != self._software:
+        recorded = self._recorded_software()
+        if recorded == ALL_STALE:
+            context.problems[Kind.REBUILDING_INDEXES] = "it is rebuilding indexes"
+            runner.do_soon(partial(self._rebuild_all, connection))
+        elif recorded != self._software:
             # If the schema is corrupt, the rebuild meets the same error and reports it.
             with suppress(sqlite3.Error):
                 if computed_indexes(connection):
@@ -126,15 +139,6 @@ class StaleIndexes:
         except (OSError, ValueError):
             return None
 
-    def _on_rebuilt_by_applier(self) -> None:
-        if not self._context.tasks.is_closed:
-            logger.warning(
-                "Group %s: a write met an index that did not match its table. The computed indexes "
-                "were rebuilt, and the database will be compared with the other nodes.",
-                self._context.name,
-            )
-            self.compare()
-
     def _describe_failures(self) -> str:
         failures = self._applier.unbuilt_indexes
         if not failures:
@@ -143,6 +147,13 @@ class StaleIndexes:
         return f"queries may miss rows, because a stale index cannot be rebuilt: {listed}"
 
     # -- in the applier's thread ---------------------------------------------------------------
+
+    def _rebuild_all(self, connection: sqlite3.Connection) -> None:
+        context = self._context
+        self._rebuild(list(schema_names(connection, "index")))
+        forget_software(context.folder)
+        report_damage(context.folder)  # The mismatch may have hidden other findings of the check.
+        post(self._loop, context.problems.__setitem__, Kind.REBUILDING_INDEXES, "")
 
     def _rebuild_after_upgrade(self) -> None:
         context = self._context

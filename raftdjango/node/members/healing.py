@@ -7,6 +7,7 @@ of a cluster has nobody to ask: it saves what it still has open, or tells the op
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import sqlite3
 from contextlib import closing
@@ -18,23 +19,31 @@ from raftdjango.client.lost_database import is_nearly_empty
 from raftdjango.data_dir.damage_report import drop_damage_report, report_damage
 from raftdjango.node.database.aside import is_lost, set_database_aside
 from raftdjango.node.database.damage import BEING_CHECKED, DamageWatch, inode
+from raftdjango.node.database.examining import Damaged
+from raftdjango.node.database.stale_indexes import mark_all_stale
 from raftdjango.node.errors import DatabaseDamaged
 from raftdjango.node.problems import Kind
 from raftdjango.node.tasks import offload
 from raftdjango.sql.integrity import describe, index_named_in, may_be_damage
 
 if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
     from pathlib import Path
 
     from raftdjango.node.database.local import LocalDatabase
     from raftdjango.node.raft.state import GroupState
     from raftdjango.node.raft.stuck.rejection import Rejection
 
+logger = logging.getLogger("raftdjango.node")
+
 TAKES_A_COPY = "it takes a copy from another member"
 
 
 class Healer(DamageWatch):
     """Watches the database of a member, and sorts damage out from the applier's other errors."""
+
+    is_shared: Callable[[Damaged], Awaitable[bool]]
+    """Returns whether a majority has left service with this finding. The group sets it."""
 
     def __init__(self, state: GroupState, database: LocalDatabase, rejection: Rejection) -> None:
         super().__init__(state)
@@ -93,14 +102,44 @@ class Healer(DamageWatch):
         """Let a comparison judge a mismatch in an index, which the other members may have too.
 
         The report of damage stays, so the file is checked again. If the comparison has not
-        settled the matter by then, the node leaves service.
+        settled the matter by then, or if the applier has stopped, the node leaves service.
         """
-        is_new_mismatch = index_named_in(finding) and finding != self._compared_finding
-        can_compare = self._applier_error is None and not self._state.is_alone
-        if is_new_mismatch and can_compare and self.compare():
+        index = index_named_in(finding)
+        can_compare = self._applier_error is None and finding != self._compared_finding
+        if not index or self._state.is_alone or index in self._database.applier.unbuilt_indexes:
+            self.on_damage(finding)
+        elif can_compare and self.compare():
             self._compared_finding = finding
         else:
-            self.on_damage(finding)
+            self._tasks.start(self._rebuild_or_heal(Damaged(finding)))
+
+    async def _rebuild_or_heal(self, damage: Damaged) -> None:
+        """Rebuild the indexes if a majority has the same mismatch, and otherwise take a snapshot.
+
+        Each member publishes its finding before it asks for those of the others, and keeps it
+        while it waits for a snapshot. So if all members have the mismatch, at least the last to
+        find it sees a majority. The earlier ones then get their snapshots from that member.
+        """
+        state = self._state
+        state.problems[Kind.DAMAGED] = str(damage)
+        if not await self.is_shared(damage):
+            self.on_damage(damage.finding)
+            return
+        if state.damage or state.must_reopen.is_set():
+            return
+        try:
+            mark_all_stale(state.folder)
+        except OSError as error:
+            logger.warning("Group %s cannot rebuild its indexes: %s", state.name, error)
+            self.on_damage(damage.finding)
+            return
+        logger.warning(
+            "Group %s: most members have the same mismatch (%s), so all indexes are rebuilt.",
+            state.name,
+            damage.finding,
+        )
+        drop_damage_report(state.folder)
+        state.reopen()
 
     def _on_sound(self) -> None:
         super()._on_sound()

@@ -36,6 +36,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 HOUR_MS = 3_600_000
+NO_COMPARISON = 1
+"""The first entry is never a comparison. If asked for it, a damaged member gives its finding."""
 
 
 class MemberComparer(Comparer):
@@ -62,6 +64,10 @@ class MemberComparer(Comparer):
         if self._state.roster.is_left_out:
             raise Declined("it waits to be let into the cluster")
         return await super().give_digests(call, caller)
+
+    async def is_shared_by_damaged_members(self, damage: Damaged) -> bool:
+        """Return whether a majority, including this node, has left service with this finding."""
+        return await self._is_shared(NO_COMPARISON, damage)
 
     def resync(self, why: str = "it takes a copy of another node's database") -> None:
         """Take another member's copy. The group is not ready until that is installed."""

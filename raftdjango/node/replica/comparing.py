@@ -53,9 +53,9 @@ class ReplicaComparer(Comparer):
             await asyncio.sleep(POLL_S)
         raise OSError("the source gives no digests")
 
-    def _suspect(self, applied_index: int) -> None:
+    def _suspect(self, applied_index: int, warning: str) -> None:
         if not self._state.need:  # Otherwise the marker may say why, and must stay.
-            super()._suspect(applied_index)
+            super()._suspect(applied_index, warning)
 
     def _on_different(self, tables: str) -> None:
         self._state.differs(f"its database differs from the cluster's in {tables}")

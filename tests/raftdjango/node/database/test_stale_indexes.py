@@ -5,20 +5,25 @@ An upgrade is imitated by an SQL function whose result changes.
 
 from __future__ import annotations
 
+import shutil
 import sqlite3
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
 
 import pytest
 from django.db import OperationalError
 
+from raftcore.storage.wal import WriteAheadLog
 from raftdjango.applier import database, open_database
 from raftdjango.data_dir.damage_report import is_damage_reported, report_damage
 from raftdjango.entries import Compare
+from raftdjango.exceptions import ReplicationError
 from raftdjango.node.database import examining, stale_indexes
 from raftdjango.node.problems import Kind
+from raftdjango.node.raft.catching_up import catch_up
 from raftdjango.ops.backup import back_up
+from raftdjango.ops.recover import apply_whole_log
 from tests.support.advice import await_health, await_problem, carries_out
 from tests.support.harness import damage
 from tests.support.node.members import change, join
@@ -162,6 +167,27 @@ def test_a_backup_gets_rebuilt_indexes(cluster, software, tmp_path):
     assert software.findings("n1", target) == []
 
 
+def catch_up_with_log(group_dir, path):
+    with closing(WriteAheadLog.open(group_dir / "log")) as log:
+        catch_up(path, log, log.last_index)
+
+
+@pytest.mark.parametrize("apply", [catch_up_with_log, apply_whole_log], ids=["snapshot", "recover"])
+def test_the_log_is_applied_to_a_file_of_other_software(cluster, software, tmp_path, apply):
+    cluster.stop("n2")
+    old_file = shutil.copy(cluster.database("n2"), tmp_path / "old.sqlite3")
+    cluster.start("n2").await_ready("n2")
+    for name in cluster.names:
+        software.upgrade(name)
+    # With the stale index, this statement would find no row and report no error.
+    run_sql(cluster.client("n2"), "UPDATE place SET name = 'Bern' WHERE hex(name) = 'bergen'")
+    cluster.stop("n2")
+    run_command(cluster["n2"], apply, cluster.settings("n2").group_dir(GROUP), old_file)
+    with closing(sqlite3.connect(old_file)) as connection:
+        assert connection.execute(NAMES).fetchall() == [("Aachen",), ("Bern",)]
+    assert software.findings("n2", old_file) == []
+
+
 @carries_out(Kind.STALE_INDEX)
 def test_a_unique_index_that_cannot_be_rebuilt_is_a_warning(cluster, software):
     for name in cluster.names:
@@ -191,6 +217,21 @@ def test_a_corrupt_row_under_a_computed_index_takes_its_node_out(cluster, softwa
     report_damage(cluster.settings("n2").group_dir(GROUP))
     cluster.start("n2")
     assert "place" in await_reason(cluster, "n2", "differs from the other nodes'")
+
+
+def test_a_corrupt_row_is_not_forgotten_once_its_index_is_rebuilt(cluster, software):
+    cluster.kill("n1", "n3")
+    cluster.stop("n2")
+    path = cluster.database("n2")
+    damage.flip_bit(path, path.read_bytes().index(b"Bergen"))
+    report_damage(cluster.settings("n2").group_dir(GROUP))
+    cluster.start("n2", wait=False)
+    wait_until(lambda: "rebuilt the indexes by_code" in cluster.log_of("n2"), "the rebuild")
+    cluster.stop("n2")
+    # With only two members up, no majority can tell which of them is wrong.
+    cluster.start("n1", "n2", wait=False)
+    assert "place" in await_reason(cluster, "n2", "differs from the other nodes'")
+    cluster.await_ready("n1")
 
 
 def spoil_plain_index(cluster, names):
@@ -223,6 +264,26 @@ def test_a_mismatch_that_a_majority_shares_is_repaired_in_place(
     wait_until(lambda: not any(map(software.findings, names)), "the rebuilds")
     wait_until(lambda: not any(map(is_damage_reported, directories)), "the second check")
     assert_none_has_left_service(cluster)
+
+
+@pytest.mark.parametrize("running", [["n1", "n2"], ["n1", "n2", "n3"]], ids=["most", "all"])
+def test_a_write_meets_a_mismatch_that_all_members_share(cluster, software, running):
+    spoil_plain_index(cluster, cluster.names)
+    if "n3" not in running:
+        cluster.stop("n3")
+    with suppress(ReplicationError):  # The node reopens the database before it can answer.
+        run_sql(cluster.client("n1"), "DELETE FROM place WHERE id = 2")
+    for name in running:
+        wait_until(lambda name=name: cluster.rows(name, NAMES) == [("Aachen",)], name)
+        cluster.await_ready(name)
+        assert software.findings(name) == []
+    compare(cluster)
+
+
+def test_a_write_meets_a_mismatch_of_one_node(cluster, software):
+    spoil_plain_index(cluster, ["n2"])
+    run_sql(cluster.client("n1"), "DELETE FROM place WHERE id = 2")
+    wait_until(lambda: "healed with a copy" in cluster.log_of("n2"), "n2 to heal")
 
 
 def test_a_mismatch_of_one_node_is_corruption(cluster, software):

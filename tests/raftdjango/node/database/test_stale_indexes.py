@@ -160,6 +160,20 @@ def test_results_change_while_the_nodes_run(cluster, software, found_by):
     assert_none_has_left_service(cluster)
 
 
+def test_a_replica_rebuilds_its_indexes_without_a_new_snapshot(cluster, software):
+    software.functions["r1"] = NEW
+    cluster.add_replica("r1", "n1")
+    cluster.await_ready("r1")
+    assert software.findings("r1") == []
+    software.functions["r1"] = OLD
+    run_sql(cluster.client("r1"), "DELETE FROM place WHERE id = 1")
+    wait_until(lambda: cluster.status("r1")["compared_index"], "a comparison")
+    assert not cluster.status("r1")["suspect"]
+    assert software.findings("r1") == []
+    assert cluster.rows("r1", NAMES) == [("Bergen",)]
+    assert cluster.log_of("n1").count("Copied ") == 1
+
+
 def test_a_backup_gets_rebuilt_indexes(cluster, software, tmp_path):
     software.functions["n1"] = NEW
     target = tmp_path / "backup.sqlite3"

@@ -27,7 +27,7 @@ from raftdjango.entries import (
     WriteSet,
     row_digest,
 )
-from raftdjango.ops.as_of import now_ms
+from raftdjango.ops.restore.moments import now_ms
 from tests.raftdjango.applier.replica import sql
 from tests.support.archive.writing import ArchivedDatabase
 from tests.support.harness import Cluster

@@ -3,11 +3,9 @@
 `verbs/` declares each operation once, and talks with the operator. The other files do the work:
 
     backup                                      backup.py, backup_storage.py
-    restore, adopt                              restore.py, which first calls adopt.py
-    --as-of                                     as_of.py, times.py, replay.py
-    restore --missing-rows                      missing_rows/
-    the way back from a restore                 undo.py
-    the nightly rehearsal of a restore          rehearsal.py
+    restore, adopt                              restore/, which prepares files with adopt.py
+    --as-of                                     restore/source.py, times.py, replay.py
+    restore --missing-rows                      restore/, missing_rows/
     raftcerts                                   certificates.py
     other verbs                                 the file or folder of that name
 

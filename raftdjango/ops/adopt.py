@@ -1,7 +1,7 @@
 """Makes a copy of an ordinary SQLite file fit for replication, or lists all that prevents it.
 
 This is the first step of `raftctl adopt`, and of `raftctl restore`, which is the same operation.
-`restore.py` then sends the prepared file to the members.
+`restore/pending.py` then sends the prepared file to the members.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from raftdjango.node.database.uploads import space_problem
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.file_kinds import check_kind, unpack
 from raftdjango.ops.plain_sqlite import DamagedCopy, check_and_make_ordinary, rewrite_triggers
-from raftdjango.ops.which_database import check_is_of, unmark
+from raftdjango.ops.restore.database_mark import check_is_of, unmark
 from raftdjango.sql.integrity import describe, index_named_in, may_be_damage
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import objects

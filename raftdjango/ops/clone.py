@@ -52,7 +52,7 @@ from raftdjango.ops.recover import (
     apply_whole_log,
     start_new_cluster,
 )
-from raftdjango.ops.shard_files import check_has_shards, check_is_of_shard
+from raftdjango.ops.restore.shard_files import check_has_shards, check_is_of_shard
 from raftdjango.shards.databases import KEYS_ALIAS
 from raftdjango.sql.schema import has_table
 from raftdjango.wire.peer_pb2 import ClusterFacts

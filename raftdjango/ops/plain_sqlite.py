@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.applier import editing_copy
 from raftdjango.backends.sqlite3.capture.project_triggers import as_declared
-from raftdjango.ops.which_database import mark
+from raftdjango.ops.restore.database_mark import mark
 from raftdjango.sql.computed_indexes import reindex
 from raftdjango.sql.estimates import Estimate
 from raftdjango.sql.integrity import find_damage

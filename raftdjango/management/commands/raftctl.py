@@ -21,9 +21,9 @@ from raftdjango.management.isolation import isolation
 from raftdjango.management.operator_command import OperatorCommand
 from raftdjango.management.terminal import Terminal
 from raftdjango.ops.errors import CommandRefused, WrongUsage
+from raftdjango.ops.escaping import plain
 from raftdjango.ops.status import Unreachable
 from raftdjango.ops.verbs import BY_VERB, OPERATIONS, refuse_on_replica
-from raftdjango.ops.verbs.formatting import plain
 
 REFUSED = 1
 NOT_TRIED = 2

@@ -25,7 +25,7 @@ from raftdjango.entries.packed import has_operation
 from raftdjango.ops.history.counting import Counts, RowCounter, TableCount
 from raftdjango.ops.history.terms import BOOKKEEPING
 from raftdjango.ops.replay import Replay, ReplayFailed, batches, replay_to
-from raftdjango.ops.restore_preview import table_changes
+from raftdjango.ops.restore.preview import table_changes
 from raftdjango.sql.schema import fold_case, foreign_keys, names
 from raftdjango.system_tables.schema import MEMBER
 

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, NamedTuple
 from django.utils.translation import gettext
 
 from raftdjango.archive.dating import Dating
-from raftdjango.ops.as_of import lags, other_timelines, present
 from raftdjango.ops.errors import CommandRefused
-from raftdjango.ops.own_entries import check_are_own
-from raftdjango.ops.timelines import choose
+from raftdjango.ops.restore.local_cluster import lags
+from raftdjango.ops.restore.moments import other_timelines, present
+from raftdjango.ops.restore.resolver import Scope, TimelineResolver
 from raftdjango.ops.times import format_time, parse_index, parse_time
 
 if TYPE_CHECKING:
@@ -43,7 +43,9 @@ def find_window(
     until: str | None = None,
 ) -> Window:
     """Return the window that the operator has named by times or log indexes."""
-    choice, clock = choose(alias, archive, timeline_name), present(alias)
+    resolver = TimelineResolver(Scope.DATABASE, timeline_name=timeline_name)
+    choice = resolver.timelines(alias, archive)
+    clock = present(alias)
     now = clock.now_ms
     named: dict[str | None, Moment] = {}
     """The entries that are named by their indexes. They count, whatever their times are."""
@@ -83,8 +85,7 @@ def find_window(
         after, up_to = min(after, moment.index - 1), max(up_to, moment.index)
     after = max([after, *(span.first for span in timeline.spans()[:1])])
     up_to = min(up_to, choice.last_of(timeline))
-    if not timeline_name:
-        check_are_own(alias, timeline, up_to)
+    resolver.check_entries(alias, timeline, up_to)
     window = Window(since_ms, until_ms, timeline, after, up_to, [])
     window.notes.extend(_notes(archive, window, first.doubt or last.doubt, is_behind=is_behind))
     return window

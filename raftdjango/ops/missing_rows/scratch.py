@@ -16,8 +16,8 @@ from raftdjango.ops.missing_rows.files import file_notes
 from raftdjango.ops.missing_rows.migrating import migrate_file
 from raftdjango.ops.missing_rows.migration_effects import check_effects
 from raftdjango.ops.missing_rows.plan import Plan
-from raftdjango.ops.shard_files import check_is_of_shard
-from raftdjango.ops.which_database import check_is_of
+from raftdjango.ops.restore.database_mark import check_is_of
+from raftdjango.ops.restore.shard_files import check_is_of_shard
 from raftdjango.sql.schema import database_path
 
 if TYPE_CHECKING:

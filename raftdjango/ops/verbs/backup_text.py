@@ -5,22 +5,23 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.archive.reader import described
+from raftdjango.ops.escaping import plain
 from raftdjango.ops.history.summary import deleted_first, told
 from raftdjango.ops.times import format_time, local_time
-from raftdjango.ops.verbs.formatting import format_number, format_table, plain, shell_word
+from raftdjango.ops.verbs.formatting import format_number, format_table, shell_word
 
 if TYPE_CHECKING:
     from collections import Counter
     from collections.abc import Mapping, Sequence
 
-    from raftdjango.ops.as_of import Understood
     from raftdjango.ops.history.counting import TableCount
     from raftdjango.ops.history.reading import Change
     from raftdjango.ops.history.summary import Summary
     from raftdjango.ops.history.window import Window
     from raftdjango.ops.missing_rows.plan import Plan
-    from raftdjango.ops.restore_preview import TableChange
-    from raftdjango.ops.restored_tasks import RestoredTasks
+    from raftdjango.ops.restore.moments import RestorePoint
+    from raftdjango.ops.restore.preview import TableChange
+    from raftdjango.ops.restore.tasks import RestoredTasks
 
 TASK_NAMES_SHOWN_MAX = 10
 
@@ -33,30 +34,34 @@ def restore_command(*arguments: object, **options: object) -> str:
     )
 
 
-def moment_json(understood: Understood) -> dict[str, Any]:
+def restore_point_json(point: RestorePoint) -> dict[str, Any]:
     """Return the value of the key `as_of`."""
-    moment, asked_ms = understood.moment, understood.asked_ms
+    moment = point.moment
+    asked_ms = point.asked_ms
     return {
         "asked": None if asked_ms is None else local_time(asked_ms).isoformat(),
         "index": moment.index,
         "time": local_time(moment.time_ms).isoformat(),
         "timeline": moment.timeline.name,
-        "latest": understood.is_latest,
+        "latest": point.is_latest,
         "others": [],  # A time that has other meanings is refused.
     }
 
 
-def format_moment(text: str, understood: Understood) -> str:
+def format_restore_point(point: RestorePoint) -> str:
     """Say how `--as-of` was understood."""
-    moment, asked_ms = understood.moment, understood.asked_ms
+    moment = point.moment
+    asked_ms = point.asked_ms
     entry = f"log index {moment.index}, of {format_time(moment.time_ms)}"
     if asked_ms is None:
-        lines = [f'"{text}" is {entry}.']
+        lines = [f'"{point.as_of}" is {entry}.']
     else:
-        lines = [f'"{text}" is {format_time(asked_ms)}. The last entry up to then is {entry}.']
-    if understood.is_latest:
+        lines = [
+            f'"{point.as_of}" is {format_time(asked_ms)}. The last entry up to then is {entry}.'
+        ]
+    if point.is_latest:
         lines.append("The archive ends there.")
-    if others := understood.other_timelines:
+    if others := point.other_timelines:
         lines.append(
             f"The archive has several timelines. This is {described([moment.timeline])}. With "
             f"--timeline you can choose {described(others)}."
@@ -120,12 +125,6 @@ def format_plan(plan: Plan) -> str:
     return "\n".join(
         [format_table(headings, rows, right=set(headings[1:])), *map(plain, plan.notes)]
     )
-
-
-def format_conflicts(plan: Plan) -> str:
-    """Return the list of the rows that cannot come back."""
-    lines = [f"  * {plain(conflict)}" for conflict in plan.conflicts]
-    return "\n".join(["These rows cannot come back, and neither can their children:", *lines])
 
 
 def change_json(change: Change) -> dict[str, Any]:

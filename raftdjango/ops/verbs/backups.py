@@ -6,9 +6,9 @@ import re
 import shutil
 from argparse import ArgumentTypeError
 from contextlib import closing, contextmanager, nullcontext
+from dataclasses import replace
 from pathlib import Path
-from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any
 
 from django.template.defaultfilters import filesizeformat
 from django.utils.translation import gettext
@@ -21,7 +21,6 @@ from raftdjango.conf import database_path, group_of, raftctl
 from raftdjango.files.output import command_output
 from raftdjango.files.places import FIT_PLACES, get_storage, why_unfit
 from raftdjango.files.progress import no_progress
-from raftdjango.ops.as_of import find_moment, now_ms, parse_moment
 from raftdjango.ops.audit_trail import note_backup
 from raftdjango.ops.backup import back_up, backup_order, check_not_diverged
 from raftdjango.ops.backup_storage import (
@@ -35,15 +34,18 @@ from raftdjango.ops.backup_storage import (
     upload,
 )
 from raftdjango.ops.errors import CommandRefused, WrongUsage
+from raftdjango.ops.escaping import plain
 from raftdjango.ops.history.reading import HistoryReader
 from raftdjango.ops.history.summary import summarize
 from raftdjango.ops.history.window import find_window
 from raftdjango.ops.missing_rows.plan import table_name
-from raftdjango.ops.replay import back_up_as_of, damage_met
-from raftdjango.ops.sites import Sites
+from raftdjango.ops.restore.moments import parse_target
+from raftdjango.ops.restore.request import Source
+from raftdjango.ops.restore.resolver import Scope
+from raftdjango.ops.restore.source import SourceReader, file_of_database, scratch_directory
 from raftdjango.ops.times import local_time, parse_index
 from raftdjango.ops.verbs import backup_text as text
-from raftdjango.ops.verbs.formatting import format_size, plain, shell_word
+from raftdjango.ops.verbs.formatting import format_size, shell_word
 from raftdjango.ops.verbs.operation import (
     EACH,
     NOT_WITH_ALL,
@@ -53,10 +55,11 @@ from raftdjango.ops.verbs.operation import (
     Operation,
     Outcome,
 )
+from raftdjango.ops.verbs.restore_text import SourcePrinter
 from raftdjango.sql.schema import fold_case
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterator, Sequence
 
     from raftdjango.files.places import InStorage
     from raftdjango.ops.overview import Overview
@@ -110,14 +113,7 @@ def _ends_with_file(words: list[str]) -> bool:
 
 
 class FileOperation(Operation):
-    """An operation on a backup, which is a file or a moment of the archive."""
-
-    sites: Sites | None = None
-    """What gives the timelines, if the moment is that of a whole site."""
-    typed_ms: int | None = None
-    """What "10 minutes ago" counts from. With `--all` that is one time for all databases."""
-    moment_ms: int | None = None
-    """The time of the moment that `write_as_of()` has written."""
+    """Parses the options that `backup`, `restore` and `clone` have in common."""
 
     def __init__(self, alias: str, dialog: Dialog, /, **options: Any) -> None:
         super().__init__(alias, dialog, **options)
@@ -156,49 +152,17 @@ class FileOperation(Operation):
             if given[name]
         )
 
-    def choose_site(self, *, must_be_sure: bool = False, is_member: bool = True) -> None:
-        """Let `--as-of` and `--timeline` mean one site, and one time, in all databases."""
-        options, self.typed_ms = self.options, now_ms()
-        index, time_ms = parse_moment(options.as_of, self.typed_ms)
-        if index is None:
-            self.sites = Sites(options.archive, is_member=is_member and not options.timeline)
-            past_ms = None if time_ms == self.typed_ms else time_ms  # "now" is as late as "latest".
-            self.sites.choose(options.timeline, past_ms, must_be_sure=must_be_sure)
-
-    def for_each(self, aliases: Iterable[str], folder: str | None) -> list[Self]:
-        """Return the parts of `--all`: this operation for each database and its file."""
-        if self.options.as_of and self.sites is None:
-            self.choose_site()
-        parts = []
-        for alias in aliases:
-            file = folder and str(self._file_in(Path(folder), alias))
-            parts.append(self.part(type(self), alias, database=alias, file=file))
-            parts[-1].typed_ms, parts[-1].sites = self.typed_ms, self.sites
-        return parts
-
-    def _file_in(self, folder: Path, alias: str) -> Path:
-        return folder / f"{alias}.sqlite3"
-
-    def write_as_of(self, path: Path) -> int:
-        """Write the database of the moment `--as-of` to a file, and return its log index."""
-        alias, options = self.alias, self.options
-        archive = open_archive(group_of(alias), options.archive)
-        choice = self.sites.choice(alias) if self.sites else None
-        understood = find_moment(
-            alias, archive, options.as_of, options.timeline, self.typed_ms, choice
+    @property
+    def source(self) -> Source:
+        """The options that say where the data comes from, if `file` is a backup to read."""
+        options = self.options
+        return Source(
+            file=options.file,
+            storage=options.storage,
+            as_of=options.as_of,
+            archive=options.archive,
+            timeline=options.timeline,
         )
-        self.result["as_of"] = text.moment_json(understood)
-        if options.all and self.sites and alias != self.sites.main_alias:
-            understood = understood._replace(other_timelines=[])  # One name stands for a site.
-        self.dialog.say(text.format_moment(options.as_of, understood))
-        self.moment_ms = understood.asked_ms or understood.moment.time_ms
-        timeline, index = understood.moment.timeline, understood.moment.index
-        steps = map(self.dialog.step, ("Unpacking the base copy", "Replaying"))
-        back_up_as_of(timeline, index, path, *steps)
-        self.result["as_of"]["damage"] = damage = damage_met(timeline)
-        for why in damage:
-            self.dialog.say(f"{why} Other pieces have taken its place.")
-        return index
 
 
 class Backup(FileOperation):
@@ -253,7 +217,7 @@ class Backup(FileOperation):
             raise CommandRefused("Interrupted. A backup that was sent whole stays there.") from None
 
     def _back_up_one(self) -> None:
-        self._back_up(self._find_target())
+        self._back_up(self._find_target(), self._archive_reader(Scope.DATABASE))
         if not self.dialog.is_stdout_taken:
             self.dialog.report(self.result)
 
@@ -274,19 +238,26 @@ class Backup(FileOperation):
             except (CommandRefused, ArchiveError) as refusal:
                 failures.append(f"Database {alias} is not backed up: {refusal}")
 
+        reader = self._archive_reader(Scope.READ_SITE, self.aliases)
         # All names are tried first: a file that appears later is another machine's, and as new.
         ready = {}
-        for part in self.for_each(self.aliases, str(folder)):
-            with noting_failure(part.alias):
-                ready[part.alias] = part, part._find_target()
+        for alias in self.aliases:
+            file = str(file_of_database(folder, alias))
+            part = self.part(type(self), alias, database=alias, file=file)
+            with noting_failure(alias):
+                ready[alias] = part, part._find_target()
         for alias in filter(ready.__contains__, backup_order()):
             part, target = ready[alias]
             with noting_failure(alias):
-                part._back_up(target)
+                part._back_up(target, reader)
                 self.result[alias] = part.result
         self.dialog.report(self.result)
         if failures:
             raise CommandRefused("\n".join(failures))
+
+    def _archive_reader(self, scope: Scope, all_aliases: Sequence[str] = ()) -> SourceReader:
+        """Return the reader for `--as-of`. In this subcommand, the file is the destination."""
+        return SourceReader(replace(self.source, file=None, storage=None), scope, all_aliases)
 
     def _find_target(self) -> InStorage | None:
         """Refuse a place that cannot take the backup. Return it if it is a storage."""
@@ -302,7 +273,7 @@ class Backup(FileOperation):
             )
         return None
 
-    def _back_up(self, target: InStorage | None) -> None:
+    def _back_up(self, target: InStorage | None, reader: SourceReader) -> None:
         """Write a backup to a local file, to a storage, or to standard output."""
         alias, options, step = self.alias, self.options, self.dialog.step
         file, storage = options.file, options.storage
@@ -310,10 +281,11 @@ class Backup(FileOperation):
         to_local_file = storage is None and not to_stdout
         replaces = to_local_file and Path(file).exists()
         # SQLite can only write to a file, so other targets need a temporary one.
-        with nullcontext() if to_local_file else scratch() as folder:
+        with nullcontext() if to_local_file else scratch_directory() as folder:
             path = Path(file) if folder is None else folder / database_path(alias).name
             if options.as_of:
-                index = self.write_as_of(path)
+                printer = SourcePrinter(self.dialog, {alias: self.result})
+                index = reader.replay(alias, path, printer).moment.index
             else:
                 catch_up(alias)
                 check_not_diverged(alias, timeout_s=options.timeout)
@@ -375,7 +347,7 @@ class Backup(FileOperation):
                     "backup": raftctl("backup FILE", alias),
                 }
             )
-        with scratch() as folder:
+        with scratch_directory() as folder:
             index = back_up(database, folder / database.name, no_progress)
             # The open file stays readable after its folder is deleted.
             file = (folder / database.name).open("rb")
@@ -440,7 +412,7 @@ class History(Operation):
         if options.all and (options.timeline or any(each is not None for each in indexes)):
             raise WrongUsage("A timeline or a log index is of one database. Leave out --all.")
         window = find_window(alias, archive, options.timeline, **times)
-        with scratch() as folder:
+        with scratch_directory() as folder:
             reader = HistoryReader(window.timeline, folder)
             changes = reader.changes(window.after, window.last, dialog.step("Replaying"))
             with closing(changes):
@@ -489,14 +461,7 @@ class History(Operation):
 
 def _is_time(words: list[str]) -> bool:
     try:
-        parse_moment(" ".join(words))
+        parse_target(" ".join(words))
     except CommandRefused:
         return False
     return True
-
-
-@contextmanager
-def scratch() -> Iterator[Path]:
-    """Yield a private folder in `TMPDIR`."""
-    with TemporaryDirectory(prefix="raftctl-") as folder:
-        yield Path(folder)

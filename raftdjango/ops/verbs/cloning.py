@@ -13,10 +13,12 @@ from raftdjango.ops.audit_trail import note
 from raftdjango.ops.backup_storage import find_storage
 from raftdjango.ops.errors import CommandRefused, WrongUsage
 from raftdjango.ops.recover import node_stopped
+from raftdjango.ops.restore.resolver import Scope
+from raftdjango.ops.restore.source import SourceReader
 from raftdjango.ops.times import parse_index
-from raftdjango.ops.verbs.backups import ARCHIVE, AS_OF, STORAGE, TIMELINE
+from raftdjango.ops.verbs.backups import ARCHIVE, AS_OF, STORAGE, TIMELINE, FileOperation
 from raftdjango.ops.verbs.operation import YES, Argument
-from raftdjango.ops.verbs.restoring import Restore
+from raftdjango.ops.verbs.restore_text import SourcePrinter
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -27,9 +29,7 @@ RUNS = (
 )
 
 
-class Clone(Restore):
-    """It finds its backups as `restore` does."""
-
+class Clone(FileOperation):
     verb = "clone"
     help = "make a site of its own, such as staging, from copied disks, a backup or an archive"
     description = (
@@ -37,7 +37,7 @@ class Clone(Restore):
         "Run the same command on each machine of the new site, while its raftnode is stopped. It "
         "covers all databases, and keeps the files that it replaces."
     )
-    arguments = (  # type: ignore[assignment]
+    arguments = (
         Argument(
             "file",
             nargs="?",
@@ -119,23 +119,41 @@ class Clone(Restore):
         return not is_folder and storage.exists(name), is_folder
 
     def _make_databases(self, copies: Mapping[str, Path | None], folder: Path) -> dict[str, Path]:
-        options, dialog, new = self.options, self.dialog, {}
-        if not (is_named := options.file or options.as_of):
-            clone.check_has_data(copies)
-        for part in self.for_each(self.aliases, options.file):
-            alias, checking = part.alias, dialog.step("Checking the file")
-            part.options.file = part.options.file if options.all else options.file
-            self.result[alias] = part.result
-            if is_named:
-                with part._source() as source:
-                    new[alias] = clone.make_database(alias, source, folder, checking)
-            else:
-                source = folder / f"copy of {alias}"
-                if why := clone.read_copy(alias, copies[alias], source, dialog.step("Copying")):
-                    dialog.warn(f"The last writes to {alias} may be missing: {why}.")
-                new[alias] = clone.make_database(alias, source, folder, checking)
-                remove_database(source)
-            name = part._name() if is_named else copies[alias] or "nothing, since it is new"
-            part.result["source"] = str(name)
-            dialog.say(f"The database {alias} gets the rows of {name}.")
+        """Return the new site's database files by alias."""
+        if self.options.file or self.options.as_of:
+            return self._make_from_source(folder)
+        return self._make_from_disk(copies, folder)
+
+    def _make_from_source(self, directory: Path) -> dict[str, Path]:
+        all_aliases = self.aliases if self.options.all else ()
+        reader = SourceReader(self.source, Scope.READ_SITE, all_aliases)
+        printer = SourcePrinter(self.dialog, self.result)
+        new = {}
+        for alias in self.aliases:
+            self.result[alias] = {}
+            with reader.open(alias, printer) as file:
+                progress = self.dialog.step("Checking the file")
+                new[alias] = clone.make_database(alias, file.path, directory, progress)
+            self._report_source(alias, file.name)
         return new
+
+    def _make_from_disk(
+        self, copies: Mapping[str, Path | None], directory: Path
+    ) -> dict[str, Path]:
+        clone.check_has_data(copies)
+        dialog = self.dialog
+        new = {}
+        for alias in self.aliases:
+            self.result[alias] = {}
+            source = directory / f"copy of {alias}"
+            if reason := clone.read_copy(alias, copies[alias], source, dialog.step("Copying")):
+                dialog.warn(f"The last writes to {alias} may be missing: {reason}.")
+            progress = dialog.step("Checking the file")
+            new[alias] = clone.make_database(alias, source, directory, progress)
+            remove_database(source)
+            self._report_source(alias, str(copies[alias] or "nothing, since it is new"))
+        return new
+
+    def _report_source(self, alias: str, name: str) -> None:
+        self.result[alias]["source"] = name
+        self.dialog.say(f"The database {alias} gets the rows of {name}.")

@@ -5,22 +5,16 @@ from __future__ import annotations
 import os
 import shlex
 from typing import TYPE_CHECKING
-from unicodedata import category
 
 from django.template.defaultfilters import filesizeformat
+
+from raftdjango.ops.escaping import plain
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
 GAP = "  "
 UNKNOWN = "-"
-
-
-def plain(text: str) -> str:
-    """Return a name or a value as one line, with escapes for what a terminal would obey."""
-    return "".join(
-        each if each.isprintable() or category(each) == "Zs" else ascii(each)[1:-1] for each in text
-    )
 
 
 def shell_word(text: str) -> str:

@@ -30,7 +30,7 @@ from raftdjango.ops.backup_storage import downloaded, find_storage
 from raftdjango.ops.verbs import backups
 from tests.raftdjango.applier.replica import sql
 from tests.raftdjango.ops.archives import Shop, contents_of
-from tests.raftdjango.ops.test_as_of import raftctl
+from tests.raftdjango.ops.restore.test_as_of import raftctl
 from tests.support.archive.buckets import Azure, Google
 from tests.support.archive.s3 import BUCKET, S3Server
 from tests.support.harness import Cluster

@@ -9,9 +9,9 @@ from unittest import mock
 import pytest
 
 from raftdjango.conf import database_path
-from raftdjango.ops import restore_preview
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.overview import Overview
+from raftdjango.ops.restore import preview
 from raftdjango.ops.verbs import backups
 from raftdjango.ops.verbs.operation import Dialog
 from raftdjango.ops.verbs.restoring import Restore
@@ -38,7 +38,7 @@ def test_the_migrations_of_an_adopted_file() -> None:
 
 def test_a_database_that_cannot_be_read() -> None:
     with (
-        mock.patch.object(restore_preview, "table_changes", side_effect=sqlite3.DatabaseError),
+        mock.patch.object(preview, "table_changes", side_effect=sqlite3.DatabaseError),
         pytest.raises(CommandRefused, match=r"raftctl verify --database other\.$"),
     ):
-        restore_preview.preview(database_path("other"), Path("a.sqlite3"))
+        preview.preview(database_path("other"), Path("a.sqlite3"))

@@ -7,7 +7,7 @@ import re
 from raftdjango.storage.tables import SCHEMA
 from tests.raftdjango.applier.replica import sql
 from tests.raftdjango.ops.archives import Shop
-from tests.raftdjango.ops.test_as_of import counts, history, raftctl, shop  # noqa: F401
+from tests.raftdjango.ops.restore.test_as_of import counts, history, raftctl, shop  # noqa: F401
 
 
 def lines(*arguments: str) -> list[str]:

@@ -1,4 +1,4 @@
-"""Counts, for each table, the rows that a restore would add, remove and change."""
+"""Describes what a restore would change, such as the rows that each table gains and loses."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from raftdjango.applier import open_database
 from raftdjango.applier.digests import user_tables
 from raftdjango.conf import raftctl
 from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.escaping import plain
 from raftdjango.sql.integrity import describe
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import read_table
@@ -19,6 +20,9 @@ from raftdjango.sql.schema import read_table
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
+
+    from raftdjango.ops.missing_rows.plan import Plan as RowPlan
+    from raftdjango.ops.restore.tasks import RestoredTasks
 
 
 class TableChange(NamedTuple):
@@ -29,15 +33,35 @@ class TableChange(NamedTuple):
     """The number of rows now, or None without the table. `after` is the same for the file."""
     after: int | None
     added: int | None = None
-    """None, like `removed` and `changed`, if rows cannot be matched: columns differ or there is no
-    key.
-    """
+    """This and the next two are None if the columns differ or the table has no primary key."""
     removed: int | None = None
     changed: int | None = None
 
 
+class DatabasePreview(NamedTuple):
+    """The effect of a restore on one database."""
+
+    alias: str
+    source_name: str
+    """The name of the backup, or the log index in the archive."""
+    tables: list[TableChange]
+    """Only the tables that change."""
+    tasks: RestoredTasks
+
+    @property
+    def overwrites_rows(self) -> bool:
+        """Whether any table that changes has rows now."""
+        return any(table.before for table in self.tables)
+
+
+def describe_conflicts(rows: RowPlan) -> str:
+    """Return a list of the rows that `--missing-rows` cannot bring back."""
+    lines = [f"  * {plain(conflict)}" for conflict in rows.conflicts]
+    return "\n".join(["These rows cannot come back, and neither can their children:", *lines])
+
+
 def preview(database: Path, new: Path) -> list[TableChange]:
-    """Return `table_changes()` for this machine's database, or refuse if that cannot be read."""
+    """Return `table_changes()` for this machine's database, or raise `CommandRefused`."""
     with reading(database):
         return table_changes(database, new)
 
@@ -63,7 +87,8 @@ def table_changes(database: Path, new: Path) -> list[TableChange]:
     with closing(open_database(new, for_applier=False)) as connection:
         connection.execute("ATTACH ? AS old", (str(database),))
         connection.execute("BEGIN")  # All counts come from one snapshot.
-        after, before = _columns_by_table(connection, "main"), _columns_by_table(connection, "old")
+        after = _columns_by_table(connection, "main")
+        before = _columns_by_table(connection, "old")
         found = [
             _table_change(connection, name, before.get(name), after.get(name))
             for name in sorted({*before, *after})

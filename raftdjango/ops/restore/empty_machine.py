@@ -1,4 +1,4 @@
-"""`restore --all` on a machine that has never been in a cluster. It makes files as `clone` does."""
+"""The preconditions of `restore --all` on a machine that has never been in a cluster."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raftdjango.ops.status import Unreachable
 
 
 def is_empty_machine() -> bool:
-    """Return whether this machine of `NODES` has no data, or those of an interrupted command."""
+    """Return whether this machine is in `NODES`, and has no data or an interrupted restore."""
     settings = get_settings()
     has_data = any(cluster_ids(settings.data_dir).values()) or any(
         has_project_tables(path) or ((state := local_state(path)) and state.cluster_id)
@@ -25,14 +25,14 @@ def is_empty_machine() -> bool:
 
 
 def check_no_cluster_runs() -> None:
-    """Refuse to begin a cluster beside one that the other machines have formed."""
+    """Raise `Unreachable` if the other machines have already formed a cluster."""
     try:
         clone.check_is_apart({}, is_first=True)
-    except CommandRefused as refusal:
+    except CommandRefused as error:
         raise Unreachable(
             gettext(
                 "Nothing was changed, since other machines of NODES have a cluster already. Start "
                 "this machine's raftnode, which joins them: manage.py raftnode. If they lack the "
                 "data, run this command again then."
             )
-        ) from refusal
+        ) from error

@@ -7,7 +7,7 @@ import re
 import shlex
 import shutil
 import sqlite3
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, nullcontext
 from io import StringIO
 from unittest.mock import Mock
 
@@ -17,17 +17,21 @@ from django.core.management import CommandError, call_command
 from raftdjango.checks.storages import BACKEND
 from raftdjango.entries import MigrationLock, Restore, WriteSet
 from raftdjango.files.progress import no_progress
-from raftdjango.ops import as_of, sites, timelines, which_database
 from raftdjango.ops.adopt import prepare_file
 from raftdjango.ops.backup import back_up
 from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.restore import database_mark, local_cluster, plan, sites
+from raftdjango.ops.restore.request import Source
+from raftdjango.ops.restore.resolver import Scope
+from raftdjango.ops.restore.source import SourceReader
 from raftdjango.ops.verbs import backups, restoring
 from raftdjango.ops.verbs.operation import Dialog
+from raftdjango.ops.verbs.restore_text import SourcePrinter
 from raftdjango.ops.verbs.restoring import Restore as RestoreVerb
 from tests.raftdjango.applier.replica import sql
 from tests.raftdjango.ops.archives import at
 from tests.raftdjango.ops.databases import cluster_database, rows, stock_database
-from tests.raftdjango.ops.test_as_of import raftctl
+from tests.raftdjango.ops.restore.test_as_of import raftctl
 from tests.support.archive.writing import ArchivedDatabase
 
 ALIASES = ("default", "other")
@@ -82,8 +86,7 @@ def site(tmp_path, settings, monkeypatch):
     monkeypatch.setattr(backups, "backup_order", lambda: ALIASES)
 
     def live_in(folder):
-        for module in (as_of, sites, timelines):
-            monkeypatch.setattr(module, "database_path", folder.joinpath)
+        monkeypatch.setattr(local_cluster, "database_path", folder.joinpath)
 
     live_in(tmp_path / "empty")
     with ExitStack() as stack:
@@ -110,11 +113,21 @@ def saved(tmp_path):
     return saved
 
 
-def restored(timeline="", as_of="latest"):
+def restored(timeline="", as_of="latest", scope=Scope.RESTORE_SITE):
     """Return the timelines that `restore --all --as-of latest` takes."""
-    verb = RestoreVerb("default", Dialog(), all=True, as_of=as_of, timeline=timeline)
-    verb.choose_site(must_be_sure=True)
-    return {alias: verb.sites.choice(alias).newest().name for alias in ALIASES}
+    reader = SourceReader(Source(as_of=as_of, timeline=timeline), scope, ALIASES)
+    results = {alias: {} for alias in ALIASES}
+    for alias in ALIASES:
+        with reader.open(alias, SourcePrinter(Dialog(), results)):
+            pass
+    return {alias: result["as_of"]["timeline"] for alias, result in results.items()}
+
+
+def file_taken(directory, alias):
+    """Return the backup that `restore DIRECTORY --all` takes for a database."""
+    reader = SourceReader(Source(file=str(directory)), Scope.RESTORE_SITE, [alias])
+    with reader.open(alias, Mock()) as file:
+        return str(file.path)
 
 
 def test_one_name_stands_for_all_databases(site, saved):
@@ -164,7 +177,7 @@ def test_a_restored_cluster_is_the_site(site, is_here):
 
 
 def test_a_restored_cluster_that_had_all_keys_already_is_the_site(site, monkeypatch):
-    monkeypatch.setattr(sites, "KEYS_ALIAS", "other", raising=False)
+    monkeypatch.setattr(sites, "KEYS_ALIAS", "other")
     site("a", "09:00").use("09:10")
     new = site("b", "10:00").use("10:10", ["other"]).restore("default")
     assert restored() == new.names
@@ -208,15 +221,15 @@ def test_an_archive_without_a_site_restores_nothing(site, as_of):
 @pytest.fixture
 def restore_one(tmp_path, monkeypatch):
     """Runs `restore` for one database, up to where it needs a raftnode."""
-    monkeypatch.setattr(RestoreVerb, "_send", Mock())
-    monkeypatch.setattr(RestoreVerb, "_replace", Mock())
+    monkeypatch.setattr(restoring, "execute", Mock())
 
     def restore_one(alias, live, **options):
-        monkeypatch.setattr(restoring, "database_path", lambda alias: live)
+        monkeypatch.setattr(plan, "database_path", lambda alias: live)
         pending = Mock(path=tmp_path / "prepared")
         pending.prepare = lambda source, progress: shutil.copy(source, pending.path)
-        verb = RestoreVerb(alias, Dialog(), **options)
-        verb._restore_whole(pending)
+        monkeypatch.setattr(plan, "begin_restore", lambda alias, timeout_s: nullcontext(pending))
+        verb = RestoreVerb(alias, Dialog(), timeout=1, **options)
+        verb.run()
         return verb
 
     return restore_one
@@ -292,8 +305,8 @@ def test_a_folder_of_the_nightly_maintenance_gives_its_newest_files(tmp_path):
     names = ["default-20250601T030000", "default-20250602T030000", "other-20250602T030001", "other"]
     for name in (*names, "default-3-20250601T030002"):  # The last is of another database.
         (tmp_path / f"{name}.sqlite3").touch()
-    parts = RestoreVerb("default", Dialog(), all=True).for_each(ALIASES, str(tmp_path))
-    assert [part.options.file for part in parts] == [f"{tmp_path}/{n}.sqlite3" for n in names[1::2]]
+    taken = [file_taken(tmp_path, alias) for alias in ALIASES]
+    assert taken == [f"{tmp_path}/{n}.sqlite3" for n in names[1::2]]
 
 
 def migrated(*days):
@@ -317,8 +330,7 @@ def test_the_nightly_files_of_an_empty_cluster_are_not_taken(tmp_path, lost, emp
         return str(file)
 
     def taken():
-        verb = RestoreVerb("default", Dialog(), all=True)
-        return verb.for_each(["default"], str(tmp_path))[0].options.file
+        return file_taken(tmp_path, "default")
 
     last, *later = night(1, lost), night(2, empty), night(3, empty)
     with pytest.raises(CommandRefused, match="without the data of default-20250601T"):
@@ -367,7 +379,7 @@ class SessionsApart:
 def test_a_file_of_an_earlier_release_is_judged_by_its_tables(
     settings, tmp_path, monkeypatch, setup, tables, homes
 ):
-    monkeypatch.setattr(which_database, "database_path", lambda alias: tmp_path / alias)
+    monkeypatch.setattr(database_mark, "database_path", lambda alias: tmp_path / alias)
     settings.DATABASE_ROUTERS = [SessionsApart()] * (setup == "router")
     if setup == "uploads":
         storage = {"BACKEND": BACKEND, "OPTIONS": {"database": "other"}}
@@ -376,7 +388,7 @@ def test_a_file_of_an_earlier_release_is_judged_by_its_tables(
         old.executescript("".join(f"CREATE TABLE {name} (id);" for name in tables.split()))
     for alias in ALIASES:
         if alias in homes:
-            which_database.check_is_of(alias, tmp_path / "old")
+            database_mark.check_is_of(alias, tmp_path / "old")
         else:
             with pytest.raises(CommandRefused, match=f"Add: --database {homes[0]} "):
-                which_database.check_is_of(alias, tmp_path / "old")
+                database_mark.check_is_of(alias, tmp_path / "old")

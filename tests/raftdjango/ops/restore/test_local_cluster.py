@@ -9,9 +9,9 @@ import pytest
 
 from raftdjango.archive.writing import write_segment
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.ops import own_entries
 from raftdjango.ops.errors import CommandRefused
-from tests.raftdjango.ops.test_as_of import shop  # noqa: F401
+from raftdjango.ops.restore import local_cluster
+from tests.raftdjango.ops.restore.test_as_of import shop  # noqa: F401
 
 # ruff: noqa: F811 - the fixture
 
@@ -27,13 +27,15 @@ def node(shop, monkeypatch):
     node = SimpleNamespace(
         archive={"timeline": shop.timeline.name, "index": last.index, "error": ""},
         refresh=lambda timeout_s: shop.last.index,
-        check=lambda index: own_entries.check_are_own("default", shop.timeline, index),
+        check=lambda index: local_cluster.check_entries_are_own("default", shop.timeline, index),
     )
-    monkeypatch.setattr(own_entries, "database_path", lambda alias: shop.folder.with_name("source"))
-    monkeypatch.setattr(own_entries, "_listens", lambda alias: True)
-    monkeypatch.setattr(own_entries, "node_client", lambda alias: node)
-    monkeypatch.setattr(own_entries, "get_status", lambda alias, timeout_s: vars(node))
-    monkeypatch.setattr(own_entries, "polling", lambda seconds: range(3))
+    monkeypatch.setattr(
+        local_cluster, "database_path", lambda alias: shop.folder.with_name("source")
+    )
+    monkeypatch.setattr(local_cluster, "_raftnode_is_listening", lambda alias: True)
+    monkeypatch.setattr(local_cluster, "node_client", lambda alias: node)
+    monkeypatch.setattr(local_cluster, "get_status", lambda alias, timeout_s: vars(node))
+    monkeypatch.setattr(local_cluster, "polling", lambda seconds: range(3))
     return node
 
 

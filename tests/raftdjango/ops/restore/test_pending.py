@@ -17,9 +17,9 @@ from raftdjango.entries import decode_command
 from raftdjango.exceptions import CommitUncertain
 from raftdjango.files.transfer import IncomingFile
 from raftdjango.node.link.calls import Upload
-from raftdjango.ops import restore
 from raftdjango.ops.errors import CommandRefused
-from raftdjango.ops.restore import PendingRestore
+from raftdjango.ops.restore import pending as restore
+from raftdjango.ops.restore.pending import PendingRestore
 
 MEMBERS = [
     {"id": name, "address": "", "voter": name != "watcher", "wanted": "voter"}

@@ -1,4 +1,4 @@
-"""Keeps a restore from parting the keys of shards from their rows."""
+"""Checks that after a restore each shard key still maps to the shard that has its rows."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from raftdjango.applier import open_database
 from raftdjango.backends.sqlite3.shard_limits import automatic_keys
 from raftdjango.conf import database_path
 from raftdjango.ops.errors import CommandRefused
-from raftdjango.ops.restore_preview import table_changes
+from raftdjango.ops.restore.preview import table_changes
 from raftdjango.shards.databases import KEYS_ALIAS, KEYS_TABLE, all_shards
 from raftdjango.sql.schema import has_table
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 def check_is_of_shard(alias: str, new: Path) -> None:
-    """Refuse to mix up the files of shards, since keys would no longer lead to their rows."""
+    """Reject a shard's backup for any other database, and any other file for a shard."""
     if not (shards := all_shards()):
         return
     with closing(open_database(new, for_applier=False)) as connection:
@@ -31,7 +31,7 @@ def check_is_of_shard(alias: str, new: Path) -> None:
             "SELECT ifnull(max(CAST(seq AS INTEGER)), 0) FROM sqlite_sequence"
             " WHERE name = 'django_migrations'"
         ).fetchall()
-    home = next((each for each in shards if counter in automatic_keys(each)), None)
+    home = next((shard for shard in shards if counter in automatic_keys(shard)), None)
     if home not in {None, alias}:
         raise CommandRefused(
             gettext("Nothing was changed, since the file is of %(home)s. Add: --database %(home)s")
@@ -48,19 +48,19 @@ def check_is_of_shard(alias: str, new: Path) -> None:
 
 
 def check_has_shards(new: Path) -> None:
-    """Refuse keys of shards that the project lacks. One that is added later has no rows."""
-    if lacking := sorted({alias for _, alias in _keys(new)}.difference(all_shards())):
+    """Reject keys that map to a shard that is not configured. Added later, it would be empty."""
+    if missing := sorted({alias for _, alias in _keys(new)}.difference(all_shards())):
         raise CommandRefused(
             gettext(
                 "Nothing was changed, since the file has keys in %(lacking)s. Raise the count in "
                 "shard_databases(), and restart the raftnodes first."
             )
-            % {"lacking": ", ".join(lacking)}
+            % {"lacking": ", ".join(missing)}
         )
 
 
 def check_keys(new: Path) -> None:
-    """Refuse a file of keys with which a key might not lead to the shard of its rows."""
+    """Reject a backup of the shard keys that would remove or change any current key."""
     check_has_shards(new)
     for change in table_changes(database_path(KEYS_ALIAS), new):
         keeps_all = change.removed == change.changed == 0
@@ -76,7 +76,7 @@ def check_keys(new: Path) -> None:
 
 
 def has_all_keys_of(new: Path) -> bool:
-    """Return whether the cluster has keys, and among them each of the file's in the same shard."""
+    """Return whether the cluster has keys, including all of the file's keys in the same shards."""
     present = _keys(database_path(KEYS_ALIAS))
     return bool(present) and present >= _keys(new)
 

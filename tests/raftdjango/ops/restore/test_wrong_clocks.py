@@ -13,11 +13,11 @@ from django.core.management import CommandError
 from raftdjango.archive import ArchiveError, tidying
 from raftdjango.archive.reader import Choice
 from raftdjango.entries import Barrier
-from raftdjango.ops import as_of
+from raftdjango.ops.restore import local_cluster, moments
 from raftdjango.ops.times import format_time
 from tests.raftdjango.applier.replica import sql
 from tests.raftdjango.ops.archives import Shop, at, contents_of
-from tests.raftdjango.ops.test_as_of import raftctl, shop  # noqa: F401
+from tests.raftdjango.ops.restore.test_as_of import raftctl, shop  # noqa: F401
 
 # ruff: noqa: F811 - the fixture
 HOURS = 3 * 3_600_000
@@ -26,7 +26,7 @@ HOURS = 3 * 3_600_000
 @pytest.fixture(autouse=True)
 def _without_a_raftnode(monkeypatch):
     """Each command would wait seconds for one."""
-    monkeypatch.setattr(as_of, "archiving", lambda alias: None)
+    monkeypatch.setattr(local_cluster, "archive_status", lambda alias: None)
 
 
 def orders(shop, count, pause_s=0):
@@ -153,9 +153,9 @@ def test_a_machine_whose_clock_differs_from_the_archives_does_not_guess(
 ):
     shop.idle(5 * 3600)
     *_, wanted, _, last = orders(shop, 6, 239)
-    monkeypatch.setattr(as_of, "now_ms", lambda: at("14:24:30") + ahead_ms)
+    monkeypatch.setattr(moments, "now_ms", lambda: at("14:24:30") + ahead_ms)
     status = {"timeline": shop.timeline.name, "clock_ahead_s": node_knows * ahead_ms // 1000}
-    monkeypatch.setattr(as_of, "archiving", lambda alias: status)
+    monkeypatch.setattr(local_cluster, "archive_status", lambda alias: status)
     with pytest.raises(CommandError, match="This machine's clock shows") as refusal:
         raftctl("backup", tmp_path / "then", "--as-of", "7 minutes ago")
     assert wanted in offered(refusal.value)

@@ -1,7 +1,8 @@
-"""Makes sure that a restore can be undone: by the archive, or else by a backup made before it.
+"""Creates the undo point of a restore: a position in the archive, or else a backup.
 
-That backup lacks the writes that come after its copy has begun. So nothing but the copy comes
-between then and the restore: SQLite checks the database before it is copied, and not the copy.
+Writes that are committed after the backup has started and before the restore are in neither
+database. To keep that window short, SQLite's integrity check runs on the live database before the
+backup, instead of on the backup afterwards.
 """
 
 from __future__ import annotations
@@ -20,13 +21,15 @@ from raftdjango.data_dir import layout
 from raftdjango.files.progress import no_progress
 from raftdjango.node.database.damage import check_file
 from raftdjango.node.database.uploads import space_problem
-from raftdjango.ops.as_of import wait_for_archive
 from raftdjango.ops.backup import write_backup
 from raftdjango.ops.errors import CommandRefused
-from raftdjango.ops.own_entries import check_are_own
 from raftdjango.ops.parallel import start_threads
 from raftdjango.ops.plain_sqlite import DamagedCopy
-from raftdjango.ops.timelines import own_timeline
+from raftdjango.ops.restore.local_cluster import (
+    check_entries_are_own,
+    own_timeline,
+    wait_for_archive,
+)
 from raftdjango.system_tables.schema import project_tables_and_views
 
 if TYPE_CHECKING:
@@ -37,20 +40,30 @@ if TYPE_CHECKING:
     from raftdjango.files.progress import Progress
 
 FILES_KEPT = 3
-"""Restores that a script repeats must not fill the disk."""
+"""The number of undo backups to keep, so that repeated restores cannot fill the disk."""
 
 
-class WayBack(NamedTuple):
-    """Where the database from before a restore is kept: in a timeline or a file, unless empty."""
+class UndoPoint(NamedTuple):
+    """Where the data from before a restore is kept. If neither field is set, it is not kept."""
 
     timeline: Timeline | None = None
     file: Path | None = None
     file_index: int = 0
-    """The log index that the file shows."""
+    """The last log index that the file includes."""
+
+
+class ArchiveUndo(NamedTuple):
+    """The arguments of the `restore --as-of` that undoes a restore."""
+
+    index: int
+    timeline_name: str
+    """The value for `--timeline`, or "" if the archive has only one timeline."""
+    is_archived: bool
+    """Whether the archive has reached `index` yet."""
 
 
 class DatabaseCheck:
-    """SQLite's check of this machine's database. A thread makes it, beside that of the new file."""
+    """SQLite's integrity check of this machine's database, which runs in a background thread."""
 
     def __init__(self, alias: str) -> None:
         self._database = database_path(alias)
@@ -59,7 +72,7 @@ class DatabaseCheck:
         self._is_closed = False
 
     def begin(self) -> Future[str]:
-        """Begin the check, unless that has been done."""
+        """Start the check, unless it has been started already."""
         if self._finding is None:
             (self._finding,) = start_threads(self._check, [self._database])
         return self._finding
@@ -78,7 +91,7 @@ class DatabaseCheck:
             raise DamagedCopy(finding)
 
     def close(self) -> None:
-        """Have the thread give up soon. Its snapshot makes SQLite's write-ahead log grow."""
+        """Stop the check soon. Its read transaction makes SQLite's write-ahead log grow."""
         self._is_closed = True
 
     def _check(self, database: Path) -> str:
@@ -90,38 +103,52 @@ class DatabaseCheck:
         self._progress(done, total)
 
 
-def _archive_with_all(alias: str) -> Timeline | None:
-    """Return the cluster's timeline, if the archive keeps up with this machine."""
+def _complete_timeline(alias: str) -> Timeline | None:
+    """Return the cluster's timeline, if it has all entries that this machine has applied."""
     with suppress(ArchiveError, CommandRefused):
         timeline = own_timeline(alias, open_archive(group_of(alias)))
         if timeline is not None and wait_for_archive(alias, timeline):
-            check_are_own(alias, timeline, timeline.end.last)
+            check_entries_are_own(alias, timeline, timeline.end.last)
             return timeline
     return None
 
 
-def keep_way_back(
+def create_undo_point(
     alias: str, restored_bytes: int, check: DatabaseCheck, checking: Progress, copying: Progress
-) -> WayBack:
+) -> UndoPoint:
     """Call this just before a restore. Raise `CommandRefused` if it could not be undone."""
-    database, folder = database_path(alias), get_settings().group_dir(group_of(alias))
+    database = database_path(alias)
+    directory = get_settings().group_dir(group_of(alias))
     with closing(connect_read_only(database)) as connection:
         if not project_tables_and_views(connection):
-            return WayBack()
-    if timeline := _archive_with_all(alias):
-        return WayBack(timeline)
-    if why := space_problem(folder, database, restored_bytes, stored=database.stat().st_size):
-        raise CommandRefused(gettext("There is no room for a backup: %(why)s.") % {"why": why})
+            return UndoPoint()
+    if timeline := _complete_timeline(alias):
+        return UndoPoint(timeline)
+    if reason := space_problem(directory, database, restored_bytes, stored=database.stat().st_size):
+        raise CommandRefused(
+            gettext("There is no room for a backup: %(reason)s.") % {"reason": reason}
+        )
     try:
         check.wait(checking)
-        file = folder / layout.UNDO_BACKUP.format(f"{datetime.now(UTC):%Y%m%dT%H%M%S%f}")
+        file = directory / layout.UNDO_BACKUP.format(f"{datetime.now(UTC):%Y%m%dT%H%M%S%f}")
         index = write_backup(database, file, copying, is_checked=True)
     except DamagedCopy as damage:
-        # A raftnode that is told of the damage leaves service, and then takes no restore.
+        # Do not tell the raftnode: it would leave service, and could then not accept the restore.
         raise CommandRefused(
             gettext("This machine's database is damaged: %(wrong)s.") % {"wrong": damage}
         ) from damage
-    earlier = sorted(set(folder.glob(layout.UNDO_BACKUP.format("*"))) - {file}, reverse=True)
+    earlier = sorted(set(directory.glob(layout.UNDO_BACKUP.format("*"))) - {file}, reverse=True)
     for old in earlier[FILES_KEPT - 1 :]:
         old.unlink()
-    return WayBack(file=file, file_index=index)
+    return UndoPoint(file=file, file_index=index)
+
+
+def find_archive_undo(alias: str, timeline: Timeline, restore_index: int) -> ArchiveUndo:
+    """Wait for the archive to reach the entry before a restore, and say how to return to it."""
+    index = restore_index - 1
+    is_archived = False
+    has_other_timelines = True
+    with suppress(ArchiveError):  # The restore has succeeded, even if the archive fails now.
+        is_archived = wait_for_archive(alias, timeline, index)
+        has_other_timelines = len(open_archive(group_of(alias)).names()) > 1
+    return ArchiveUndo(index, timeline.name if has_other_timelines else "", is_archived)

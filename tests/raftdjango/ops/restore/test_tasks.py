@@ -12,7 +12,7 @@ from django.utils import timezone
 
 from raftdjango.celery.models import Message, Notice, QueuedTask, WorkerLease
 from raftdjango.ops.errors import WrongUsage
-from raftdjango.ops.restored_tasks import HELD_REASON, RestoredTasks, prepare_tasks
+from raftdjango.ops.restore.tasks import HELD_REASON, RestoredTasks, prepare_tasks
 from raftdjango.ops.verbs.backup_text import format_tasks
 from raftdjango.ops.verbs.operation import Dialog
 from raftdjango.ops.verbs.restoring import Adopt, Restore

@@ -15,12 +15,12 @@ from django.core.management import CommandError
 from raftdjango.data_dir.cluster_id import recovered_id
 from raftdjango.entries import Barrier, MigrationLock, WriteSet
 from raftdjango.node.archiving.neighbours import ACTIVE_MS, Neighbours
-from raftdjango.ops import timelines
-from raftdjango.ops.restore_preview import preview
+from raftdjango.ops.restore import local_cluster
+from raftdjango.ops.restore.preview import preview
 from raftdjango.ops.verbs.backup_text import format_preview
 from tests.raftdjango.applier.replica import sql
 from tests.raftdjango.ops.archives import Shop, at
-from tests.raftdjango.ops.test_as_of import history, on_a_node, raftctl, shop, use_database  # noqa: F401
+from tests.raftdjango.ops.restore.test_as_of import history, on_a_node, raftctl, shop, use_database  # noqa: F401
 from tests.support.archive.writing import ArchivedDatabase
 
 # ruff: noqa: F811 - the fixtures
@@ -185,7 +185,9 @@ def test_of_two_timelines_of_one_cluster_id_the_one_with_this_database_is_taken(
     shop.order()  # No timeline has this entry, and either may lead to it.
     with pytest.raises(CommandError, match="history has forked"):
         taken("latest")
-    monkeypatch.setattr(timelines, "archiving", lambda alias: {"timeline": shop.timeline.name})
+    status = {"timeline": shop.timeline.name}
+    monkeypatch.setattr(local_cluster, "archive_status", lambda alias: status)
+    monkeypatch.setattr(local_cluster, "CATCH_UP_S", 0)  # This raftnode never archives the entry.
     assert taken("latest") == (shop.timeline.name, last)
 
 

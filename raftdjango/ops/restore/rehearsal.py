@@ -15,10 +15,9 @@ from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.conf import group_of, replicated_aliases
 from raftdjango.files.progress import no_progress
 from raftdjango.ops.adopt import prepare_file
-from raftdjango.ops.as_of import wait_for_archive
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.replay import Replay, back_up_as_of, damage_met, replay_to
-from raftdjango.ops.timelines import own_timeline
+from raftdjango.ops.restore.local_cluster import own_timeline, wait_for_archive
 
 if TYPE_CHECKING:
     from raftdjango.archive import Archive, Timeline
@@ -26,7 +25,8 @@ if TYPE_CHECKING:
 
 def rehearse_all() -> dict[str, int]:
     """Rehearse each replicated database, and then raise `CommandRefused` if any has failed."""
-    indexes, failures = {}, []
+    indexes = {}
+    failures = []
     for alias in replicated_aliases():
         try:
             indexes[alias] = rehearse(alias, open_archive(group_of(alias)))
@@ -41,10 +41,10 @@ def rehearse_all() -> dict[str, int]:
 
 
 def rehearse(alias: str, archive: Archive) -> int:
-    """Do all that `restore --as-of now` does on this machine, and return the moment's index.
+    """Run the local steps of `restore --as-of now`, and return the log index that was reached.
 
-    Also replay the entries between the last two base copies, which must lead from one to the other.
-    Raise `CommandRefused` or `ArchiveError` if anything is wrong.
+    Also replay the entries between the last two base backups, and compare the result with the
+    later backup. Raise `CommandRefused` or `ArchiveError` if anything is wrong.
     """
     timeline = own_timeline(alias, archive)
     if timeline is None or not wait_for_archive(alias, timeline):
@@ -56,12 +56,12 @@ def rehearse(alias: str, archive: Archive) -> int:
         )
     index = timeline.spans()[-1].last
     with TemporaryDirectory(prefix="raftctl-") as name:
-        folder = Path(name)
-        base = back_up_as_of(timeline, index, folder / "latest")
-        prepare_file(folder / "latest", folder / "prepared", alias, no_progress)
-        for each in ("latest", "prepared"):
-            remove_database(folder / each)
-        _check_entries_lead_to(timeline, base, folder / "replayed")
+        directory = Path(name)
+        base = back_up_as_of(timeline, index, directory / "latest")
+        prepare_file(directory / "latest", directory / "prepared", alias, no_progress)
+        remove_database(directory / "latest")
+        remove_database(directory / "prepared")
+        _check_entries_lead_to(timeline, base, directory / "replayed")
     if damage := damage_met(timeline):
         raise CommandRefused(" ".join(damage))
     return index
@@ -71,8 +71,8 @@ def _check_entries_lead_to(timeline: Timeline, base: int, path: Path) -> None:
     if base == timeline.bases[0].last:
         return
     replay_to(timeline, base - 1, path)
-    if all(each.last == base for each in timeline.bases_for(base)):
-        return  # A restore has made the base.
+    if all(usable.last == base for usable in timeline.bases_for(base)):
+        return  # A restore created this base backup, so no entries lead to it.
     with closing(Replay(path)) as replay:
         replay.advance(timeline, base)
     replayed = _digests(path)

@@ -6,7 +6,7 @@ import json
 import shutil
 import sqlite3
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, nullcontext
 from io import StringIO
 from pathlib import Path
 from types import SimpleNamespace
@@ -20,9 +20,9 @@ from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.entries import BlindDelete, BlindInsert, BlindUpdate, ChangeWhere, Subscribe
 from raftdjango.files.progress import no_progress
 from raftdjango.node.limits import LOG_KEPT_BYTES
-from raftdjango.ops import as_of, rehearsal, sites, timelines, undo
 from raftdjango.ops.errors import CommandRefused
-from raftdjango.ops.restore_preview import preview
+from raftdjango.ops.restore import local_cluster, moments, plan, rehearsal, undo
+from raftdjango.ops.restore.preview import preview
 from raftdjango.ops.verbs import backups, restoring
 from raftdjango.ops.verbs.operation import Dialog
 from raftdjango.sql.integrity import find_damage
@@ -49,13 +49,13 @@ def on_a_node(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     use_database(shop.folder.with_name("source"), monkeypatch)
 
 
-def keep_way_back(restored_bytes: int = 0) -> undo.WayBack:
+def create_undo_point(restored_bytes: int = 0) -> undo.UndoPoint:
     check = undo.DatabaseCheck("default")
-    return undo.keep_way_back("default", restored_bytes, check, no_progress, no_progress)
+    return undo.create_undo_point("default", restored_bytes, check, no_progress, no_progress)
 
 
 def use_database(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (as_of, sites, timelines, undo):
+    for module in (local_cluster, undo):
         monkeypatch.setattr(module, "database_path", lambda alias: path)
 
 
@@ -251,12 +251,12 @@ def test_an_archive_that_lags_is_not_taken_for_a_quiet_site(shop: Shop, tmp_path
 
     (tmp_path / "raft" / "default").mkdir(parents=True)
     for _ in range(4):
-        way_back = keep_way_back()
+        undo_point = create_undo_point()
     assert len(list((tmp_path / "raft" / "default").iterdir())) == 3
-    assert way_back.file is not None
-    assert contents_of(way_back.file) == shop.states[shop.last.index]
+    assert undo_point.file is not None
+    assert contents_of(undo_point.file) == shop.states[shop.last.index]
     shop.flush()
-    assert keep_way_back().file is None
+    assert create_undo_point().file is None
 
 
 @pytest.mark.usefixtures("on_a_node")
@@ -266,11 +266,11 @@ def test_damage_that_a_restore_meets_is_named_and_leaves_the_raftnode_in_service
     database, folder = tmp_path / "source", tmp_path / "raft" / "default"
     monkeypatch.setattr("raftdjango.ops.backup.database_path", lambda alias: database)
     folder.mkdir(parents=True)
-    sound = keep_way_back().file
+    sound = create_undo_point().file
     assert sound is not None
     overwrite_page(database, root_page(database, "shop_line"))
     with pytest.raises(CommandRefused, match="database is damaged"):
-        keep_way_back()
+        create_undo_point()
     assert list(folder.iterdir()) == [sound]
     with pytest.raises(CommandRefused, match="cannot be read: database disk image is malformed"):
         preview(database, sound)
@@ -281,8 +281,7 @@ def test_all_databases_are_backed_up_as_of_one_time(
 ) -> None:
     shop.flush()
     clock = iter(range(at("10:00"), at("11:00"), 1000))
-    for module in (as_of, backups):
-        monkeypatch.setattr(module, "now_ms", lambda: next(clock))
+    monkeypatch.setattr(moments, "now_ms", lambda: next(clock))
     monkeypatch.setattr(backups, "backup_order", lambda: ["default", "default"])
     told = raftctl("backup", tmp_path / "all", "--all", "--as-of", "10 minutes ago")
     assert told.count("is 2025-06-02 09:50:00+00:00.") == 2
@@ -361,7 +360,7 @@ def test_no_backup_takes_the_space_that_the_restore_needs(tmp_path: Path, monkey
     disk = SimpleNamespace(free=2_000_000 - 1 + LOG_KEPT_BYTES, total=1 << 40)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
     with pytest.raises(CommandRefused, match="no room for a backup"):
-        keep_way_back(1_000_000)
+        create_undo_point(1_000_000)
     assert not list(folder.iterdir())
 
 
@@ -377,10 +376,10 @@ def test_the_backup_that_undoes_a_restore_has_the_writes_that_came_during_the_ch
     checks: list[int] = []
     for module in ("node.database.damage", "ops.plain_sqlite"):
         monkeypatch.setattr(f"raftdjango.{module}.find_damage", write_meanwhile)
-    way_back = keep_way_back()
-    assert [way_back.file_index] == checks
-    assert way_back.file is not None
-    assert contents_of(way_back.file) == shop.states[shop.last.index]
+    undo_point = create_undo_point()
+    assert [undo_point.file_index] == checks
+    assert undo_point.file is not None
+    assert contents_of(undo_point.file) == shop.states[shop.last.index]
 
 
 @pytest.mark.usefixtures("on_a_node")
@@ -398,8 +397,9 @@ def test_without_an_archive_the_database_is_checked_beside_the_new_file(
     shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, settings, has_archive: bool
 ) -> None:
     settings.RAFTDJANGO = {**settings.RAFTDJANGO, "ARCHIVE": shop.folder if has_archive else ""}
-    monkeypatch.setattr(restoring, "database_path", lambda alias: tmp_path / "source")
+    monkeypatch.setattr(plan, "database_path", lambda alias: tmp_path / "source")
     pending = mock.Mock(**{"prepare.side_effect": CommandRefused("It is damaged.")})
+    monkeypatch.setattr(plan, "begin_restore", lambda alias, timeout_s: nullcontext(pending))
     with pytest.raises(CommandRefused):
-        restoring.Restore("default", Dialog(), file="backup")._restore_whole(pending)
+        restoring.Restore("default", Dialog(), file="backup", timeout=1).run()
     assert pending.check.begin.called != has_archive

@@ -1,12 +1,13 @@
-"""`raftctl restore` and `adopt`: replaces the database of a running cluster by a SQLite file.
+"""Replaces one database of a running cluster with a SQLite file.
 
 1. `begin_restore` makes sure that no other restore runs on this machine.
-2. `PendingRestore.prepare` copies the file and makes it replicable (see `adopt.py`).
+2. `PendingRestore.prepare` copies the file and makes it replicable (see `ops/adopt.py`).
 3. `PendingRestore.send` uploads it to the members, until a majority of the voters has it on disk.
 4. `PendingRestore.commit` proposes one entry that names the file by its digest. Each node replaces
    its database by the file when it applies that entry.
 
-A member that did not receive the file copies another member's database instead.
+Steps 1 and 2 belong to planning, and steps 3 and 4 to execution. A member that did not receive the
+file fetches a snapshot from another member instead.
 """
 
 from __future__ import annotations
@@ -35,9 +36,9 @@ from raftdjango.ops.audit_trail import note
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.local_node import node_client
 from raftdjango.ops.parallel import map_in_threads
-from raftdjango.ops.shard_files import check_is_of_shard, check_keys
+from raftdjango.ops.restore.shard_files import check_is_of_shard, check_keys
+from raftdjango.ops.restore.undo import DatabaseCheck
 from raftdjango.ops.status import get_status, wait_for_leader, wait_until_open
-from raftdjango.ops.undo import DatabaseCheck
 from raftdjango.shards.databases import KEYS_ALIAS
 
 if TYPE_CHECKING:
@@ -74,7 +75,7 @@ class PendingRestore:
         """Its size in bytes."""
         self._until_ms = sys.maxsize
         self.check = DatabaseCheck(alias)
-        """That of the present database, for the backup that undoes the restore."""
+        """The integrity check of the current database, which the undo backup needs."""
 
     def prepare(self, source: Path, progress: Progress) -> None:
         """Make a replicable copy of `source`, or raise `CommandRefused` with all obstacles."""
@@ -91,7 +92,7 @@ class PendingRestore:
         check_is_of_shard(self._alias, self.path)
 
     def send(self, on_read: Progress, on_sent: Progress) -> tuple[bytes, list[str]]:
-        """Upload the file to the other members, and refuse unless a majority of the voters has it.
+        """Upload the file to the other members. Fail unless a majority of the voters has it.
 
         Return the file's digest, and a message for each member that did not receive it.
         """
@@ -110,14 +111,14 @@ class PendingRestore:
         errors = FileUpload(self._alias, self.path, digest, until_ms).send(others, on_sent)
         voters_without_file = sum(member.voter and member.name in errors for member in others)
         voters = sum(member.voter for member in members)
-        failures = [f"{name}: {why}" for name, why in errors.items()]
+        failures = [f"{name}: {error}" for name, error in errors.items()]
         if 2 * (voters - voters_without_file) <= voters:
             raise CommandRefused(
                 gettext(
                     "Nothing was changed, since too few members have received the file. Mend "
                     "this, and run the command again:\n%(troubles)s"
                 )
-                % {"troubles": "\n".join(f"  * {each}" for each in failures)}
+                % {"troubles": "\n".join(f"  * {failure}" for failure in failures)}
             )
         keep(self.path, digest, until_ms)
         return digest, failures
@@ -157,14 +158,16 @@ class PendingRestore:
 @contextmanager
 def begin_restore(alias: str, *, timeout_s: float) -> Iterator[PendingRestore]:
     """Take this machine's lock for restores, and delete the prepared file when the context ends."""
-    folder = get_settings().group_dir(group_of(alias)) / layout.UPLOADS_DIR
+    directory = get_settings().group_dir(group_of(alias)) / layout.UPLOADS_DIR
     # Raises `Unreachable` before any work is done if no raftnode is running.
     get_status(alias, timeout_s=timeout_s, may_start=True)
     import fcntl  # Windows has no fcntl, but imports this module for raftctl and Celery's tasks.
 
-    folder.mkdir(mode=0o700, exist_ok=True)
-    path = folder / layout.PREPARED_RESTORE
-    descriptor = os.open(folder / layout.RESTORE_LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    directory.mkdir(mode=0o700, exist_ok=True)
+    path = directory / layout.PREPARED_RESTORE
+    descriptor = os.open(
+        directory / layout.RESTORE_LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600
+    )
     try:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -209,7 +212,7 @@ class FileUpload:
             return ""
 
         errors = map_in_threads(try_to_send, members)
-        return {member.name: why for member, why in zip(members, errors, strict=True) if why}
+        return {member.name: error for member, error in zip(members, errors, strict=True) if error}
 
     def _send(self, member: Recipient, progress: Progress) -> None:
         def send_chunk(offset: int) -> int:
@@ -217,14 +220,15 @@ class FileUpload:
             upload = Upload(self._until_ms, self._name, self._digest, self._size, offset, data)
             return node.ask(upload).offset
 
-        arrived, window = 0, WINDOW
+        arrived = 0
+        window = WINDOW
         with (
             self._caller.member(member.name, member.address) as node,
             self._path.open("rb") as file,
         ):
             while offsets := range(arrived, self._size, CHUNK_BYTES)[:window]:
-                # The member answers how many bytes it has. That is less than was sent after its
-                # restart.
+                # The member replies with the number of bytes it has. After a restart, that is
+                # fewer than were sent.
                 arrived = self._sent[member.name] = max(map_in_threads(send_chunk, offsets))
                 if arrived <= offsets[-1]:
                     window = 1

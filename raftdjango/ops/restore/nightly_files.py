@@ -1,4 +1,4 @@
-"""Chooses among the backups that the nightly maintenance has left in a folder."""
+"""Chooses among the backups that the nightly maintenance has written to a directory."""
 
 from __future__ import annotations
 
@@ -16,18 +16,22 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-def nightly_files(folder: Path, group: str) -> list[Path]:
-    """Return a group's backups, the oldest first. Those of "shop-2" are none of "shop"."""
-    return sorted(folder.glob(f"{group}-{'[0-9]' * 8}T[0-9]*.sqlite3"))
+def nightly_files(directory: Path, group: str) -> list[Path]:
+    """Return a group's backups, oldest first. For "shop", this excludes the group "shop-2"."""
+    return sorted(directory.glob(f"{group}-{'[0-9]' * 8}T[0-9]*.sqlite3"))
 
 
-def newest_file(folder: Path, group: str) -> Path | None:
-    """Return a group's newest backup, unless its database began empty after an earlier one."""
-    if not (files := nightly_files(folder, group)):
+def newest_file(directory: Path, group: str) -> Path | None:
+    """Return a group's newest backup, or None if it has none.
+
+    Raise `CommandRefused` if that backup comes from a cluster that started empty after an earlier
+    backup was made, because restoring it would silently drop the earlier data.
+    """
+    if not (files := nightly_files(directory, group)):
         return None
     newest = files[-1]
     for earlier in reversed(files[:-1]):
-        with suppress(sqlite3.Error, UnicodeDecodeError):  # A file is checked when it is taken.
+        with suppress(sqlite3.Error, UnicodeDecodeError):  # The chosen file is checked later.
             if _began_after(newest, earlier):
                 raise CommandRefused(
                     gettext(
@@ -42,8 +46,12 @@ def newest_file(folder: Path, group: str) -> Path | None:
 
 
 def _began_after(later: Path, earlier: Path) -> bool:
-    """A backup names no cluster. But a restore keeps the times of the migrations."""
-    new, old = _migration_times(later), _migration_times(earlier)
+    """Return whether the database in `later` was created after `earlier` was last migrated.
+
+    A backup has no cluster id, but a restore preserves the times at which migrations were applied.
+    """
+    new = _migration_times(later)
+    old = _migration_times(earlier)
     if new is None:
         return old is not None
     return bool(new and old and min(new) > max(old))
@@ -54,4 +62,5 @@ def _migration_times(file: Path) -> list[str] | None:
     with closing(connect_read_only(file)) as backup:
         if "django_migrations" not in (tables := project_tables_and_views(backup)):
             return [] if tables else None
-        return [str(each) for (each,) in backup.execute("SELECT applied FROM django_migrations")]
+        rows = backup.execute("SELECT applied FROM django_migrations")
+        return [str(applied) for (applied,) in rows]

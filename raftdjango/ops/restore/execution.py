@@ -1,0 +1,134 @@
+"""Carries out a plan that the operator has confirmed. Only this stage of a restore changes data."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from typing import TYPE_CHECKING, assert_never
+
+from raftdjango.client.local_database import local_state
+from raftdjango.ops import clone
+from raftdjango.ops.audit_trail import note
+from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.escaping import plain
+from raftdjango.ops.missing_rows.writing import RowWriter
+from raftdjango.ops.restore import empty_machine
+from raftdjango.ops.restore.plan import (
+    AwaitClusterPlan,
+    MissingRowsPlan,
+    NewClusterPlan,
+    ReplacementPlan,
+    naming_database,
+)
+from raftdjango.ops.restore.undo import UndoPoint, create_undo_point, find_archive_undo
+from raftdjango.ops.status import Unreachable
+from raftdjango.shards.databases import KEYS_ALIAS
+
+if TYPE_CHECKING:
+    from contextlib import AbstractContextManager
+
+    from raftdjango.ops.restore.listener import RestoreListener
+    from raftdjango.ops.restore.pending import PendingRestore
+    from raftdjango.ops.restore.plan import Plan
+
+
+def execute(plan: Plan, listener: RestoreListener) -> None:
+    """Carry out a plan. Call this inside the `plan_restore()` context that produced the plan."""
+    match plan:
+        case ReplacementPlan():
+            _replace_databases(plan, listener)
+        case MissingRowsPlan():
+            _write_missing_rows(plan, listener)
+        case NewClusterPlan():
+            _start_new_cluster(plan, listener)
+        case AwaitClusterPlan():
+            _await_cluster(plan)
+        case _:
+            assert_never(plan)
+
+
+def _replace_databases(plan: ReplacementPlan, listener: RestoreListener) -> None:
+    """Upload all files first, and then replace the databases one at a time.
+
+    Each database has its own log, so the replacements cannot be one atomic step. Uploading first
+    means that the most likely failure, a member that cannot take a file, changes nothing.
+    """
+    restored: list[str] = []
+
+    def explaining_errors(alias: str) -> AbstractContextManager[None]:
+        return naming_database(alias, restored) if plan.all_databases else nullcontext()
+
+    # Sending checks the shard keys again. They go last, which is just before they are replaced.
+    uploads = {}
+    for replacement in reversed(plan.replacements):
+        with explaining_errors(replacement.alias):
+            uploads[replacement.alias] = replacement.pending.send(
+                listener.step("Reading the file"), listener.step("Sending it to the members")
+            )
+
+    for replacement in plan.replacements:
+        alias = replacement.alias
+        digest, failures = uploads[alias]
+        with explaining_errors(alias):
+            listener.database_started(alias)
+            # Shard keys are never removed, so a command to undo their restore would be rejected.
+            undo_point = UndoPoint()
+            if alias != KEYS_ALIAS:
+                undo_point = _create_undo_point(alias, replacement.pending, listener)
+            listener.begin("Replacing the database")
+            index = replacement.pending.commit(digest)
+            restored.append(alias)
+            listener.database_replaced(replacement.preview, index, failures)
+            _report_undo(alias, undo_point, index, listener)
+
+
+def _write_missing_rows(plan: MissingRowsPlan, listener: RestoreListener) -> None:
+    if not plan.has_rows:
+        return
+    alias = plan.alias
+    # The copies can be large, so they are deleted as soon as the rows are written.
+    with plan.scratch_copies:
+        undo_point = _create_undo_point(alias, plan.pending, listener)
+        written = RowWriter(alias, plan.rows).write(listener.step("Writing"))
+    names = ", ".join(plain(table.name) for table in plan.rows.tables if table.restored)
+    note(alias, "restore", f"Missing rows of {names} were brought back: {written.rows:,}.")
+    listener.rows_written(alias, written)
+    _report_undo(alias, undo_point, written.indexes[0], listener)
+
+
+def _start_new_cluster(plan: NewClusterPlan, listener: RestoreListener) -> None:
+    # The other machines may have formed a cluster while the plan was made or confirmed.
+    empty_machine.check_no_cluster_runs()
+    clone.replace_files(plan.databases)
+    for alias, path in plan.databases.items():
+        state = local_state(path)
+        listener.database_created(alias, state.applied_index if state else 0)
+        note(alias, "restore", f"The site was restored on {plan.node_id}, as a new cluster.")
+
+
+def _await_cluster(plan: AwaitClusterPlan) -> None:
+    """Prepare the machine, and raise `Unreachable`: exit status 0 would mean the site is back."""
+    clone.replace_files({})
+    raise Unreachable(
+        f"The site is not back before this command has run on {plan.first_node_id}, which takes "
+        f"the data. {plan.node_id} will wait for them, so you can start it now: manage.py raftnode"
+    )
+
+
+def _create_undo_point(alias: str, pending: PendingRestore, listener: RestoreListener) -> UndoPoint:
+    """Return the undo point, or an empty one if the operator agrees to continue without it."""
+    checking = listener.step("Checking the present database")
+    copying = listener.step("Keeping a copy of it")
+    try:
+        return create_undo_point(alias, pending.size, pending.check, checking, copying)
+    except CommandRefused as error:
+        pending.check.close()
+        listener.confirm_without_undo(error)
+        return UndoPoint()
+
+
+def _report_undo(alias: str, undo_point: UndoPoint, index: int, listener: RestoreListener) -> None:
+    """Report how to undo the restore whose first log entry is at `index`."""
+    if undo_point.timeline is not None:
+        listener.undo_is_in_archive(alias, find_archive_undo(alias, undo_point.timeline, index))
+    elif undo_point.file is not None:
+        listener.undo_is_in_file(alias, undo_point.file, undo_point.file_index)

@@ -1,0 +1,80 @@
+"""The events that a restore reports while it runs. `ops/verbs/restore_text.py` prints them.
+
+A restore can take minutes and can fail halfway, so the operator is told about each step when it
+happens rather than at the end.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Protocol
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from raftdjango.files.progress import Progress
+    from raftdjango.ops.errors import CommandRefused
+    from raftdjango.ops.missing_rows.plan import Plan as RowPlan
+    from raftdjango.ops.missing_rows.writing import Written
+    from raftdjango.ops.restore.moments import RestorePoint
+    from raftdjango.ops.restore.preview import DatabasePreview
+    from raftdjango.ops.restore.undo import ArchiveUndo
+
+
+class SourceListener(Protocol):
+    """Receives the events of reading a backup or the archive."""
+
+    def step(self, label: str) -> Progress:
+        """Return the callback through which a long step reports its progress."""
+
+    def restore_point_found(self, alias: str, point: RestorePoint) -> None:
+        """Report which log entry `--as-of` means. The replay has not started yet."""
+
+    def archive_replayed(self, alias: str, corrupt_files: list[str]) -> None:
+        """Report the end of the replay, with a message for each corrupt file that it bypassed."""
+
+
+class RestoreListener(SourceListener, Protocol):
+    """Receives the events of a restore. A `confirm_` method raises to cancel the restore."""
+
+    def begin(self, label: str) -> None:
+        """Report the start of a long step that cannot measure its progress."""
+
+    # Planning
+
+    def database_started(self, alias: str) -> None:
+        """Report that the following events concern this database."""
+
+    def replacement_previewed(self, preview: DatabasePreview) -> None:
+        """Report what replacing a database of the running cluster would change."""
+
+    def new_database_previewed(self, preview: DatabasePreview) -> None:
+        """Report what a database of the new cluster would contain."""
+
+    def shard_keys_planned(self, *, are_replaced: bool) -> None:
+        """Report whether `--all` replaces the database of shard keys."""
+
+    def confirm_migrations(self, alias: str, names: list[str]) -> None:
+        """Ask whether these migrations may run on a copy of the backup."""
+
+    def rows_previewed(self, alias: str, rows: RowPlan) -> None:
+        """Report which rows `--missing-rows` would bring back."""
+
+    # Execution
+
+    def confirm_without_undo(self, reason: CommandRefused) -> None:
+        """Ask whether to continue although the restore cannot be undone."""
+
+    def database_replaced(self, preview: DatabasePreview, index: int, failures: list[str]) -> None:
+        """Report the log index of a restore, and the members that did not receive its file."""
+
+    def database_created(self, alias: str, index: int) -> None:
+        """Report that a database of the new cluster is in place, with its applied index."""
+
+    def rows_written(self, alias: str, written: Written) -> None:
+        """Report that the missing rows are committed."""
+
+    def undo_is_in_archive(self, alias: str, undo: ArchiveUndo) -> None:
+        """Report the point in the archive that undoes the restore."""
+
+    def undo_is_in_file(self, alias: str, file: Path, index: int) -> None:
+        """Report the backup that undoes the restore, and the log index of that backup."""

@@ -1,0 +1,306 @@
+"""Turns a request into a plan. Planning runs the checks and writes only temporary files.
+
+    | request                                                     | plan               |
+    |-------------------------------------------------------------|--------------------|
+    | `--missing-rows`                                            | `MissingRowsPlan`  |
+    | one database, or `--all` with a running raftnode            | `ReplacementPlan`  |
+    | `--all` on an empty machine that has the lowest id in NODES | `NewClusterPlan`   |
+    | `--all` on any other empty machine                          | `AwaitClusterPlan` |
+
+A plan is valid only inside `plan_restore()`, which holds its locks and its temporary files.
+"""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from django.db import connections
+
+from raftdjango.archive import ArchiveError
+from raftdjango.client.local_database import has_project_tables
+from raftdjango.conf import database_path, get_settings, replicated_aliases
+from raftdjango.entries import RESTORE_LEVEL
+from raftdjango.exceptions import ReplicationError
+from raftdjango.ops import clone
+from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.missing_rows.files import databases_of_files
+from raftdjango.ops.missing_rows.scratch import planned
+from raftdjango.ops.recover import node_stopped
+from raftdjango.ops.restore import empty_machine
+from raftdjango.ops.restore.pending import begin_restore
+from raftdjango.ops.restore.preview import DatabasePreview, describe_conflicts, preview, reading
+from raftdjango.ops.restore.resolver import Scope, scope_for_one_database
+from raftdjango.ops.restore.shard_files import check_keys, has_all_keys_of
+from raftdjango.ops.restore.source import SourceReader, scratch_directory
+from raftdjango.ops.restore.tasks import prepare_tasks
+from raftdjango.ops.status import Unreachable, get_status, wait_for_leader
+from raftdjango.shards.databases import KEYS_ALIAS
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+    from raftdjango.ops.missing_rows.plan import Plan as RowPlan
+    from raftdjango.ops.restore.listener import RestoreListener
+    from raftdjango.ops.restore.pending import PendingRestore
+    from raftdjango.ops.restore.request import RestoreRequest
+
+CLUSTER_FORMATION_TIMEOUT_S = 30.0
+"""How long a machine without tables waits for its cluster, which may have just been started."""
+RAFTNODE_IS_STARTING = (
+    "Nothing was changed, since this machine's raftnode is starting. Run the command again."
+)
+NO_DATABASE = Path(":memory:")
+"""Stands for the current database on an empty machine."""
+
+
+@dataclass(frozen=True)
+class Replacement:
+    """A checked file that is ready to replace one database."""
+
+    preview: DatabasePreview
+    pending: PendingRestore
+
+    @property
+    def alias(self) -> str:
+        """The database that is replaced."""
+        return self.preview.alias
+
+
+@dataclass(frozen=True, kw_only=True)
+class ReplacementPlan:
+    """Replace one database, or all databases, on every node of the running cluster."""
+
+    replacements: tuple[Replacement, ...]
+    """In the order in which they are committed."""
+    all_databases: bool
+    overwrites_rows: bool
+    """Whether any table that changes has rows now. If so, the operator must confirm."""
+    upload_aliases: tuple[str, ...] = ()
+    """Databases that are not restored, but hold uploaded files that the restored rows refer to."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class MissingRowsPlan:
+    """Insert deleted rows into one database, and keep all later writes."""
+
+    alias: str
+    rows: RowPlan
+    pending: PendingRestore
+    """Holds the restore lock and the integrity check for the undo point. No file is uploaded."""
+    scratch_copies: ExitStack
+    """Closes and deletes the copies of the databases that `rows` reads from."""
+
+    @property
+    def has_rows(self) -> bool:
+        """Whether there is anything to bring back."""
+        return any(table.restored for table in self.rows.tables)
+
+
+@dataclass(frozen=True, kw_only=True)
+class NewClusterPlan:
+    """Start a new cluster on this empty machine. The other machines join it later."""
+
+    node_id: str
+    databases: Mapping[str, Path]
+    """The new database files by alias."""
+    has_other_nodes: bool
+
+
+@dataclass(frozen=True, kw_only=True)
+class AwaitClusterPlan:
+    """Make this empty machine wait for the first machine instead of forming an empty cluster."""
+
+    node_id: str
+    first_node_id: str
+
+
+Plan = ReplacementPlan | MissingRowsPlan | NewClusterPlan | AwaitClusterPlan
+
+
+@contextmanager
+def plan_restore(request: RestoreRequest, listener: RestoreListener) -> Iterator[Plan]:
+    """Yield the plan for a request. On exit, release its locks and delete its temporary files."""
+    with ExitStack() as resources:
+        if request.missing_rows:
+            yield _plan_missing_rows(request, listener, resources)
+        elif not request.all_databases:
+            yield _plan_one_database(request, listener, resources)
+        elif _is_before_first_start(request):
+            yield _plan_new_cluster(request, listener, resources)
+        else:
+            yield _plan_all_databases(request, listener, resources)
+
+
+@contextmanager
+def naming_database(alias: str, restored: Sequence[str] = ()) -> Iterator[None]:
+    """Make an error of `restore --all` name its database, and the databases restored so far."""
+    try:
+        yield
+    except (CommandRefused, ArchiveError, ReplicationError) as error:
+        if restored:
+            progress = f"Only these are restored: {', '.join(restored)}."
+        else:
+            progress = "No other was restored."
+        raise CommandRefused(f"Database {alias}: {error}\n{progress}") from error
+
+
+def _plan_one_database(
+    request: RestoreRequest, listener: RestoreListener, resources: ExitStack
+) -> ReplacementPlan:
+    alias = request.alias
+    pending = resources.enter_context(begin_restore(alias, timeout_s=request.timeout_s))
+    scope = Scope.DATABASE
+    if request.source.as_of:
+        scope = scope_for_one_database(alias, request.source.timeline)
+    reader = SourceReader(request.source, scope)
+    replacement = _prepare_replacement(alias, pending, reader, request, listener)
+    return ReplacementPlan(
+        replacements=(replacement,),
+        all_databases=False,
+        overwrites_rows=replacement.preview.overwrites_rows,
+        upload_aliases=tuple(databases_of_files(alias, pending.path)),
+    )
+
+
+def _plan_all_databases(
+    request: RestoreRequest, listener: RestoreListener, resources: ExitStack
+) -> ReplacementPlan:
+    # Shard keys are restored first, so that no shard ever has rows whose key counts as new.
+    aliases = sorted(replicated_aliases(), key=lambda alias: alias != KEYS_ALIAS)
+    if not any(has_project_tables(database_path(alias)) for alias in aliases):
+        request = replace(request, timeout_s=max(request.timeout_s, CLUSTER_FORMATION_TIMEOUT_S))
+        _wait_for_cluster(request)
+    reader = SourceReader(request.source, Scope.RESTORE_SITE, aliases)
+    replacements = []
+    overwrites_rows = False
+    for alias in aliases:
+        with naming_database(alias):
+            listener.database_started(alias)
+            pending = resources.enter_context(begin_restore(alias, timeout_s=request.timeout_s))
+            replacement = _prepare_replacement(alias, pending, reader, request, listener)
+            overwrites_rows |= replacement.preview.overwrites_rows
+            if alias == KEYS_ALIAS:
+                if has_all_keys_of(pending.path):
+                    listener.shard_keys_planned(are_replaced=False)
+                    continue
+                check_keys(pending.path)
+                listener.shard_keys_planned(are_replaced=True)
+            replacements.append(replacement)
+    return ReplacementPlan(
+        replacements=tuple(replacements), all_databases=True, overwrites_rows=overwrites_rows
+    )
+
+
+def _wait_for_cluster(request: RestoreRequest) -> None:
+    try:
+        wait_for_leader(request.alias, timeout_s=request.timeout_s, level=RESTORE_LEVEL)
+    except CommandRefused as error:
+        if not empty_machine.is_empty_machine():
+            raise
+        raise CommandRefused(
+            f"{error} Start the other raftnodes, and run the command again. If it has told "
+            "them to wait for this machine, stop this one's raftnode first."
+        ) from error
+
+
+def _prepare_replacement(
+    alias: str,
+    pending: PendingRestore,
+    reader: SourceReader,
+    request: RestoreRequest,
+    listener: RestoreListener,
+) -> Replacement:
+    """Check the source of one database, make it replicable, and report what it would change."""
+    database = database_path(alias)
+    if alias != KEYS_ALIAS and not get_settings().archive and has_project_tables(database):
+        # The undo point will be a backup. Its integrity check is slow, so start it early.
+        pending.check.begin()
+    with reader.open(alias, listener) as file:
+        pending.prepare(file.path, listener.step("Checking the file"))
+    listener.begin("Comparing it with the database")
+    changes = _compare(alias, file.name, database, pending.path, hold_tasks=request.hold_tasks)
+    listener.replacement_previewed(changes)
+    return Replacement(changes, pending)
+
+
+def _compare(
+    alias: str, source_name: str, database: Path, new: Path, *, hold_tasks: bool
+) -> DatabasePreview:
+    """Adjust Celery's tasks in the file `new`, and compare the result with `database`."""
+    with reading(database):
+        tasks = prepare_tasks(database, new, hold=hold_tasks)
+    return DatabasePreview(alias, source_name, preview(database, new), tasks)
+
+
+def _plan_missing_rows(
+    request: RestoreRequest, listener: RestoreListener, resources: ExitStack
+) -> MissingRowsPlan:
+    alias = request.alias
+    pending = resources.enter_context(begin_restore(alias, timeout_s=request.timeout_s))
+    copies = resources.enter_context(ExitStack())
+    file = copies.enter_context(SourceReader(request.source, Scope.DATABASE).open(alias, listener))
+    directory = copies.enter_context(scratch_directory())
+    rows = copies.enter_context(
+        planned(
+            connections[alias],
+            file.path,
+            request.missing_rows,
+            directory,
+            confirm_migrations=partial(listener.confirm_migrations, alias),
+            trust_migrations=request.trust_migrations,
+            progress=listener.step("Comparing"),
+            moment_ms=file.time_ms,
+        )
+    )
+    listener.rows_previewed(alias, rows)
+    if rows.conflicts and not request.skip_conflicts:
+        raise CommandRefused(
+            f"Nothing was changed. {describe_conflicts(rows)}\nChange or delete what is in their "
+            "way, or add --skip-conflicts to bring back the others."
+        )
+    return MissingRowsPlan(alias=alias, rows=rows, pending=pending, scratch_copies=copies)
+
+
+def _is_before_first_start(request: RestoreRequest) -> bool:
+    """Return whether this is an empty machine whose raftnode is not running.
+
+    On a machine that has data, a raftnode that does not answer is an error.
+    """
+    try:
+        get_status(request.alias, timeout_s=request.timeout_s, may_start=True)
+    except Unreachable:
+        if empty_machine.is_empty_machine():
+            return True
+        raise
+    return False
+
+
+def _plan_new_cluster(
+    request: RestoreRequest, listener: RestoreListener, resources: ExitStack
+) -> NewClusterPlan | AwaitClusterPlan:
+    settings = get_settings()
+    resources.enter_context(node_stopped(RAFTNODE_IS_STARTING))
+    directory = resources.enter_context(clone.work_folder())
+    empty_machine.check_no_cluster_runs()
+    first_node_id = min(settings.nodes)
+    if settings.node_id != first_node_id:
+        return AwaitClusterPlan(node_id=settings.node_id, first_node_id=first_node_id)
+
+    aliases = replicated_aliases()
+    reader = SourceReader(request.source, Scope.NEW_CLUSTER, aliases)
+    databases = {}
+    for alias in aliases:
+        listener.database_started(alias)
+        with naming_database(alias), reader.open(alias, listener) as file:
+            progress = listener.step("Checking the file")
+            new = clone.make_database(alias, file.path, directory, progress, is_same_site=True)
+        contents = _compare(alias, file.name, NO_DATABASE, new, hold_tasks=request.hold_tasks)
+        listener.new_database_previewed(contents)
+        databases[alias] = new
+    return NewClusterPlan(
+        node_id=settings.node_id, databases=databases, has_other_nodes=len(settings.nodes) > 1
+    )

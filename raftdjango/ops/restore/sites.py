@@ -1,0 +1,168 @@
+"""Groups the archive's timelines into sites. `resolver.py` chooses among the sites.
+
+Each database is a Raft group with its own cluster id and its own timelines, so the names of the
+timelines do not show which of them belong together. A site is identified by the timeline of its
+main database. The timelines of its other databases carry *marks*: the cluster ids that the main
+database had on the machines that wrote them.
+"""
+
+from __future__ import annotations
+
+from functools import cache, cached_property
+from typing import TYPE_CHECKING
+
+from raftdjango.archive import Timeline, open_archive
+from raftdjango.archive.reader import has_data, has_writes, is_blank, main_group
+from raftdjango.conf import group_of, replicated_aliases
+from raftdjango.ops.restore import local_cluster
+from raftdjango.shards.databases import KEYS_ALIAS
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+
+class Site:
+    """The timelines that one installation of the project has archived."""
+
+    def __init__(
+        self,
+        main: Timeline | None,
+        timelines: Mapping[str, list[Timeline]],
+        *,
+        has_unarchived_entries: bool = False,
+    ) -> None:
+        self.main = main
+        """The timeline of the main database. Only the local site can be without one."""
+        self.timelines = timelines
+        """The timelines by database alias, oldest first."""
+        self.all_timelines = [timeline for found in timelines.values() for timeline in found]
+        self._has_unarchived_entries = has_unarchived_entries
+
+    @cached_property
+    def is_used(self) -> bool:
+        """Whether anything other than `migrate` and `restore` has written to it, or may have."""
+        if self._has_unarchived_entries:
+            return True
+        return any(has_writes(timeline, by_use=True) for timeline in self.all_timelines)
+
+    @cached_property
+    def seeded_aliases(self) -> set[str]:
+        """The databases that got data from elsewhere: by a restore, an adoption or a recovery."""
+        return {
+            alias
+            for alias, timelines in self.timelines.items()
+            if any(timeline.was_filled for timeline in timelines)
+        }
+
+    def continues(self, earlier: Site) -> bool:
+        """Return whether this site was seeded in each database in which `earlier` has data.
+
+        At least one database must be seeded. The archive does not record where the data came from.
+        """
+        if not self.seeded_aliases:
+            return False
+        for alias, timelines in earlier.timelines.items():
+            if alias in self.seeded_aliases:
+                continue
+            if alias == KEYS_ALIAS:
+                continue  # `restore --all` skips this database if it already has all shard keys.
+            if timelines == self.timelines.get(alias):
+                continue  # `recover --database` recovered another database and left this one alone.
+            if any(has_data(timeline) for timeline in timelines):
+                return False
+        return True
+
+    def has_entries_after(self, time_ms: int) -> bool:
+        """Return whether any database of the site has archived an entry after this time."""
+        return any(time_ms < timeline.end.latest_ms for timeline in self.all_timelines)
+
+
+class SiteCatalog:
+    """The sites in an archive, and which of them is the site of this machine's cluster."""
+
+    def __init__(self, location: str | None, *, ignore_local: bool) -> None:
+        """List the archive. With `ignore_local`, the local site has no timelines."""
+        aliases = {group_of(alias): alias for alias in replicated_aliases()}
+        self.main_alias = aliases[main_group(aliases)]
+        self._archives = {alias: open_archive(group, location) for group, alias in aliases.items()}
+        self.location_label = self._archives[self.main_alias].place.label
+        self._marks = cache(Timeline.marks)
+        self.timelines = self._list_timelines()
+        """All timelines by database alias, oldest first."""
+        self.local = Site(None, {})
+        if ignore_local:
+            return
+        self.local = self._local_site()
+        if not self.local.is_used:
+            # The cluster's first writes may not have reached the archive yet.
+            is_complete = local_cluster.wait_for_all_archives(self._archives, self.main_alias)
+            self.timelines = self._list_timelines()
+            self.local = self._local_site(has_unarchived_entries=not is_complete)
+
+    @cached_property
+    def sites(self) -> list[Site]:
+        """One site for each timeline of the main database, oldest first."""
+        return [
+            self.local if main is self.local.main else self._site_of(main)
+            for main in self.timelines[self.main_alias]
+        ]
+
+    def _list_timelines(self) -> dict[str, list[Timeline]]:
+        return {alias: archive.timelines() for alias, archive in self._archives.items()}
+
+    def _local_site(self, *, has_unarchived_entries: bool = False) -> Site:
+        own = {}
+        for alias, archive in self._archives.items():
+            if timeline := local_cluster.own_timeline(alias, archive, self.timelines[alias]):
+                own[alias] = [timeline]
+        main = own[self.main_alias][0] if self.main_alias in own else None
+        return Site(main, own, has_unarchived_entries=has_unarchived_entries)
+
+    def _site_of(self, main: Timeline) -> Site:
+        timelines = {self.main_alias: [main]}
+        for alias in self.timelines:
+            if alias != self.main_alias:
+                marked = self._match_by_marks(main, alias)
+                timelines[alias] = marked or self._match_by_time(main, alias)
+        return Site(main, timelines)
+
+    def _match_by_marks(self, main: Timeline, alias: str) -> list[Timeline]:
+        """Return the timelines of `alias` that were written on the same machines as `main`."""
+        marks = {main.cluster_id, *self._marks(main)}
+        matches = [timeline for timeline in self.timelines[alias] if marks & self._marks(timeline)]
+        cluster_ids = [timeline.cluster_id for timeline in self.timelines[self.main_alias]]
+        if cluster_ids.count(main.cluster_id) > 1:
+            # The site has forked, and all branches have the same marks.
+            same_branch = [timeline for timeline in matches if timeline.number == main.number]
+            matches = same_branch or matches
+        return _without_blank(matches) or matches
+
+    def _match_by_time(self, main: Timeline, alias: str) -> list[Timeline]:
+        """Match a timeline of release 0.3, which wrote no marks. Return none if several match.
+
+        A timeline belongs to the main timeline that was running when it started, or else to the
+        main timeline that is closest in time.
+        """
+        mains = self.timelines[self.main_alias]
+        local_timelines = self.local.timelines.get(alias, [])
+        matches = [
+            timeline
+            for timeline in self.timelines[alias]
+            if timeline not in local_timelines
+            and not self._marks(timeline)
+            and _distance_ms(timeline, main)
+            == min(_distance_ms(timeline, other) for other in mains)
+        ]
+        matches = _without_blank(matches) or matches[:1]
+        return matches if len(matches) == 1 else []
+
+
+def _without_blank(timelines: list[Timeline]) -> list[Timeline]:
+    return [timeline for timeline in timelines if not is_blank(timeline)]
+
+
+def _distance_ms(timeline: Timeline, main: Timeline) -> int:
+    """Return how long before the first or after the last entry of `main` a timeline started."""
+    started_ms = timeline.times()[0]
+    first_ms, last_ms = main.times()
+    return max(first_ms - started_ms, started_ms - last_ms, 0)

@@ -1,0 +1,122 @@
+"""Provides the data of a `Source` as one ordinary SQLite file per database."""
+
+from __future__ import annotations
+
+import os
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, NamedTuple
+
+from raftdjango.archive import open_archive
+from raftdjango.conf import group_of
+from raftdjango.ops.backup_storage import downloaded, find_storage
+from raftdjango.ops.replay import back_up_as_of, damage_met
+from raftdjango.ops.restore import moments
+from raftdjango.ops.restore.nightly_files import newest_file
+from raftdjango.ops.restore.resolver import Scope, TimelineResolver
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from raftdjango.ops.restore.listener import SourceListener
+    from raftdjango.ops.restore.request import Source
+
+
+class SourceFile(NamedTuple):
+    """A local SQLite file with the data for one database."""
+
+    path: Path
+    name: str
+    """What messages call the source: the name of the backup, or a log index."""
+    time_ms: int | None = None
+    """The point in time, if the file was replayed from the archive."""
+
+
+class SourceReader:
+    """Reads one source for one command, so that all databases get the same site and time."""
+
+    def __init__(self, source: Source, scope: Scope, all_aliases: Sequence[str] = ()) -> None:
+        """Choose the site in the archive, or each database's file in a directory of backups.
+
+        Pass `all_aliases` if the command covers all databases. `source.file` is then a directory.
+        """
+        self._source = source
+        self._covers_all = bool(all_aliases)
+        self._started_ms = moments.now_ms()
+        self._resolver = self._create_resolver(scope)
+        self._files: dict[str, str] = {}
+        if source.file:
+            for alias in all_aliases:
+                self._files[alias] = str(self._find_file(Path(source.file), alias))
+
+    @contextmanager
+    def open(self, alias: str, listener: SourceListener) -> Iterator[SourceFile]:
+        """Yield the file for a database. A downloaded or replayed file is deleted afterwards."""
+        source = self._source
+        if source.as_of:
+            with scratch_directory() as directory:
+                path = directory / "as-of.sqlite3"
+                point = self.replay(alias, path, listener)
+                time_ms = point.asked_ms or point.moment.time_ms
+                yield SourceFile(path, f"log index {point.moment.index}", time_ms)
+            return
+        name = self._files.get(alias, source.file)
+        assert name is not None
+        if source.storage is None:
+            yield SourceFile(Path(name), name)
+            return
+        progress = listener.step("Fetching the file")
+        with downloaded(find_storage(source.storage), name, progress) as path:
+            yield SourceFile(path, name)
+
+    def replay(self, alias: str, path: Path, listener: SourceListener) -> moments.RestorePoint:
+        """Write the database as it was at `--as-of` to `path`."""
+        assert self._source.as_of
+        archive = open_archive(group_of(alias), self._source.archive)
+        point = moments.find_restore_point(
+            alias, archive, self._resolver, self._source.as_of, self._started_ms
+        )
+        if self._covers_all and self._resolver.is_secondary(alias):
+            # One name selects a whole site, so the alternatives are listed only once.
+            point = point._replace(other_timelines=[])
+        listener.restore_point_found(alias, point)
+        timeline = point.moment.timeline
+        unpacking = listener.step("Unpacking the base copy")
+        back_up_as_of(timeline, point.moment.index, path, unpacking, listener.step("Replaying"))
+        listener.archive_replayed(alias, damage_met(timeline))
+        return point
+
+    def _create_resolver(self, scope: Scope) -> TimelineResolver:
+        source = self._source
+        if source.as_of and scope is not Scope.DATABASE:
+            target = moments.parse_target(source.as_of, self._started_ms)
+            if target.index is None:  # A log index belongs to one database, not to a site.
+                is_now = target.time_ms == self._started_ms
+                return TimelineResolver(
+                    scope,
+                    timeline_name=source.timeline,
+                    archive_location=source.archive,
+                    time_ms=None if is_now else target.time_ms,
+                )
+        return TimelineResolver(Scope.DATABASE, timeline_name=source.timeline)
+
+    def _find_file(self, directory: Path, alias: str) -> Path:
+        """Return the file that `backup --all` writes, or else the newest nightly backup."""
+        file = file_of_database(directory, alias)
+        # Unlike `Path.exists()`, `os.path.exists()` never raises.
+        if self._source.storage is not None or os.path.exists(file):  # noqa: PTH110
+            return file
+        return newest_file(directory, group_of(alias)) or file
+
+
+def file_of_database(directory: Path, alias: str) -> Path:
+    """Return the path at which `backup --all` saves a database."""
+    return directory / f"{alias}.sqlite3"
+
+
+@contextmanager
+def scratch_directory() -> Iterator[Path]:
+    """Yield a private temporary directory."""
+    with TemporaryDirectory(prefix="raftctl-") as directory:
+        yield Path(directory)

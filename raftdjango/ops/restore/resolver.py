@@ -11,8 +11,9 @@ A **site** is the timelines that one installation wrote for all its databases. S
 by the first entry of their main database (`default`, if it is replicated).
 
 The **local site** is the site of this machine's cluster. It is ignored with `--timeline`, and on
-an empty machine whose raftnode has not been started. If the cluster's history has forked and its
-own branch cannot be identified, the command fails (`local_cluster.own_timeline()`).
+an empty machine whose raftnode has not been started (where only the machine with the lowest id in
+`NODES` reads the archive). If the cluster's history has forked and its own branch cannot be
+identified, the command fails (`local_cluster.own_timeline()`).
 
 A site is **used** if anything other than `migrate` and `restore` has written to it. The local
 site also counts as used if it has tables and the archive of the `ARCHIVE` setting still lacks
@@ -49,7 +50,7 @@ For `restore --all --as-of latest` (or `now`), the first row that matches decide
 
 Other commands change the table as follows:
 
-* With an earlier time, "newest" means the last site that had started by then (or else the first
+* With any other time, "newest" means the last site that had started by then (or else the first
   site). If the time is before the last entry of the local site, S2 and S4 choose the local site
   without an error: a site can always go back in its own history.
 * `backup --all` and `clone` replace no data of a running cluster, so S2 chooses the local site and
@@ -77,6 +78,7 @@ step 1 chose the local site and that site is used or was restored, adopted or re
     |     |                                      | data, or all timelines if there are none      |
 
 `latest` is the last entry of the newest of these timelines. Except in D3, note (*) applies to them.
+If the archive has no timeline of the database at all, the command fails.
 
 Step 3: the entries
 -------------------

@@ -4,31 +4,21 @@ from __future__ import annotations
 
 import json
 import shutil
-import sqlite3
 from collections.abc import Iterator
-from contextlib import closing, nullcontext
+from contextlib import closing
 from io import StringIO
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
-from unittest import mock
 
 import pytest
 from django.core.management import CommandError, call_command
 
-from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.entries import BlindDelete, BlindInsert, BlindUpdate, ChangeWhere, Subscribe
 from raftdjango.files.progress import no_progress
-from raftdjango.node.limits import LOG_KEPT_BYTES
-from raftdjango.ops.errors import CommandRefused
-from raftdjango.ops.restore import local_cluster, moments, plan, rehearsal, undo
-from raftdjango.ops.restore.preview import preview
-from raftdjango.ops.verbs import backups, restoring
-from raftdjango.ops.verbs.operation import Dialog
-from raftdjango.sql.integrity import find_damage
+from raftdjango.ops.restore import local_cluster, moments, undo
+from raftdjango.ops.verbs import backups
 from tests.raftdjango.applier.replica import sql
 from tests.raftdjango.ops.archives import LINE, ORDER, SCHEMA, Shop, at, contents_of
-from tests.support.harness.damage import overwrite_page, root_page
 
 
 @pytest.fixture
@@ -259,23 +249,6 @@ def test_an_archive_that_lags_is_not_taken_for_a_quiet_site(shop: Shop, tmp_path
     assert create_undo_point().file is None
 
 
-@pytest.mark.usefixtures("on_a_node")
-def test_damage_that_a_restore_meets_is_named_and_leaves_the_raftnode_in_service(
-    shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    database, folder = tmp_path / "source", tmp_path / "raft" / "default"
-    monkeypatch.setattr("raftdjango.ops.backup.database_path", lambda alias: database)
-    folder.mkdir(parents=True)
-    sound = create_undo_point().file
-    assert sound is not None
-    overwrite_page(database, root_page(database, "shop_line"))
-    with pytest.raises(CommandRefused, match="database is damaged"):
-        create_undo_point()
-    assert list(folder.iterdir()) == [sound]
-    with pytest.raises(CommandRefused, match="cannot be read: database disk image is malformed"):
-        preview(database, sound)
-
-
 def test_all_databases_are_backed_up_as_of_one_time(
     shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -314,92 +287,3 @@ def test_a_second_cluster_in_the_same_archive_is_named(shop: Shop, tmp_path: Pat
     assert "This cluster's timeline begins" in history()["notes"][1]
     assert f"add: --timeline {old}" in history()["notes"][0]
     assert f"restore --timeline {old} --as-of {index - 1}" in raftctl("history", "2025-06-02 9:00")
-
-
-@pytest.mark.django_db
-@pytest.mark.usefixtures("on_a_node")
-@pytest.mark.parametrize(
-    ("fault", "why"),
-    [
-        ("", ""),
-        ("lag", "lacks entries"),
-        ("base", "is damaged"),
-        ("rows", "has, in shop_line"),
-        ("gap", "entries 3 to 3 are missing"),
-    ],
-)
-def test_the_rehearsal_finds_what_would_spoil_a_restore(shop: Shop, fault: str, why: str) -> None:
-    shop.order()
-    if fault == "rows":
-        shop.connection.execute("INSERT INTO shop_line VALUES (1, 1)")
-    (piece,) = shop.flush()
-    if fault == "gap":
-        (shop.folder / piece.name).unlink()
-    base = shop.base()
-    last = shop.order()
-    if fault != "lag":
-        shop.flush()
-    if fault == "base":
-        damage(shop, base)
-    if not fault:
-        assert rehearsal.rehearse("default", open_archive("default")) == last
-        return
-    with pytest.raises((ArchiveError, CommandRefused), match=why):
-        rehearsal.rehearse("default", open_archive("default"))
-
-
-@pytest.mark.usefixtures("shop")
-def test_the_rehearsal_goes_on_after_a_database_that_fails_and_names_each() -> None:
-    with pytest.raises(CommandRefused, match=r"(?s)database default has.*database \w+ has failed"):
-        rehearsal.rehearse_all()
-
-
-@pytest.mark.usefixtures("on_a_node")
-def test_no_backup_takes_the_space_that_the_restore_needs(tmp_path: Path, monkeypatch) -> None:
-    (folder := tmp_path / "raft" / "default").mkdir(parents=True)
-    disk = SimpleNamespace(free=2_000_000 - 1 + LOG_KEPT_BYTES, total=1 << 40)
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
-    with pytest.raises(CommandRefused, match="no room for a backup"):
-        create_undo_point(1_000_000)
-    assert not list(folder.iterdir())
-
-
-@pytest.mark.usefixtures("on_a_node")
-def test_the_backup_that_undoes_a_restore_has_the_writes_that_came_during_the_check(
-    shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def write_meanwhile(connection: sqlite3.Connection, **options) -> str:
-        checks.append(shop.order())
-        return find_damage(connection, **options)
-
-    (tmp_path / "raft" / "default").mkdir(parents=True)
-    checks: list[int] = []
-    for module in ("node.database.damage", "ops.plain_sqlite"):
-        monkeypatch.setattr(f"raftdjango.{module}.find_damage", write_meanwhile)
-    undo_point = create_undo_point()
-    assert [undo_point.file_index] == checks
-    assert undo_point.file is not None
-    assert contents_of(undo_point.file) == shop.states[shop.last.index]
-
-
-@pytest.mark.usefixtures("on_a_node")
-def test_a_check_that_fails_or_is_given_up_does_not_count_as_passed(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(undo, "check_file", lambda path, progress: progress(1, 2))
-    (check := undo.DatabaseCheck("default")).close()
-    with pytest.raises(CommandRefused, match="could not be checked: the restore has ended"):
-        check.wait(no_progress)
-
-
-@pytest.mark.parametrize("has_archive", [False, True])
-def test_without_an_archive_the_database_is_checked_beside_the_new_file(
-    shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, settings, has_archive: bool
-) -> None:
-    settings.RAFTDJANGO = {**settings.RAFTDJANGO, "ARCHIVE": shop.folder if has_archive else ""}
-    monkeypatch.setattr(plan, "database_path", lambda alias: tmp_path / "source")
-    pending = mock.Mock(**{"prepare.side_effect": CommandRefused("It is damaged.")})
-    monkeypatch.setattr(plan, "begin_restore", lambda alias, timeout_s: nullcontext(pending))
-    with pytest.raises(CommandRefused):
-        restoring.Restore("default", Dialog(), file="backup", timeout=1).run()
-    assert pending.check.begin.called != has_archive

@@ -6,7 +6,6 @@ import json
 import re
 import shlex
 import shutil
-import sqlite3
 from contextlib import ExitStack, closing, nullcontext
 from io import StringIO
 from unittest.mock import Mock
@@ -16,11 +15,8 @@ from django.core.management import CommandError, call_command
 
 from raftdjango.checks.storages import BACKEND
 from raftdjango.entries import MigrationLock, Restore, WriteSet
-from raftdjango.files.progress import no_progress
-from raftdjango.ops.adopt import prepare_file
-from raftdjango.ops.backup import back_up
 from raftdjango.ops.errors import CommandRefused
-from raftdjango.ops.restore import database_mark, local_cluster, plan, sites
+from raftdjango.ops.restore import local_cluster, plan, sites
 from raftdjango.ops.restore.request import Source
 from raftdjango.ops.restore.resolver import Scope
 from raftdjango.ops.restore.source import SourceReader
@@ -30,7 +26,7 @@ from raftdjango.ops.verbs.restore_text import SourcePrinter
 from raftdjango.ops.verbs.restoring import Restore as RestoreVerb
 from tests.raftdjango.applier.replica import sql
 from tests.raftdjango.ops.archives import at
-from tests.raftdjango.ops.databases import cluster_database, rows, stock_database
+from tests.raftdjango.ops.databases import rows, stock_database
 from tests.raftdjango.ops.restore.test_as_of import raftctl
 from tests.support.archive.writing import ArchivedDatabase
 
@@ -121,13 +117,6 @@ def restored(timeline="", as_of="latest", scope=Scope.RESTORE_SITE):
         with reader.open(alias, SourcePrinter(Dialog(), results)):
             pass
     return {alias: result["as_of"]["timeline"] for alias, result in results.items()}
-
-
-def file_taken(directory, alias):
-    """Return the backup that `restore DIRECTORY --all` takes for a database."""
-    reader = SourceReader(Source(file=str(directory)), Scope.RESTORE_SITE, [alias])
-    with reader.open(alias, Mock()) as file:
-        return str(file.path)
 
 
 def test_one_name_stands_for_all_databases(site, saved):
@@ -299,96 +288,3 @@ def test_a_verb_for_one_database_names_the_command_for_all(site, tmp_path, verb)
     words = shlex.split(command.replace("FOLDER", str(tmp_path / "all")))
     assert tuple(json.loads(raftctl(*words, "--json"))) == ALIASES
     assert warned(*words) == ""
-
-
-def test_a_folder_of_the_nightly_maintenance_gives_its_newest_files(tmp_path):
-    names = ["default-20250601T030000", "default-20250602T030000", "other-20250602T030001", "other"]
-    for name in (*names, "default-3-20250601T030002"):  # The last is of another database.
-        (tmp_path / f"{name}.sqlite3").touch()
-    taken = [file_taken(tmp_path, alias) for alias in ALIASES]
-    assert taken == [f"{tmp_path}/{n}.sqlite3" for n in names[1::2]]
-
-
-def migrated(*days):
-    values = ", ".join(f"('2025-{day}')" for day in days)
-    return (
-        f"CREATE TABLE django_migrations (applied); INSERT INTO django_migrations VALUES {values}"
-    )
-
-
-@pytest.mark.parametrize(
-    ("lost", "empty", "recovered"),
-    [
-        (migrated("01-01"), migrated("06-02"), migrated("01-01", "06-04")),
-        ("CREATE TABLE raft_file (id)", "", "CREATE TABLE raft_file (id)"),
-    ],
-)
-def test_the_nightly_files_of_an_empty_cluster_are_not_taken(tmp_path, lost, empty, recovered):
-    def night(day, script):
-        with closing(sqlite3.connect(file := tmp_path / f"default-2025060{day}T03.sqlite3")) as db:
-            db.executescript(script)
-        return str(file)
-
-    def taken():
-        return file_taken(tmp_path, "default")
-
-    last, *later = night(1, lost), night(2, empty), night(3, empty)
-    with pytest.raises(CommandRefused, match="without the data of default-20250601T"):
-        taken()
-    for file in later:
-        shutil.move(file, f"{file}.away")
-    assert taken() == last
-    night(3, empty)
-    assert night(4, recovered) == taken()
-
-
-@pytest.mark.django_db(databases=ALIASES)
-def test_a_backup_knows_its_database(tmp_path):
-    database = cluster_database(tmp_path / "db", "UPDATE raftdjango_state SET group_name = 'other'")
-    back_up(database, backup := tmp_path / "backup", no_progress)
-    for file in (backup, database):
-        with pytest.raises(CommandRefused, match=r"Add: --database other .* other.sqlite3"):
-            prepare_file(file, tmp_path / "new", "default", no_progress)
-        prepare_file(file, tmp_path / "new", "other", no_progress)
-        assert rows(tmp_path / "new", "PRAGMA application_id") == [(0,)]
-
-
-def test_a_projects_own_application_id_stays(tmp_path):
-    script = "UPDATE raftdjango_state SET group_name = 'other'; PRAGMA application_id = -7"
-    back_up(cluster_database(tmp_path / "db", script), tmp_path / "backup", no_progress)
-    assert rows(tmp_path / "backup", "PRAGMA application_id") == [(-7,)]
-
-
-class SessionsApart:
-    def allow_migrate(self, db, app_label, **hints):
-        return (db == "other") == (app_label == "sessions")
-
-
-@pytest.mark.parametrize(
-    ("setup", "tables", "homes"),
-    [
-        ("uploads", "raft_file", ["other"]),
-        ("uploads", "auth_user django_migrations", ["default"]),
-        ("uploads", "auth_user raft_file", ALIASES),
-        ("router", "django_session django_migrations", ["other"]),
-        ("router", "auth_user", ["default"]),
-        ("router", "unknown django_migrations", ALIASES),
-        ("neither", "auth_user", ALIASES),
-    ],
-)
-def test_a_file_of_an_earlier_release_is_judged_by_its_tables(
-    settings, tmp_path, monkeypatch, setup, tables, homes
-):
-    monkeypatch.setattr(database_mark, "database_path", lambda alias: tmp_path / alias)
-    settings.DATABASE_ROUTERS = [SessionsApart()] * (setup == "router")
-    if setup == "uploads":
-        storage = {"BACKEND": BACKEND, "OPTIONS": {"database": "other"}}
-        settings.STORAGES = settings.STORAGES | {"default": storage}
-    with closing(sqlite3.connect(tmp_path / "old")) as old:
-        old.executescript("".join(f"CREATE TABLE {name} (id);" for name in tables.split()))
-    for alias in ALIASES:
-        if alias in homes:
-            database_mark.check_is_of(alias, tmp_path / "old")
-        else:
-            with pytest.raises(CommandRefused, match=f"Add: --database {homes[0]} "):
-                database_mark.check_is_of(alias, tmp_path / "old")

@@ -1,0 +1,69 @@
+"""A backup never replaces a database other than the one it came from."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+from raftdjango.checks.storages import BACKEND
+from raftdjango.files.progress import no_progress
+from raftdjango.ops.adopt import prepare_file
+from raftdjango.ops.backup import back_up
+from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.restore import database_mark
+from tests.raftdjango.ops.databases import cluster_database, rows
+from tests.raftdjango.ops.restore.test_sites import ALIASES
+
+
+@pytest.mark.django_db(databases=ALIASES)
+def test_a_backup_knows_its_database(tmp_path):
+    database = cluster_database(tmp_path / "db", "UPDATE raftdjango_state SET group_name = 'other'")
+    back_up(database, backup := tmp_path / "backup", no_progress)
+    for file in (backup, database):
+        with pytest.raises(CommandRefused, match=r"Add: --database other .* other.sqlite3"):
+            prepare_file(file, tmp_path / "new", "default", no_progress)
+        prepare_file(file, tmp_path / "new", "other", no_progress)
+        assert rows(tmp_path / "new", "PRAGMA application_id") == [(0,)]
+
+
+def test_a_projects_own_application_id_stays(tmp_path):
+    script = "UPDATE raftdjango_state SET group_name = 'other'; PRAGMA application_id = -7"
+    back_up(cluster_database(tmp_path / "db", script), tmp_path / "backup", no_progress)
+    assert rows(tmp_path / "backup", "PRAGMA application_id") == [(-7,)]
+
+
+class SessionsApart:
+    def allow_migrate(self, db, app_label, **hints):
+        return (db == "other") == (app_label == "sessions")
+
+
+@pytest.mark.parametrize(
+    ("setup", "tables", "homes"),
+    [
+        ("uploads", "raft_file", ["other"]),
+        ("uploads", "auth_user django_migrations", ["default"]),
+        ("uploads", "auth_user raft_file", ALIASES),
+        ("router", "django_session django_migrations", ["other"]),
+        ("router", "auth_user", ["default"]),
+        ("router", "unknown django_migrations", ALIASES),
+        ("neither", "auth_user", ALIASES),
+    ],
+)
+def test_a_file_of_an_earlier_release_is_judged_by_its_tables(
+    settings, tmp_path, monkeypatch, setup, tables, homes
+):
+    monkeypatch.setattr(database_mark, "database_path", lambda alias: tmp_path / alias)
+    settings.DATABASE_ROUTERS = [SessionsApart()] * (setup == "router")
+    if setup == "uploads":
+        storage = {"BACKEND": BACKEND, "OPTIONS": {"database": "other"}}
+        settings.STORAGES = settings.STORAGES | {"default": storage}
+    with closing(sqlite3.connect(tmp_path / "old")) as old:
+        old.executescript("".join(f"CREATE TABLE {name} (id);" for name in tables.split()))
+    for alias in ALIASES:
+        if alias in homes:
+            database_mark.check_is_of(alias, tmp_path / "old")
+        else:
+            with pytest.raises(CommandRefused, match=f"Add: --database {homes[0]} "):
+                database_mark.check_is_of(alias, tmp_path / "old")

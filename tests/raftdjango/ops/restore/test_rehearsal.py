@@ -1,0 +1,51 @@
+"""The nightly rehearsal finds the faults that would make a restore fail."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftdjango.archive import ArchiveError, open_archive
+from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.restore import rehearsal
+from tests.raftdjango.ops.archives import Shop
+from tests.raftdjango.ops.restore.test_as_of import damage, on_a_node, shop  # noqa: F401
+
+# ruff: noqa: F811 - the fixtures
+
+
+@pytest.mark.django_db
+@pytest.mark.usefixtures("on_a_node")
+@pytest.mark.parametrize(
+    ("fault", "why"),
+    [
+        ("", ""),
+        ("lag", "lacks entries"),
+        ("base", "is damaged"),
+        ("rows", "has, in shop_line"),
+        ("gap", "entries 3 to 3 are missing"),
+    ],
+)
+def test_the_rehearsal_finds_what_would_spoil_a_restore(shop: Shop, fault: str, why: str) -> None:
+    shop.order()
+    if fault == "rows":
+        shop.connection.execute("INSERT INTO shop_line VALUES (1, 1)")
+    (piece,) = shop.flush()
+    if fault == "gap":
+        (shop.folder / piece.name).unlink()
+    base = shop.base()
+    last = shop.order()
+    if fault != "lag":
+        shop.flush()
+    if fault == "base":
+        damage(shop, base)
+    if not fault:
+        assert rehearsal.rehearse("default", open_archive("default")) == last
+        return
+    with pytest.raises((ArchiveError, CommandRefused), match=why):
+        rehearsal.rehearse("default", open_archive("default"))
+
+
+@pytest.mark.usefixtures("shop")
+def test_the_rehearsal_goes_on_after_a_database_that_fails_and_names_each() -> None:
+    with pytest.raises(CommandRefused, match=r"(?s)database default has.*database \w+ has failed"):
+        rehearsal.rehearse_all()

@@ -85,8 +85,8 @@ def own_timeline(
 
     If none of these exists, raise `CommandRefused`. Pass `timelines` if they are already listed.
     """
-    state = cluster_state(alias)
-    if state is None:
+    state = local_state(database_path(alias))
+    if state is None or not state.cluster_id:
         return None
     if timelines is None:
         timelines = archive.timelines(f"{state.cluster_id.hex()}-")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
 from django.utils.translation import gettext
@@ -22,7 +23,8 @@ if TYPE_CHECKING:
 LATEST = "latest"
 
 
-class Target(NamedTuple):
+@dataclass(frozen=True)
+class Target:
     """The parsed value of `--as-of`: a log index, a time, or neither for "latest"."""
 
     index: int | None = None

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import sqlite3
 from contextlib import closing, suppress
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -52,7 +53,8 @@ class UndoPoint(NamedTuple):
     """The last log index that the file includes."""
 
 
-class ArchiveUndo(NamedTuple):
+@dataclass(frozen=True)
+class ArchiveUndo:
     """The arguments of the `restore --as-of` that undoes a restore."""
 
     index: int

@@ -20,7 +20,7 @@ from django.core.signals import setting_changed
 from django.dispatch import receiver
 
 from raftdjango.data_dir import layout
-from raftdjango.files.permissions import RUN_AS_ONE, first_inaccessible, why_inaccessible
+from raftdjango.fileio.permissions import RUN_AS_ONE, first_inaccessible, why_inaccessible
 
 ENGINE = "raftdjango.backends.sqlite3"
 NODE_ID_VARIABLE = "RAFTDJANGO_NODE_ID"

@@ -12,7 +12,7 @@ from django.utils.functional import SimpleLazyObject
 
 from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.models import State
-from raftdjango.ops.status import Unreachable, get_status
+from raftdjango.ops.health.status import Unreachable, get_status
 
 if TYPE_CHECKING:
     from django.http import HttpRequest

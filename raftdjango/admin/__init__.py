@@ -30,8 +30,8 @@ from raftdjango.admin.log import log_action
 from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.consistency.cluster_page import URL_NAME
 from raftdjango.models import Cluster
-from raftdjango.ops.overview import get_overview, side_by_side
-from raftdjango.ops.site_view import view_of
+from raftdjango.ops.health.overview import get_overview, side_by_side
+from raftdjango.ops.health.site_view import view_of
 from raftdjango.ops.verbs import OPERATIONS
 
 if TYPE_CHECKING:

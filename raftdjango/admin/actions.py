@@ -11,9 +11,9 @@ from raftdjango.exceptions import ReplicationError
 from raftdjango.node.problems import Severity
 from raftdjango.node.status.summary import listed
 from raftdjango.ops.errors import CommandRefused
-from raftdjango.ops.overview import patience_s
-from raftdjango.ops.site_view import scope_of
-from raftdjango.ops.status import Unreachable
+from raftdjango.ops.health.overview import patience_s
+from raftdjango.ops.health.site_view import scope_of
+from raftdjango.ops.health.status import Unreachable
 from raftdjango.ops.verbs import BY_VERB, OPERATIONS, refuse_on_replica
 from raftdjango.ops.verbs.members import MemberChange, Transfer
 from raftdjango.ops.verbs.operation import Dialog, Outcome
@@ -21,8 +21,8 @@ from raftdjango.ops.verbs.operation import Dialog, Outcome
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
-    from raftdjango.ops.overview import Overview
-    from raftdjango.ops.site_view import Site
+    from raftdjango.ops.health.overview import Overview
+    from raftdjango.ops.health.site_view import Site
     from raftdjango.ops.verbs.operation import Offer
 
 FOR_ONE_DATABASE = {"backup", "reject"}

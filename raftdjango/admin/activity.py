@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.admin.plots import draw_plots, format_duration
-from raftdjango.ops.activity import get_activity
-from raftdjango.ops.lock_advice import advise
+from raftdjango.ops.health.activity import get_activity
+from raftdjango.ops.health.lock_advice import advise
 
 if TYPE_CHECKING:
     from raftdjango.node.status.activity.meter import Tally
-    from raftdjango.ops.activity import Activity, Locking
+    from raftdjango.ops.health.activity import Activity, Locking
 
 WAITERS_SHOWN = 8
 OTHERS_SHOWN = 5

@@ -16,19 +16,19 @@ from raftdjango.admin.activity import activity_context
 from raftdjango.admin.picture import draw
 from raftdjango.conf import get_settings
 from raftdjango.data_dir.replica_marker import is_replica
-from raftdjango.ops.archive_status import describe_archive
-from raftdjango.ops.audit_trail import read_audit_trail
-from raftdjango.ops.overview import get_overview, side_by_side
-from raftdjango.ops.replicas import describe_place, describe_replicas
-from raftdjango.ops.site_view import view_of
+from raftdjango.ops.health.archive_status import describe_archive
+from raftdjango.ops.health.audit_trail import read_audit_trail
+from raftdjango.ops.health.overview import get_overview, side_by_side
+from raftdjango.ops.health.replicas import describe_place, describe_replicas
+from raftdjango.ops.health.site_view import view_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
 
     from raftdjango.admin.actions import Action
     from raftdjango.node.problems import Problem
-    from raftdjango.ops.overview import Overview
-    from raftdjango.ops.site_view import Machine
+    from raftdjango.ops.health.overview import Overview
+    from raftdjango.ops.health.site_view import Machine
     from raftdjango.wire.status import EventStatus, ReplicasStatus
 
     Question = tuple[Callable[[str], Any], str]

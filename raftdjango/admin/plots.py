@@ -15,7 +15,7 @@ from django.utils.translation import gettext
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from raftdjango.ops.activity import Activity
+    from raftdjango.ops.health.activity import Activity
 
     Values = Sequence[float | None]
 

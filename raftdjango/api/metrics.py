@@ -18,7 +18,7 @@ from raftdjango.wire.status import Health, MemberState
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
 
-    from raftdjango.ops.queues import Queue
+    from raftdjango.ops.health.queues import Queue
     from raftdjango.wire.status import CountsStatus, HealthStatus, Histogram, MemberStatus, Status
 
 T = TypeVar("T")

@@ -34,7 +34,7 @@ from raftdjango.node.link.client import CONTENT_TYPE, NO_STREAM, PROCESS_HEADER,
 from raftdjango.node.link.http.server import REQUEST_KEY, Switching
 from raftdjango.node.link.roster import PeerRefused
 from raftdjango.node.link.signing import RESPONSE_HEADER, SCHEME, StaleBoot
-from raftdjango.ops.queues import queues_by_group
+from raftdjango.ops.health.queues import queues_by_group
 from raftdjango.wire.peer_pb2 import Batch
 
 if TYPE_CHECKING:

@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING
 from django.db.backends.sqlite3 import base as django_sqlite3
 
 from raftdjango.applier.regexp import regexp
-from raftdjango.files.durable import Pacer
-from raftdjango.files.modes import create_private
+from raftdjango.fileio.durable import Pacer
+from raftdjango.fileio.modes import create_private
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from raftdjango.files.progress import Progress
+    from raftdjango.fileio.progress import Progress
 
 STATEMENTS_CACHED = 512
 OPEN_S = 30.0

@@ -19,7 +19,7 @@ from raftdjango.applier.database import COPY_STEP_PAGES, editing_copy
 from raftdjango.applier.digests import user_tables
 from raftdjango.applier.errors import Locked
 from raftdjango.applier.key_leases import lease_used_keys, sync_with_tables
-from raftdjango.files.durable import Pacer
+from raftdjango.fileio.durable import Pacer
 from raftdjango.sql.schema import database_path, objects
 from raftdjango.system_tables.errors import EnvironmentFault
 from raftdjango.system_tables.schema import TABLES, existing_system_tables

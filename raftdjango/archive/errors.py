@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftdjango.files.places import FileMissing, PlaceError
+from raftdjango.fileio.places import FileMissing, PlaceError
 
 ArchiveError = PlaceError
 """The archive cannot do what was asked. No caller cares whether it or its place has failed."""

@@ -10,7 +10,7 @@ from raftdjango.archive.errors import ArchiveError
 from raftdjango.archive.timeline import MomentMissing, Timeline, local_time
 from raftdjango.conf import get_settings
 from raftdjango.entries import MalformedCommand, Restore, WriteSet, decode_command
-from raftdjango.files.places import open_place
+from raftdjango.fileio.places import open_place
 
 if TYPE_CHECKING:
     import os
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from raftdjango.archive.dating import Present
     from raftdjango.archive.pieces import Piece
     from raftdjango.archive.timeline import Moment
-    from raftdjango.files.places import Place
+    from raftdjango.fileio.places import Place
 
 _TIMELINE = re.compile(r"(?:[0-9a-f]{2})+-[1-9][0-9]*")
 

@@ -15,8 +15,8 @@ from typing import IO, TYPE_CHECKING, NamedTuple
 
 from raftdjango.archive import pieces
 from raftdjango.archive.errors import ArchiveError, PieceDamaged, PieceMissing
-from raftdjango.files.places import CHUNK_BYTES, PRIVATE_MODE
-from raftdjango.files.progress import no_progress
+from raftdjango.fileio.places import CHUNK_BYTES, PRIVATE_MODE
+from raftdjango.fileio.progress import no_progress
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -24,8 +24,8 @@ if TYPE_CHECKING:
 
     from raftdjango.archive.pieces import Piece
     from raftdjango.entries.feed import FeedEntry
-    from raftdjango.files.places import Place
-    from raftdjango.files.progress import Progress
+    from raftdjango.fileio.places import Place
+    from raftdjango.fileio.progress import Progress
 
 SITE = "site"
 """The folder of a timeline whose files are named after the cluster of the site's main database."""

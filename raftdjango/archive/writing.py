@@ -13,15 +13,15 @@ from raftdjango.archive import pieces
 from raftdjango.archive.errors import ArchiveError, PieceDamaged
 from raftdjango.archive.pieces import Piece
 from raftdjango.entries import Restore, decode_command
-from raftdjango.files.places import CHUNK_BYTES, get_storage, is_alias, open_place
-from raftdjango.files.privacy import PUBLIC_STORAGES, why_public
+from raftdjango.fileio.places import CHUNK_BYTES, get_storage, is_alias, open_place
+from raftdjango.fileio.privacy import PUBLIC_STORAGES, why_public
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from raftdjango.archive.timeline import Timeline
     from raftdjango.entries.feed import FeedEntry
-    from raftdjango.files.places import Place
+    from raftdjango.fileio.places import Place
 
 RESTORE_BYTES_MAX = 128
 """No `Restore` command is longer, so longer commands need not be decoded to find one."""

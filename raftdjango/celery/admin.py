@@ -22,7 +22,7 @@ from django.utils.translation import ngettext
 from raftdjango.celery.broker import broker_alias, cancelling, queues
 from raftdjango.celery.models import Message, QueuedTask
 from raftdjango.models import LockPlace
-from raftdjango.ops.queues import Queue, count_tasks, format_age, queued_tasks, total
+from raftdjango.ops.health.queues import Queue, count_tasks, format_age, queued_tasks, total
 
 if TYPE_CHECKING:
     from django.db.models import QuerySet

@@ -10,13 +10,13 @@ from django.utils import timezone
 
 from raftdjango.conf import database_path, get_settings, group_of, replicated_aliases
 from raftdjango.data_dir.replica_marker import is_replica
-from raftdjango.files.progress import no_progress
-from raftdjango.ops import backup
-from raftdjango.ops.audit_trail import note_backup
+from raftdjango.fileio.progress import no_progress
+from raftdjango.ops.backups import backup
+from raftdjango.ops.health.audit_trail import note_backup
+from raftdjango.ops.repair.verify import begin_verify, compare_members
 from raftdjango.ops.restore import rehearsal
 from raftdjango.ops.restore.nightly_files import nightly_files
 from raftdjango.ops.restore.pending import begin_restore
-from raftdjango.ops.verify import begin_verify, compare_members
 
 __all__ = ["back_up", "clear_sessions", "rehearse", "verify"]
 

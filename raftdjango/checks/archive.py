@@ -14,8 +14,8 @@ from raftdjango.archive.writing import open_private_place
 from raftdjango.checks.lenient_settings import LenientSettings
 from raftdjango.checks.messages import error, warning
 from raftdjango.conf import group_of, replicated_aliases
-from raftdjango.files.places import FIT_PLACES, Folder, get_storage, is_alias, why_unfit
-from raftdjango.files.privacy import PUBLIC_STORAGES, way_to_privacy, why_public
+from raftdjango.fileio.places import FIT_PLACES, Folder, get_storage, is_alias, why_unfit
+from raftdjango.fileio.privacy import PUBLIC_STORAGES, way_to_privacy, why_public
 
 
 @register(Tags.compatibility)

@@ -16,7 +16,7 @@ from raftdjango import conf
 from raftdjango.checks.lenient_settings import database_file
 from raftdjango.checks.messages import error, warning
 from raftdjango.client.local_database import not_adopted
-from raftdjango.files.permissions import first_inaccessible
+from raftdjango.fileio.permissions import first_inaccessible
 from raftdjango.shards.current import inside
 from raftdjango.shards.databases import all_shards, is_sharded
 from raftdjango.system_tables.schema import PREFIX

@@ -16,7 +16,7 @@ from raftdjango.checks.validators import (
     NAME_RULE,
 )
 from raftdjango.data_dir import layout
-from raftdjango.files.unix import IS_UNIX
+from raftdjango.fileio.unix import IS_UNIX
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

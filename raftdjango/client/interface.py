@@ -125,7 +125,7 @@ class NodeClient(Protocol):
         """
 
     def activity(self, *, timeout_s: float) -> dict[str, Any]:
-        """Return the last hour's writes, which `ops/activity.py` reads."""
+        """Return the last hour's writes, which `ops/health/activity.py` reads."""
 
     def close(self) -> None:
         """Release the connection. The client reconnects if it is used again."""

@@ -16,14 +16,14 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftdjango.client.in_raftnode import waits_for_itself
-from raftdjango.files.permissions import (
+from raftdjango.fileio.permissions import (
     RUN_AS_ONE,
     first_inaccessible,
     owner_of,
     this_user,
     why_inaccessible,
 )
-from raftdjango.files.unix import IS_UNIX, NEEDS_UNIX, may_be_alive
+from raftdjango.fileio.unix import IS_UNIX, NEEDS_UNIX, may_be_alive
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -42,8 +42,8 @@ from raftdjango.data_dir.on_demand_files import (
     write_report,
 )
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.files.permissions import RUN_AS_ONE, owner_of, this_user
-from raftdjango.files.unix import IS_UNIX
+from raftdjango.fileio.permissions import RUN_AS_ONE, owner_of, this_user
+from raftdjango.fileio.unix import IS_UNIX
 
 if TYPE_CHECKING:
     from raftdjango.conf import Settings

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.message import DecodeError
 
-from raftdjango.files.unix import IS_UNIX, NEEDS_UNIX
+from raftdjango.fileio.unix import IS_UNIX, NEEDS_UNIX
 from raftdjango.wire import worker_pb2
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING
 
 from raftdjango.data_dir import layout
-from raftdjango.files.durable import write_atomically
+from raftdjango.fileio.durable import write_atomically
 
 if TYPE_CHECKING:
     from pathlib import Path

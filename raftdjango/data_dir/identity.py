@@ -17,7 +17,7 @@ from pathlib import Path
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.errors import LogLost, StartRefused
 from raftdjango.data_dir.replica_marker import check_is_no_replica
-from raftdjango.files.durable import sync_folder, write_atomically
+from raftdjango.fileio.durable import sync_folder, write_atomically
 
 FORMAT = 1
 INCARNATION_BYTES = 16

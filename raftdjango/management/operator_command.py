@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from django.core.checks.registry import registry
 from django.core.management.base import BaseCommand, SystemCheckError
 
-from raftdjango.files.output import command_output
+from raftdjango.fileio.output import command_output
 from raftdjango.management.isolation import isolation
 
 if TYPE_CHECKING:

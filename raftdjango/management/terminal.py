@@ -15,7 +15,7 @@ from raftdjango.ops.verbs.operation import Dialog
 if TYPE_CHECKING:
     from django.core.management.base import BaseCommand
 
-    from raftdjango.files.progress import Progress
+    from raftdjango.fileio.progress import Progress
 
 UPDATE_INTERVAL_S = 0.2
 ESTIMATE_AFTER_S = 1.0

@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftdjango.data_dir.divergence_marker import mark_replaced
-from raftdjango.files.space import is_full
+from raftdjango.fileio.space import is_full
 from raftdjango.node.context import Context
 from raftdjango.node.database.healing_history import HealingHistory
 from raftdjango.node.database.installing import install, unfinished_copies

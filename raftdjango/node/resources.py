@@ -10,7 +10,7 @@ import sqlite3
 from contextlib import closing, suppress
 from typing import TYPE_CHECKING
 
-from raftdjango.files.unix import IS_UNIX
+from raftdjango.fileio.unix import IS_UNIX
 
 if IS_UNIX:  # Windows has no such module, but imports this one for raftctl.
     import resource

@@ -17,8 +17,8 @@ from raftdjango.conf import raftctl
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.database_lock import lock_path
 from raftdjango.data_dir.replica_marker import check_is_no_replica
-from raftdjango.files.durable import sync_database, write_atomically
-from raftdjango.files.permissions import first_inaccessible, this_user, why_inaccessible
+from raftdjango.fileio.durable import sync_database, write_atomically
+from raftdjango.fileio.permissions import first_inaccessible, this_user, why_inaccessible
 from raftdjango.node.database.aside import is_lost
 from raftdjango.node.errors import DatabaseIncomplete, LogLost, StartRefused
 from raftdjango.node.link.http.address import check_address

@@ -1,15 +1,22 @@
 """The operations behind `raftctl`, the admin page and the maintenance tasks.
 
-`verbs/` declares each operation once, and talks with the operator. The other files do the work:
+`verbs/` declares each subcommand once, parses its options and prints its result. The other modules
+do the work, and are grouped by subject:
 
-    backup                                      backup.py, backup_storage.py
-    restore, adopt                              restore/, which prepares files with adopt.py
-    --as-of                                     restore/source.py, times.py, replay.py
-    restore --missing-rows                      restore/, missing_rows/
-    raftcerts                                   certificates.py
-    other verbs                                 the file or folder of that name
+    adoption/        adopt
+    backups/         backup, and the replay of the archive
+    cron/            raftonce
+    health/          status, and the data on the admin page
+    history/         history
+    missing_rows/    restore --missing-rows
+    repair/          verify, resync, reject, vacuum and recover
+    restore/         restore, and the choice of a timeline for --as-of
+    systemd/         systemd
+    text/            times and values as operators type and read them
+    certificates.py  raftcerts
+    clone.py         clone
+    media.py         raftfiles
 
-They run in a worker process, beside this machine's raftnode; only `recover` and `vacuum` need the
-raftnode to be stopped. They print nothing, and raise `CommandRefused` with a message for the
-operator.
+These modules run in the command's own process, beside this machine's raftnode. They print nothing,
+and raise `CommandRefused` with a message for the operator.
 """

@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from raftdjango.files.durable import write_atomically
+from raftdjango.fileio.durable import write_atomically
 from raftdjango.ops.errors import CommandRefused
 
 if TYPE_CHECKING:

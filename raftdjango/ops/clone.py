@@ -35,18 +35,18 @@ from raftdjango.conf import DEFAULT_URL, database_path, get_settings, group_of, 
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.database_marker import noted_database
 from raftdjango.data_dir.identity import Identity, open_identity
-from raftdjango.files.durable import sync_folder, write_atomically
+from raftdjango.fileio.durable import sync_folder, write_atomically
 from raftdjango.models import LockPlace
 from raftdjango.node.database.aside import is_lost, set_database_aside
 from raftdjango.node.link import whereabouts
 from raftdjango.node.link.calls import CompareClusters
 from raftdjango.node.link.remote import Caller
 from raftdjango.node.members.successor import survey
-from raftdjango.ops.adopt import prepare_file
-from raftdjango.ops.adopt_in_place import make_cluster_database
+from raftdjango.ops.adoption.adopt import prepare_file
+from raftdjango.ops.adoption.in_place import make_cluster_database
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.history.terms import TASK_TABLES
-from raftdjango.ops.recover import (
+from raftdjango.ops.repair.recover import (
     BUSY_TIMEOUT_S,
     PROBE_TIMEOUT_S,
     apply_whole_log,
@@ -61,7 +61,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
     from pathlib import Path
 
-    from raftdjango.files.progress import Progress
+    from raftdjango.fileio.progress import Progress
 
 KEPT = "before-clone"
 INTERRUPTED = "raftctl clone was interrupted on this machine, or restore --all was. Run it again."

@@ -12,9 +12,9 @@ from django.core.exceptions import SuspiciousFileOperation
 from django.core.files import File
 
 from raftdjango.consistency import linearizable
-from raftdjango.files.durable import replacing
-from raftdjango.files.progress import no_progress
-from raftdjango.files.transfer import digest_of
+from raftdjango.fileio.durable import replacing
+from raftdjango.fileio.progress import no_progress
+from raftdjango.fileio.transfer import digest_of
 from raftdjango.storage.bucket import normalized
 
 if TYPE_CHECKING:

@@ -22,7 +22,7 @@ from django.db.backends.sqlite3 import creation
 from raftdjango.backends.sqlite3.base import ReplicatedDatabaseWrapperMixin
 from raftdjango.backends.sqlite3.capture.project_triggers import read_triggers
 from raftdjango.backends.sqlite3.replication import replication_of, substitutes
-from raftdjango.files.unix import may_be_alive
+from raftdjango.fileio.unix import may_be_alive
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

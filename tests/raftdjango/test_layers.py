@@ -24,7 +24,7 @@ LAYERS = [
     "applier archive client write_lock",
     "conf exceptions system_tables",
     "data_dir",
-    "entries files wire",
+    "entries fileio wire",
     "sql",
 ]
 NODE_LAYERS = [

@@ -12,7 +12,7 @@ from raftdjango.node.problems import Kind, Problems
 from raftdjango.node.status.condition import LAG_ENTRIES_MAX, condition_of
 from raftdjango.node.status.reports import unreported
 from raftdjango.node.status.summary import down, summarize
-from raftdjango.ops import status as status_module
+from raftdjango.ops.health import status as status_module
 from raftdjango.wire.status import MemberState
 
 LEADER_STATUS: dict[str, Any] = {

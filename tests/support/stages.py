@@ -24,7 +24,7 @@ DEPEND_ON_VERSIONS = (
     "raftdjango/node/database/test_examining.py",
     "raftdjango/ops/test_members.py",
     "raftdjango/ops/test_named_database.py",
-    "raftdjango/ops/test_site_view.py",
+    "raftdjango/ops/health/test_site_view.py",
     "raftdjango/patches",
     "raftdjango/sql",
     "raftdjango/test_exceptions.py",

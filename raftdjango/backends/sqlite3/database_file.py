@@ -21,7 +21,7 @@ from raftdjango.conf import get_settings, group_of
 from raftdjango.data_dir.damage_report import report_damage
 from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.files.modes import create_private
+from raftdjango.fileio.modes import create_private
 from raftdjango.sql.computed_indexes import is_index_mismatch
 from raftdjango.sql.integrity import may_be_damage
 

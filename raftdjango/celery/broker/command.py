@@ -51,7 +51,7 @@ def queues(
     with app.connection_for_read() as connection:
         using = connection.default_channel.using  # Loading the transport sets Django up.
 
-    from raftdjango.ops.queues import queued_tasks
+    from raftdjango.ops.health.queues import queued_tasks
 
     rows = queued_tasks(using).filter(**filters)
     try:
@@ -67,8 +67,8 @@ def queues(
 
 def _print_counts(rows: QuerySet[QueuedTask], empty_queues: list[str]) -> None:
     """Print the number of waiting tasks of each queue, and below it a line for each task name."""
-    from raftdjango.ops.escaping import plain
-    from raftdjango.ops.queues import count_tasks, format_age
+    from raftdjango.ops.health.queues import count_tasks, format_age
+    from raftdjango.ops.text.escaping import plain
 
     by_queue = count_tasks(rows)
     for name in sorted({*by_queue, *empty_queues}):
@@ -84,7 +84,7 @@ def _print_counts(rows: QuerySet[QueuedTask], empty_queues: list[str]) -> None:
 
 def _print_tasks(rows: QuerySet[QueuedTask]) -> None:
     """Print each task's id, name, queue, state and due time, separated by tabs."""
-    from raftdjango.ops.escaping import plain
+    from raftdjango.ops.text.escaping import plain
 
     ordered = rows.defer("payload").order_by("state", "queue", "due_at", "pk")
     for row in ordered.iterator():

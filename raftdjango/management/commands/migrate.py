@@ -18,7 +18,7 @@ from django.db import DEFAULT_DB_ALIAS
 from raftdjango.conf import is_shard
 from raftdjango.management.database_migration import DatabaseMigration
 from raftdjango.management.missing_tables import explaining_missing_cache_table
-from raftdjango.ops.status import Unreachable, get_status
+from raftdjango.ops.health.status import Unreachable, get_status
 from raftdjango.shards.current import inside
 from raftdjango.shards.databases import KEYS_ALIAS, all_shards
 

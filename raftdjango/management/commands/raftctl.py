@@ -21,8 +21,8 @@ from raftdjango.management.isolation import isolation
 from raftdjango.management.operator_command import OperatorCommand
 from raftdjango.management.terminal import Terminal
 from raftdjango.ops.errors import CommandRefused, WrongUsage
-from raftdjango.ops.escaping import plain
-from raftdjango.ops.status import Unreachable
+from raftdjango.ops.health.status import Unreachable
+from raftdjango.ops.text.escaping import plain
 from raftdjango.ops.verbs import BY_VERB, OPERATIONS, refuse_on_replica
 
 REFUSED = 1

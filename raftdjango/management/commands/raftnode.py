@@ -11,7 +11,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError, CommandParser
 
 from raftdjango.conf import database_path, get_settings, group_of, replicated_aliases
-from raftdjango.files.unix import IS_UNIX, NEEDS_UNIX
+from raftdjango.fileio.unix import IS_UNIX, NEEDS_UNIX
 from raftdjango.management.operator_command import OperatorCommand
 from raftdjango.node.errors import StartRefused
 

@@ -14,8 +14,8 @@ from django.db import connections
 
 from raftdjango.locks import database_of_locks
 from raftdjango.models import JobRun
-from raftdjango.ops.job_process import run_program
-from raftdjango.ops.jobs import NOT_RUN, Job, JobNotRun
+from raftdjango.ops.cron.job_process import run_program
+from raftdjango.ops.cron.jobs import NOT_RUN, Job, JobNotRun
 
 if TYPE_CHECKING:
     from django.core.management.base import CommandParser

@@ -20,8 +20,8 @@ from raftcore.types import Role
 from raftdjango.archive import Archive, ArchiveError, pieces
 from raftdjango.archive.writing import open_private_place
 from raftdjango.entries import RESTORE_LEVEL, Barrier, member_name
-from raftdjango.files.places import Folder
-from raftdjango.files.space import shortage
+from raftdjango.fileio.places import Folder
+from raftdjango.fileio.space import shortage
 from raftdjango.node.archiving import upkeep
 from raftdjango.node.archiving.applied import FeedGap
 from raftdjango.node.archiving.bases import BaseFiles

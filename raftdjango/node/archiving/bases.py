@@ -14,8 +14,8 @@ from raftdjango.applier import copy_database, open_snapshot, remove_database
 from raftdjango.archive import ArchiveError
 from raftdjango.client.local_database import local_state
 from raftdjango.data_dir import layout
-from raftdjango.files.durable import sync_folder
-from raftdjango.files.space import shortage
+from raftdjango.fileio.durable import sync_folder
+from raftdjango.fileio.space import shortage
 from raftdjango.node.limits import LOG_KEPT_BYTES
 
 if TYPE_CHECKING:

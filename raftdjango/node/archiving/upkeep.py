@@ -14,7 +14,7 @@ from raftdjango.archive.errors import PieceDamaged
 from raftdjango.archive.writing import write_base
 from raftdjango.client.local_database import local_state
 from raftdjango.entries.feed import FeedEntry
-from raftdjango.files.places import Folder
+from raftdjango.fileio.places import Folder
 from raftdjango.node.archiving.clock import unix_ms
 
 if TYPE_CHECKING:

@@ -11,8 +11,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftdjango.applier.database import remove_database
-from raftdjango.files.durable import sync_folder
-from raftdjango.files.modes import PRIVATE, pass_on_rights
+from raftdjango.fileio.durable import sync_folder
+from raftdjango.fileio.modes import PRIVATE, pass_on_rights
 
 if TYPE_CHECKING:
     from pathlib import Path

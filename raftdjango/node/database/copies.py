@@ -19,8 +19,8 @@ from raftcore.codec import encode_snapshot_meta
 from raftdjango.applier import copy_database, open_snapshot, remove_database
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.damage_report import report_damage
-from raftdjango.files.space import shortage
-from raftdjango.files.transfer import CHUNK_BYTES, digest_of
+from raftdjango.fileio.space import shortage
+from raftdjango.fileio.transfer import CHUNK_BYTES, digest_of
 from raftdjango.node.context import Part
 from raftdjango.node.database.damage import check_file
 from raftdjango.node.limits import COPY_IDLE_S, LOG_KEPT_BYTES

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from raftdjango.files.progress import Progress
+    from raftdjango.fileio.progress import Progress
     from raftdjango.node.context import Context
 
 logger = logging.getLogger("raftdjango.node")

@@ -27,7 +27,7 @@ from raftdjango.sql.estimates import CHECK_STEPS, Estimate
 from raftdjango.sql.integrity import find_damage
 
 if TYPE_CHECKING:
-    from raftdjango.files.progress import Progress
+    from raftdjango.fileio.progress import Progress
 
 logger = logging.getLogger("raftdjango.node")
 

@@ -23,10 +23,10 @@ from raftdjango.applier import editing_copy, open_database, remove_database
 from raftdjango.applier.restoring import copy_into, match_pages
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.damage_report import drop_damage_report
-from raftdjango.files.durable import sync_file, sync_folder
-from raftdjango.files.modes import pass_on_rights
-from raftdjango.files.space import shortage, to_replace
-from raftdjango.files.transfer import WINDOW, IncomingFile
+from raftdjango.fileio.durable import sync_file, sync_folder
+from raftdjango.fileio.modes import pass_on_rights
+from raftdjango.fileio.space import shortage, to_replace
+from raftdjango.fileio.transfer import WINDOW, IncomingFile
 from raftdjango.node.database.aside import is_lost, set_database_aside
 from raftdjango.node.database.damage import file_identities
 from raftdjango.node.database.stale_indexes import forget_software

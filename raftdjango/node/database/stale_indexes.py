@@ -33,7 +33,7 @@ import django
 
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.damage_report import report_damage
-from raftdjango.files.durable import sync_database, sync_folder, write_atomically
+from raftdjango.fileio.durable import sync_database, sync_folder, write_atomically
 from raftdjango.node.problems import Kind
 from raftdjango.node.tasks import post
 from raftdjango.sql.computed_indexes import computed_indexes

@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING
 
 from raftdjango.applier import remove_database
 from raftdjango.data_dir import layout
-from raftdjango.files.durable import sync_folder
-from raftdjango.files.space import shortage, to_replace
-from raftdjango.files.transfer import IncomingFile
+from raftdjango.fileio.durable import sync_folder
+from raftdjango.fileio.space import shortage, to_replace
+from raftdjango.fileio.transfer import IncomingFile
 from raftdjango.node.context import Part
 from raftdjango.node.limits import COPY_IDLE_S, LOG_KEPT_BYTES
 from raftdjango.node.link.calls import Declined, Upload

@@ -34,7 +34,7 @@ from typing import TYPE_CHECKING
 
 from raftcore.messages import AppendEntries, Heartbeat, PreVote, RequestVote, TimeoutNow
 from raftdjango.entries import FormCluster, MemberRole, member_id, member_name
-from raftdjango.files.durable import write_atomically
+from raftdjango.fileio.durable import write_atomically
 from raftdjango.node.link.signing import PeerIdentity
 from raftdjango.system_tables.members import MemberRow
 

@@ -22,8 +22,8 @@ from raftcore.starting import align
 from raftdjango.applier import EnvironmentFault
 from raftdjango.data_dir.identity import open_identity, with_cluster, write_identity
 from raftdjango.entries import LEVEL, member_name
-from raftdjango.files.space import is_full
-from raftdjango.files.transfer import DamagedOnItsWay
+from raftdjango.fileio.space import is_full
+from raftdjango.fileio.transfer import DamagedOnItsWay
 from raftdjango.node.database.installing import (
     Download,
     Unconfirmed,

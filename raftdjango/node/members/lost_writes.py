@@ -21,7 +21,7 @@ from raftdjango.applier import copy_database, open_snapshot, remove_database
 from raftdjango.applier.restoring import FileMissing
 from raftdjango.conf import raftctl
 from raftdjango.entries import MemberRole, member_name
-from raftdjango.files.durable import replacing
+from raftdjango.fileio.durable import replacing
 from raftdjango.node.context import Part
 from raftdjango.node.link.calls import Declined, Resync
 from raftdjango.node.members.successor import survey

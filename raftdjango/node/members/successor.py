@@ -24,7 +24,7 @@ from raftdjango.client.local_database import connect_read_only
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.identity import open_identity, with_cluster, write_identity
 from raftdjango.entries import MemberRole, member_name
-from raftdjango.files.durable import sync_folder
+from raftdjango.fileio.durable import sync_folder
 from raftdjango.node.database.aside import is_lost
 from raftdjango.node.errors import LogLost, StartRefused
 from raftdjango.node.raft.marks import note_lost_entries, remove_marks

@@ -44,7 +44,7 @@ class Severity(IntEnum):
     """The cluster is waiting for something routine, such as a membership change."""
     NOTE = auto()
     """Information that does not affect the cluster's health. No raftnode reports notes:
-    `ops/status.py` derives them from the status."""
+    `ops/health/status.py` derives them from the status."""
     HIDDEN = auto()
     """The problem only restricts what the node does. The operator is not told about it."""
 
@@ -249,7 +249,7 @@ class Kind(Enum):
         next_step="Start its raftnode. If it is not to come: manage.py raftctl remove {detail}.",
     )
 
-    # -- Notes. `ops/status.py` derives them from the status. -----------------------------------
+    # -- Notes. `ops/health/status.py` derives them from the status. -----------------------------------
 
     LOCAL = Row(Severity.NOTE, text=_DETAIL_ONLY)
     REPLICA = Row(Severity.NOTE, text=_DETAIL_ONLY)

@@ -34,7 +34,7 @@ class Problem:
     detail: str = ""
     """The detector's description, which errors and log messages quote. JSON does not carry it."""
 
-    # `ops/site_view.py` sets these two fields when it combines the problems of all databases.
+    # `ops/health/site_view.py` sets these two fields when it combines the problems of all databases.
     machine_state: str = ""
     """The machine's state, if this problem explains it and the remedy for that state is safe."""
     scope: str = ""

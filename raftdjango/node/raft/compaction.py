@@ -22,7 +22,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftcore.storage.errors import LogNotCompacted
-from raftdjango.files.durable import sync_database
+from raftdjango.fileio.durable import sync_database
 from raftdjango.node.context import Part
 from raftdjango.node.limits import (
     AWAY_DATABASE_BYTES,

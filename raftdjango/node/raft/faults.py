@@ -18,7 +18,7 @@ from raftcore.errors import EntriesLost, InvariantViolation
 from raftcore.storage.errors import LogDamaged
 from raftdjango.applier.restoring import FileMissing
 from raftdjango.conf import raftctl
-from raftdjango.files.space import is_full, is_writable, needed_to_resume, shortage
+from raftdjango.fileio.space import is_full, is_writable, needed_to_resume, shortage
 from raftdjango.node.problems import Kind, sentence
 from raftdjango.node.raft.marks import note_lost_entries
 from raftdjango.node.tasks import offload

@@ -17,7 +17,7 @@ from google.protobuf.message import DecodeError
 
 from raftdjango.conf import raftctl
 from raftdjango.data_dir import layout
-from raftdjango.files.durable import write_atomically
+from raftdjango.fileio.durable import write_atomically
 from raftdjango.wire.peer_pb2 import History
 
 if TYPE_CHECKING:

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from raftdjango.data_dir import layout
-from raftdjango.files.durable import sync_folder
+from raftdjango.fileio.durable import sync_folder
 from raftdjango.node.errors import LogLost
 
 _LOG = struct.Struct("<QQ")

@@ -16,7 +16,7 @@ from raftcore.types import Entry, EntryKind
 from raftdjango.applier import Applier, EnvironmentFault, open_database
 from raftdjango.applier.restoring import FileMissing
 from raftdjango.data_dir.divergence_marker import DivergenceMarker, read_marker, write_marker
-from raftdjango.files.space import is_full
+from raftdjango.fileio.space import is_full
 from raftdjango.node.database.aside import is_lost, set_database_aside
 from raftdjango.node.database.damage import DamageWatch
 from raftdjango.node.database.installing import install

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from raftdjango.data_dir.divergence_marker import read_marker
 from raftdjango.entries import LEVEL
-from raftdjango.files.transfer import DamagedOnItsWay
+from raftdjango.fileio.transfer import DamagedOnItsWay
 from raftdjango.node.context import Part
 from raftdjango.node.database.installing import Download, Unconfirmed, unfinished_copies
 from raftdjango.node.errors import NeedsCopy

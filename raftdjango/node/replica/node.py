@@ -13,7 +13,7 @@ from raftdjango.conf import NODE_ID_VARIABLE
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.database_marker import note_database, noted_database
 from raftdjango.data_dir.replica_marker import mark_as_replica
-from raftdjango.files.durable import sync_folder
+from raftdjango.fileio.durable import sync_folder
 from raftdjango.node.database.aside import is_lost
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.link.http.address import is_loopback

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from raftdjango.entries import WriteSet
     from raftdjango.entries.feed import FeedEntry
-    from raftdjango.ops.replay import Replay
+    from raftdjango.ops.backups.replay import Replay
     from raftdjango.sql.schema import SchemaObject
 
 COUNTS = "raft_history_counts"

@@ -22,9 +22,9 @@ from raftdjango.entries import (
     member_name,
 )
 from raftdjango.entries.packed import has_operation
+from raftdjango.ops.backups.replay import Replay, ReplayFailed, batches, replay_to
 from raftdjango.ops.history.counting import Counts, RowCounter, TableCount
 from raftdjango.ops.history.terms import BOOKKEEPING
-from raftdjango.ops.replay import Replay, ReplayFailed, batches, replay_to
 from raftdjango.ops.restore.preview import table_changes
 from raftdjango.sql.schema import fold_case, foreign_keys, names
 from raftdjango.system_tables.schema import MEMBER
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from raftdjango.archive import Timeline
     from raftdjango.entries import Command
     from raftdjango.entries.feed import FeedEntry
-    from raftdjango.files.progress import Progress
+    from raftdjango.fileio.progress import Progress
 
 BATCH_ENTRIES = 250
 """So few that the applier finds the commands in the cache of `decode_command()`."""

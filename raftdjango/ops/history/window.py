@@ -11,7 +11,7 @@ from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.restore.local_cluster import lags
 from raftdjango.ops.restore.moments import other_timelines, present
 from raftdjango.ops.restore.resolver import Scope, TimelineResolver
-from raftdjango.ops.times import format_time, parse_index, parse_time
+from raftdjango.ops.text.times import format_time, parse_index, parse_time
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -16,7 +16,7 @@ from django.utils.translation import gettext
 
 from raftdjango.applier import open_database
 from raftdjango.ops.missing_rows.gone import COMING
-from raftdjango.ops.times import format_time
+from raftdjango.ops.text.times import format_time
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import fold_case, has_table
 from raftdjango.storage.backend import bucket_of

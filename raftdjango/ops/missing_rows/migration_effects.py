@@ -21,7 +21,7 @@ from django.utils.translation import gettext
 
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.missing_rows.gone import ordinary_tables
-from raftdjango.ops.times import format_time
+from raftdjango.ops.text.times import format_time
 from raftdjango.sql.schema import fold_case
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from django.utils.translation import gettext
 
 from raftdjango.applier import copy_database, editing_copy, open_snapshot
 from raftdjango.backends.sqlite3.replication import replication_of
-from raftdjango.ops.adopt import copy_file
+from raftdjango.ops.adoption.adopt import copy_file
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.missing_rows.files import file_notes
 from raftdjango.ops.missing_rows.migrating import migrate_file
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from django.db.backends.base.base import BaseDatabaseWrapper
 
-    from raftdjango.files.progress import Progress
+    from raftdjango.fileio.progress import Progress
 
 
 @contextmanager

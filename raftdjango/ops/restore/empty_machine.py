@@ -10,7 +10,7 @@ from raftdjango.data_dir.identity import cluster_ids
 from raftdjango.node.link.whereabouts import BEING_CLONED, why_copy
 from raftdjango.ops import clone
 from raftdjango.ops.errors import CommandRefused
-from raftdjango.ops.status import Unreachable
+from raftdjango.ops.health.status import Unreachable
 
 
 def is_empty_machine() -> bool:

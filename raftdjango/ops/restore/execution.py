@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, assert_never
 
 from raftdjango.client.local_database import local_state
 from raftdjango.ops import clone
-from raftdjango.ops.audit_trail import note
 from raftdjango.ops.errors import CommandRefused
-from raftdjango.ops.escaping import plain
+from raftdjango.ops.health.audit_trail import note
+from raftdjango.ops.health.status import Unreachable
 from raftdjango.ops.missing_rows.writing import RowWriter
 from raftdjango.ops.restore import empty_machine
 from raftdjango.ops.restore.plan import (
@@ -20,7 +20,7 @@ from raftdjango.ops.restore.plan import (
     naming_database,
 )
 from raftdjango.ops.restore.undo import UndoPoint, create_undo_point, find_archive_undo
-from raftdjango.ops.status import Unreachable
+from raftdjango.ops.text.escaping import plain
 from raftdjango.shards.databases import KEYS_ALIAS
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Protocol
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from raftdjango.files.progress import Progress
+    from raftdjango.fileio.progress import Progress
     from raftdjango.ops.errors import CommandRefused
     from raftdjango.ops.missing_rows.plan import Plan as RowPlan
     from raftdjango.ops.missing_rows.writing import Written

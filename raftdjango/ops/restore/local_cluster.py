@@ -23,11 +23,11 @@ from raftdjango.client.local_database import has_project_tables, local_state
 from raftdjango.conf import database_path, get_settings, group_of
 from raftdjango.data_dir.cluster_id import ORIGIN_BYTES, recoveries
 from raftdjango.exceptions import ReplicationError
-from raftdjango.files.places import open_place
-from raftdjango.files.unix import IS_UNIX
+from raftdjango.fileio.places import open_place
+from raftdjango.fileio.unix import IS_UNIX
 from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.health.status import Unreachable, get_status, polling, wait_until_open
 from raftdjango.ops.local_node import node_client
-from raftdjango.ops.status import Unreachable, get_status, polling, wait_until_open
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

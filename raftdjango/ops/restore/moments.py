@@ -13,7 +13,7 @@ from raftdjango.archive.dating import Present
 from raftdjango.archive.reader import described
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.restore import local_cluster
-from raftdjango.ops.times import format_time, parse_index, parse_time
+from raftdjango.ops.text.times import format_time, parse_index, parse_time
 
 if TYPE_CHECKING:
     from raftdjango.archive import Archive, Moment, Timeline

@@ -1,7 +1,7 @@
 """Replaces one database of a running cluster with a SQLite file.
 
 1. `begin_restore` makes sure that no other restore runs on this machine.
-2. `PendingRestore.prepare` copies the file and makes it replicable (see `ops/adopt.py`).
+2. `PendingRestore.prepare` copies the file and makes it replicable (see `ops/adoption/adopt.py`).
 3. `PendingRestore.send` uploads it to the members, until a majority of the voters has it on disk.
 4. `PendingRestore.commit` proposes one entry that names the file by its digest. Each node replaces
    its database by the file when it applies that entry.
@@ -26,26 +26,26 @@ from raftdjango.conf import database_path, get_settings, group_of
 from raftdjango.data_dir import layout
 from raftdjango.entries import RESTORE_LEVEL, Command, Restore, encode_command
 from raftdjango.exceptions import CommitUncertain
-from raftdjango.files.durable import sync_file
-from raftdjango.files.transfer import WINDOW, digest_of
+from raftdjango.fileio.durable import sync_file
+from raftdjango.fileio.transfer import WINDOW, digest_of
 from raftdjango.node.database.uploads import keep
 from raftdjango.node.link.calls import Upload
 from raftdjango.node.link.remote import Caller
-from raftdjango.ops.adopt import prepare_file
-from raftdjango.ops.audit_trail import note
+from raftdjango.ops.adoption.adopt import prepare_file
 from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.health.audit_trail import note
+from raftdjango.ops.health.status import get_status, wait_for_leader, wait_until_open
 from raftdjango.ops.local_node import node_client
 from raftdjango.ops.parallel import map_in_threads
 from raftdjango.ops.restore.shard_files import check_is_of_shard, check_keys
 from raftdjango.ops.restore.undo import DatabaseCheck
-from raftdjango.ops.status import get_status, wait_for_leader, wait_until_open
 from raftdjango.shards.databases import KEYS_ALIAS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from raftdjango.files.progress import Progress
+    from raftdjango.fileio.progress import Progress
 
 CHUNK_BYTES = 768 * 1024
 """The data in one request. With its envelope it must stay below nginx's default limit, 1 MiB."""

@@ -27,9 +27,10 @@ from raftdjango.entries import RESTORE_LEVEL
 from raftdjango.exceptions import ReplicationError
 from raftdjango.ops import clone
 from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.health.status import Unreachable, get_status, wait_for_leader
 from raftdjango.ops.missing_rows.files import databases_of_files
 from raftdjango.ops.missing_rows.scratch import planned
-from raftdjango.ops.recover import node_stopped
+from raftdjango.ops.repair.recover import node_stopped
 from raftdjango.ops.restore import empty_machine
 from raftdjango.ops.restore.pending import begin_restore
 from raftdjango.ops.restore.preview import DatabasePreview, describe_conflicts, preview, reading
@@ -37,7 +38,6 @@ from raftdjango.ops.restore.resolver import Scope, scope_for_one_database
 from raftdjango.ops.restore.shard_files import check_keys, has_all_keys_of
 from raftdjango.ops.restore.source import SourceReader, scratch_directory
 from raftdjango.ops.restore.tasks import prepare_tasks
-from raftdjango.ops.status import Unreachable, get_status, wait_for_leader
 from raftdjango.shards.databases import KEYS_ALIAS
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from raftdjango.applier import open_database
 from raftdjango.applier.digests import user_tables
 from raftdjango.conf import raftctl
 from raftdjango.ops.errors import CommandRefused
-from raftdjango.ops.escaping import plain
+from raftdjango.ops.text.escaping import plain
 from raftdjango.sql.integrity import describe
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import read_table

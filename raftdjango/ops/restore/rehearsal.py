@@ -13,10 +13,10 @@ from raftdjango.applier import open_database, remove_database
 from raftdjango.applier.digests import tables_digest, user_tables
 from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.conf import group_of, replicated_aliases
-from raftdjango.files.progress import no_progress
-from raftdjango.ops.adopt import prepare_file
+from raftdjango.fileio.progress import no_progress
+from raftdjango.ops.adoption.adopt import prepare_file
+from raftdjango.ops.backups.replay import Replay, back_up_as_of, damage_met, replay_to
 from raftdjango.ops.errors import CommandRefused
-from raftdjango.ops.replay import Replay, back_up_as_of, damage_met, replay_to
 from raftdjango.ops.restore.local_cluster import own_timeline, wait_for_archive
 
 if TYPE_CHECKING:

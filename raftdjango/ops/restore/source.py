@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.archive import open_archive
 from raftdjango.conf import group_of
-from raftdjango.ops.backup_storage import downloaded, find_storage
-from raftdjango.ops.replay import back_up_as_of, damage_met
+from raftdjango.ops.backups.replay import back_up_as_of, damage_met
+from raftdjango.ops.backups.storage import downloaded, find_storage
 from raftdjango.ops.restore import moments
 from raftdjango.ops.restore.nightly_files import newest_file
 from raftdjango.ops.restore.resolver import Scope, TimelineResolver

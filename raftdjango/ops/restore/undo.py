@@ -19,13 +19,13 @@ from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import database_path, get_settings, group_of
 from raftdjango.data_dir import layout
-from raftdjango.files.progress import no_progress
+from raftdjango.fileio.progress import no_progress
 from raftdjango.node.database.damage import check_file
 from raftdjango.node.database.uploads import space_problem
-from raftdjango.ops.backup import write_backup
+from raftdjango.ops.backups.backup import write_backup
+from raftdjango.ops.backups.plain_sqlite import DamagedCopy
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.parallel import start_threads
-from raftdjango.ops.plain_sqlite import DamagedCopy
 from raftdjango.ops.restore.local_cluster import (
     check_entries_are_own,
     own_timeline,
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from raftdjango.archive import Timeline
-    from raftdjango.files.progress import Progress
+    from raftdjango.fileio.progress import Progress
 
 FILES_KEPT = 3
 """The number of undo backups to keep, so that repeated restores cannot fill the disk."""

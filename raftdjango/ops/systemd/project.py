@@ -20,9 +20,9 @@ from django.conf import ENVIRONMENT_VARIABLE, settings
 from raftdjango.checks.lenient_settings import LenientSettings, database_file
 from raftdjango.checks.validators import NAME_PATTERN
 from raftdjango.conf import NODE_ID_VARIABLE, database_path, replicated_aliases
-from raftdjango.files.permissions import this_user
-from raftdjango.files.places import Folder, PlaceError, open_place
-from raftdjango.files.unix import IS_UNIX
+from raftdjango.fileio.permissions import this_user
+from raftdjango.fileio.places import Folder, PlaceError, open_place
+from raftdjango.fileio.unix import IS_UNIX
 from raftdjango.ops.errors import CommandRefused
 
 if TYPE_CHECKING:

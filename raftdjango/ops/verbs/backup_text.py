@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.archive.reader import described
-from raftdjango.ops.escaping import plain
 from raftdjango.ops.history.summary import deleted_first, told
-from raftdjango.ops.times import format_time, local_time
+from raftdjango.ops.text.escaping import plain
+from raftdjango.ops.text.times import format_time, local_time
 from raftdjango.ops.verbs.formatting import format_number, format_table, shell_word
 
 if TYPE_CHECKING:

@@ -18,12 +18,11 @@ from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.backends.sqlite3.replication import catch_up
 from raftdjango.client.local_database import local_state
 from raftdjango.conf import database_path, group_of, raftctl
-from raftdjango.files.output import command_output
-from raftdjango.files.places import FIT_PLACES, get_storage, why_unfit
-from raftdjango.files.progress import no_progress
-from raftdjango.ops.audit_trail import note_backup
-from raftdjango.ops.backup import back_up, backup_order, check_not_diverged
-from raftdjango.ops.backup_storage import (
+from raftdjango.fileio.output import command_output
+from raftdjango.fileio.places import FIT_PLACES, get_storage, why_unfit
+from raftdjango.fileio.progress import no_progress
+from raftdjango.ops.backups.backup import back_up, backup_order, check_not_diverged
+from raftdjango.ops.backups.storage import (
     NameTaken,
     check_name_unused,
     check_private_path,
@@ -34,7 +33,7 @@ from raftdjango.ops.backup_storage import (
     upload,
 )
 from raftdjango.ops.errors import CommandRefused, WrongUsage
-from raftdjango.ops.escaping import plain
+from raftdjango.ops.health.audit_trail import note_backup
 from raftdjango.ops.history.reading import HistoryReader
 from raftdjango.ops.history.summary import summarize
 from raftdjango.ops.history.window import find_window
@@ -43,7 +42,8 @@ from raftdjango.ops.restore.moments import parse_target
 from raftdjango.ops.restore.request import Source
 from raftdjango.ops.restore.resolver import Scope
 from raftdjango.ops.restore.source import SourceReader, file_of_database, scratch_directory
-from raftdjango.ops.times import local_time, parse_index
+from raftdjango.ops.text.escaping import plain
+from raftdjango.ops.text.times import local_time, parse_index
 from raftdjango.ops.verbs import backup_text as text
 from raftdjango.ops.verbs.formatting import format_size, shell_word
 from raftdjango.ops.verbs.operation import (
@@ -61,8 +61,8 @@ from raftdjango.sql.schema import fold_case
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from raftdjango.files.places import InStorage
-    from raftdjango.ops.overview import Overview
+    from raftdjango.fileio.places import InStorage
+    from raftdjango.ops.health.overview import Overview
     from raftdjango.ops.verbs.operation import Dialog, Offer
 
 STANDARD_OUTPUT = "-"

@@ -9,13 +9,13 @@ from raftdjango.applier import remove_database
 from raftdjango.conf import get_settings
 from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.ops import clone
-from raftdjango.ops.audit_trail import note
-from raftdjango.ops.backup_storage import find_storage
+from raftdjango.ops.backups.storage import find_storage
 from raftdjango.ops.errors import CommandRefused, WrongUsage
-from raftdjango.ops.recover import node_stopped
+from raftdjango.ops.health.audit_trail import note
+from raftdjango.ops.repair.recover import node_stopped
 from raftdjango.ops.restore.resolver import Scope
 from raftdjango.ops.restore.source import SourceReader
-from raftdjango.ops.times import parse_index
+from raftdjango.ops.text.times import parse_index
 from raftdjango.ops.verbs.backups import ARCHIVE, AS_OF, STORAGE, TIMELINE, FileOperation
 from raftdjango.ops.verbs.operation import YES, Argument
 from raftdjango.ops.verbs.restore_text import SourcePrinter

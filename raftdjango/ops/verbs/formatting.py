@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from django.template.defaultfilters import filesizeformat
 
-from raftdjango.ops.escaping import plain
+from raftdjango.ops.text.escaping import plain
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence

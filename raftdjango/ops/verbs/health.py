@@ -6,10 +6,10 @@ from functools import partial
 
 from raftdjango.node.problems import Kind
 from raftdjango.ops.errors import CommandRefused, WrongUsage
-from raftdjango.ops.overview import look_at, side_by_side
-from raftdjango.ops.replicas import describe_place, replica_problem
-from raftdjango.ops.site_view import view_of
-from raftdjango.ops.status import Unreachable, wait_until_open
+from raftdjango.ops.health.overview import look_at, side_by_side
+from raftdjango.ops.health.replicas import describe_place, replica_problem
+from raftdjango.ops.health.site_view import view_of
+from raftdjango.ops.health.status import Unreachable, wait_until_open
 from raftdjango.ops.verbs.operation import NOT_WITH_ALL, NOTHING_CHANGED, Argument, Operation
 from raftdjango.ops.verbs.status_text import format_members, format_site, health_lines
 from raftdjango.shards.databases import all_shards

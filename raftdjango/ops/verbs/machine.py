@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftdjango.conf import replicated_aliases
+from raftdjango.ops.repair.vacuum import vacuum
 from raftdjango.ops.systemd.files import installed_env_file, write_files
 from raftdjango.ops.systemd.project import inspect_project
-from raftdjango.ops.vacuum import vacuum
 from raftdjango.ops.verbs.formatting import format_size
 from raftdjango.ops.verbs.operation import EACH, Argument, Operation
 

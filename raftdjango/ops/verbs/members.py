@@ -15,10 +15,10 @@ from raftdjango.conf import get_settings
 from raftdjango.entries import MEMBERS_LEVEL, ChangeMember, HandOver, MemberRole, member_id
 from raftdjango.node.status.reports import silence_s
 from raftdjango.node.status.summary import SERVING, SILENT
-from raftdjango.ops.audit_trail import note
 from raftdjango.ops.errors import CommandRefused, WrongUsage
+from raftdjango.ops.health.audit_trail import note
+from raftdjango.ops.health.status import Unreachable, get_status, is_open, polling, wait_for_leader
 from raftdjango.ops.local_node import propose
-from raftdjango.ops.status import Unreachable, get_status, is_open, polling, wait_for_leader
 from raftdjango.ops.verbs.operation import NOT_WITH_ALL, Argument, Button, Field, Operation
 from raftdjango.wire.status import MemberState
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from raftdjango.entries import Body
-    from raftdjango.ops.overview import Overview
+    from raftdjango.ops.health.overview import Overview
     from raftdjango.ops.verbs.operation import Offer
     from raftdjango.wire.status import MemberStatus, Status
 

@@ -9,7 +9,7 @@ from django.core.management.color import no_style
 
 from raftdjango.archive import ArchiveError
 from raftdjango.conf import replicated_aliases
-from raftdjango.files.progress import no_progress
+from raftdjango.fileio.progress import no_progress
 from raftdjango.ops.errors import CommandRefused, WrongUsage
 
 if TYPE_CHECKING:
@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 
     from django_stubs_ext import StrOrPromise
 
-    from raftdjango.files.progress import Progress
-    from raftdjango.ops.overview import Overview
+    from raftdjango.fileio.progress import Progress
+    from raftdjango.ops.health.overview import Overview
 
 T = TypeVar("T", bound="Operation")
 

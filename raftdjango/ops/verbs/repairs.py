@@ -10,16 +10,17 @@ from django.utils.translation import gettext_lazy as _
 from raftdjango.conf import get_settings, raftctl
 from raftdjango.entries import RESTORE_LEVEL
 from raftdjango.node.status.summary import SERVING, SILENT
-from raftdjango.ops.audit_trail import note
 from raftdjango.ops.errors import CommandRefused
-from raftdjango.ops.recover import (
+from raftdjango.ops.health.audit_trail import note
+from raftdjango.ops.repair.recover import (
     check_others_are_down,
     node_stopped,
     read_surviving_state,
     recover,
 )
-from raftdjango.ops.reject import find_stuck_entry, format_stuck_entry, reject
-from raftdjango.ops.resync import begin_resync, resync
+from raftdjango.ops.repair.reject import find_stuck_entry, format_stuck_entry, reject
+from raftdjango.ops.repair.resync import begin_resync, resync
+from raftdjango.ops.repair.verify import begin_verify, compare_members
 from raftdjango.ops.verbs.operation import (
     EACH,
     NOTHING_CHANGED,
@@ -30,13 +31,12 @@ from raftdjango.ops.verbs.operation import (
     Operation,
     Outcome,
 )
-from raftdjango.ops.verify import begin_verify, compare_members
 from raftdjango.wire.status import MemberState
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from raftdjango.ops.overview import Overview
+    from raftdjango.ops.health.overview import Overview
     from raftdjango.ops.verbs.operation import Offer
 
 RESYNC_TIMEOUT_S = 600.0

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.ops.escaping import plain
 from raftdjango.ops.restore.plan import MissingRowsPlan, NewClusterPlan, ReplacementPlan
 from raftdjango.ops.restore.preview import describe_conflicts
 from raftdjango.ops.restore.undo import FILES_KEPT
+from raftdjango.ops.text.escaping import plain
 from raftdjango.ops.verbs import backup_text as text
 from raftdjango.shards.databases import KEYS_ALIAS
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from raftdjango.files.progress import Progress
+    from raftdjango.fileio.progress import Progress
     from raftdjango.ops.errors import CommandRefused
     from raftdjango.ops.missing_rows.plan import Plan as RowPlan
     from raftdjango.ops.missing_rows.writing import Written

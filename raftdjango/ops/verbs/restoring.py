@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from raftdjango.conf import database_path
-from raftdjango.ops.adopt_in_place import adopt_in_place, is_unadopted_own_file, needs_adopting
+from raftdjango.ops.adoption.in_place import adopt_in_place, is_unadopted_own_file, needs_adopting
 from raftdjango.ops.errors import WrongUsage
 from raftdjango.ops.restore.execution import execute
 from raftdjango.ops.restore.plan import plan_restore

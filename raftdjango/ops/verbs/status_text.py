@@ -6,9 +6,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raftdjango.conf import get_settings, group_of
-from raftdjango.ops.archive_status import describe_archive
-from raftdjango.ops.replicas import describe_place, describe_replicas
-from raftdjango.ops.status import ago, role_name
+from raftdjango.ops.health.archive_status import describe_archive
+from raftdjango.ops.health.replicas import describe_place, describe_replicas
+from raftdjango.ops.health.status import ago, role_name
 from raftdjango.ops.verbs.formatting import UNKNOWN, format_number, format_size, format_table
 from raftdjango.wire.status import Health
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from django.core.management.color import Style
 
     from raftdjango.node.problems import Problem
-    from raftdjango.ops.site_view import Site
+    from raftdjango.ops.health.site_view import Site
     from raftdjango.wire.status import MemberStatus, Status
 
 

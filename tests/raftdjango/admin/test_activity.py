@@ -13,8 +13,8 @@ from django.utils import translation
 from raftdjango.admin.activity import activity_context, context_of
 from raftdjango.admin.plots import draw_plots, format_duration
 from raftdjango.node.status.activity.meter import EVENTS, Tally
-from raftdjango.ops import lock_advice as advice
-from raftdjango.ops.activity import Activity, Locking, Point
+from raftdjango.ops.health import lock_advice as advice
+from raftdjango.ops.health.activity import Activity, Locking, Point
 
 NOTHING = Point(0, None, None, None, None, None, is_leaderless=False)
 QUIET = Activity("n1", 10, 0.0, [NOTHING], None, [], 0, {})

@@ -32,7 +32,7 @@ from raftdjango.node.status.audit_trail.files import new_event
 from raftdjango.node.status.reports import unreported
 from raftdjango.node.status.summary import summarize
 from raftdjango.ops.errors import CommandRefused
-from raftdjango.ops.overview import Overview
+from raftdjango.ops.health.overview import Overview
 from raftdjango.ops.verbs import OPERATIONS
 from raftdjango.ops.verbs.operation import Outcome
 from raftdjango.wire.status import MemberState

@@ -13,7 +13,7 @@ from raftdjango.api.metrics import exposition
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.node.replica.tree.branches import LISTED_MAX, add_branches, describe_tree
 from raftdjango.node.status.summary import of_replica
-from raftdjango.ops.replicas import with_cluster
+from raftdjango.ops.health.replicas import with_cluster
 from raftdjango.wire.tree_pb2 import Branch
 from tests.raftdjango.admin.test_cluster_page import OperatorTestCase, status, text_of
 from tests.raftdjango.management.commands.test_raftctl import raftctl
@@ -75,7 +75,7 @@ def replica_says(own: dict[str, Any], member: Any) -> Any:
     """Have the raftnode give its own status, and a member's or an error."""
     ask = mock.Mock(side_effect=member if isinstance(member, Exception) else lambda: member)
     client = mock.Mock(status=lambda timeout_s, of_member=False: ask() if of_member else own)
-    return mock.patch("raftdjango.ops.status.node_client", return_value=client)
+    return mock.patch("raftdjango.ops.health.status.node_client", return_value=client)
 
 
 def test_a_replica_without_a_source_says_why_it_knows_no_members(capsys: Any) -> None:

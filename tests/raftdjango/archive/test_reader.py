@@ -15,7 +15,7 @@ from raftdjango.archive import ArchiveError, MomentMissing, open_archive, pieces
 from raftdjango.archive.reader import Choice
 from raftdjango.archive.writing import write_segment
 from raftdjango.entries import Barrier, Command, Restore
-from raftdjango.files.places import InStorage
+from raftdjango.fileio.places import InStorage
 from tests.support.archive.writing import START_MS, ArchivedDatabase
 
 

@@ -15,7 +15,7 @@ import pytest
 from raftdjango.archive import ArchiveError, pieces, tidying
 from raftdjango.archive.writing import write_segment
 from raftdjango.entries import Barrier
-from raftdjango.files.places import InStorage
+from raftdjango.fileio.places import InStorage
 from raftdjango.node.archiving import upkeep
 from raftdjango.sql.schema import database_path
 from tests.raftdjango.archive.test_reader import add, at, flip_a_bit

@@ -18,7 +18,7 @@ from raftdjango.api.metrics import of_queues
 from raftdjango.celery import admin
 from raftdjango.celery.broker import cancelling
 from raftdjango.celery.models import QueuedTask
-from raftdjango.ops.queues import Queue, count_queues, queues_by_group
+from raftdjango.ops.health.queues import Queue, count_queues, queues_by_group
 from tests.support.harness.prometheus import samples
 
 pytestmark = pytest.mark.django_db(databases=["default", "other"])

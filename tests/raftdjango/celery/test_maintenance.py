@@ -16,7 +16,9 @@ def test_a_node_that_differs_makes_no_backup_and_deletes_none(tmp_path, transact
     old = tmp_path / "default-20260101T000000000000.sqlite3"
     old.touch()
     with (
-        patch("raftdjango.ops.backup.get_status", return_value={"differs": "in shop_order"}),
+        patch(
+            "raftdjango.ops.backups.backup.get_status", return_value={"differs": "in shop_order"}
+        ),
         pytest.raises(CommandRefused, match=r"on another machine.*in shop_order"),
     ):
         back_up(str(tmp_path), keep=1)

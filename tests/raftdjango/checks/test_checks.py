@@ -19,7 +19,7 @@ from django.test.utils import isolate_apps
 
 from raftdjango import checks, conf
 from raftdjango.checks import production
-from raftdjango.files import permissions
+from raftdjango.fileio import permissions
 from raftdjango.middleware import RetryMiddleware
 from raftdjango.models import ReplicatedModel
 from tests import ROOT

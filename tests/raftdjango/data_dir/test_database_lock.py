@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from raftdjango.node.errors import StartRefused
-from raftdjango.ops import recover, vacuum
 from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.repair import recover, vacuum
 from tests.support.node.nodes import GROUP, make_table, write
 from tests.support.simulated_nodes.cluster import Cluster
 from tests.support.simulated_nodes.commands import run_command

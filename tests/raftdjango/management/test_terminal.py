@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 from django.core.management.base import BaseCommand
 
-from raftdjango.files.progress import no_progress
+from raftdjango.fileio.progress import no_progress
 from raftdjango.management import terminal as module
 from tests.support.waiting import wait_until
 

@@ -28,7 +28,7 @@ from raftdjango.node.errors import StartRefused
 from raftdjango.node.link.client import UNKNOWN_GROUP
 from raftdjango.node.problems import Kind, Severity
 from raftdjango.node.raft import log_writer
-from raftdjango.ops.resync import resync
+from raftdjango.ops.repair.resync import resync
 from tests.raftdjango.node.link.http.test_tls import issue
 from tests.raftdjango.node.members.test_bootstrap import run_alone, set_nodes
 from tests.raftdjango.node.members.test_copied_disks import copy_of

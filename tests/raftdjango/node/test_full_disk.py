@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
-from raftdjango.files import space as free_space
+from raftdjango.fileio import space as free_space
 from tests.support.node.nodes import NODE_TIMEOUT_S, command, insert, write
 from tests.support.node.notes import Notes
 from tests.support.waiting import wait_until

@@ -15,7 +15,8 @@ import pytest
 from raftdjango.data_dir.cluster_id import ORIGIN_BYTES
 from raftdjango.node.database.aside import is_lost
 from raftdjango.node.errors import StartRefused
-from raftdjango.ops import adopt, clone
+from raftdjango.ops import clone
+from raftdjango.ops.adoption import adopt
 from raftdjango.ops.errors import CommandRefused, WrongUsage
 from raftdjango.ops.verbs.cloning import Clone
 from raftdjango.ops.verbs.operation import Dialog

@@ -10,7 +10,7 @@ import pytest
 
 from raftdjango.conf import database_path
 from raftdjango.ops.errors import CommandRefused
-from raftdjango.ops.overview import Overview
+from raftdjango.ops.health.overview import Overview
 from raftdjango.ops.restore import preview
 from raftdjango.ops.verbs import backups
 from raftdjango.ops.verbs.operation import Dialog

@@ -9,7 +9,7 @@ from contextlib import closing
 
 import pytest
 
-from raftdjango.files.progress import no_progress
+from raftdjango.fileio.progress import no_progress
 from raftdjango.sql.estimates import Estimate
 
 

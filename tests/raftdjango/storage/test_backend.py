@@ -20,7 +20,7 @@ from django.db import connections, transaction
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from raftdjango.files.privacy import why_public
+from raftdjango.fileio.privacy import why_public
 from raftdjango.storage import ReplicatedStorage, tables
 from raftdjango.storage.backend import bucket_of
 

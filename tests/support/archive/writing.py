@@ -15,7 +15,7 @@ from raftdjango.archive.writing import in_segments, write_base, write_segment
 from raftdjango.entries import Barrier, Body, Command, FormCluster, RaiseLevel, encode_command
 from raftdjango.entries.commands import LEVEL
 from raftdjango.entries.feed import FeedEntry
-from raftdjango.files.places import Folder, Place
+from raftdjango.fileio.places import Folder, Place
 
 CLUSTER_ID = bytes(range(16))
 START_MS = 1_800_000_000_000

@@ -9,7 +9,7 @@ from pathlib import Path
 from raftdjango.entries import LEVEL, Restore
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.node.database.uploads import UploadedFiles
-from raftdjango.ops.plain_sqlite import make_ordinary
+from raftdjango.ops.backups.plain_sqlite import make_ordinary
 from tests.support.simulated_nodes.clockwork import PROCESS
 from tests.support.simulated_nodes.workers import Worker
 

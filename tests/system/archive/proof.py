@@ -30,7 +30,7 @@ import django
 from raftdjango.archive import Archive, Timeline
 from raftdjango.archive.reader import Choice
 from raftdjango.entries import entry_pb2
-from raftdjango.files.places import Folder, InStorage
+from raftdjango.fileio.places import Folder, InStorage
 from tests.support.archive.s3 import S3Server
 from tests.support.harness import applied_index, dump
 from tests.support.waiting import wait_until

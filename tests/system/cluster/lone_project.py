@@ -95,7 +95,7 @@ def adopt_and_die(point: int) -> int:
 
 def adopt_beside_requests() -> str:
     """Adopt while another program reads and then writes, each time with a new connection."""
-    from raftdjango.ops import adopt_in_place
+    from raftdjango.ops.adoption import in_place as adopt_in_place
 
     program = (
         "import sqlite3, sys\n"

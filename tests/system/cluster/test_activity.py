@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 import pytest
 import requests
 
-from raftdjango.ops import lock_advice
-from raftdjango.ops.activity import Activity, activity_of
+from raftdjango.ops.health import lock_advice
+from raftdjango.ops.health.activity import Activity, activity_of
 from tests.support.harness import STEADY, WorkerError
 from tests.support.harness.prometheus import FOLDER, promtool, samples
 from tests.support.waiting import TIMEOUT_S, wait_until
@@ -168,7 +168,7 @@ def test_a_dead_leader_stays_in_the_metrics_and_in_the_figures(site: Site, case:
             }
         # The dead leader's own machine asks the others.
         code = (
-            "from raftdjango.ops.activity import get_activity; "
+            "from raftdjango.ops.health.activity import get_activity; "
             "activity = get_activity('default'); activity and print(*activity.callers, sep='|')"
         )
         wait_until(lambda: view in cluster.manage(leader, "shell", "-c", code).stdout, "figures")

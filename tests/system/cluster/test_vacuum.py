@@ -10,8 +10,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftdjango.ops import vacuum
 from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.repair import vacuum
 from tests.support.harness import Cluster
 
 SCHEMA = """

@@ -36,7 +36,7 @@ with linearizable():
 LEAD = """
 from django.conf import settings
 from django.core.management import CommandError, call_command
-from raftdjango.ops.status import get_status
+from raftdjango.ops.health.status import get_status
 for alias in settings.DATABASES:
     try:
         call_command("raftctl", "transfer", settings.RAFTDJANGO["NODE_ID"], "--database", alias)

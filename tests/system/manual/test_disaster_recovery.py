@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from raftdjango.archive import Archive
-from raftdjango.files.places import InStorage
+from raftdjango.fileio.places import InStorage
 from tests.raftdjango.ops.databases import rows, stock_database
 from tests.support.archive.s3 import S3Server
 from tests.support.harness import ROOT, STEADY, Cluster

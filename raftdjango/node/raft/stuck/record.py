@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING
 
 from raftdjango.data_dir import layout
-from raftdjango.files.durable import write_atomically
+from raftdjango.fileio.durable import write_atomically
 from raftdjango.node.errors import LogLost
 
 if TYPE_CHECKING:

@@ -112,7 +112,7 @@ class ActivityExchange(Part):
         return self.facts()
 
     def facts(self) -> dict[str, Any]:
-        """Return what `ops/activity.py` reads, ready to be encoded as JSON."""
+        """Return what `ops/health/activity.py` reads, ready to be encoded as JSON."""
         state = self._state
         reports = {
             member_name(member): (state.peers[member].age_s(Activity), activity)

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from google.protobuf.message import DecodeError
 
 from raftdjango.data_dir import layout
-from raftdjango.files.durable import write_atomically
+from raftdjango.fileio.durable import write_atomically
 from raftdjango.wire.peer_pb2 import AuditTrail
 
 if TYPE_CHECKING:

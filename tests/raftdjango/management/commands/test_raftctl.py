@@ -22,8 +22,9 @@ from raftdjango.conf import get_settings
 from raftdjango.data_dir.lock import DataDirLock
 from raftdjango.management.commands.raftctl import Command
 from raftdjango.node.problems import Kind
-from raftdjango.ops import overview, reject, verify
-from raftdjango.ops.status import ago
+from raftdjango.ops.health import overview
+from raftdjango.ops.health.status import ago
+from raftdjango.ops.repair import reject, verify
 from raftdjango.ops.verbs.formatting import format_table
 from tests import ROOT
 from tests.support.fake_status import (
@@ -192,7 +193,7 @@ def test_a_raftnode_that_had_to_end_left_the_reason(tmp_path: Path) -> None:
 def test_the_advice_to_start_the_raftnode_is_given_once(tmp_path: Path) -> None:
     def complaint() -> str:
         client = SocketClient("default", database=tmp_path / "db")
-        with mock.patch("raftdjango.ops.status.node_client", return_value=client):
+        with mock.patch("raftdjango.ops.health.status.node_client", return_value=client):
             with pytest.raises(CommandError, match="gives no status") as caught:
                 raftctl("status", "--timeout", "0.1")
         assert "Nothing was written" not in str(caught.value)
@@ -250,7 +251,7 @@ def test_members_says_that_it_shows_one_database(capsys: Any) -> None:
 
 def test_interrupted_it_says_what_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        "raftdjango.ops.status.node_client", mock.Mock(side_effect=KeyboardInterrupt)
+        "raftdjango.ops.health.status.node_client", mock.Mock(side_effect=KeyboardInterrupt)
     )
     with pytest.raises(CommandError, match="Nothing was changed") as caught:
         raftctl("verify")

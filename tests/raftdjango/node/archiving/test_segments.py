@@ -8,7 +8,7 @@ import pytest
 
 from raftdjango.archive import Archive
 from raftdjango.entries.feed import FeedEntry
-from raftdjango.files.places import Folder, InStorage
+from raftdjango.fileio.places import Folder, InStorage
 from raftdjango.node.archiving.segments import SegmentWriter
 from tests.support.archive.storages import SlowListing
 

@@ -6,7 +6,7 @@ from collections import defaultdict
 
 import pytest
 
-from raftdjango.files import durable, transfer
+from raftdjango.fileio import durable, transfer
 from raftdjango.node.database import copies
 from raftdjango.node.link.calls import Resync
 from raftdjango.node.replica.uplink import Uplink

@@ -13,7 +13,7 @@ import pytest
 
 from raftdjango.data_dir.damage_report import report_damage
 from raftdjango.entries import Compare
-from raftdjango.ops.backup import back_up
+from raftdjango.ops.backups.backup import back_up
 from raftdjango.ops.errors import CommandRefused
 from tests.support.harness import damage
 from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, command, member, run_sql

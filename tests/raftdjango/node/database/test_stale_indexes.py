@@ -22,8 +22,8 @@ from raftdjango.exceptions import ReplicationError
 from raftdjango.node.database import examining, stale_indexes
 from raftdjango.node.problems import Kind
 from raftdjango.node.raft.catching_up import catch_up
-from raftdjango.ops.backup import back_up
-from raftdjango.ops.recover import apply_whole_log
+from raftdjango.ops.backups.backup import back_up
+from raftdjango.ops.repair.recover import apply_whole_log
 from tests.support.advice import await_health, await_problem, carries_out
 from tests.support.harness import damage
 from tests.support.node.members import change, join

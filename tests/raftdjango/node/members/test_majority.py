@@ -5,7 +5,7 @@ from __future__ import annotations
 import sqlite3
 from contextlib import closing
 
-from raftdjango.ops.resync import resync
+from raftdjango.ops.repair.resync import resync
 from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S
 from tests.support.node.notes import await_reason, form_with_notes
 from tests.support.simulated_nodes.cluster import Cluster

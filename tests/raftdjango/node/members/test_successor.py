@@ -16,7 +16,7 @@ from tests.raftdjango.node.database.test_damage import (
     kept_files,
     overwrite_the_header,
 )
-from tests.raftdjango.ops.test_recover import recover
+from tests.raftdjango.ops.repair.test_recover import recover
 from tests.support.harness import damage
 from tests.support.node.nodes import GROUP, make_table, member
 from tests.support.node.notes import NOTE_BYTES, Notes, await_reason, form_with_notes, log_folder

@@ -45,7 +45,7 @@ def test_the_new_kind_is_shown_everywhere():
     from raftdjango.node.problems import Kind
     from tests.raftdjango.admin.test_cluster_page import text_of
     from tests.raftdjango.management.commands.test_raftctl import raftctl
-    from tests.raftdjango.ops.test_site_view import site_is
+    from tests.raftdjango.ops.health.test_site_view import site_is
     from tests.support.advice import await_health, await_problem
     from tests.support.simulated_nodes.cluster import Cluster
 

@@ -17,7 +17,7 @@ from raftdjango.node.limits import AWAY_MS
 from raftdjango.node.link.peers import Peers
 from raftdjango.node.members import facts
 from raftdjango.node.raft import compaction
-from raftdjango.ops.status import notes_of
+from raftdjango.ops.health.status import notes_of
 from tests.support.node.nodes import NODE_TIMEOUT_S, make_table
 from tests.support.node.notes import (
     ENOUGH,

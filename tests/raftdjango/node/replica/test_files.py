@@ -13,7 +13,7 @@ from raftdjango.entries import LEVEL
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.replica import follower
-from raftdjango.ops.recover import start_new_cluster
+from raftdjango.ops.repair.recover import start_new_cluster
 from tests.support.harness import damage
 from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, make_table, write
 from tests.support.node.replicas import add_chain, copies

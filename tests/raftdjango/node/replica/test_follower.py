@@ -27,7 +27,7 @@ from raftdjango.entries import (
     encode_command,
 )
 from raftdjango.node.database.uploads import keep
-from raftdjango.ops.backup import write_backup
+from raftdjango.ops.backups.backup import write_backup
 from tests.support.node.nodes import (
     GROUP,
     NODE_TIMEOUT_S,

@@ -8,7 +8,7 @@ from raftdjango.admin.actions import offered
 from raftdjango.node.problems import Kind
 from raftdjango.node.status.condition import LATE_S, Lateness
 from raftdjango.node.status.summary import summarize
-from raftdjango.ops.overview import Overview
+from raftdjango.ops.health.overview import Overview
 from raftdjango.wire.status import MemberState
 from tests.support.fake_status import not_ready, own_facts
 

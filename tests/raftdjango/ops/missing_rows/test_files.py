@@ -9,7 +9,7 @@ import pytest
 from django.core.files.base import ContentFile
 from django.core.files.storage import default_storage as storage
 
-from raftdjango.files.progress import no_progress
+from raftdjango.fileio.progress import no_progress
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.missing_rows import writing
 from raftdjango.ops.missing_rows.writing import RowWriter

@@ -13,8 +13,8 @@ from django.apps import apps
 from django.db import connection
 from django.test import modify_settings
 
-from raftdjango.files.progress import no_progress
-from raftdjango.ops.backup import back_up
+from raftdjango.fileio.progress import no_progress
+from raftdjango.ops.backups.backup import back_up
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.missing_rows import writing
 from raftdjango.ops.missing_rows.plan import Plan

@@ -14,7 +14,7 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from raftdjango.entries import BlindDelete, BlindInsert, BlindUpdate, ChangeWhere, Subscribe
-from raftdjango.files.progress import no_progress
+from raftdjango.fileio.progress import no_progress
 from raftdjango.ops.restore import local_cluster, moments, undo
 from raftdjango.ops.verbs import backups
 from tests.raftdjango.applier.replica import sql

@@ -8,9 +8,9 @@ from contextlib import closing
 import pytest
 
 from raftdjango.checks.storages import BACKEND
-from raftdjango.files.progress import no_progress
-from raftdjango.ops.adopt import prepare_file
-from raftdjango.ops.backup import back_up
+from raftdjango.fileio.progress import no_progress
+from raftdjango.ops.adoption.adopt import prepare_file
+from raftdjango.ops.backups.backup import back_up
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.restore import database_mark
 from tests.raftdjango.ops.databases import cluster_database, rows

@@ -15,7 +15,7 @@ import pytest
 
 from raftdjango.entries import decode_command
 from raftdjango.exceptions import CommitUncertain
-from raftdjango.files.transfer import IncomingFile
+from raftdjango.fileio.transfer import IncomingFile
 from raftdjango.node.link.calls import Upload
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.restore import pending as restore

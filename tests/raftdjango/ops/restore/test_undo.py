@@ -11,7 +11,7 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.files.progress import no_progress
+from raftdjango.fileio.progress import no_progress
 from raftdjango.node.limits import LOG_KEPT_BYTES
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.restore import plan, undo
@@ -31,7 +31,7 @@ def test_damage_that_a_restore_meets_is_named_and_leaves_the_raftnode_in_service
     shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     database, folder = tmp_path / "source", tmp_path / "raft" / "default"
-    monkeypatch.setattr("raftdjango.ops.backup.database_path", lambda alias: database)
+    monkeypatch.setattr("raftdjango.ops.backups.backup.database_path", lambda alias: database)
     folder.mkdir(parents=True)
     sound = create_undo_point().file
     assert sound is not None
@@ -63,7 +63,7 @@ def test_the_backup_that_undoes_a_restore_has_the_writes_that_came_during_the_ch
 
     (tmp_path / "raft" / "default").mkdir(parents=True)
     checks: list[int] = []
-    for module in ("node.database.damage", "ops.plain_sqlite"):
+    for module in ("node.database.damage", "ops.backups.plain_sqlite"):
         monkeypatch.setattr(f"raftdjango.{module}.find_damage", write_meanwhile)
     undo_point = create_undo_point()
     assert [undo_point.file_index] == checks

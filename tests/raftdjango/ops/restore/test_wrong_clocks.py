@@ -14,7 +14,7 @@ from raftdjango.archive import ArchiveError, tidying
 from raftdjango.archive.reader import Choice
 from raftdjango.entries import Barrier
 from raftdjango.ops.restore import local_cluster, moments
-from raftdjango.ops.times import format_time
+from raftdjango.ops.text.times import format_time
 from tests.raftdjango.applier.replica import sql
 from tests.raftdjango.ops.archives import Shop, at, contents_of
 from tests.raftdjango.ops.restore.test_as_of import raftctl, shop  # noqa: F401

@@ -8,9 +8,9 @@ from django.db.backends.sqlite3 import _functions
 from raftdjango.entries import Pins, Statement, VerdictKind, WriteSet
 from raftdjango.exceptions import CommitUncertain
 from raftdjango.ops.errors import CommandRefused
-from raftdjango.ops.reject import find_stuck_entry, format_stuck_entry, reject
-from raftdjango.ops.resync import resync
-from raftdjango.ops.status import notes_of
+from raftdjango.ops.health.status import notes_of
+from raftdjango.ops.repair.reject import find_stuck_entry, format_stuck_entry, reject
+from raftdjango.ops.repair.resync import resync
 from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, command, write
 from tests.support.simulated_nodes.clockwork import sleep
 from tests.support.simulated_nodes.cluster import running_on

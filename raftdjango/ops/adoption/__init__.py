@@ -1,0 +1,1 @@
+"""Turns an ordinary SQLite database into a replicated one."""

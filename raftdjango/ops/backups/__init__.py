@@ -1,0 +1,1 @@
+"""Writes backups, stores them, and rebuilds a database from the archive."""

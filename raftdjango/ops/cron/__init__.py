@@ -1,0 +1,1 @@
+"""`manage.py raftonce`: runs a job on one machine, although every machine starts it."""

@@ -1,0 +1,1 @@
+"""Collects what `raftctl status` and the admin page show about the cluster."""

@@ -1,0 +1,1 @@
+"""The operations that check or repair a member, or recover the whole cluster."""

@@ -1,0 +1,1 @@
+"""Parses the times that operators type, and escapes the values that they are shown."""

@@ -1,0 +1,201 @@
+"""Neither a backup nor the archive goes where visitors can see it. No test here calls a storage."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+from django.apps import apps
+from django.core.management import CommandError
+from storages.backends.s3 import S3Storage
+
+from raftdjango.checks import check_archive
+from raftdjango.ops.backups.storage import find_private_storage, find_storage
+from raftdjango.ops.errors import CommandRefused
+from tests.raftdjango.ops.restore.test_as_of import raftctl
+
+pytestmark = pytest.mark.filterwarnings(
+    "ignore:datetime.datetime.utcnow:DeprecationWarning", "ignore:Please install grpcio-status"
+)
+
+Config = dict[str, Any]
+ALL_USERS = 'uri="http://acs.amazonaws.com/groups/global/AllUsers"'
+
+
+def s3(backend: str = "storages.backends.s3.S3Storage", **options: Any) -> Config:
+    usual = {"bucket_name": "site", "access_key": "none", "secret_key": "none"}
+    return {"BACKEND": backend, "OPTIONS": usual | options}
+
+
+def google(**options: Any) -> Config:
+    backend = "storages.backends.gcloud.GoogleCloudStorage"
+    return {"BACKEND": backend, "OPTIONS": {"bucket_name": "site"} | options}
+
+
+def azure(**options: Any) -> Config:
+    backend = "storages.backends.azure_storage.AzureStorage"
+    usual = {"azure_container": "site", "account_name": "a"}
+    return {"BACKEND": backend, "OPTIONS": usual | options}
+
+
+def ftp(path: str) -> Config:
+    location = f"ftp://user:word@127.0.0.1:1/{path}"
+    return {"BACKEND": "storages.backends.ftp.FTPStorage", "OPTIONS": {"location": location}}
+
+
+def folder(path: Path, **options: Any) -> Config:
+    backend = "django.core.files.storage.FileSystemStorage"
+    return {"BACKEND": backend, "OPTIONS": {"location": path} | options}
+
+
+class Opening(S3Storage):
+    def get_object_parameters(self, name: str) -> dict[str, str]:
+        return {"ACL": "public-read"}
+
+
+class Unreachable(S3Storage):
+    """Like `S3ManifestStaticStorage` while its bucket does not answer."""
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        self.load_manifest()
+
+    def load_manifest(self) -> Any:
+        raise OSError
+
+
+def verdict(settings: Any, new: Config, **others: Config) -> str:
+    """Return the refusal of a backup to the storage, having checked that the archive agrees."""
+    settings.STORAGES = settings.STORAGES | others | {"new": new}
+    settings.RAFTDJANGO = {"ARCHIVE": "new"}
+    errors = [each for each in check_archive() if each.is_serious()]
+    try:
+        find_private_storage("new", "a.sqlite3")
+    except CommandRefused as refusal:
+        (error,) = errors
+        assert error.id == "raftdjango.E018"
+        assert str(refusal).endswith(error.hint)
+        assert find_storage("new"), "earlier backups can still be restored"
+        return str(refusal)
+    assert errors == []
+    return ""
+
+
+@pytest.mark.parametrize(
+    ("new", "everywhere"),
+    [
+        (s3(default_acl="public-read-write"), {}),
+        (s3(default_acl="authenticated-read"), {}),
+        (s3(), {"AWS_DEFAULT_ACL": "public-read"}),
+        (s3(default_acl="private"), {"AWS_S3_OBJECT_PARAMETERS": {"ACL": "public-read"}}),
+        (s3(object_parameters={"GrantRead": ALL_USERS}), {"AWS_DEFAULT_ACL": "public-read"}),
+        (s3(object_parameters={"GrantFullControl": ALL_USERS}), {}),
+        (google(), {"GS_DEFAULT_ACL": "publicRead"}),
+        (google(), {"GS_OBJECT_PARAMETERS": {"acl": "authenticatedRead"}}),
+        (google(default_acl="publicRead", object_parameters={"ACL": "private"}), {}),
+    ],
+)
+def test_a_public_acl_is_refused_and_the_advice_ends_it(
+    settings: Any, new: Config, everywhere: Config
+) -> None:
+    for name, value in everywhere.items():
+        setattr(settings, name, value)
+    told = verdict(settings, new)
+    assert '"default_acl": None, and "object_parameters"' in told
+    options = new["OPTIONS"] | {"default_acl": None, "object_parameters": {}}
+    assert not verdict(settings, new | {"OPTIONS": options})
+
+
+def test_the_acl_that_counts_is_the_one_that_is_sent(settings: Any) -> None:
+    assert "by its object_parameters" in verdict(settings, s3(f"{__name__}.Opening"))
+    private = s3(default_acl="public-read", object_parameters={"ACL": "private"})
+    assert not verdict(settings, private)
+
+
+@pytest.mark.parametrize("alias", ["default", "staticfiles"])
+@pytest.mark.parametrize(
+    ("public", "new"),
+    [
+        (s3(), s3(location="backups")),
+        (s3(location="media/"), s3(location="media")),
+        (s3(location="media"), s3(location="media/backups/")),
+        (s3(location="media"), s3(location="./backups/../media//a")),
+        (s3(), s3(endpoint_url="https://s3.eu-west-1.amazonaws.com:443/")),
+        (s3(endpoint_url="http://localhost:1"), s3(endpoint_url="http://127.0.0.1:1/")),
+        (s3(f"{__name__}.Unreachable", location="a"), s3(location="a/b")),
+        (s3(location="media", querystring_auth=False), s3(location="backups")),
+        (s3(location="media", custom_domain="cdn.invalid"), s3(location="backups")),
+        (google(location="media"), google(location="media/backups")),
+        (google(location="media", querystring_auth=False), google(location="backups")),
+        (google(), s3(endpoint_url="https://storage.googleapis.com")),
+        (azure(location="media"), azure(location="backups")),
+        (azure(location="media", expiration_secs=60), azure(location="/media/backups")),
+    ],
+)
+def test_the_bucket_of_public_files_is_refused_and_the_advice_leads_out(
+    settings: Any, alias: str, public: Config, new: Config
+) -> None:
+    told = verdict(settings, new, **{alias: public})
+    assert f"STORAGES[{alias!r}]" in told
+    (option,) = [each for each in new["OPTIONS"] if f'Its "{each}" must be a private' in told]
+    assert not verdict(settings, new | {"OPTIONS": new["OPTIONS"] | {option: "own"}})
+
+
+@pytest.mark.parametrize(
+    ("public", "new"),
+    [
+        (s3(location="media"), s3(location="media-backups")),
+        (s3(location="a", querystring_auth=False, default_acl="public-read"), s3(location="b")),
+        (s3(), s3(endpoint_url="https://s3.other.invalid")),
+        (s3(), google()),
+        (azure(), azure(account_name="other")),
+        (azure(location="media", expiration_secs=60), azure(location="backups")),
+    ],
+)
+def test_a_place_beside_public_files_is_accepted(
+    settings: Any, public: Config, new: Config
+) -> None:
+    assert not verdict(settings, new, default=public)
+
+
+def test_a_name_does_not_lead_to_public_files(settings: Any, tmp_path: Path) -> None:
+    """The archive has a folder for each database, here for "default"."""
+    settings.MEDIA_ROOT, settings.RAFTDJANGO = tmp_path / "default", {"ARCHIVE": "new"}
+    for new in (s3(), folder(tmp_path)):
+        settings.STORAGES = settings.STORAGES | {"default": s3(location="default"), "new": new}
+        assert find_private_storage("new", "backups/a")
+        with pytest.raises(CommandError, match="private location"):
+            raftctl("backup", "--storage", "new", "./default/a")
+        assert [each.id for each in check_archive()] == ["raftdjango.E018"]
+
+
+def test_other_folders_that_visitors_see(settings: Any, tmp_path: Path) -> None:
+    settings.WHITENOISE_ROOT = tmp_path / "root"
+    uploads = folder(tmp_path / "uploads", base_url="/uploads/")
+    static = Path(apps.get_app_config("raftdjango").path, "static")
+    for public in (tmp_path / "root", tmp_path / "uploads", static):
+        assert "outside those" in verdict(settings, folder(public / "a"), uploads=uploads)
+    assert not verdict(settings, folder(tmp_path / "a"))
+
+
+@pytest.mark.parametrize("more", [[], ["--all"]])
+def test_a_plain_file_among_the_media_is_refused(
+    settings: Any, tmp_path: Path, more: list[str]
+) -> None:
+    settings.MEDIA_ROOT = tmp_path
+    with pytest.raises(CommandError, match="which visitors can see"):
+        raftctl("backup", tmp_path / "a", *more)
+    assert not list(tmp_path.iterdir())
+
+
+def test_other_backends_get_a_warning(
+    settings: Any, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert verdict(settings, ftp("media/backups"), default=ftp("media"))
+    assert not verdict(settings, ftp("backups"))
+    assert [each.id for each in check_archive()] == ["raftdjango.W006"]
+    monkeypatch.setattr("storages.backends.ftp.FTPStorage.exists", lambda self, name: True)
+    with pytest.raises(CommandError, match="there already"):
+        raftctl("backup", "--storage", "new", "a")
+    assert "not safe: FTPStorage" in capsys.readouterr().err

@@ -1,0 +1,102 @@
+"""A file that arrives in chunks is complete only when it is durable and has its digest."""
+
+from __future__ import annotations
+
+import errno
+import hashlib
+import os
+from unittest import mock
+
+import pytest
+
+from raftdjango.fileio import durable, transfer
+from raftdjango.fileio.transfer import DamagedOnItsWay, IncomingFile, digest_of
+
+DATA = b"0123456789"
+DIGEST = hashlib.sha256(DATA).digest()
+
+
+@pytest.fixture
+def file(tmp_path):
+    (path := tmp_path / "incoming").write_bytes(b"what an earlier attempt has left")
+    return IncomingFile(path, len(DATA), DIGEST)
+
+
+def test_the_digest_is_sha_256_as_in_0_3_and_progress_counts_bytes(tmp_path, monkeypatch):
+    monkeypatch.setattr(transfer, "CHUNK_BYTES", 4)
+    (path := tmp_path / "file").write_bytes(DATA)
+    reports = []
+    assert digest_of(path, lambda *report: reports.append(report)) == DIGEST
+    assert reports == [(4, 10), (8, 10), (10, 10)]
+
+
+def test_the_chunks_replace_what_was_there(file):
+    file.add(DATA[:9])
+    assert (file.received, file.is_complete) == (9, False)
+    file.add(DATA[9:])
+    assert file.is_complete
+    assert file.path.read_bytes() == DATA
+
+
+@pytest.mark.parametrize(
+    ("left", "kept"), [(b"0", 0), (b"01234\0\0", 5), (DATA, 8), (DATA + b"more", 8)]
+)
+def test_it_goes_on_after_what_was_synced(file, monkeypatch, left, kept):
+    monkeypatch.setattr(transfer, "UNSYNCED_BYTES", 2)
+    file.path.write_bytes(left)
+    file = IncomingFile(file.path, len(DATA), DIGEST, goes_on=True)
+    assert (file.received, file.is_complete) == (kept, False)
+    file.add(DATA[kept:])
+    assert (file.is_complete, file.path.read_bytes()) == (True, DATA)
+
+
+def test_what_it_goes_on_with_has_to_match_the_digest_too(file, monkeypatch):
+    monkeypatch.setattr(transfer, "UNSYNCED_BYTES", 2)
+    file.path.write_bytes(b"0X234")
+    file = IncomingFile(file.path, len(DATA), DIGEST, goes_on=True)
+    with pytest.raises(DamagedOnItsWay):
+        file.add(DATA[3:])
+
+
+@pytest.mark.parametrize("last", [b"X", b"9 and more"])
+def test_a_file_with_another_digest_is_not_complete(file, last):
+    file.add(DATA[:9])
+    with pytest.raises(DamagedOnItsWay):
+        file.add(last)
+    assert not file.is_complete
+
+
+def test_chunks_may_overtake_each_other_and_come_twice(file):
+    for offset in (4, 8, 4, 2):
+        file.put(offset, DATA[offset : offset + 2])
+    assert file.received == 0
+    for offset in (0, 0):
+        file.put(offset, DATA[:2])
+        assert file.received == 6
+    file.put(6, DATA[6:8])
+    assert (file.is_complete, file.path.read_bytes()) == (True, DATA)
+
+
+def test_only_a_few_early_chunks_are_kept(file):
+    for offset in (*range(1, 10), 0):
+        file.put(offset, DATA[offset : offset + 1])
+    assert file.received == 1 + transfer.WINDOW
+
+
+def test_it_is_synced_on_the_way_and_at_its_end(file, monkeypatch):
+    sizes = []
+    monkeypatch.setattr(durable, "SYNC_BYTES", 4)
+    with mock.patch.object(os, "fsync", lambda opened: sizes.append(os.fstat(opened).st_size)):
+        for byte in DATA:
+            file.add(bytes([byte]))
+    assert sizes == [4, 8, 10]
+
+
+def test_a_chunk_that_could_not_be_stored_does_not_count_and_may_come_again(file):
+    file.add(DATA[:4])
+    with mock.patch.object(os, "fsync", side_effect=OSError(errno.ENOSPC, "No space left")):
+        with pytest.raises(OSError, match="No space left"):
+            file.add(DATA[4:])
+    assert (file.received, file.is_complete) == (4, False)
+    file.add(DATA[4:])
+    assert (file.is_complete, file.path.read_bytes()) == (True, DATA)

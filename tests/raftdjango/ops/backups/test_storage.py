@@ -1,0 +1,226 @@
+"""A backup in a storage is complete and has the requested name, or does not exist."""
+
+from __future__ import annotations
+
+import errno
+import shutil
+import stat
+from pathlib import Path
+from tempfile import SpooledTemporaryFile
+from typing import Any
+
+import pytest
+from django.core.files import File
+from django.core.files.base import ContentFile
+from django.core.files.storage import FileSystemStorage, Storage
+
+from raftdjango.ops.backups.storage import (
+    check_name_unused,
+    downloaded,
+    find_private_storage,
+    find_storage,
+    upload,
+)
+from raftdjango.ops.errors import CommandRefused
+from tests.support.memory import allocating_less_than
+
+CONTENT = bytes(range(256)) * 10_000
+
+
+def quiet(done: int, total: int) -> None:
+    """Ignore progress reports."""
+
+
+class Damaging(FileSystemStorage):
+    """A storage that drops the last byte of each file."""
+
+    def _save(self, name: str, content: Any) -> str:
+        name = super()._save(name, content)
+        Path(self.path(name)).write_bytes(CONTENT[:-1])
+        return name
+
+
+class Reversing(FileSystemStorage):
+    """A storage that keeps its files in another form, as one that encrypts does."""
+
+    def _save(self, name: str, content: Any) -> str:
+        return super()._save(name, ContentFile(content.read()[::-1]))
+
+    def _open(self, name: str, mode: str) -> File:
+        return ContentFile(Path(self.path(name)).read_bytes()[::-1])
+
+
+@pytest.fixture(autouse=True)
+def folder(settings: Any, tmp_path: Path) -> Path:
+    def storage(name: str) -> dict[str, Any]:
+        return {"BACKEND": name, "OPTIONS": {"location": tmp_path / "there"}}
+
+    settings.STORAGES = {
+        **settings.STORAGES,
+        "backups": storage("django.core.files.storage.FileSystemStorage"),
+        "damaging": storage(f"{__name__}.Damaging"),
+        "reversing": storage(f"{__name__}.Reversing"),
+    }
+    (tmp_path / "file").write_bytes(CONTENT)
+    return tmp_path
+
+
+def test_there_and_back(folder: Path) -> None:
+    storage, told = find_storage("backups"), []
+    check_name_unused(storage, "weekly/a")
+    sending = lambda done, total: told.append((done, total))  # noqa: E731
+    assert upload(storage, "weekly/a", folder / "file", sending, quiet) == "weekly/a"
+    assert told[-1] == (len(CONTENT), len(CONTENT))
+    with downloaded(storage, "weekly/a", quiet) as path:
+        assert path.read_bytes() == CONTENT
+    assert not path.exists()
+    with pytest.raises(CommandRefused, match="there already"):
+        check_name_unused(storage, "weekly/a")
+
+
+def test_a_projects_own_storage_class_gets_to_see_the_backup(folder: Path) -> None:
+    upload(find_private_storage("reversing"), "a", folder / "file", quiet, quiet)
+    assert (folder / "there/a").read_bytes() == CONTENT[::-1]
+    with downloaded(find_storage("reversing"), "a", quiet) as path:
+        assert path.read_bytes() == CONTENT
+
+
+def test_what_was_damaged_does_not_stay(folder: Path) -> None:
+    with pytest.raises(CommandRefused, match="damaged on its way"):
+        upload(find_storage("damaging"), "a", folder / "file", quiet, quiet)
+    assert not list((folder / "there").iterdir())
+
+
+@pytest.mark.parametrize(
+    ("alias", "told"),
+    [("default", "visitors.*backups, damaging"), ("none", "backups, damaging")],
+)
+def test_other_storages(alias: str, told: str) -> None:
+    with pytest.raises(CommandRefused, match=told):
+        find_storage(alias)
+
+
+@pytest.mark.parametrize(("name", "why"), [("../a", "The joined path"), ("none", r"\[Errno 2")])
+def test_errors_of_a_storage(name: str, why: str) -> None:
+    with (
+        pytest.raises(CommandRefused, match=f"^The storage failed with {name}: {why}"),
+        downloaded(find_storage("backups"), name, quiet),
+    ):
+        pass
+
+
+class Bucket(Storage):
+    """A remote storage that reads as those of django-storages do, by way of a spooled file."""
+
+    max_memory_size = 0
+
+    def __init__(self, bucket_name: Path) -> None:
+        self.bucket_name = bucket_name
+
+    def _save(self, name: str, content: Any) -> str:
+        with (self.bucket_name / name).open("wb") as file:
+            shutil.copyfileobj(content, file)
+        return name
+
+    def _open(self, name: str, mode: str) -> File:
+        spool = SpooledTemporaryFile(self.max_memory_size)  # noqa: SIM115
+        with (self.bucket_name / name).open("rb") as file:
+            shutil.copyfileobj(file, spool)
+        spool.seek(0)
+        return File(spool)
+
+    def exists(self, name: str) -> bool:
+        return (self.bucket_name / name).exists()
+
+    def size(self, name: str) -> int:
+        return (self.bucket_name / name).stat().st_size
+
+    def delete(self, name: str) -> None:
+        (self.bucket_name / name).unlink()
+
+
+def add_storage(settings: Any, alias: str, **options: Any) -> None:
+    backend = Bucket if "bucket_name" in options else FileSystemStorage
+    config = {"BACKEND": f"{backend.__module__}.{backend.__name__}", "OPTIONS": options}
+    settings.STORAGES = {**settings.STORAGES, alias: config}
+
+
+@pytest.mark.parametrize("media", ["", "media"])
+def test_a_folder_that_visitors_see_gets_no_backup(settings: Any, folder: Path, media: str) -> None:
+    settings.MEDIA_ROOT, settings.STATIC_ROOT = media and folder / media, folder / "static"
+    (folder / "link").symlink_to(folder / "static")
+    for location in [None, folder / "link", *([folder / "media/backups"] if media else [])]:
+        add_storage(settings, "new", **({"location": location} if location else {}))
+        with pytest.raises(CommandRefused, match="private location"):
+            find_private_storage("new")
+        assert find_storage("new"), "earlier backups can still be restored"
+
+
+@pytest.mark.parametrize(
+    ("options", "mode"), [({}, 0o600), ({"file_permissions_mode": 0o640}, 0o640)]
+)
+def test_who_may_read_a_backup(settings: Any, folder: Path, options: Any, mode: int) -> None:
+    add_storage(settings, "new", location=folder / "there", **options)
+    upload(find_private_storage("new"), "a", folder / "file", quiet, quiet)
+    assert stat.S_IMODE((folder / "there/a").stat().st_mode) == mode
+
+
+@pytest.mark.parametrize("kind", ["location", "bucket_name"])
+@pytest.mark.parametrize("error", [OSError(errno.ENOSPC, "No space left"), KeyboardInterrupt()])
+def test_a_failed_upload_leaves_nothing(
+    settings: Any, folder: Path, kind: str, error: BaseException
+) -> None:
+    def fail_halfway(done: int, total: int) -> None:
+        if done > total / 2:
+            raise error
+
+    (folder / "there").mkdir()
+    add_storage(settings, "new", **{kind: folder / "there"})
+    with pytest.raises(CommandRefused if isinstance(error, OSError) else KeyboardInterrupt):
+        upload(find_storage("new"), "a", folder / "file", fail_halfway, quiet)
+    assert not list((folder / "there").iterdir())
+
+
+@pytest.mark.parametrize("kind", ["location", "bucket_name"])
+def test_a_failed_upload_spares_the_backup_of_another_machine(
+    settings: Any, folder: Path, kind: str
+) -> None:
+    def another_is_first(done: int, total: int) -> None:
+        (folder / "a").write_bytes(b"theirs")
+        if kind == "bucket_name":
+            raise OSError
+
+    add_storage(settings, "new", **{kind: folder})
+    with pytest.raises(CommandRefused):
+        upload(find_storage("new"), "a", folder / "file", another_is_first, quiet)
+    assert (folder / "a").read_bytes() == b"theirs"
+
+
+@pytest.mark.parametrize("has_links", [True, False])
+def test_a_folder_keeps_the_first_of_two_backups(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, has_links: bool
+) -> None:
+    link = Path.hardlink_to
+
+    def another_is_first(path: Path, target: Path) -> None:
+        if path.name == "a":
+            path.write_bytes(b"theirs")
+        if not has_links:
+            raise OSError(errno.EPERM, "Operation not permitted")
+        link(path, target)
+
+    monkeypatch.setattr(Path, "hardlink_to", another_is_first)
+    with pytest.raises(CommandRefused, match="there already"):
+        upload(find_storage("backups"), "a", folder / "file", quiet, quiet)
+    upload(find_storage("backups"), "b", folder / "file", quiet, quiet)
+    found = {path.name: path.read_bytes() for path in (folder / "there").iterdir()}
+    assert found == {"a": b"theirs", "b": CONTENT}
+
+
+def test_memory_does_not_grow_with_the_file(settings: Any, folder: Path) -> None:
+    add_storage(settings, "new", bucket_name=folder)
+    (folder / "file").write_bytes(CONTENT * 10)
+    with allocating_less_than(3 * len(CONTENT)):
+        upload(find_storage("new"), "a", folder / "file", quiet, quiet)
+        with downloaded(find_storage("new"), "a", quiet):
+            pass

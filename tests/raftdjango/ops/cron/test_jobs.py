@@ -1,0 +1,125 @@
+"""A job runs once per due time, and never overlaps itself."""
+
+import pytest
+from django.db.models import F
+
+from raftdjango.locks import HeldLock
+from raftdjango.models import JobRun, LockPlace
+from raftdjango.ops.cron import jobs
+from raftdjango.ops.cron.jobs import Job, JobNotRun
+from raftdjango.testing.faults import inject, unavailable, uncertain
+from tests.support.backend.helpers import elsewhere, together
+
+pytestmark = pytest.mark.django_db(transaction=True)
+NOON = 1_800_000_000
+
+
+@pytest.fixture
+def warnings():
+    return []
+
+
+@pytest.fixture
+def start(warnings):
+    """A function that starts a job which is due every minute, this many seconds after noon."""
+
+    def start(seconds, work=lambda: 0, name="report"):
+        return Job(name, 60, warnings.append).run_once(NOON + seconds, work)
+
+    return start
+
+
+def must_not_run():
+    pytest.fail("The job has run.")
+
+
+def test_machines_that_start_seconds_apart_run_each_due_time_once(start, warnings):
+    starts = [1, -2, 3, 29, 61, 60, 75, 121]
+    assert [seconds for seconds in starts if start(seconds) == 0] == [1, 61, 121]
+    assert warnings == []
+
+
+def test_machines_that_start_together_run_it_once(start):
+    ran = []
+    together(lambda machine: start(machine, lambda: ran.append(machine) or 0), 4)
+    assert len(ran) == 1
+
+
+def test_wrong_clocks_neither_repeat_nor_block_a_job(start):
+    assert [start(0), start(60), start(10**8), start(120)] == [0, 0, 0, 0]
+    assert start(1, must_not_run) is None
+
+
+def test_jobs_are_independent(start):
+    assert start(0, lambda: elsewhere(lambda: start(0, lambda: 4, name="other"))) == 4
+
+
+def test_a_failed_run_is_not_repeated(start):
+    assert start(0, lambda: 3) == 3
+    assert start(1, must_not_run) is None
+
+
+def test_a_due_time_during_the_previous_run_is_skipped(start, warnings, monkeypatch):
+    monkeypatch.setattr(jobs, "LOCK_WAIT_S", 0.01)
+
+    def slow_work():
+        with pytest.raises(JobNotRun, match="previous run has not finished"):
+            start(60, must_not_run)
+        assert start(61, must_not_run) is None
+        return 0
+
+    assert [start(0, slow_work), start(120)] == [0, 0]
+    assert warnings == []
+
+
+def test_the_next_due_time_runs_after_a_machine_has_died(start, warnings):
+    JobRun.objects.create(job="report", started_ms=NOON * 1000, machine="n2")
+    HeldLock("raftonce report", using="default", lease_s=0.1).join()
+    assert start(1, must_not_run) is None
+    assert [start(60), start(120)] == [0, 0]
+    (warning,) = warnings
+    assert "on n2 at 2027-01-15 08:00:00 UTC, did not report its end" in warning
+
+
+@pytest.mark.parametrize("fault", [unavailable, uncertain])
+def test_a_machine_without_a_majority_leaves_the_job_to_the_others(start, fault):
+    with inject(fault), pytest.raises(JobNotRun, match="not started on this machine"):
+        start(0, must_not_run)
+    assert start(1) == 0
+
+
+def test_an_uncertain_claim_that_was_committed_runs(start):
+    with inject(uncertain, applied=True):
+        assert start(0) == 0
+    assert JobRun.objects.get().exit_status == 0
+
+
+def test_the_status_is_returned_if_the_majority_is_lost_during_the_run(start, warnings):
+    outage = inject(unavailable, times=None)
+
+    def work():
+        outage.__enter__()
+        return 3
+
+    try:
+        assert start(0, work) == 3
+    finally:
+        outage.__exit__(None, None, None)
+    assert "could not be recorded" in warnings[0]
+
+
+def test_a_lost_lock_is_reported(start, warnings):
+    def work():
+        LockPlace.objects.update(id=F("id") + 1000)
+        return 0
+
+    assert start(0, work) == 0
+    assert "lost its lock" in warnings[0]
+
+
+def test_old_runs_are_deleted(start, monkeypatch):
+    monkeypatch.setattr(jobs, "RUNS_KEPT", 2)
+    for minute in range(4):
+        start(60 * minute)
+    kept = JobRun.objects.order_by("pk").values_list("started_ms", flat=True)
+    assert list(kept) == [(NOON + 120) * 1000, (NOON + 180) * 1000]

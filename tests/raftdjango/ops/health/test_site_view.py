@@ -1,0 +1,308 @@
+"""One site of many databases, in the admin and in `raftctl status`, with made-up answers."""
+
+from __future__ import annotations
+
+import html
+import json
+import re
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+from django.core.management import CommandError
+
+from raftdjango.admin.activity import context_of
+from raftdjango.node.problems import Kind, Problems
+from raftdjango.node.status.summary import down
+from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.health import overview
+from raftdjango.ops.health.overview import Overview
+from raftdjango.ops.health.site_view import Site, view_of
+from raftdjango.ops.verbs.members import Transfer
+from raftdjango.ops.verbs.operation import Outcome
+from raftdjango.ops.verbs.repairs import Resync
+from tests.raftdjango.admin.test_activity import QUIET
+from tests.raftdjango.admin.test_cluster_page import PAGE, OperatorTestCase, member, status, text_of
+from tests.raftdjango.management.commands.test_raftctl import raftctl
+from tests.support.fake_status import not_ready, own_facts, raftnode_says
+
+ALIASES = ["default", "files", *(f"shard_{number}" for number in range(32))]
+DOWN = member("n3", state="down")
+
+
+def failing(name: str, kind: Kind, text: str) -> dict[str, Any]:
+    return member(name, **own_facts({"node": name, **not_ready(kind, text)}))
+
+
+def low(name: str, free: int) -> dict[str, Any]:
+    return member(name, **own_facts({"node": name, "disk_low": f"{free} MiB are free"}))
+
+
+DIFFERS = failing("n2", Kind.DIFFERS, "its database differs in shop_item")
+LOST = failing("n2", Kind.LOST_WRITES, "it has writes that the cluster has lost")
+
+
+def site(*rows: dict[str, Any], **own: dict[str, Any]) -> dict[str, Any]:
+    """Return the statuses of 34 databases with these members' rows, but for those that are named."""
+    return {alias: own.get(alias) or status(*rows) for alias in ALIASES}
+
+
+def view(statuses: dict[str, Any]) -> Site:
+    return view_of([Overview(alias, each, "n1") for alias, each in statuses.items()])
+
+
+@contextmanager
+def site_is(statuses: dict[str, Any]) -> Iterator[None]:
+    """Give the project these databases, with these statuses."""
+    with ExitStack() as stack:
+        for module in ("admin", "ops.verbs.operation"):
+            name = f"raftdjango.{module}.replicated_aliases"
+            stack.enter_context(mock.patch(name, lambda: list(statuses)))
+        for name, fake in {
+            "admin.get_overview": lambda alias: Overview(alias, statuses[alias], "n1"),
+            "admin.context.get_overview": lambda alias: Overview(alias, statuses[alias], "n1"),
+            "admin.context.activity_context": lambda alias: context_of(QUIET),
+            "ops.health.overview.get_status": lambda alias, **_: statuses[alias],
+            "ops.health.overview.node_client": mock.Mock(),
+            "admin.context.read_audit_trail": lambda alias: [],
+            "ops.verbs.backups.database_path": lambda alias: Path(__file__),
+        }.items():
+            stack.enter_context(mock.patch(f"raftdjango.{name}", fake))
+        yield
+
+
+def test_a_cause_has_one_alarm_although_its_figures_differ() -> None:
+    shown = view({alias: status(DOWN, low("n2", n)) for n, alias in enumerate(ALIASES)})
+    assert [(each.text, each.scope) for each in shown.problems] == [
+        ("n3 is down.", ""),
+        ("n2: 0 MiB are free.", "In database default, and likewise in 33 others."),
+    ]
+
+
+def test_the_archive_has_one_alarm_whichever_machine_writes_it() -> None:
+    def unarchived(name: str) -> dict[str, Any]:
+        problem = {"code": "archive", "text": f"{name} cannot archive.", "next_step": ""}
+        return status(member(name, problems=[problem]))
+
+    (alarm,) = view(site(files=unarchived("n1"), shard_3=unarchived("n2"))).problems
+    assert alarm.scope == "In database files, and likewise in shard_3."
+
+
+@pytest.mark.parametrize("code", ["peer_fault", ""])  # Release 0.3 tells no codes.
+def test_two_problems_of_one_kind_stay_two(code: str) -> None:
+    problems = [{"code": code, "text": f"n1 calls {n}.", "next_step": ""} for n in ("n2", "n3")]
+    alarms = view(site(member("n1", problems=problems))).problems
+    assert [each.text for each in alarms] == ["n1 calls n2.", "n1 calls n3."]
+
+
+def test_the_graver_comes_first_from_whichever_database() -> None:
+    no_majority = status(DOWN, member("n2", state="down"))
+    shown = view(
+        site(low("n1", 9), shard_5=status(DIFFERS), shard_7=no_majority, shard_9=status(LOST))
+    )
+    assert shown.headline.startswith("Read-only: n2 is not ready: it has writes")
+    assert [each.code for each in shown.problems] == [
+        "lost_writes",
+        "no_majority",
+        "differs",
+        "disk_low",
+    ]
+    assert [each.alias for each in shown.databases[:4]] == [
+        "shard_7",
+        "shard_9",
+        "shard_5",
+        "default",
+    ]
+
+
+def test_an_advice_names_the_database() -> None:
+    problem = Problems("n2", "shard_5").record(Kind.STOPPED_APPLYING, "stopped applying")
+    assert problem.next_step.endswith("manage.py raftctl resync --database shard_5 n2.")
+
+
+def test_a_site_is_as_safe_as_its_weakest_database() -> None:
+    shown = view(site(files=status(member("n3", voter=False, wanted="observer"))))
+    assert shown.headline.startswith("Healthy: writes stop if n1 or n2 is lost.")
+
+
+def test_a_late_answer_of_other_members_is_no_outage() -> None:
+    late = Overview("files", {"members": [], "health": down("No answer")}, None, "No raftnode.")
+    shown = view_of([late, Overview("default", status(DOWN), "n1", "No raftnode.")])
+    assert shown.headline == "Degraded: n3 is down."
+    assert shown.databases[1].status["health"]["state"] == "unknown"
+
+
+def test_a_machine_has_its_worst_state_and_the_sum_of_its_files() -> None:
+    sized = member("n2", database_bytes=10, lag=2)
+    n1, n2, _ = view(site(sized, files=status(DIFFERS, leader="n3"))).machines
+    assert (n1.leads, n1.scope, n2.scope) == (33, "", "in 1 of 34 databases")
+    assert (n2.row["state"], n2.row["database_bytes"], n2.row["lag"]) == ("differs", 330, 2)
+
+
+def test_the_command_fits_a_screen_unless_all_are_asked_for() -> None:
+    with site_is(site(DOWN, shard_31=status(DOWN, DIFFERS))):
+        text, whole = raftctl("status"), raftctl("status", "--all")
+        assert list(json.loads(raftctl("status", "--all", "--json"))) == ALIASES
+        assert json.loads(raftctl("status", "--json")) == status(DOWN)
+    assert len(text.splitlines()) < 24
+    assert text.count("n3 is down") == text.count("http://n3") == 1
+    order = ["Degraded: n2 is not", "n3 is down", "http://n1", "\nshard_31 ", "and 24 more"]
+    assert sorted(order, key=text.index) == order
+    assert all(f"\n{alias} " in whole for alias in ALIASES)
+
+
+def test_a_second_database_without_a_status_is_shown_and_fails_only_those_who_ask_for_all() -> None:
+    with raftnode_says(status()), raftnode_says(None, "other"):
+        first, *lines = raftctl("status").splitlines()
+        for option in ("--all", "--check"):
+            with pytest.raises(CommandError, match="gives no status") as caught:
+                raftctl("status", option)
+            assert caught.value.returncode == 2
+    assert re.fullmatch(r"Down: .* gives no status.* In database other\.", first)
+    assert sum(line.endswith("in step") for line in lines) == 3
+
+
+def test_a_raftnode_gets_more_time_for_many_databases() -> None:
+    with mock.patch.object(overview, "replicated_aliases", lambda: ALIASES):
+        assert 2 * overview.TIMEOUT_S < overview.local_timeout_s("default") < 3
+
+
+def test_a_machine_leads_all_databases_only_if_that_is_asked_for() -> None:
+    refuse = mock.patch.object(Transfer, "plan", side_effect=[mock.Mock(), CommandRefused("No.")])
+    with raftnode_says(status()), raftnode_says(status(), "other"), refuse as plan:
+        with pytest.raises(CommandError, match="No"):
+            raftctl("transfer", "n2", "--all")
+        with pytest.raises(CommandError, match="--all is for all"):
+            raftctl("transfer", "n2", "--all", "--database=other")
+    assert [call.args[0] for call in plan.call_args_list] == ["default", "other"]
+
+
+class PageTests(OperatorTestCase):
+    permissions = ("change_cluster", "backup_cluster")
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.logged = self.enterContext(mock.patch("raftdjango.admin.log_action"))
+
+    def get(self, statuses: dict[str, Any], query: str = "?live") -> str:
+        with site_is(statuses):
+            return self.client.get(PAGE + query).content.decode()
+
+    def click(self, statuses: dict[str, Any], part: str, verb: str) -> Any:
+        """Follow the first link for a verb on n2 in a piece of a page, and confirm."""
+        link = re.findall(rf'href="(\?verb={verb}&amp;node=n2.*?)"', part)[0]
+        form = self.get(statuses, html.unescape(link))
+        fields = {"verb": verb, "node": "n2", "sure": "yes"}
+        fields["alias"] = re.findall(r'name="alias" value="(.*?)"', form)
+        with site_is(statuses):
+            target = re.findall(r'action="([^"]*)" class="raft-panel"', form)[0]
+            return self.client.post(target, fields, follow=True)
+
+    def test_an_update_for_34_databases_is_at_most_twice_that_for_one(self) -> None:
+        for rows in ([], [DOWN]):
+            one, many = self.get({"default": status(*rows)}), self.get(site(*rows))
+            assert len(many) <= 2 * len(one)
+            assert all(f'href="?database={alias}"' in many for alias in ALIASES)
+            verdicts = {
+                each.partition("raft-health")[2].partition("<h2")[0] for each in (one, many)
+            }
+            assert len({text_of(each) for each in verdicts}) == 1
+            assert one.count("<article") == many.count("<article") == 3
+
+    def test_the_tables_show_how_far_the_archive_lags(self) -> None:
+        statuses = site(files=status(archive={"lag_s": 7.2}))
+        assert "<td>7 s</td>" in self.get(statuses)
+        with site_is(statuses):
+            assert re.search(r"\nfiles .* 7 s behind\n", raftctl("status"))
+
+    def test_a_dead_machine_is_started_before_it_is_replaced(self) -> None:
+        alarm = self.get(site(DOWN)).partition("raft-members")[0]
+        order = ["n3 is down.", "Start the raftnode on n3", "read its log", "<details>", "=replace"]
+        assert sorted(order, key=alarm.index) == order
+
+    def test_a_machine_that_may_be_running_is_shown_as_not_responding(self) -> None:
+        statuses = site(DOWN | {"is_unresponsive": True})
+        page = self.get(statuses)
+        assert "<strong>not responding</strong>" in page
+        assert "Check whether n3 is overloaded" in page
+        assert "Start the raftnode on n3" not in page
+        with site_is(statuses):
+            table = raftctl("status").partition("\n")[2]
+        assert re.search(r"n3 .*not responding", table)
+
+    def test_a_button_of_the_site_must_suit_all_databases(self) -> None:
+        def links(statuses: dict[str, Any], query: str = "?live") -> set[str]:
+            found = re.findall(r"verb=(\w+)&amp;node=(\w*)", self.get(statuses, query))
+            return {" ".join(each).strip() for each in found}
+
+        assert {"replace n3", "add"} <= links(site(DOWN))
+        assert not {"replace n3", "remove n2", "backup"} & links(site(files=status(DOWN)))
+        assert not {"add", "transfer n2"} & links(site(files=status(leader=None)))
+        assert "resync n2" not in links(site(files=status(LOST)))
+        assert {"resync n2", "backup"} <= links(site(files=status(LOST)), "?database=files")
+
+    def test_a_card_acts_on_all_databases_and_an_alarm_or_a_page_on_its_own(self) -> None:
+        done: list[str] = []
+        run = mock.patch.object(
+            Resync, "run_in_admin", lambda it: done.append(it.alias) or Outcome("It copies.")
+        )
+        self.enterContext(run)
+        statuses = site(files=status(DIFFERS), shard_1=status(DIFFERS))
+        alarm, _, cards = self.get(statuses).partition("raft-members")
+        answer = self.click(statuses, alarm, "resync")
+        self.assertContains(answer, "It copies. In database files, and likewise in shard_1.")
+        answer = self.click(statuses, self.get(statuses, "?database=shard_4"), "resync")
+        assert answer.redirect_chain == [(f"{PAGE}?database=shard_4", 302)]
+        assert done == ["files", "shard_1", "shard_4"]
+        self.click(statuses, cards, "resync")
+        assert sorted(done[3:]) == sorted(ALIASES)
+
+    def test_a_machine_is_asked_once_to_lead_all_databases(self) -> None:
+        run = mock.patch.object(Transfer, "run", lambda it: it.dialog.say(f"{len(it.aliases)} led"))
+        with run:
+            self.assertContains(self.click(site(), self.get(site()), "transfer"), ">34 led<")
+            page = self.get(site(), "?database=files")
+            self.assertContains(self.click(site(), page, "transfer"), ">1 led<")
+
+    def test_a_machine_is_asked_to_lead_only_the_databases_that_the_page_names(self) -> None:
+        run = mock.patch.object(Transfer, "run", lambda it: it.dialog.say(f"{len(it.aliases)} led"))
+        statuses = site(files=status(member("n2", state="behind")))
+        with run:
+            self.assertContains(self.click(statuses, self.get(statuses), "transfer"), ">33 led<")
+
+    def test_a_machine_that_has_joined_some_databases_is_not_removed_as_if_harmless(self) -> None:
+        awaited = status(expected={"n2": "http://n2"})
+        awaited["members"] = [row for row in awaited["members"] if row["id"] != "n2"]
+        statuses = site(default=awaited)
+        for page in ("", "&database=default"):
+            form = self.get(statuses, f"?verb=remove&node=n2{page}")
+            assert "n2 is removed from all databases" in form
+            assert "This cannot be undone." in form
+
+    def test_a_page_of_one_database_replaces_no_machine_that_another_still_needs(self) -> None:
+        for files in (status(), status(LOST)):
+            statuses = site(member("n2", state="down"), files=files)
+            assert not self.get(statuses, "?verb=replace&node=n2&database=default")
+
+    def test_a_replica_refuses_the_form_of_a_member(self) -> None:
+        """A load balancer may send the question to one machine, and the answer to another."""
+        self.enterContext(mock.patch("raftdjango.ops.verbs.is_replica", lambda _: True))
+        for verb in ("remove", "resync", "transfer", "verify"):
+            fields = {"verb": verb, "node": "n2", "sure": "yes", "alias": "files"}
+            with site_is(site()):
+                answer = self.client.post(PAGE, fields, follow=True)
+            self.assertContains(answer, f"is a replica, and raftctl {verb} needs a member")
+
+    def test_a_refusal_halfway_says_what_was_done(self) -> None:
+        results = [Outcome("It copies."), CommandRefused("Not now.")]
+        with mock.patch.object(Resync, "run_in_admin", side_effect=results):
+            answer = self.click(site(), self.get(site()), "resync")
+        self.assertContains(answer, "Not now. In database files. It was done only in default.")
+        assert self.logged.call_args.kwargs == {"has_failed": True}
+
+    def test_a_confirmation_shows_the_first_problem_with_its_next_step(self) -> None:
+        form = text_of(self.get(site(files=status(low("n1", 9))), "?verb=resync&node=n2"))
+        assert "Degraded: n1: 9 MiB are free. Free some space there. In database files." in form

@@ -1,0 +1,117 @@
+"""`raftctl recover` loses no entry of the log, and a second run finishes an interrupted one."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from raftcore.storage.wal import WriteAheadLog
+from raftdjango.node.errors import StartRefused
+from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.repair import recover as recovering
+from tests.support.harness import damage
+from tests.support.node.nodes import GROUP
+from tests.support.node.notes import Notes, log_folder
+from tests.support.simulated_nodes.commands import run_command
+
+
+def recover(cluster, name: str) -> Path | None:
+    """Do what `raftctl recover --yes` does once it has found that no other member answers."""
+
+    def run() -> Path | None:
+        with recovering.node_stopped():
+            return recovering.recover(recovering.read_surviving_state(GROUP))
+
+    return run_command(cluster[name], run)
+
+
+@pytest.fixture
+def notes(cluster):
+    """All nodes are killed, and n1 is to be recovered. n2 has not applied the last note."""
+    notes = Notes(cluster, "n1")
+    notes.write(2)
+    cluster.settle()
+    cluster["n2"].before_applying = lambda: cluster.pass_time(60)
+    notes.write()
+    cluster.kill()
+    return notes
+
+
+def assert_goes_on(notes: Notes) -> None:
+    assert notes.cluster.start("n1").leader() == "n1"
+    notes.through("n1").write()
+    notes.assert_everywhere()
+
+
+@pytest.mark.parametrize("step", range(4))
+def test_ended_in_the_middle_it_is_finished_by_the_next_run(cluster, notes, monkeypatch, step):
+    """The command fails before it writes the cluster id, before each rename, or before the sync."""
+    renamed: list[Path] = []
+
+    def end(*arguments):
+        raise OSError("ended here")
+
+    def rename(self: Path, target: Path):
+        renamed.append(self)
+        return end() if len(renamed) == step else Path.replace(self, target)
+
+    with monkeypatch.context() as patch:
+        if step == 0:
+            patch.setattr(recovering, "_write_cluster_id", end)
+        elif step < 3:
+            patch.setattr(Path, "rename", rename)
+        else:
+            patch.setattr(recovering, "sync_folder", end)
+        with pytest.raises(CommandRefused, match="ended here"):
+            recover(cluster, "n1")
+    if step in {1, 2}:
+        with pytest.raises(StartRefused):
+            cluster.start("n1")
+    recover(cluster, "n1")
+    assert_goes_on(notes)
+
+
+@pytest.mark.parametrize("part", ["note", "raftdjango_state"])
+def test_a_damaged_database_is_refused_and_another_members_takes_its_place(cluster, notes, part):
+    damage.checkpoint(database := cluster.database("n1"))
+    damage.overwrite_root(database, part)
+    before = database.read_bytes()
+    with pytest.raises(CommandRefused, match=r"is damaged: .* another member's database"):
+        recover(cluster, "n1")
+    assert database.read_bytes() == before
+    cluster.lose_database("n1")
+    for path in cluster["n2"].folder.glob("db.*"):
+        shutil.copy(path, cluster["n1"].folder)
+    recover(cluster, "n1")
+    assert_goes_on(notes)
+
+
+@pytest.mark.parametrize("is_checkpointed", [False, True])
+def test_looking_at_the_database_does_not_count_as_its_last_write(cluster, notes, is_checkpointed):
+    if is_checkpointed:
+        damage.checkpoint(cluster.database("n1"))
+    for path in cluster["n1"].folder.glob("db.*"):
+        os.utime(path, (10**9, 10**9))
+    for _ in range(2):
+        found = run_command(cluster["n1"], recovering.read_surviving_state, GROUP)
+        assert found.last_written.timestamp() == 10**9
+
+
+def test_what_the_log_alone_holds_comes_too(cluster, notes):
+    """The log may be ahead of the database, after a power cut or by uncommitted entries."""
+    cluster.lose_database("n1")
+    with pytest.raises(CommandRefused, match="no database of a cluster"):
+        recover(cluster, "n1")
+    for path in cluster["n2"].folder.glob("db.*"):
+        shutil.copy(path, cluster["n1"].folder)
+    found = run_command(cluster["n1"], recovering.read_surviving_state, GROUP)
+    with closing(WriteAheadLog.open(log_folder(cluster, "n1"))) as log:
+        assert found.applied_index < found.last_index == log.last_index
+    assert found.last_term > 0
+    assert set(found.others) == {"n2", "n3"}
+    assert (recover(cluster, "n1") / "log").is_dir()
+    assert_goes_on(notes)

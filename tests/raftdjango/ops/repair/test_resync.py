@@ -1,0 +1,40 @@
+"""`raftctl resync` reports success only for a copy that has replaced the database."""
+
+from __future__ import annotations
+
+from functools import partial
+from unittest import mock
+
+import pytest
+
+from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.repair import resync
+
+
+def test_a_raftnode_that_was_restarted_meanwhile_is_asked_again(monkeypatch):
+    restarted = {"ready": True, "from_copy": False, "applied_index": 1, "not_ready_reason": ""}
+    copied = restarted | {"from_copy": True, "applied_index": 2}
+    monkeypatch.setattr(resync, "get_status", mock.Mock(side_effect=[restarted, copied]))
+    monkeypatch.setattr(resync, "_address", lambda *_: "")
+    monkeypatch.setattr(resync, "_request", begin := mock.Mock())
+    assert resync.resync("default", "n1", timeout_s=1, copy_timeout_s=60) == 2
+    assert begin.call_count == 2
+
+
+def test_the_timeout_is_only_for_the_time_in_which_no_copy_comes(monkeypatch):
+    now, reports = [0.0], []
+    clock = mock.Mock(monotonic=lambda: now[-1], sleep=lambda _: now.append(now[-1] + 40))
+    waiting = {"ready": False, "not_ready_reason": "it waits", "copied_bytes": None}
+    copying = [waiting | {"copied_bytes": [done, 9]} for done in range(9)]
+    done = {"ready": True, "applied_index": 2}
+    statuses = [*copying, done, waiting, waiting]
+    monkeypatch.setattr(resync, "time", clock)
+    monkeypatch.setattr(resync, "get_status", mock.Mock(side_effect=statuses))
+    monkeypatch.setattr(resync, "_address", lambda *_: "")
+    monkeypatch.setattr(resync, "_request", mock.Mock())
+    monkeypatch.setattr(resync, "note", mock.Mock())
+    run = partial(resync.resync, "default", "n1", timeout_s=1, copy_timeout_s=60)
+    assert run(progress=lambda *report: reports.append(report)) == 2
+    assert reports == [(done, 9) for done in range(9)]
+    with pytest.raises(CommandRefused, match="it waits"):
+        run()

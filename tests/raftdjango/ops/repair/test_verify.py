@@ -1,0 +1,68 @@
+"""`raftctl verify` shows how far the members are, and compares digests of one kind only."""
+
+from __future__ import annotations
+
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from raftdjango.node.database.comparing import encode_digests
+from raftdjango.ops.repair import verify
+from raftdjango.wire.peer_pb2 import CopyPart
+
+NEW = encode_digests({"t": "exact"})
+OTHER = encode_digests({"t": "other"})
+OF_0_3 = CopyPart(data=b'{"t": "old"}')
+
+
+def compare(*answers: list[Any], former: Any = (), **options: Any) -> list[Any]:
+    """Return the result for each member, which gives its answers one after the other."""
+
+    def member(name: str, address: str) -> Any:
+        node = mock.MagicMock()
+        node.__enter__.return_value.ask.side_effect = answers[int(name)]
+        return node
+
+    status = {"members": [{"id": str(n), "address": ""} for n in range(len(answers))]}
+    status["members"] += former
+    with mock.patch.multiple(
+        verify,
+        POLL_S=0,
+        begin_verify=mock.Mock(return_value=9),
+        wait_until_open=mock.Mock(return_value=status),
+        group_of=str,
+        Caller=mock.Mock(**{"of_machine.return_value.member": member}),
+    ):
+        _, comparisons = verify.compare_members("default", timeout_s=1, **options)
+    return [each.differing_tables or each.error for each in comparisons]
+
+
+@pytest.mark.parametrize(
+    ("answers", "results"),
+    [
+        ([NEW, OTHER, NEW], ["", ["t"], ""]),
+        ([NEW, OSError("down"), NEW], ["", "down", ""]),
+        ([OSError("down")], ["down"]),
+    ],
+)
+def test_the_members_results(answers: list[Any], results: list[Any]) -> None:
+    assert compare(*([CopyPart(), each] for each in answers)) == results
+
+
+def test_a_member_that_is_too_old_is_not_said_to_differ() -> None:
+    new, old = compare([NEW], [OF_0_3])
+    assert new == ""
+    assert "runs raftdjango 0.3 or older" in old
+
+
+def test_the_progress() -> None:
+    shown = []
+    answers = [CopyPart(), CopyPart(offset=10, size=40), NEW]
+    compare(answers, progress=lambda done, total: shown.append(done / total))
+    assert shown == [0, 0.25, 1]
+
+
+def test_a_member_that_is_leaving_may_have_the_name_of_its_successor() -> None:
+    former = {"id": "0", "address": "", "wanted": "leaving"}
+    assert compare([NEW], [NEW], former=[former]) == ["", ""]

@@ -10,6 +10,7 @@
     database_marker.py     records which database file has held a group's data
     damage_report.py       asks the raftnode to check its database for corruption
     divergence_marker.py   records that a database has diverged, or may have
+    whereabouts.py         records the last known addresses, and that the directory is a clone
     errors.py              the errors raised when the directory cannot be used
 
 Application processes, the raftnode and `raftctl` all use this package, so it imports none of them.

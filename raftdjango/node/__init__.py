@@ -10,6 +10,7 @@ on the folders are layers, and each imports only those after it:
     archiving/   applied entries with their verdicts, and writing them to the archive
     members/     forming and joining a cluster, and healing from its other members
     raft/        the write path: the loop around the Raft core, proposals, reads, stuck entries
+    guards/      protection against cloned disks, split brain and rolled-back disks
     database/    the local database: applying, damage, comparing, copies
     link/        messages and calls between nodes, and the HTTP server
 

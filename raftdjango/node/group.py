@@ -15,14 +15,14 @@ from raftdjango.node.context import Parts
 from raftdjango.node.database.copies import Copies
 from raftdjango.node.database.local import LocalDatabase
 from raftdjango.node.database.uploads import UploadedFiles, Uploads
+from raftdjango.node.guards.lost_writes import LostWrites
+from raftdjango.node.guards.other_clusters import OtherClusters
 from raftdjango.node.link.calls import GetStatus
 from raftdjango.node.members.bootstrap import Bootstrap
 from raftdjango.node.members.changes import MembershipChanges
 from raftdjango.node.members.facts import Facts
 from raftdjango.node.members.healing import Healer
-from raftdjango.node.members.lost_writes import LostWrites
 from raftdjango.node.members.majority import MemberComparer
-from raftdjango.node.members.other_clusters import OtherClusters
 from raftdjango.node.raft.replication import Replication
 from raftdjango.node.raft.stuck.rejection import Rejection
 from raftdjango.node.replica.member import MemberSource
@@ -90,7 +90,7 @@ class Group:
             self._archiver = Archiver(state, self._feed, self.comparer, raft)
         self.activity = ActivityExchange(state, raft.locks, lasting.activity)
         self._readiness = Readiness(state, lasting.first_ready)
-        lost_writes, turns = LostWrites(state, self.comparer), raft.locks.turns
+        lost_writes, turns = LostWrites(state, self.comparer.resync), raft.locks.turns
         self._reports = MemberReports(
             state, lasting.machine, lasting.audit_trail, lost_writes, turns
         )

@@ -16,20 +16,21 @@ from raftdjango.fileio.space import is_full
 from raftdjango.node.context import Context
 from raftdjango.node.database.healing_history import HealingHistory
 from raftdjango.node.database.installing import install, unfinished_copies
+from raftdjango.node.database.survey import survey
 from raftdjango.node.errors import DatabaseDamaged, LogLost, MustJoin, NeedsCopy
 from raftdjango.node.group import Group, Lasting
+from raftdjango.node.guards.copied_disks import refuse_copy
+from raftdjango.node.guards.history import save_history
+from raftdjango.node.guards.lost_writes import keep_if_lost
 from raftdjango.node.life_cycle import LifeCycle
 from raftdjango.node.link.lanes import ConnectionTurns
-from raftdjango.node.members.copied_disks import refuse_copy
 from raftdjango.node.members.fetching import Fetcher, continue_log
 from raftdjango.node.members.healing import TAKES_A_COPY
-from raftdjango.node.members.lost_writes import keep_if_lost
-from raftdjango.node.members.successor import Successor, survey
+from raftdjango.node.members.successor import Successor
 from raftdjango.node.process import Node
+from raftdjango.node.raft import marks
 from raftdjango.node.raft.faults import describe_full_disk, wait_for_space
-from raftdjango.node.raft.history import save_history
 from raftdjango.node.raft.leadership_transfer import balance_leaders
-from raftdjango.node.raft.marks import read_marks
 from raftdjango.node.raft.opening import open_group
 from raftdjango.node.raft.state import GroupState
 from raftdjango.node.startup_checks import check_before_writing, forget_stop_index
@@ -87,7 +88,7 @@ class RaftNode(Node["Member"]):
         check_before_writing(self.settings, self.databases)
 
     async def _check_identity(self) -> None:
-        await refuse_copy(self.settings, self.databases)
+        await refuse_copy(self.settings, self.databases, marks.boot_id())
 
     def _make_group(self, name: str, database: Path) -> Member:
         return Member(self, name, database)
@@ -192,7 +193,7 @@ class Member(LifeCycle):
         if isinstance(need, MustJoin):
             self._stay_closed(need.why)
             return
-        self._damage, self._shown_index = need.why, read_marks(context.folder).applied_index
+        self._damage, self._shown_index = need.why, marks.read_marks(context.folder).applied_index
         if isinstance(need, DatabaseDamaged):
             context.damage = need.why
         if isinstance(need, LogLost):

@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 
 from raftdjango.data_dir.database_lock import check_not_taken
 from raftdjango.data_dir.lock import DataDirLock
+from raftdjango.data_dir.whereabouts import BEING_CLONED, why_copy
 from raftdjango.node.context import Process
 from raftdjango.node.errors import StartRefused
 from raftdjango.node.life_cycle import LifeCycle
 from raftdjango.node.link.http.server import HttpServer
-from raftdjango.node.link.whereabouts import BEING_CLONED, why_copy
 from raftdjango.node.resources import keep_temporary_files_in
 from raftdjango.node.tasks import Tasks
 

@@ -32,16 +32,15 @@ from raftdjango.applier import (
 from raftdjango.applier.restoring import copy_into
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import DEFAULT_URL, database_path, get_settings, group_of, replicated_aliases
-from raftdjango.data_dir import layout
+from raftdjango.data_dir import layout, whereabouts
 from raftdjango.data_dir.database_marker import noted_database
 from raftdjango.data_dir.identity import Identity, open_identity
 from raftdjango.fileio.durable import sync_folder, write_atomically
 from raftdjango.models import LockPlace
 from raftdjango.node.database.aside import is_lost, set_database_aside
-from raftdjango.node.link import whereabouts
+from raftdjango.node.database.survey import survey
 from raftdjango.node.link.calls import CompareClusters
 from raftdjango.node.link.remote import Caller
-from raftdjango.node.members.successor import survey
 from raftdjango.ops.adoption.adopt import prepare_file
 from raftdjango.ops.adoption.in_place import make_cluster_database
 from raftdjango.ops.errors import CommandRefused

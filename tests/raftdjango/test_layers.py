@@ -38,6 +38,7 @@ NODE_LAYERS = [
     "archiving status",
     "members",
     "raft",
+    "guards",
     "startup_checks",
     "database",
     "link",

@@ -13,6 +13,7 @@ from urllib.parse import urlsplit
 
 from raftdjango.data_dir.identity import open_identity
 from raftdjango.data_dir.on_demand_files import on_demand_port, read_report
+from raftdjango.data_dir.whereabouts import left_addresses, why_copy
 from raftdjango.node.link.calls import CompareClusters
 from raftdjango.node.link.client import (
     UNREACHABLE,
@@ -23,7 +24,6 @@ from raftdjango.node.link.client import (
 )
 from raftdjango.node.link.roster import NO_MEMBER, configured_identity
 from raftdjango.node.link.signing import SignatureRefused, Signer
-from raftdjango.node.link.whereabouts import left_addresses, why_copy
 from raftdjango.node.tasks import offload
 
 if TYPE_CHECKING:
@@ -98,7 +98,7 @@ class Caller:
         """Return the node of this name at one of these URLs."""
         if why_copy(self.settings.data_dir, self.identity.cluster):
             raise CallFailed(UNREACHABLE, "this machine is a copy, and calls no member")
-        left = left_addresses(self.settings)
+        left = left_addresses(self.settings.data_dir, self.settings.nodes)
         if not (known := [url for url in dict.fromkeys(urls) if url and url not in left]):
             raise CallFailed(UNREACHABLE, "its address is not known")
         path, ca_file = f"/raft/v1/{self.group}", self.settings.ca_file

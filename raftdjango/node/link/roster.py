@@ -151,7 +151,7 @@ class Roster:
     ) -> None:
         """`memory` is the file that keeps what first contacts revealed across restarts.
 
-        `left` has the addresses that must not be called: see `whereabouts.py`.
+        `left` has the addresses that must not be called: see `data_dir/whereabouts.py`.
         """
         self.group, self.left = group, left
         self.nodes = sorted_nodes(nodes)

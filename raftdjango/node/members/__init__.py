@@ -2,6 +2,5 @@
 
 * `bootstrap.py` forms a cluster or has this machine let into one, and `changes.py` admits machines.
 * `facts.py` exchanges what members must know of each other, and `versions.py` compares releases.
-* `other_clusters.py` and `precedence.py` deal with two clusters that meet.
 * `majority.py` judges comparisons. `healing.py`, `successor.py` and `fetching.py` replace files.
 """

@@ -28,10 +28,10 @@ from raftdjango.entries import (
     member_name,
 )
 from raftdjango.node.context import Part
+from raftdjango.node.guards.copied_disks import member_at
 from raftdjango.node.link.calls import NEED_NOT_JOIN, Declined, JoinCluster
 from raftdjango.node.link.client import CallFailed, why_not_at
 from raftdjango.node.link.roster import JOIN_AGAIN
-from raftdjango.node.members.copied_disks import member_at
 from raftdjango.node.members.versions import differences, versions
 from raftdjango.node.problems import CLONE, Kind
 from raftdjango.node.raft.leader_facts import leader_facts

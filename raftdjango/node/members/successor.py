@@ -15,22 +15,17 @@ follow, since the old incarnation never gets a usable log again, and the new one
 from __future__ import annotations
 
 import shutil
-import sqlite3
-from contextlib import closing, suppress
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from raftdjango.applier import EnvironmentFault
-from raftdjango.client.local_database import connect_read_only
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.identity import open_identity, with_cluster, write_identity
 from raftdjango.entries import MemberRole, member_name
 from raftdjango.fileio.durable import sync_folder
-from raftdjango.node.database.aside import is_lost
 from raftdjango.node.errors import LogLost, StartRefused
 from raftdjango.node.raft.marks import note_lost_entries, remove_marks
 from raftdjango.node.startup_checks import check_owner
-from raftdjango.system_tables.members import read_members
-from raftdjango.system_tables.schema import AppliedState, read_state
+from raftdjango.system_tables.schema import AppliedState
 from raftdjango.wire.peer_pb2 import Join
 
 if TYPE_CHECKING:
@@ -111,13 +106,3 @@ def set_log_aside(group_dir: Path) -> Path | None:
         (group_dir / name).unlink(missing_ok=True)
     sync_folder(group_dir)
     return kept
-
-
-def survey(database: Path) -> tuple[AppliedState, tuple[MemberRow, ...]]:
-    """Return the database's state and members, or empty ones if they cannot be read."""
-    with suppress(sqlite3.Error, EnvironmentFault, ValueError):
-        if not is_lost(database):
-            with closing(connect_read_only(database)) as connection:
-                if (state := read_state(connection)) is not None:
-                    return state, read_members(connection)
-    return AppliedState(), ()

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING
 from raftcore.storage.errors import LogNotCompacted
 from raftdjango.fileio.durable import sync_database
 from raftdjango.node.context import Part
+from raftdjango.node.guards.history import save_history
 from raftdjango.node.limits import (
     AWAY_DATABASE_BYTES,
     AWAY_MS,
@@ -31,7 +32,6 @@ from raftdjango.node.limits import (
     LOG_HELD_UP_BYTES,
     LOG_KEPT_BYTES,
 )
-from raftdjango.node.raft.history import save_history
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.tasks import every, offload
 

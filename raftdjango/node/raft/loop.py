@@ -116,7 +116,7 @@ class RaftLoop:
         try:
             self.core.receive(message, monotonic_ms())
         except CommitContradicted as error:
-            # The members' reports find out who has lost entries: see members/lost_writes.py.
+            # The members' reports find out who has lost entries: see guards/lost_writes.py.
             logger.debug("A message was dropped: %s", error)
         except Exception as error:
             self._fail(error)

@@ -23,6 +23,7 @@ from raftdjango.data_dir import layout
 from raftdjango.data_dir.database_marker import note_database
 from raftdjango.data_dir.divergence_marker import mark_lost_commits
 from raftdjango.data_dir.identity import open_identity, with_cluster, write_identity
+from raftdjango.data_dir.whereabouts import left_addresses
 from raftdjango.node.database.aside import is_lost, set_database_aside
 from raftdjango.node.database.local import APPLIER_LOCK_TIMEOUT_S
 from raftdjango.node.errors import (
@@ -31,9 +32,8 @@ from raftdjango.node.errors import (
     MustJoin,
     StartRefused,
 )
+from raftdjango.node.guards.history import read_history
 from raftdjango.node.link.roster import Roster
-from raftdjango.node.link.whereabouts import left_addresses
-from raftdjango.node.raft.history import read_history
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.raft.marks import MarksFile, check_log_end, read_marks
 from raftdjango.node.raft.stuck.record import RejectionRecord
@@ -200,7 +200,7 @@ def _make_roster(settings: Settings, identity: Identity) -> Roster:
             settings.nodes,
             identity.incarnation,
             memory=path,
-            left=left_addresses(settings),
+            left=left_addresses(settings.data_dir, settings.nodes),
         )
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise LogLost(f"its file {path} cannot be read ({error})", path.parent) from error

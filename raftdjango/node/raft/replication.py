@@ -17,6 +17,7 @@ from raftcore.messages import AppendEntries, Message
 from raftcore.types import HardState, Role
 from raftdjango.entries import member_name
 from raftdjango.node.context import Part
+from raftdjango.node.guards import history
 from raftdjango.node.limits import (
     APPLY_QUEUE_BYTES_MAX,
     DISK_STALL_S,
@@ -27,7 +28,7 @@ from raftdjango.node.limits import (
 from raftdjango.node.link.interface import Forward
 from raftdjango.node.link.transport import Transport
 from raftdjango.node.problems import Kind
-from raftdjango.node.raft import faults, history
+from raftdjango.node.raft import faults
 from raftdjango.node.raft.compaction import LogCompactor
 from raftdjango.node.raft.leader_facts import told_by
 from raftdjango.node.raft.leadership_transfer import LeadershipTransfer

@@ -6,32 +6,35 @@ from typing import TYPE_CHECKING
 
 from raftcore.types import Role
 from raftdjango.entries import member_name
-from raftdjango.node.context import Context
 from raftdjango.node.errors import NeedsCopy
+from raftdjango.node.guards.member_context import MemberContext
 from raftdjango.node.link.peers import Peers
 from raftdjango.node.problems import Kind
+from raftdjango.node.raft.catching_up import catch_up
 from raftdjango.node.raft.loop import monotonic_ms
+from raftdjango.node.raft.marks import note_lost_entries
 from raftdjango.wire.peer_pb2 import MemberReport
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from raftdjango.node.context import Handlers, Process
     from raftdjango.node.link.interface import PeerItem
-    from raftdjango.node.link.transport import Transport
     from raftdjango.node.raft.opening import OpenedGroup
     from raftdjango.system_tables.members import MemberRow
+    from raftdjango.system_tables.schema import AppliedState
 
 HEARD_S = 3.0
 """A member whose last report is older does not count as one that serves."""
 
 
-class GroupState(Context):
+class GroupState(MemberContext):
     """What lasts from one opening of a member's group to its closing.
 
     Role, term and leader are those that the core last reported. They differ from the core's own
     until its effects are carried out, and after a full disk has stopped it.
     """
 
-    transport: Transport
     handlers: Handlers
 
     def __init__(self, process: Process, opened: OpenedGroup) -> None:
@@ -51,6 +54,17 @@ class GroupState(Context):
         self.applied_elsewhere = 0
         """The last entry on which this node was stuck although another member has applied it."""
         self.process.serving[self.name] = self._serving
+
+    @property
+    def applied_state(self) -> AppliedState:
+        return self.opened.applier.state
+
+    def apply_log_to(self, snapshot: Path) -> None:
+        log = self.opened.store
+        catch_up(snapshot, log, log.last_index)
+
+    def mark_log_as_lost(self) -> None:
+        note_lost_entries(self.folder)
 
     @property
     def is_alone(self) -> bool:

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from raftdjango.node.context import Handlers
-    from raftdjango.node.members.lost_writes import LostWrites
+    from raftdjango.node.guards.lost_writes import LostWrites
     from raftdjango.node.raft.state import GroupState
     from raftdjango.node.status.audit_trail.keeper import AuditTrailKeeper
     from raftdjango.node.status.machine import MachineFacts

@@ -7,7 +7,7 @@ from django.utils.translation import gettext
 from raftdjango.client.local_database import has_project_tables, local_state
 from raftdjango.conf import database_path, get_settings, replicated_aliases
 from raftdjango.data_dir.identity import cluster_ids
-from raftdjango.node.link.whereabouts import BEING_CLONED, why_copy
+from raftdjango.data_dir.whereabouts import BEING_CLONED, why_copy
 from raftdjango.ops import clone
 from raftdjango.ops.errors import CommandRefused
 from raftdjango.ops.health.status import Unreachable

@@ -29,10 +29,10 @@ from raftdjango.node.link.client import UNKNOWN_GROUP
 from raftdjango.node.problems import Kind, Severity
 from raftdjango.node.raft import log_writer
 from raftdjango.ops.repair.resync import resync
+from tests.raftdjango.node.guards.test_copied_disks import copy_of
+from tests.raftdjango.node.guards.test_lost_writes import lose_writes, take_kept_rows
 from tests.raftdjango.node.link.http.test_tls import issue
 from tests.raftdjango.node.members.test_bootstrap import run_alone, set_nodes
-from tests.raftdjango.node.members.test_copied_disks import copy_of
-from tests.raftdjango.node.members.test_lost_writes import lose_writes, take_kept_rows
 from tests.raftdjango.node.raft.stuck import test_rejection as stuck
 from tests.raftdjango.node.status import test_summary_advice
 from tests.support import harness

@@ -69,7 +69,7 @@ MISTAKES = (
     ),
     Mistake(
         "a cluster of one serves before it has met the others",
-        NODE + "members/other_clusters.py",
+        NODE + "guards/other_clusters.py",
         "is_alone = bool(state.cluster_id) and state.is_alone",
         "is_alone = False",
     ),

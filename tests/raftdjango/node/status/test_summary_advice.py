@@ -18,7 +18,7 @@ from raftcore.messages import AppendEntries, Heartbeat, PreVote
 from raftdjango.node.problems import Kind
 from raftdjango.node.status import summary
 from raftdjango.wire.peer_pb2 import MemberReport
-from tests.raftdjango.node.members.test_lost_writes import lose_writes, take_kept_rows
+from tests.raftdjango.node.guards.test_lost_writes import lose_writes, take_kept_rows
 from tests.raftdjango.write_lock.slow_machines import keep_logs_off_the_loop
 from tests.support.advice import await_health
 from tests.support.node.members import await_voters, formed, join, raftctl, transfer, wipe

@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 
 from raftcore.types import Entry, EntryKind
 from raftdjango.entries import ChangeMember, HandOver, MemberRole
+from raftdjango.node.guards.history import extend, first_difference
 from raftdjango.node.link.calls import Resync
 from raftdjango.node.link.client import CallFailed
-from raftdjango.node.raft.history import extend, first_difference
 from raftdjango.wire.peer_pb2 import History, MemberReport
 from tests.support.node.members import ask, await_voters, change, transfer, wipe
 from tests.support.node.nodes import run_sql

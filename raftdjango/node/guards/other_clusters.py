@@ -19,22 +19,22 @@ from typing import TYPE_CHECKING
 
 from raftdjango.entries import MemberRole
 from raftdjango.node.context import Part
-from raftdjango.node.link.calls import CompareClusters
-from raftdjango.node.members.precedence import (
+from raftdjango.node.guards.precedence import (
     UNCOUNTED,
     count_rows,
     describe_conflict,
     describe_leaderless,
     why_precedes,
 )
+from raftdjango.node.link.calls import CompareClusters
 from raftdjango.node.problems import Kind
 from raftdjango.node.tasks import every, offload
 from raftdjango.wire.peer_pb2 import ClusterFacts
 
 if TYPE_CHECKING:
     from raftdjango.node.context import Handlers
+    from raftdjango.node.guards.member_context import MemberContext
     from raftdjango.node.link.signing import PeerIdentity
-    from raftdjango.node.raft.state import GroupState
 
 logger = logging.getLogger("raftdjango.node")
 
@@ -69,7 +69,7 @@ class _Verdict:
 class OtherClusters(Part):
     """What one group knows of other clusters."""
 
-    def __init__(self, state: GroupState, *, wants_to_join: bool) -> None:
+    def __init__(self, state: MemberContext, *, wants_to_join: bool) -> None:
         """`wants_to_join` says whether the raftnode was started with `--join`."""
         self._state, self._roster, self._wants_to_join = state, state.roster, wants_to_join
         self._verdicts: dict[bytes, _Verdict] = {}
@@ -193,7 +193,7 @@ class OtherClusters(Part):
             url=state.settings.url,
             names=names,
             applied_index=state.applied_index,
-            has_tables=state.opened.applier.state.schema_version > 0,
+            has_tables=state.applied_state.schema_version > 0,
             wants_to_join=self._wants_to_join and len(members) == 1,
             has_leader=state.leader is not None and state.has_caught_up,
             rows=self._rows,

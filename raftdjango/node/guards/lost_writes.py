@@ -23,20 +23,18 @@ from raftdjango.conf import raftctl
 from raftdjango.entries import MemberRole, member_name
 from raftdjango.fileio.durable import replacing
 from raftdjango.node.context import Part
+from raftdjango.node.database.survey import survey
+from raftdjango.node.guards.history import decode, first_difference, how_to_bring_back
 from raftdjango.node.link.calls import Declined, Resync
-from raftdjango.node.members.successor import survey
 from raftdjango.node.problems import Kind
-from raftdjango.node.raft.catching_up import catch_up
-from raftdjango.node.raft.history import decode, first_difference, how_to_bring_back
-from raftdjango.node.raft.marks import note_lost_entries
 from raftdjango.node.tasks import offload
 from raftdjango.wire.peer_pb2 import History, MemberReport
 
 if TYPE_CHECKING:
-    from raftcore.storage.protocol import LogStore
+    from collections.abc import Callable
+
     from raftdjango.node.context import Handlers
-    from raftdjango.node.members.majority import MemberComparer
-    from raftdjango.node.raft.state import GroupState
+    from raftdjango.node.guards.member_context import MemberContext
     from raftdjango.system_tables.schema import AppliedState
     from raftdjango.wire.status import Status
 
@@ -48,8 +46,10 @@ TERMS_TOLD = 4
 class LostWrites(Part):
     """Compares this member's history with the others', and answers `raftctl resync`."""
 
-    def __init__(self, state: GroupState, comparer: MemberComparer) -> None:
-        self._state, self._comparer = state, comparer
+    def __init__(self, state: MemberContext, resync: Callable[[], None]) -> None:
+        """`resync` replaces the database with a snapshot from another member."""
+        self._state = state
+        self._resync = resync
         self._is_saving = False
         self._kept = _kept_beside(state.database)
         state.problems.watch(Kind.KEPT_WRITES, self._describe_kept)
@@ -101,7 +101,7 @@ class LostWrites(Part):
             names = " and ".join(self.status()["other_history"])
             raise Declined(f"it has other writes than {names}, and may be the only one with them")
         else:
-            self._comparer.resync()
+            self._resync()
 
     def _differing(self) -> dict[str, int]:
         state = self._state
@@ -131,10 +131,10 @@ class LostWrites(Part):
     async def _save_and_resync(self) -> None:
         """Keep a copy of the database, and then join as a new member: the log is wrong too."""
         state = self._state
-        kept = _place_for(state.database, state.opened.applier.state)
+        kept = _place_for(state.database, state.applied_state)
         try:
-            await offload(_save, state.database, kept, state.opened.store)
-            note_lost_entries(state.folder)
+            await offload(_save, state.database, kept, state.apply_log_to)
+            state.mark_log_as_lost()
         except Exception as error:
             self._is_saving = False
             self._leave_service(f", and is not resynced because {kept} cannot be written ({error})")
@@ -178,14 +178,14 @@ def _place_for(database: Path, applied: AppliedState) -> Path:
     return database.with_name(f"{database.name}.{end}")
 
 
-def _save(database: Path, kept: Path, log: LogStore | None = None) -> None:
+def _save(database: Path, kept: Path, apply_log: Callable[[Path], None] | None = None) -> None:
     """Copy the database, with the rest of the log: any of its entries may have been acknowledged."""
     with replacing(kept, kept.with_name(f"{kept.name}.part")) as part:
         remove_database(part)
         with closing(open_snapshot(database)) as source:
             copy_database(source, part, progress=lambda done, total: None)
-        if log is not None:
+        if apply_log is not None:
             # The rows before a restore are the ones to keep.
             with suppress(FileMissing):
-                catch_up(part, log, log.last_index)
+                apply_log(part)
     logger.critical("%s has writes that the cluster has lost. They are kept in %s.", database, kept)

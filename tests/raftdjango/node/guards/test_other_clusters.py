@@ -8,10 +8,10 @@ from itertools import combinations, product
 import pytest
 
 from raftdjango.data_dir.cluster_id import recovered_id
+from raftdjango.node.guards.other_clusters import FIRST_ANSWERS_S, REMEMBER_S, OtherClusters
+from raftdjango.node.guards.precedence import describe_conflict, why_precedes
 from raftdjango.node.link.calls import CompareClusters
 from raftdjango.node.link.old_peers import OldPeers
-from raftdjango.node.members.other_clusters import FIRST_ANSWERS_S, REMEMBER_S, OtherClusters
-from raftdjango.node.members.precedence import describe_conflict, why_precedes
 from raftdjango.node.problems import Kind
 from raftdjango.node.replica.clusters import Lineage
 from raftdjango.system_tables.schema import AppliedState

@@ -20,15 +20,14 @@ from urllib.parse import urlsplit
 
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.identity import Identity, open_identity
+from raftdjango.data_dir.whereabouts import Whereabouts, note_copy, why_copy
 from raftdjango.entries import MemberRole, member_name
+from raftdjango.node.database.survey import survey
 from raftdjango.node.errors import LogLost, StartRefused
 from raftdjango.node.link.calls import CompareClusters
 from raftdjango.node.link.client import HEALING, CallFailed
 from raftdjango.node.link.remote import Caller
-from raftdjango.node.link.whereabouts import Whereabouts, note_copy, why_copy
-from raftdjango.node.members.successor import survey
 from raftdjango.node.problems import CLONE
-from raftdjango.node.raft import marks
 from raftdjango.wire.peer_pb2 import ClusterFacts
 
 if TYPE_CHECKING:
@@ -51,11 +50,11 @@ class Found(NamedTuple):
     """Its address, as its own settings have it."""
 
 
-async def refuse_copy(settings: Settings, databases: Mapping[str, Path]) -> None:
+async def refuse_copy(settings: Settings, databases: Mapping[str, Path], boot_id: bytes) -> None:
     """Raise `StartRefused` if this machine's disk is a copy of a member's that is still in use."""
     folder, nodes = settings.data_dir, {n: url.rstrip("/") for n, url in settings.nodes.items()}
     last, stat = Whereabouts.read(folder), folder.stat()
-    now = Whereabouts(f"{marks.boot_id().decode()} {stat.st_dev} {stat.st_ino}", nodes, last.left)
+    now = Whereabouts(f"{boot_id.decode()} {stat.st_dev} {stat.st_ino}", nodes, last.left)
     # All databases are on the same disks, so the first that has a cluster speaks for all.
     for group, database in databases.items():
         identity, rows = _as_member(settings, group, database)

@@ -4,7 +4,7 @@
                                 addresses that the cluster has left
     DATA_DIR/copy               the id of the cluster of which this is a copy, and a message
 
-`members/copied_disks.py` writes both. While `raftctl clone` replaces the files, `copy` says that.
+`guards/copied_disks.py` writes both. While `raftctl clone` replaces the files, `copy` says that.
 """
 
 from __future__ import annotations
@@ -17,9 +17,8 @@ from raftdjango.data_dir import layout
 from raftdjango.fileio.durable import write_atomically
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
     from pathlib import Path
-
-    from raftdjango.conf import Settings
 
 BEING_CLONED = b"being cloned"
 """What `layout.CLONE_MARKER` has in place of a cluster's id until `raftctl clone` has finished."""
@@ -49,10 +48,10 @@ class Whereabouts:
         write_atomically(data_dir / layout.KNOWN_ADDRESSES, text)
 
 
-def left_addresses(settings: Settings) -> frozenset[str]:
+def left_addresses(data_dir: Path, nodes: Mapping[str, str]) -> frozenset[str]:
     """Return the addresses that this machine must not call, although its database may have them."""
-    listed = {url.rstrip("/") for url in settings.nodes.values()}
-    return frozenset(Whereabouts.read(settings.data_dir).left) - listed
+    listed = {url.rstrip("/") for url in nodes.values()}
+    return frozenset(Whereabouts.read(data_dir).left) - listed
 
 
 def note_copy(data_dir: Path, cluster_id: bytes, why: str) -> None:

@@ -22,6 +22,7 @@ from raftdjango.node.members.bootstrap import Bootstrap
 from raftdjango.node.members.changes import MembershipChanges
 from raftdjango.node.members.facts import Facts
 from raftdjango.node.members.healing import Healer
+from raftdjango.node.members.join_requests import JoinRequests
 from raftdjango.node.members.majority import MemberComparer
 from raftdjango.node.raft.replication import Replication
 from raftdjango.node.raft.stuck.rejection import Rejection
@@ -107,6 +108,7 @@ class Group:
             raft,
             self._bootstrap,
             Facts(state, raft),
+            JoinRequests(state, raft.proposals),
             MembershipChanges(state, raft),
             OtherClusters(state, wants_to_join=lasting.wants_to_join),
             self.comparer,

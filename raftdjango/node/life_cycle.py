@@ -14,7 +14,7 @@ import logging
 import sqlite3
 from abc import ABC, abstractmethod
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Generic, TypeVar
 
 from raftdjango.applier import Locked, remove_database
 from raftdjango.node.database.installing import copy_path
@@ -31,8 +31,11 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
+Fetched = TypeVar("Fetched")
+"""What the step `_fetch` returns and the step `_install` takes."""
 
-class LifeCycle(ABC):
+
+class LifeCycle(ABC, Generic[Fetched]):
     """One database from the raftnode's start to its end. `Member` and `Replica` supply the steps."""
 
     serves_while_fetching = True
@@ -86,13 +89,15 @@ class LifeCycle(ABC):
         try:
             if not self.serves_while_fetching:
                 await self._close()
-            has_copy = context.need is not None and await unless(stop, self._fetch(context.need))
+            fetched = None
+            if context.need is not None:
+                fetched = await unless(stop, self._fetch(context.need))
             await self._close()
             if stop.is_set():  # A thread may still use the database.
                 return
-            if has_copy:
+            if fetched is not None:
                 with suppress(NeedsCopy):  # The log is damaged too, which the opening finds again.
-                    await self._install_when_unlocked()
+                    await self._install_when_unlocked(fetched)
             self.start()
         except Stopped:
             raise
@@ -103,12 +108,12 @@ class LifeCycle(ABC):
         finally:
             context.copied_bytes = None
 
-    async def _install_when_unlocked(self) -> None:
+    async def _install_when_unlocked(self, fetched: Fetched) -> None:
         path = self.context.database
         try:
             while True:
                 try:
-                    return await offload(self._install)
+                    return await offload(self._install, fetched)
                 except Locked as error:
                     self.context.copied_bytes = None  # `raftctl resync` must not wait for ever.
                     why = f"A copy cannot replace {path}: another program keeps its write lock"
@@ -137,16 +142,16 @@ class LifeCycle(ABC):
         """Note why the database stays closed, or raise `StartRefused` if no node can help."""
 
     @abstractmethod
-    async def _fetch(self, need: NeedsCopy) -> bool:
-        """Download a copy, however long that takes. Return False if none is needed after all."""
+    async def _fetch(self, need: NeedsCopy) -> Fetched | None:
+        """Download a snapshot, however long that takes. Return None to reopen without one."""
 
     @abstractmethod
     async def _close(self) -> None:
         """Stop the parts and close the files, if they are open."""
 
     @abstractmethod
-    def _install(self) -> None:
-        """Put the copy in the place of the database. This runs in a thread."""
+    def _install(self, fetched: Fetched) -> None:
+        """Replace the database with the downloaded snapshot. This runs in a thread."""
 
     @abstractmethod
     def _on_failure(self, error: Exception) -> Awaitable[None]:

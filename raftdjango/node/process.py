@@ -10,7 +10,7 @@ import asyncio
 import logging
 import sqlite3
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from raftdjango.data_dir.database_lock import check_not_taken
 from raftdjango.data_dir.lock import DataDirLock
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-Role = TypeVar("Role", bound=LifeCycle)
+Role = TypeVar("Role", bound=LifeCycle[Any])
 
 
 class Node(Process, ABC, Generic[Role]):

@@ -1,4 +1,6 @@
-"""Forms a cluster: the leader proposes its id, then binds each member. Or joins one that exists.
+"""Forms a new cluster, or asks to join if a cluster exists already.
+
+The first leader proposes the cluster's id, and then binds each member to its incarnation.
 
 The decisions are made in `link/roster.py`. This module keeps it informed of what log and database
 contain, and proposes the commands that it asks for. No proposal of a worker is accepted until the
@@ -23,7 +25,7 @@ from raftdjango.entries import (
 )
 from raftdjango.node.context import Part
 from raftdjango.node.errors import StartRefused
-from raftdjango.node.members.fetching import Fetcher
+from raftdjango.node.members.fetching import Admitted, Fetcher
 from raftdjango.node.problems import Blocks, Kind
 from raftdjango.node.tasks import every
 from raftdjango.wire.peer_pb2 import Join
@@ -46,7 +48,7 @@ BEING_ADDED = "the database is new, and waits until most raftnodes have been res
 
 
 class Bootstrap(Part):
-    """Makes this node a member of one group, and ends the raftnode when it is that no more."""
+    """Makes this node a member of one group, and stops the raftnode if it is removed."""
 
     def __init__(self, state: GroupState, raft: Replication) -> None:
         self._state, self._raft, self._roster = state, raft, state.roster
@@ -134,29 +136,31 @@ class Bootstrap(Part):
             self.lead()
             me = self._roster.identity
             if me.cluster or me.logged:
-                # This outlasts the restart of the next peer, and the election that follows.
+                # The database stays new until it is ready. The rolling restart that adds it may
+                # take down another peer first, and cause an election.
                 self._is_new &= bool(state.problems.blocking(Blocks.READINESS))
             else:
                 self._is_new |= nodes - state.transport.count_without_group() < majority(nodes)
             await asyncio.sleep(POLL_S)
 
     async def _join_if_left_out(self) -> None:
-        """Ask for a place while this node has no data, and the others have formed a cluster."""
+        """Ask to join while this node has no data and other nodes have formed a cluster."""
         state, roster = self._state, self._roster
         fetcher = None
-        join = Join(url=state.settings.url, process=state.process.id, is_empty=True)
+        request = Join(url=state.settings.url, process=state.process.id, is_empty=True)
         while not state.cluster_id:
             await asyncio.sleep(1.0)
             if not roster.is_left_out:
                 continue
             try:
                 fetcher = fetcher or Fetcher(state, roster.members.values())
-                if index := await fetcher.ask_to_join(join):
-                    state.take_copy("it has joined the cluster", index)
+                result = await fetcher.ask_to_join(request)
+                if isinstance(result, Admitted):
+                    state.take_copy("it has joined the cluster", result.index)
                     return
             except (OSError, StartRefused) as error:
-                logger.warning("Group %s cannot ask for a place: %s", state.name, error)
-                state.reopen()  # The opening says what is wrong with the files.
+                logger.warning("Group %s cannot ask to join the cluster: %s", state.name, error)
+                state.reopen()  # The next opening reports what is wrong with the files.
         state.waits_for = ""
 
     def _check_place(self) -> None:

@@ -1,15 +1,16 @@
-"""Gives a machine whose log or identity is damaged a new incarnation.
+"""Gives a new incarnation to a machine whose log or identity is corrupt.
 
-Such a node has forgotten votes and acknowledgements, so that member must never speak again. The
-machine joins under a new incarnation in its place, which a majority of the other voters has to
-commit. The leader gives it a vote once it has caught up.
+Such a node may have forgotten votes and acknowledgements, so it must never again act as the member
+that it was. The machine replaces that member by joining under a new incarnation, which a majority of
+the other voters has to commit. The leader makes it a voter once it has caught up.
 
-Nothing is moved until the copy is here. The process may end between any two of the steps that
-follow, since the old incarnation never gets a usable log again, and the new one has never voted:
+No file is moved until the snapshot has been downloaded. The process may crash between any two of the
+following steps, since the old incarnation never gets a usable log again, and the new incarnation has
+never voted:
 
-1. The log is moved away. An identity without a log counts as damaged.
-2. The new identity, which has waited in the folder `successor`, replaces the old one.
-3. The copy is installed.
+1. The log is moved aside. An identity without a log counts as corrupt.
+2. The new identity, which was kept in the directory `successor`, replaces the old identity.
+3. The snapshot is installed.
 """
 
 from __future__ import annotations
@@ -38,13 +39,19 @@ if TYPE_CHECKING:
 
 
 class Successor:
-    """The identity with which this machine takes the place of its former self."""
+    """The new identity under which this machine replaces the member that it was."""
 
     def __init__(
         self, context: Context, applied: AppliedState, members: Sequence[MemberRow]
     ) -> None:
-        """Draw the new incarnation, unless an earlier attempt has. The rest is from `survey`."""
-        self._context, self.folder = context, context.folder / layout.SUCCESSOR_DIR
+        """Create the new incarnation, or reuse the one from an earlier attempt.
+
+        `applied` and `members` are what `survey` has read from the database.
+        """
+        self._context = context
+        self.folder = context.folder / layout.SUCCESSOR_DIR
+        self._has_taken_over = False
+        self._kept_log: Path | None = None
         rows = [row for row in members if member_name(row.node_id) == context.machine]
         row = next((row for row in rows if row.role is not MemberRole.LEAVING), None)
         try:
@@ -72,15 +79,21 @@ class Successor:
         self.join = Join(url=context.settings.url, observer=is_observer, replaces=incarnation)
 
     def take_over(self) -> Path | None:
-        """Take the first two steps, and return where the log is kept. This blocks."""
+        """Perform steps 1 and 2, and return where the old log is kept. This blocks.
+
+        A second call changes nothing, so step 3 can be retried while the database is locked.
+        """
+        if self._has_taken_over:
+            return self._kept_log
         group_dir = self._context.folder
-        # The log's files go one by one, and what is left of them must not pass for a log.
+        # The log's files are moved one by one. After a crash, the rest must not look like a log.
         note_lost_entries(group_dir)
-        kept = set_log_aside(group_dir)
+        self._kept_log = set_log_aside(group_dir)
         write_identity(group_dir, self._identity_in(self.folder))
         shutil.rmtree(self.folder)
         remove_marks(group_dir)
-        return kept
+        self._has_taken_over = True
+        return self._kept_log
 
     def _identity_in(self, folder: Path) -> Identity:
         return open_identity(folder, group=self._context.name, node_id=self._context.machine)

@@ -21,6 +21,7 @@ from raftdjango.node.replica.database import ReplicaDatabase, replace_database
 from raftdjango.node.replica.follower import Follower
 from raftdjango.node.replica.relay import Relay
 from raftdjango.node.replica.source import Source, calls_of_replicas
+from raftdjango.node.replica.state import ReplicaState
 from raftdjango.node.replica.tree.choice import Facts
 from raftdjango.node.replica.tree.exchange import TreeExchange
 from raftdjango.node.status.readiness import Readiness, not_ready_reason
@@ -35,12 +36,11 @@ if TYPE_CHECKING:
     from raftdjango.entries.feed import FeedEntry
     from raftdjango.node.context import Handlers
     from raftdjango.node.errors import NeedsCopy
-    from raftdjango.node.replica.state import ReplicaState
     from raftdjango.node.workers.server import Answering, Session
     from raftdjango.wire.status import Status
 
 
-class Replica(LifeCycle):
+class Replica(LifeCycle[ReplicaState]):
     """One database of a replica. It is also the `SourceHost` for the replicas that follow it."""
 
     serves_while_fetching = False
@@ -103,9 +103,9 @@ class Replica(LifeCycle):
     def _await_copy(self, need: NeedsCopy) -> None:
         self._follower.reset()  # The copy that has come through this stream may be the cause.
 
-    async def _fetch(self, need: NeedsCopy) -> bool:
+    async def _fetch(self, need: NeedsCopy) -> ReplicaState:
         await self._follower.fetch()
-        return True
+        return self._state  # It records which snapshot the follower has downloaded.
 
     async def _close(self) -> None:
         if (parts := self._parts) is not None:
@@ -114,8 +114,8 @@ class Replica(LifeCycle):
             self.on_change()
             await parts.close()
 
-    def _install(self) -> None:
-        replace_database(self._state)
+    def _install(self, fetched: ReplicaState) -> None:
+        replace_database(fetched)
 
     def _on_failure(self, error: Exception) -> Awaitable[None]:
         if not isinstance(error, OSError | sqlite3.Error | StartRefused):

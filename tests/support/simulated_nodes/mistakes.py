@@ -63,8 +63,8 @@ MISTAKES = (
     ),
     Mistake(
         "a silent member's name goes to whoever claims it",
-        NODE + "members/changes.py",
-        "await offload(why_not_at, former.url, request.process, state.settings.ca_file)",
+        NODE + "members/join_requests.py",
+        "await offload(why_not_at, member.url, request.process, state.settings.ca_file)",
         "''",
     ),
     Mistake(
@@ -75,7 +75,7 @@ MISTAKES = (
     ),
     Mistake(
         "the log does not go on from the copy",
-        NODE + "members/fetching.py",
+        NODE + "members/plans.py",
         "        align(log, meta)",
         "        pass",
     ),

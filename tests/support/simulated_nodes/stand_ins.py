@@ -24,7 +24,7 @@ from raftdjango.client import proposal_ids
 from raftdjango.client import socket as client_socket
 from raftdjango.node import life_cycle, process
 from raftdjango.node.link import remote, transport
-from raftdjango.node.members import changes
+from raftdjango.node.members import join_requests
 from raftdjango.node.raft import marks, opening
 from raftdjango.node.replica import uplink
 from tests.support import waiting
@@ -188,7 +188,7 @@ def installed(rng: random.Random):
     put(client_socket, "Stream", SimulatedStream)
     put(transport, "PeerLink", SimulatedLink)
     put(remote, "PostClient", BlockingCalls)
-    put(changes, "why_not_at", why_not_at)
+    put(join_requests, "why_not_at", why_not_at)
     put(opening, "WriteAheadLog", SimpleNamespace(open=_open_log))
     put(Applier, "apply_batch", _apply_batch)
     put(Applier, "apply_at_once", _apply_at_once)

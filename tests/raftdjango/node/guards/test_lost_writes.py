@@ -216,7 +216,7 @@ def test_a_crash_before_a_copy_is_installed_that_is_just_as_far(cluster, in_a_ne
     index = cluster.status("n1")["applied_index"]
     while cluster.status("n2")["last_index"] < index - 1:  # The last entry lets n1 in again.
         notes.write()
-    with mock.patch("raftdjango.node.member.install", lambda context: n1.die()):
+    with mock.patch("raftdjango.node.members.plans.install", lambda context: n1.die()):
         ask(cluster, "n1", Resync(), through="n2")
         cluster.await_end("n1")
     assert f"as of index {index}:" in cluster.log_of("n1")

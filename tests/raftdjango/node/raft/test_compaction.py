@@ -133,7 +133,7 @@ def test_a_machine_that_joins_a_large_and_busy_database_needs_one_copy(cluster, 
     monkeypatch.setattr(compaction, "AWAY_MS", 2000)
     cluster.pass_time(3)
     monkeypatch.setattr(compaction, "AWAY_DATABASE_BYTES", 1)
-    monkeypatch.setattr("raftdjango.node.member.install", install)
+    monkeypatch.setattr("raftdjango.node.members.plans.install", install)
     leader = cluster.leader()
     cluster.add("n4", joins=True)
     cluster.start("n4", wait=False)

@@ -14,7 +14,7 @@ from raftdjango.entries import Barrier, Pins, Statement, VerdictKind, WriteSet
 from raftdjango.exceptions import CommitUncertain
 from raftdjango.node.context import Context, Process
 from raftdjango.node.database.installing import copy_path, install
-from raftdjango.node.members.fetching import continue_log
+from raftdjango.node.members.plans import continue_log
 from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, command, make_table
 from tests.support.simulated_nodes.cluster import Cluster
 from tests.support.waiting import wait_until

@@ -1,0 +1,171 @@
+"""Which machines are admitted. `test_changes.py` tests joining in a simulated cluster."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from raftdjango import __version__
+from raftdjango.entries import LEVEL, MEMBERS_LEVEL, MemberRole
+from raftdjango.node.members.admission import (
+    RULES,
+    Applicant,
+    Case,
+    ClusterView,
+    Outcome,
+    Probe,
+    decide,
+    role_for,
+)
+from raftdjango.system_tables.members import MemberRow
+
+APPLICANT = Applicant(
+    name="n3",
+    incarnation=b"new!",
+    url="http://new",
+    release=__version__,
+    level=LEVEL,
+    wants_to_observe=False,
+    is_self_joining=False,
+    former_incarnation=b"",
+)
+CLUSTER = ClusterView(
+    has_formed=True,
+    level=LEVEL,
+    has_leader=True,
+    has_caught_up=True,
+    split_brain="",
+    has_outdated_addresses=False,
+    voter_ids=frozenset({"n1", "n2"}),
+    removed_ids=frozenset(),
+    live_ids=frozenset({"n1", "n2"}),
+    namesake=None,
+    is_expected=False,
+    is_first_member=False,
+    has_same_nodes=True,
+    snapshot_index=0,
+)
+NEW_ID = APPLICANT.member_id
+MEMBER = MemberRow("n3", "http://n3", b"old!")
+LEAVING = replace(MEMBER, role=MemberRole.LEAVING)
+OBSERVER = replace(MEMBER, role=MemberRole.OBSERVER)
+ADMITTED_BEFORE = MemberRow(NEW_ID, "http://new", b"new!")
+STRANGER = MemberRow("n3@other", "http://n3", b"other")
+PASSED = Probe(MEMBER, failure=None)
+FAILED = Probe(MEMBER, failure="not reachable")
+
+REJOINING = replace(APPLICANT, former_incarnation=b"old!")
+SELF_JOINING = replace(APPLICANT, is_self_joining=True)
+OLD_RELEASE = replace(APPLICANT, release="0.3")
+LOW_LEVEL = replace(APPLICANT, level=LEVEL - 1)
+
+
+def case(applicant=APPLICANT, probe=None, **cluster):
+    return Case(applicant, replace(CLUSTER, **cluster), probe)
+
+
+def first_member(applicant=APPLICANT, probe=None, **cluster):
+    return case(applicant, probe, is_first_member=True, namesake=MEMBER, **cluster)
+
+
+ADMITTED = {
+    "a new name": case(),
+    "a new name without --join": case(SELF_JOINING),
+    "a new name with other NODES": case(has_same_nodes=False),
+    "a removed name with --join": case(removed_ids={"n3"}),
+    "a leaving member's name with --join": case(namesake=LEAVING),
+    "a removed name that is expected": case(SELF_JOINING, removed_ids={"n3"}, is_expected=True),
+    "an expected machine without a leader": case(is_expected=True, has_leader=False),
+    "an expected replacement": case(namesake=MEMBER, is_expected=True),
+    "a replacement at the member's address": case(probe=PASSED, namesake=MEMBER),
+    "a rejoining member": case(REJOINING, PASSED, namesake=MEMBER),
+    "a rejoining member during an election": case(
+        REJOINING, PASSED, namesake=MEMBER, has_leader=False
+    ),
+    "a repeated request": case(namesake=ADMITTED_BEFORE, is_expected=True, live_ids={NEW_ID}),
+    "a repeated request to rejoin": case(REJOINING, namesake=ADMITTED_BEFORE, is_expected=True),
+}
+
+# Each row has the facts, the rule that must decide, and a part of its message.
+REJECTED = [
+    (case(OLD_RELEASE), "release_too_old", "runs raftdjango 0.3"),
+    (first_member(OLD_RELEASE), "release_too_old", "runs raftdjango 0.3"),
+    (first_member(LOW_LEVEL, snapshot_index=9), "first_member_level_too_low", f"level {LEVEL - 1}"),
+    (first_member(probe=FAILED, has_same_nodes=False), "first_member_not_at_address", "replace n3"),
+    (case(has_formed=False, level=1), "no_cluster", "without --join"),
+    (case(split_brain="there are {two}"), "split_brain", "there are {two}"),
+    (case(level=MEMBERS_LEVEL - 1), "cluster_level_too_low", f"requires level {MEMBERS_LEVEL}"),
+    (case(LOW_LEVEL, is_expected=True), "level_too_low", f"level {LEVEL - 1}"),
+    (case(has_outdated_addresses=True), "outdated_addresses", "has moved"),
+    (case(removed_ids={NEW_ID}, is_expected=True), "incarnation_removed", "DATA_DIR away"),
+    (case(voter_ids={NEW_ID}, is_expected=True), "voter_without_log", "has lost its log"),
+    (case(REJOINING, namesake=MEMBER, live_ids={"n3"}), "former_incarnation_live", "silent"),
+    (case(namesake=MEMBER, live_ids={"n3"}), "namesake_live", "answers at http://n3"),
+    (case(namesake=MEMBER, live_ids={"n3"}, is_expected=True), "namesake_live", "NODE_ID"),
+    (case(probe=PASSED, namesake=MEMBER, live_ids={"n3"}), "namesake_live", "NODE_ID"),
+    (case(REJOINING, namesake=MEMBER, has_caught_up=False), "rejoin_not_caught_up", "a leader"),
+    (case(REJOINING), "rejoin_no_longer_member", "n3 was removed"),
+    (case(REJOINING, namesake=LEAVING), "rejoin_no_longer_member", "n3 was removed"),
+    (case(REJOINING, namesake=STRANGER), "rejoin_no_longer_member", "another machine"),
+    (case(has_leader=False), "unannounced_without_leader", "no leader"),
+    (case(has_caught_up=False), "unannounced_without_leader", "no leader"),
+    (case(SELF_JOINING, removed_ids={"n3@00"}), "self_join_after_removal", "add n3 http://new"),
+    (case(SELF_JOINING, namesake=LEAVING), "self_join_after_removal", "add n3 http://new"),
+    (case(probe=PASSED, namesake=STRANGER), "namesake_changed", "n3 changed"),
+    (case(REJOINING, FAILED, namesake=MEMBER), "rejoin_by_clone", "runs at http://n3"),
+    (case(probe=FAILED, namesake=MEMBER), "not_at_address", "http://n3: not reachable"),
+]
+
+OTHER_OUTCOMES = [
+    (first_member(), "first_member_uses_log", Outcome.USE_LOG),
+    (first_member(REJOINING, snapshot_index=9), "first_member_uses_log", Outcome.USE_LOG),
+    (first_member(snapshot_index=9), "first_member_uses_snapshot", Outcome.USE_SNAPSHOT),
+    (first_member(has_same_nodes=False), "first_member_has_other_nodes", Outcome.PROBE),
+    (
+        first_member(probe=PASSED, has_same_nodes=False),
+        "first_member_uses_snapshot",
+        Outcome.USE_SNAPSHOT,
+    ),
+    (case(namesake=MEMBER), "name_in_use", Outcome.PROBE),
+    (case(REJOINING, namesake=MEMBER), "name_in_use", Outcome.PROBE),
+]
+
+
+@pytest.mark.parametrize("facts", ADMITTED.values(), ids=ADMITTED)
+def test_admitted(facts):
+    assert decide(facts).outcome is Outcome.ADMIT
+
+
+@pytest.mark.parametrize(("facts", "rule", "text"), REJECTED, ids=[row[1] for row in REJECTED])
+def test_rejected(facts, rule, text):
+    decision = decide(facts)
+    assert (decision.rule, decision.outcome) == (rule, Outcome.REJECT)
+    assert text in decision.message
+
+
+@pytest.mark.parametrize(
+    ("facts", "rule", "outcome"), OTHER_OUTCOMES, ids=[row[1] for row in OTHER_OUTCOMES]
+)
+def test_neither_admitted_nor_rejected(facts, rule, outcome):
+    decision = decide(facts)
+    assert (decision.rule, decision.outcome) == (rule, outcome)
+
+
+def test_every_rule_has_a_test_case():
+    tested = {rule for _, rule, _ in REJECTED + OTHER_OUTCOMES} | {"admitted"}
+    assert sorted(tested) == sorted(rule.name for rule in RULES)
+
+
+@pytest.mark.parametrize(
+    ("applicant", "namesake", "role"),
+    [
+        (APPLICANT, None, MemberRole.UNCHANGED),
+        (APPLICANT, MEMBER, MemberRole.UNCHANGED),
+        (APPLICANT, OBSERVER, MemberRole.OBSERVER),
+        (replace(APPLICANT, wants_to_observe=True), MEMBER, MemberRole.OBSERVER),
+        (replace(REJOINING, wants_to_observe=True), MEMBER, MemberRole.VOTER),
+    ],
+)
+def test_the_role_of_an_admitted_machine(applicant, namesake, role):
+    assert role_for(applicant, namesake) is role

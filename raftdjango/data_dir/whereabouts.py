@@ -1,10 +1,11 @@
-"""What a machine remembers of its addresses, so that a copy of its disk calls nobody by mistake.
+"""The files that keep a cloned disk from calling the cluster from which it was cloned.
 
-    DATA_DIR/whereabouts.json   where the folder was at the last start, `NODES` then, and the
+    DATA_DIR/whereabouts.json   the directory's location and `NODES` at the last start, and the
                                 addresses that the cluster has left
-    DATA_DIR/copy               the id of the cluster of which this is a copy, and a message
+    DATA_DIR/copy               the id of the cluster from which this disk was cloned, and a message
 
-`guards/copied_disks.py` writes both. While `raftctl clone` replaces the files, `copy` says that.
+`node/guards/copied_disks.py` writes both files. `raftctl clone` also writes `copy` while it replaces
+the data, so that the raftnode does not start after an interrupted run.
 """
 
 from __future__ import annotations
@@ -29,13 +30,13 @@ class Whereabouts:
     """The contents of `whereabouts.json`."""
 
     place: str = ""
-    """The system's boot and the folder's inode. No copy on disk has both."""
+    """The system's boot id and the directory's inode. A clone differs in at least one of them."""
     nodes: dict[str, str] = field(default_factory=dict)
     left: list[str] = field(default_factory=list)
 
     @classmethod
     def read(cls, data_dir: Path) -> Whereabouts:
-        """Return what the last start has noted. A file that is missing or damaged says nothing."""
+        """Return what the last start has stored, or an empty record if that is missing or corrupt."""
         try:
             fields = json.loads((data_dir / layout.KNOWN_ADDRESSES).read_bytes())
             return cls(str(fields["place"]), dict(fields["nodes"]), list(fields["left"]))
@@ -55,12 +56,12 @@ def left_addresses(data_dir: Path, nodes: Mapping[str, str]) -> frozenset[str]:
 
 
 def note_copy(data_dir: Path, cluster_id: bytes, why: str) -> None:
-    """Note durably that this folder is a copy of a member's."""
+    """Record durably that this data directory is a clone of a member's."""
     write_atomically(data_dir / layout.CLONE_MARKER, f"{cluster_id.hex()}\n{why}\n")
 
 
 def why_copy(data_dir: Path, cluster_id: bytes) -> str:
-    """Return the noted message, or "" unless this folder is a copy that is still of that cluster."""
+    """Return the stored message if this directory is a clone from that cluster, or else ""."""
     try:
         noted, _, why = (data_dir / layout.CLONE_MARKER).read_text(encoding="utf-8").partition("\n")
     except FileNotFoundError:

@@ -9,6 +9,9 @@ stored. Operators can break each assumption, and `docs/internals/guards.md` expl
     lost_writes.py      Disks were rolled back, and the cluster has lost committed entries.
     history.py          The record of committed terms with which such a loss is detected.
 
+The findings of `copied_disks.py` are stored by `raftdjango/data_dir/whereabouts.py`, where `link/`
+checks them before every call.
+
 This package is below `raft/`, which keeps the history up to date. The guards that run in an open
 group therefore know its state only as a `member_context.MemberContext`.
 """

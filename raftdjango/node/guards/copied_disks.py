@@ -1,13 +1,14 @@
-"""Tells a machine that has moved from a copy of its disk, before its raftnode says anything else.
+"""Tells a machine that has moved from a clone of its disk, before the raftnode contacts any peer.
 
-Both have a member's identity, and only one of them may use it. So each start asks the address that
-the cluster knows for this member. The raftnode does not listen yet, so whoever answers there with
-its identity is the original. The verdict is noted: otherwise the copy would get in during the
-original's next restart.
+The original and the clone have the same identity, and only one of them may use it. At each start, the
+raftnode therefore calls the address that the cluster knows for this member. It is not listening yet,
+so a node that answers there with the same identity must be the original. The result is stored, because
+the clone would otherwise be accepted during the original's next restart.
 
-The original may be down. But a copy that is to become another site has none of the other members'
-addresses in `NODES`, as has a cluster whose machines have all moved. The old addresses tell the two
-apart. If they are silent, they are never called again, in case they are only out of reach.
+The original may be down. A clone that is meant to become another site can still be recognised, since
+its `NODES` has none of the other members' addresses. That is also true of a cluster whose machines
+have all moved, so the raftnode calls the old addresses to tell the two cases apart. If no member
+answers, those addresses are never called again, in case the members were only unreachable.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ if TYPE_CHECKING:
 
 ANSWER_S = 5.0
 OWN_ADDRESS_S = 1.0
-"""Every start may wait so long, since some networks drop what a machine sends to its own address."""
+"""A short timeout, since some networks drop the packets that a machine sends to its own address."""
 
 
 class Found(NamedTuple):
@@ -47,19 +48,22 @@ class Found(NamedTuple):
 
     incarnation: bytes
     url: str
-    """Its address, as its own settings have it."""
+    """The raftnode's address according to its own settings."""
 
 
 async def refuse_copy(settings: Settings, databases: Mapping[str, Path], boot_id: bytes) -> None:
-    """Raise `StartRefused` if this machine's disk is a copy of a member's that is still in use."""
-    folder, nodes = settings.data_dir, {n: url.rstrip("/") for n, url in settings.nodes.items()}
-    last, stat = Whereabouts.read(folder), folder.stat()
+    """Raise `StartRefused` if this machine's disk is a clone of a member that is still in use."""
+    folder = settings.data_dir
+    nodes = {name: url.rstrip("/") for name, url in settings.nodes.items()}
+    last = Whereabouts.read(folder)
+    stat = folder.stat()
     now = Whereabouts(f"{boot_id.decode()} {stat.st_dev} {stat.st_ino}", nodes, last.left)
-    # All databases are on the same disks, so the first that has a cluster speaks for all.
+    # All databases are on the same disks, so it is enough to check one that has a cluster.
     for group, database in databases.items():
         identity, rows = _as_member(settings, group, database)
         if identity is not None:
-            caller, known = Caller.of_machine(settings, group, identity), _addresses(rows, last)
+            caller = Caller.of_machine(settings, group, identity)
+            known = _addresses(rows, last)
             await _ask_for_original(caller, known.get(settings.node_id, [settings.url]))
             if _has_only_new_addresses(settings.node_id, nodes, known):
                 known.pop(settings.node_id, None)
@@ -69,17 +73,17 @@ async def refuse_copy(settings: Settings, databases: Mapping[str, Path], boot_id
     if now.left != last.left:
         now.write(folder)
     elif now != last:
-        with suppress(OSError):  # A full disk must not keep the node from saying that it is full.
+        with suppress(OSError):  # With a full disk, the node must still start and report that.
             now.write(folder)
 
 
 async def member_at(
     caller: Caller, name: str, url: str, timeout_s: float = ANSWER_S, *, own_url: str = ""
 ) -> Found | None:
-    """Return this cluster's raftnode `name` if that answers at `url`.
+    """Return the raftnode `name` of this cluster, or None if it does not answer at `url`.
 
-    With `own_url` it is told that a machine there may be a copy. Raise `CallFailed` if a raftnode
-    is there that is being healed, and so cannot say who it is.
+    `own_url` tells that raftnode that the caller may be a clone, and where it runs. Raise
+    `CallFailed` if the raftnode at `url` is healing, and therefore cannot state its identity.
     """
     try:
         async with asyncio.timeout(timeout_s):
@@ -101,12 +105,14 @@ def _as_member(
     settings: Settings, group: str, database: Path
 ) -> tuple[Identity | None, Sequence[MemberRow]]:
     """Return this machine's identity in a cluster, if it has one, and the members that it knows."""
-    (applied, rows), name, folder = survey(database), settings.node_id, settings.group_dir(group)
+    applied, rows = survey(database)
+    name = settings.node_id
+    folder = settings.group_dir(group)
     if not (folder / layout.IDENTITY).exists() and not any(folder.glob(f"{layout.LOG_DIR}/*")):
         return None, ()
     try:
         identity = open_identity(folder, group=group, node_id=name)
-    except LogLost:  # It is about to heal, as the member that its database names.
+    except LogLost:  # The node will rejoin as the member that its database names.
         own = [row for row in rows if member_name(row.node_id) == name and row.incarnation]
         if not own:
             return None, ()
@@ -116,7 +122,7 @@ def _as_member(
 
 
 def _addresses(rows: Sequence[MemberRow], last: Whereabouts) -> dict[str, list[str]]:
-    """Return where each member was last known to be. The database may be lost or behind."""
+    """Return the last known addresses of each member, even if the database is lost or behind."""
     known = {
         member_name(row.node_id): [row.url]
         for row in rows
@@ -140,44 +146,48 @@ def _has_only_new_addresses(me: str, nodes: dict[str, str], known: dict[str, lis
 
 
 async def _ask_for_original(caller: Caller, urls: Sequence[str]) -> None:
-    settings, me = caller.settings, caller.identity
-    if why := why_copy(settings.data_dir, me.cluster):
-        raise StartRefused(why)
+    settings = caller.settings
+    me = caller.identity
+    if message := why_copy(settings.data_dir, me.cluster):
+        raise StartRefused(message)
     for url in urls:
         timeout_s = OWN_ADDRESS_S if url == settings.url.rstrip("/") else ANSWER_S
         found = await _ask(caller, me.node_id, url, timeout_s)
         if found is not None and found.incarnation == me.incarnation:
-            why = (
+            message = (
                 f"This machine is a copy of {me.node_id}, which runs at {url}, so its raftnode "
                 f"does not start. {CLONE} To have it take the place of {me.node_id}, stop that "
                 f"raftnode for good, run manage.py raftctl replace {me.node_id} on another member, "
                 f"move {settings.data_dir} and the database files away here, and start again."
             )
-            note_copy(settings.data_dir, me.cluster, why)
-            raise StartRefused(why)
+            note_copy(settings.data_dir, me.cluster, message)
+            raise StartRefused(message)
 
 
 async def _leave(caller: Caller, known: dict[str, list[str]], *, is_in_place: bool) -> list[str]:
-    """Return the addresses to leave, for a machine whose `NODES` has none of them."""
-    places = [(name, url) for name, urls in known.items() for url in urls]
+    """Return the old addresses that must never be called again, now that `NODES` has none of them.
+
+    `is_in_place` means that the data directory has not moved since the last start, so it is not a
+    clone. Otherwise, raise `StartRefused` if a member is still running at its old address.
+    """
+    addresses = [(name, url) for name, urls in known.items() for url in urls]
     if is_in_place:
         # The machines of a cluster may get their new addresses one after the other, as for TLS.
-        asking = (member_at(caller, name, url) for name, url in places)
+        asking = (member_at(caller, name, url) for name, url in addresses)
         answers = await asyncio.gather(*asking, return_exceptions=True)
-        return [] if any(answers) else [url for _, url in places]
-    answers = await asyncio.gather(*(_ask(caller, name, url, ANSWER_S) for name, url in places))
-    for (name, url), found in zip(places, answers, strict=True):
+        return [] if any(answers) else [url for _, url in addresses]
+    answers = await asyncio.gather(*(_ask(caller, name, url, ANSWER_S) for name, url in addresses))
+    for (name, url), found in zip(addresses, answers, strict=True):
         # An old address may be another name for the new one.
-        if isinstance(found, Found) and found.url != caller.settings.nodes.get(name, "").rstrip(
-            "/"
-        ):
+        new_url = caller.settings.nodes.get(name, "").rstrip("/")
+        if isinstance(found, Found) and found.url != new_url:
             raise StartRefused(
                 f"This machine seems to be a copy of {caller.identity.node_id}, so its raftnode "
                 f"does not start: {name} of its cluster runs at {url}, and RAFTDJANGO['NODES'] has "
                 f"no other member's address. {CLONE} If it is the member itself, keep the address "
                 f"of {name} in NODES until that has moved too."
             )
-    return [url for _, url in places]
+    return [url for _, url in addresses]
 
 
 async def _ask(caller: Caller, name: str, url: str, timeout_s: float) -> Found | None:

@@ -1,8 +1,8 @@
-"""Which leaders' entries this node has committed, also of the part of the log that is compacted.
+"""Records the terms in which this node's entries were committed, including compacted entries.
 
-Raft gives all members one history, unless a disk is put back to a snapshot. Two members can then
-commit different entries at one index, even in terms of the same number. A leader never contradicts
-itself, so the index and the time at which each term began are enough to notice that.
+Raft gives all members the same history, unless a disk is rolled back to a snapshot. Two members can
+then commit different entries at the same index, even in terms with the same number. A leader never
+contradicts itself, so the index and the time at which each term began are enough to detect that.
 """
 
 from __future__ import annotations
@@ -32,12 +32,13 @@ TERMS_MAX = 10_000
 
 def read_history(group_dir: Path, log: LogReader, applied_index: int) -> History:
     """Return the history up to the applied index, from the saved terms and then from the log."""
-    history, saved = History(), History()
+    history = History()
+    saved = History()
     with suppress(OSError):
         saved = decode((group_dir / layout.TERMS).read_bytes())
     if saved.terms and saved.last_index >= log.first_index - 1:
         history.last_index = log.first_index - 1
-        history.terms.extend(each for each in saved.terms if each.index < log.first_index)
+        history.terms.extend(term for term in saved.terms if term.index < log.first_index)
     elif log.snapshot is not None and log.snapshot.index == log.first_index - 1:
         history.last_index = log.snapshot.index
         history.terms.add(index=log.snapshot.index, term=log.snapshot.term)
@@ -50,7 +51,7 @@ def read_history(group_dir: Path, log: LogReader, applied_index: int) -> History
 
 
 def decode(encoded: bytes) -> History:
-    """Return a history that was saved or sent. One that is damaged says nothing."""
+    """Decode a history that was saved or sent. Return an empty history if the data is corrupt."""
     try:
         return History.FromString(encoded)
     except DecodeError:
@@ -63,14 +64,16 @@ def extend(history: History, entries: Sequence[Entry]) -> None:
     if not terms or entries[-1].term != terms[-1].term:
         for entry in entries:
             if not terms or entry.term != terms[-1].term:
-                is_first = bool(terms) or entry.index == 1
-                terms.add(index=entry.index, term=entry.term, time_ms=entry.time_ms * is_first)
+                # If the history starts in the middle of a term, that term's start time is unknown.
+                starts_term = bool(terms) or entry.index == 1
+                time_ms = entry.time_ms if starts_term else 0
+                terms.add(index=entry.index, term=entry.term, time_ms=time_ms)
         del terms[:-TERMS_MAX]
     history.last_index = entries[-1].index
 
 
 def save_history(group_dir: Path, encoded: bytes) -> None:
-    """Keep the terms, before a compaction or a copy takes the entries away. This blocks."""
+    """Save the terms before a compaction or a snapshot removes their entries. This blocks."""
     write_atomically(group_dir / layout.TERMS, encoded)
 
 
@@ -84,7 +87,7 @@ def first_difference(one: History, other: History) -> int:
     indexes = {first}
     for terms in (one.terms, other.terms):
         indexes.update(map(begin, terms[bisect_right(terms, first, key=begin) :]))
-    for index in sorted(each for each in indexes if each <= last):
+    for index in sorted(index for index in indexes if index <= last):
         mine, theirs = (h.terms[bisect_right(h.terms, index, key=begin) - 1] for h in (one, other))
         if mine.term != theirs.term or (mine.time_ms and theirs.time_ms and mine != theirs):
             return index

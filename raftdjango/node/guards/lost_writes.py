@@ -1,11 +1,14 @@
-"""Notices a member that has committed entries which the others have lost, and saves its database.
+"""Detects that a member has committed entries which the others have lost, and saves its database.
 
-That happens if disks of a majority go back in time. Each report has the sender's last terms, and
-its verdict on the receiver's, since only the member that is further may know enough. Members whose
-histories differ ignore each other. The one that is left without a majority leaves service, and keeps
-its database until the operator resyncs it. Nothing is stored: the next reports show it again.
+This happens when disks are rolled back, so that a majority no longer has those entries. Each
+`MemberReport` carries the sender's most recent terms. It also carries the result of the sender's own
+comparison with the receiver, since only the member that is further ahead may know enough terms.
 
-The resync saves the database, and the status names that file until the operator moves it away.
+Members whose histories have diverged ignore each other. A member that is left without a majority
+leaves service, and keeps its database until the operator resyncs it. The divergence is not stored,
+because the next reports after a restart reveal it again.
+
+The resync saves the database in a file, which the status names until the operator moves it away.
 """
 
 from __future__ import annotations
@@ -40,7 +43,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-TERMS_TOLD = 4
+TERMS_PER_REPORT = 4
 
 
 class LostWrites(Part):
@@ -58,17 +61,18 @@ class LostWrites(Part):
         return {Resync: self._on_resync}
 
     def describe(self, member: str, report: MemberReport) -> None:
-        """Add this node's history to a report, and its verdict on that of the receiver."""
+        """Add this node's history to a report, and the result of comparing it with the receiver's."""
         mine = self._state.history
         report.history.last_index = mine.last_index
-        report.history.terms.extend(mine.terms[-TERMS_TOLD:])
+        report.history.terms.extend(mine.terms[-TERMS_PER_REPORT:])
         if (theirs := self._state.peers[member].last(MemberReport)) is not None:
             report.differs_at = first_difference(mine, theirs.history)
             report.compared_index = min(mine.last_index, theirs.history.last_index)
 
     def on_report(self, sender: str, report: MemberReport) -> None:
-        """Judge the sender's history."""
-        state, peer = self._state, self._state.peers[sender]
+        """Compare the sender's history with this node's."""
+        state = self._state
+        peer = state.peers[sender]
         before = peer.differs_at
         peer.differs_at = first_difference(state.history, report.history) or report.differs_at
         if peer.differs_at and not before:
@@ -93,7 +97,7 @@ class LostWrites(Part):
                 self._is_saving = True
                 state.tasks.start(self._save_and_resync())
         elif not state.cluster_id:
-            # The node gets a copy when it is let in, and must not wait for a second one.
+            # The node gets a snapshot when it is admitted, and must not wait for a second snapshot.
             raise Declined("it is in no cluster yet")
         elif state.is_alone:
             raise Declined("there is no other member to take a copy from")
@@ -112,7 +116,8 @@ class LostWrites(Part):
         }
 
     def _judge(self) -> None:
-        state, differing = self._state, self._differing()
+        state = self._state
+        differing = self._differing()
         voters = {row.node_id for row in state.roster.rows.values() if row.role is MemberRole.VOTER}
         if len(voters - differing.keys()) >= majority(len(voters)):
             if state.problems[Kind.LOST_WRITES]:
@@ -129,9 +134,9 @@ class LostWrites(Part):
         )
 
     async def _save_and_resync(self) -> None:
-        """Keep a copy of the database, and then join as a new member: the log is wrong too."""
+        """Save the database, and then rejoin as a new member, since the log has diverged too."""
         state = self._state
-        kept = _place_for(state.database, state.applied_state)
+        kept = _path_for_saving(state.database, state.applied_state)
         try:
             await offload(_save, state.database, kept, state.apply_log_to)
             state.mark_log_as_lost()
@@ -153,16 +158,18 @@ class LostWrites(Part):
 
 
 def keep_if_lost(database: Path, terms: bytes, *, has_joined: bool) -> None:
-    """Save a database whose last entry is not among the `terms` of the copy that will replace it.
+    """Save a database whose last entry is not among the `terms` of the snapshot that will replace it.
 
-    A node that heals has no group, so no report has told it. If it `has_joined` for this copy, the
-    copy has all that was committed before. This blocks.
+    A node whose database is closed receives no reports, so it cannot detect lost writes in the usual
+    way. If the node `has_joined` to get this snapshot, the snapshot includes everything that the
+    cluster had committed by then, so a database that is further ahead has lost writes. This blocks.
     """
-    (applied, _), theirs = survey(database), decode(terms)
+    applied, _ = survey(database)
+    theirs = decode(terms)
     mine = History(last_index=applied.applied_index)
     mine.terms.add(index=applied.applied_index, term=applied.applied_term)
     is_further = has_joined and 0 < theirs.last_index < mine.last_index
-    kept = _place_for(database, applied)
+    kept = _path_for_saving(database, applied)
     if (is_further or first_difference(mine, theirs)) and not kept.exists():
         _save(database, kept)
 
@@ -172,20 +179,20 @@ def _kept_beside(database: Path) -> list[Path]:
     return sorted(database.parent.glob(f"{glob.escape(database.name)}.lost-writes-*[0-9]"))
 
 
-def _place_for(database: Path, applied: AppliedState) -> Path:
-    database = database.resolve()  # A link may be in a folder that the next deployment removes.
+def _path_for_saving(database: Path, applied: AppliedState) -> Path:
+    database = database.resolve()  # The next deployment may remove a symlink's directory.
     end = f"lost-writes-{applied.applied_term}-{applied.applied_index}"
     return database.with_name(f"{database.name}.{end}")
 
 
 def _save(database: Path, kept: Path, apply_log: Callable[[Path], None] | None = None) -> None:
-    """Copy the database, with the rest of the log: any of its entries may have been acknowledged."""
+    """Copy the database and apply the rest of the log, since any entry may have been acknowledged."""
     with replacing(kept, kept.with_name(f"{kept.name}.part")) as part:
         remove_database(part)
         with closing(open_snapshot(database)) as source:
             copy_database(source, part, progress=lambda done, total: None)
         if apply_log is not None:
-            # The rows before a restore are the ones to keep.
+            # Stop at an entry that restores a backup, since the rows before it are worth keeping.
             with suppress(FileMissing):
                 apply_log(part)
     logger.critical("%s has writes that the cluster has lost. They are kept in %s.", database, kept)

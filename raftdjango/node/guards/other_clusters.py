@@ -1,11 +1,12 @@
-"""Notices another cluster among the machines that this node knows, and takes one out of service.
+"""Detects a split brain among the machines that this node knows, and takes one cluster out of service.
 
-Once a second a node exchanges `ClusterFacts` with each machine in `NODES` or in the table of members
-that it has not admitted as a member. In a sound cluster there is none. Only a cluster that has a
-leader makes another yield, so a former member that returns after `raftctl recover` does no harm. A
-node that yields tells its fellow members, since they may not reach the other cluster themselves.
+Once a second, a node exchanges `ClusterFacts` with each machine in `NODES` or in the table of members
+that it has not accepted as a peer. A healthy cluster has no such machine. `precedence.py` decides
+which cluster yields. Only a cluster that has a leader can make another cluster yield, so a former
+member that returns after `raftctl recover` does no harm. A node that yields tells the other members of
+its cluster, since they may be unable to reach the other cluster themselves.
 
-Nothing is stored: the state ends when the other cluster has been silent for a while.
+Nothing is stored. A conflict ends when the other cluster has been silent for `REMEMBER_S`.
 """
 
 from __future__ import annotations
@@ -39,45 +40,47 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 FIRST_ANSWERS_S = 3.0
-"""How long a start waits for the first answers. A silent name server takes much longer to fail."""
+"""How long a start waits for the first answers. An unresponsive name server would take longer."""
 ANSWER_S = 2.0
 REMEMBER_S = 8.0
-"""How long a verdict outlasts the other cluster's last answer. Most restarts are shorter."""
+"""How long a conflict lasts after the other cluster's last answer. Most restarts are shorter."""
 REMEMBER_TOLD_S = 3.0
-"""How long a verdict lasts that a fellow member has passed on."""
+"""How long a conflict lasts if another member of this cluster has reported it."""
 COPY_SHOWN_S = 60.0
 
 
 class _Outcome(Enum):
     STAYS = auto()
     YIELDS = auto()
-    """The node tells this to its fellow members."""
+    """The node reports this outcome to the other members of its cluster."""
     TOLD_TO_YIELD = auto()
     MAY_YIELD = auto()
-    """The node has no leader, so its figures may be behind those of its cluster."""
+    """The node has no leader, so its row count and applied index may be behind its cluster's."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Verdict:
+class _Conflict:
     other: ClusterFacts
     outcome: _Outcome
-    """What becomes of this node's cluster."""
+    """The outcome for this node's cluster."""
     text: str
     until: float
 
 
 class OtherClusters(Part):
-    """What one group knows of other clusters."""
+    """Tracks the conflicts between one group and other clusters."""
 
     def __init__(self, state: MemberContext, *, wants_to_join: bool) -> None:
         """`wants_to_join` says whether the raftnode was started with `--join`."""
-        self._state, self._roster, self._wants_to_join = state, state.roster, wants_to_join
-        self._verdicts: dict[bytes, _Verdict] = {}
-        """By the id of the other cluster."""
+        self._state = state
+        self._roster = state.roster
+        self._wants_to_join = wants_to_join
+        self._conflicts: dict[bytes, _Conflict] = {}
+        """The current conflicts, by the id of the other cluster."""
         self._logged: dict[bytes, bool] = {}
-        """Whether this cluster stays, as the log last said, by the id of the other cluster."""
+        """For each other cluster, whether the last log message said that this cluster stays."""
         self._counting: asyncio.Task[int] | None = None
-        """Counts the rows once for each conflict, so that later writes do not reverse a verdict."""
+        """Counts the rows once for each conflict, so that later writes cannot reverse the outcome."""
         self._is_count_sure = False
         self._met_at = 0.0
         self._asking: set[tuple[str, str]] = set()
@@ -85,9 +88,9 @@ class OtherClusters(Part):
         self._unasked = {
             name for name, _ in state.roster.nodes if is_alone and name != state.machine
         }
-        """The machines whose first answer a cluster of one awaits before it serves.
+        """The machines that a single-node cluster must try to reach before it serves.
 
-        It needs no election, so it would otherwise take writes before it has met anyone.
+        Such a cluster needs no election, so it would otherwise accept writes immediately.
         """
         self._waits_until = state.now() + FIRST_ANSWERS_S
         self._publish()
@@ -99,16 +102,17 @@ class OtherClusters(Part):
         await every(1.0, self._tick)
 
     def _tick(self) -> None:
-        """Forget old verdicts, and begin the exchanges that are due."""
-        state, roster = self._state, self._roster
-        for other, verdict in list(self._verdicts.items()):
-            if verdict.until < state.now():
-                del self._verdicts[other]
+        """Forget expired conflicts, and start the exchanges that are due."""
+        state = self._state
+        roster = self._roster
+        for other, conflict in list(self._conflicts.items()):
+            if conflict.until < state.now():
+                del self._conflicts[other]
                 self._logged.pop(other, None)
                 logger.info(
                     "Group %s: the conflict with cluster %s is over.", state.name, other.hex()[:8]
                 )
-        if not self._verdicts and self._met_at + REMEMBER_S < state.now():
+        if not self._conflicts and self._met_at + REMEMBER_S < state.now():
             self._counting = None
         if self._waits_until < state.now():
             self._unasked.clear()
@@ -127,13 +131,15 @@ class OtherClusters(Part):
         if call.cluster.url and not call.cluster.id:
             self._on_copy(caller, call.cluster.url.rstrip("/"))
         await self._count_if_other(call.cluster)
-        self._judge(mine := self._facts(), call.cluster)
+        mine = self._facts()
+        self._judge(mine, call.cluster)
         self._publish()
         return mine
 
     def _on_copy(self, caller: PeerIdentity, url: str) -> None:
-        """Warn of a machine that asks whether it is a copy: see `copied_disks.py`."""
-        state, member = self._state, self._roster.members.get(caller.node_id)
+        """Warn about a clone that is looking for its original. See `copied_disks.py`."""
+        state = self._state
+        member = self._roster.members.get(caller.node_id)
         is_moving = caller.node_id != state.machine and (caller.node_id, url) in self._roster.nodes
         if member is not None and member.incarnation == caller.incarnation and not is_moving:
             text = f"A copy of {caller.node_id} was started as {url}, and was turned away."
@@ -165,7 +171,7 @@ class OtherClusters(Part):
         if not state.cluster_id or theirs.id in {b"", state.cluster_id}:
             return
         self._met_at = state.now()
-        # The count of a node that is behind is not that of its cluster.
+        # A node that was behind when it counted may have fewer rows than its cluster.
         is_stale = self._counting is not None and self._counting.done() and not self._is_count_sure
         if self._counting is None or is_stale:
             self._is_count_sure = self._facts().has_leader
@@ -180,14 +186,14 @@ class OtherClusters(Part):
     def _facts(self) -> ClusterFacts:
         state = self._state
         members = self._roster.members
-        # A first member that has never run is only a name.
+        # Leave out the first members that have never run.
         names = sorted(
             name
             for name, row in members.items()
             if row.role is not MemberRole.LEAVING and (row.incarnation or name == state.machine)
         )
-        verdicts = self._verdicts.values()
-        passed_on = (each.other for each in verdicts if each.outcome is _Outcome.YIELDS)
+        conflicts = self._conflicts.values()
+        winners = (conflict.other for conflict in conflicts if conflict.outcome is _Outcome.YIELDS)
         return ClusterFacts(
             id=state.cluster_id,
             url=state.settings.url,
@@ -197,7 +203,7 @@ class OtherClusters(Part):
             wants_to_join=self._wants_to_join and len(members) == 1,
             has_leader=state.leader is not None and state.has_caught_up,
             rows=self._rows,
-            yields_to=next(passed_on, None),
+            yields_to=next(winners, None),
         )
 
     def _judge(self, mine: ClusterFacts, theirs: ClusterFacts) -> None:
@@ -210,8 +216,8 @@ class OtherClusters(Part):
         elif UNCOUNTED in {mine.rows, theirs.rows}:
             return
         elif why_precedes(theirs, mine):
-            before = self._verdicts.get(theirs.id)
-            # An election in the other cluster does not end the state.
+            before = self._conflicts.get(theirs.id)
+            # An election in the other cluster does not end the conflict.
             if theirs.has_leader or (before is not None and before.outcome is not _Outcome.STAYS):
                 self._note(mine, theirs, _Outcome.YIELDS if mine.has_leader else _Outcome.MAY_YIELD)
             elif mine.has_leader:
@@ -220,10 +226,10 @@ class OtherClusters(Part):
             self._note(mine, theirs, _Outcome.STAYS)
 
     def _note(self, mine: ClusterFacts, other: ClusterFacts, outcome: _Outcome) -> None:
-        before = self._verdicts.get(other.id)
+        before = self._conflicts.get(other.id)
         was = before.outcome if before is not None else None
-        # Two clusters with nearly equal applied indexes must not yield to each other by turns. If
-        # both have yielded, their indexes stand still, and one goes on when its verdict has expired.
+        # Two clusters with nearly equal applied indexes must not take turns yielding. If both have
+        # yielded, their indexes stop changing, and the winner resumes when its conflict expires.
         if was in {_Outcome.YIELDS, _Outcome.TOLD_TO_YIELD} and outcome is _Outcome.STAYS:
             return
         if was is _Outcome.YIELDS and outcome is _Outcome.TOLD_TO_YIELD:
@@ -240,13 +246,16 @@ class OtherClusters(Part):
             self._logged[other.id] = stays
             logger.error("Group %s: %s.", self._state.name, text)
         lasts_s = REMEMBER_TOLD_S if outcome is _Outcome.TOLD_TO_YIELD else REMEMBER_S
-        self._verdicts[other.id] = _Verdict(other, outcome, text, self._state.now() + lasts_s)
+        self._conflicts[other.id] = _Conflict(other, outcome, text, self._state.now() + lasts_s)
 
     def _publish(self) -> None:
-        problems, verdicts = self._state.problems, self._verdicts.values()
-        lost = next((each.text for each in verdicts if each.outcome is not _Outcome.STAYS), "")
+        problems = self._state.problems
+        conflicts = self._conflicts.values()
+        lost = next(
+            (conflict.text for conflict in conflicts if conflict.outcome is not _Outcome.STAYS), ""
+        )
         problems[Kind.YIELDS] = lost
-        problems[Kind.OTHER_CLUSTER] = lost or next((each.text for each in verdicts), "")
+        problems[Kind.OTHER_CLUSTER] = lost or next((conflict.text for conflict in conflicts), "")
         problems[Kind.ASKS_FOR_OTHER_CLUSTERS] = (
             f"it asks {', '.join(sorted(self._unasked))} whether there is another cluster"
             if self._unasked

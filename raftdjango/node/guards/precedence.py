@@ -1,7 +1,7 @@
-"""Decides which of two clusters stays in service when they meet. It uses no sockets.
+"""Decides which of two clusters stays in service after a split brain. It uses no sockets.
 
-Both sides compare the same two `ClusterFacts`, so they reach the same verdict. The cluster that
-yields takes no writes, so its figures stand still and the verdict holds.
+Both sides compare the same two `ClusterFacts`, so they reach the same decision. The cluster that
+yields accepts no writes, so it cannot overtake the other cluster and reverse the decision.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 UNCOUNTED = -1
 ROWS_MAX = 5_000_000
-"""Counting so many rows takes about a second. Between larger clusters the entries decide."""
+"""Counting this many rows takes about a second. Larger clusters are compared by applied index."""
 
 
 def count_rows(database: Path) -> int:
@@ -41,11 +41,12 @@ def count_rows(database: Path) -> int:
 
 
 def why_precedes(first: ClusterFacts, second: ClusterFacts) -> str:
-    """Return why the first cluster stays in service and not the second, or "" if it does not."""
+    """Return the reason why the first cluster takes precedence, or "" if the second cluster does."""
     is_fork = first.id[-ORIGIN_BYTES:] == second.id[-ORIGIN_BYTES:]
     longer = first.applied_index - second.applied_index
-    later = (recoveries(first.id) - recoveries(second.id)) * is_fork
-    for lead, why in (
+    later = recoveries(first.id) - recoveries(second.id) if is_fork else 0
+    # The first criterion in which the clusters differ decides.
+    for lead, reason in (
         (later, "raftctl recover has made it from the other one"),
         (first.has_tables - second.has_tables, "only it has tables"),
         (first.rows - second.rows, "it has more rows"),
@@ -53,16 +54,17 @@ def why_precedes(first: ClusterFacts, second: ClusterFacts) -> str:
         (longer, "it has applied more entries"),
     ):
         if lead:
-            return why if lead > 0 else ""
+            return reason if lead > 0 else ""
     return "the two are alike, and its id is the lower one" if first.id < second.id else ""
 
 
 def describe_conflict(staying: ClusterFacts, yielding: ClusterFacts, group: str) -> str:
-    """Tell the operator what to do. The nodes of both clusters show the same text.
+    """Return the advice for the operator. The nodes of both clusters show the same text.
 
-    It speaks of one group only: of another group, the other machines may have the data.
+    The advice covers only one group, because the yielding machines may hold the only data of another.
     """
-    kept, wiped = _name(staying), _name(yielding)
+    kept = _name(staying)
+    wiped = _name(yielding)
     text = (
         f"there are two clusters: {_describe(staying)} and {_describe(yielding)}. {kept} stays in "
         f"service, since {why_precedes(staying, yielding) or 'it did when they met'}; {wiped} "
@@ -91,7 +93,7 @@ def describe_conflict(staying: ClusterFacts, yielding: ClusterFacts, group: str)
 
 
 def describe_leaderless(staying: ClusterFacts, other: ClusterFacts, group: str) -> str:
-    """Warn of a cluster that would precede if it had a leader. It may have the only real data."""
+    """Warn about a cluster that would win if it had a leader, and may hold the only real data."""
     return (
         f"there are two clusters: {_describe(staying)} and {_describe(other)}. {_name(staying)} "
         f"stays in service only while {_name(other)} has no leader. Before you wipe either, save "

@@ -207,7 +207,7 @@ class Rule:
     applies: Callable[[Case], bool]
     outcome: Outcome
     message: str = ""
-    """A format string for the applicant's log and status. "It" is the member that answers."""
+    """A format string for the applicant's log and status. "It" means the answering member."""
 
 
 @dataclass(frozen=True, slots=True)

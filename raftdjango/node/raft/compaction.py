@@ -7,7 +7,7 @@ An applied entry is kept while one of these needs it:
   the log restores them after a power cut.
 * A member that lacks the entry in its own log. The leader knows that, and tells the other nodes
   (`leader_facts.py`). For a member that is down, only so much is kept. If it misses more, it
-  fetches a copy of the database when it is back (`node/members/fetching.py`).
+  fetches a copy of the database when it is back (`node/members/plans.py`).
 * The archive, within a bound (`node/archiving/feed.py`).
 
 Nothing else is lost with the entries. The database has the verdicts, proposal ids, members and

@@ -111,7 +111,7 @@ class Timeline:
 
     @property
     def was_filled(self) -> bool:
-        """Whether it has a restore, or begins later than its log. There must be a piece."""
+        """Whether the timeline, which must not be empty, has a restore or lacks its first entries."""
         return self.start.first > 1 or any(each.kind == pieces.RESTORE for each in self.segments)
 
     @property

@@ -2,26 +2,35 @@
 
 Any member may answer a request to join. It calls `decide`, which returns the outcome of the first
 rule in `RULES` that applies. This module does no I/O: `join_requests.py` gathers the facts and
-carries out the decision. A rejected machine keeps asking, so a rejection lasts as long as its cause.
+carries out the decision. A rejected machine keeps asking, so a rule rejects it only while it applies.
 
 No invitation is needed. A machine that knows the secret and has an unused name is admitted. Taking
 over a member's name is harder, because a silent member may only be restarting. The member must be
 silent, and the machine must also answer at the member's address, name the member's incarnation (the
 random id of its data directory), or have been announced with `raftctl add` or `raftctl replace`.
+The exception is a first member that has never run: any machine with the cluster's `NODES` may take
+its name.
 
 These checks turn a machine away too, outside of `RULES`. Paths begin in `raftdjango/node/`.
 
 Before the request is sent, on the joining machine:
 
 * Its raftnode does not start if its files belong to another node or cluster, or if it has a database
-  with data but a new `DATA_DIR` (`startup_checks.py`).
-* Its raftnode does not start if its disk is a clone of a member that is still running
-  (`guards/copied_disks.py`).
+  with data but a new `DATA_DIR` (`startup_checks.py`, `../data_dir/identity.py`).
+* Its raftnode does not start if its disk is a clone: the original still runs, or the clone has new
+  addresses for all members while one still answers at its old address. This finding is stored, so
+  it outlasts the original (`guards/copied_disks.py`).
 * It does not ask a member whose release is too old (`members/fetching.py`).
 
 Before `decide` is called, on the member:
 
 * A request must be signed with the cluster's `SECRET` or one of its fallbacks (`link/signing.py`).
+
+After `decide` has admitted a machine:
+
+* The join fails, and the machine asks again, if the change of members cannot be committed
+  (`members/join_requests.py`).
+* A member that has lost its log does not rejoin a different cluster (`members/fetching.py`).
 
 Whenever two nodes exchange Raft messages, including nodes that never ask to join, such as the
 machines that form the cluster and members that restart:
@@ -94,7 +103,7 @@ class ClusterView:
     has_caught_up: bool
     """Whether this member has caught up with a leader since it started."""
     split_brain: str
-    """The problem, if this cluster has yielded to another or is still looking for one."""
+    """The problem, if this cluster has yielded to another cluster or is still checking for one."""
     has_outdated_addresses: bool
     """Whether the table of members still has addresses from before the cluster moved."""
     voter_ids: frozenset[str]
@@ -106,7 +115,9 @@ class ClusterView:
     is_expected: bool
     """Whether an operator has announced the applicant, or its earlier request was committed."""
     is_first_member: bool
-    """Whether the applicant was in `NODES` when the cluster formed, and has not lost a disk since."""
+    """Whether the applicant was in `NODES` when the cluster formed, and no other incarnation has
+    been recorded under its name.
+    """
     has_same_nodes: bool
     """Whether the applicant's `NODES` match those of the cluster."""
     snapshot_index: int
@@ -120,8 +131,9 @@ class ClusterView:
 class Probe:
     """The result of calling the address of the member whose name the applicant claims.
 
-    An applicant that has lost its log passes unless that member answers there. Any other applicant
-    passes only if it answers there itself.
+    An applicant that has lost its log fails the probe if another process answers there as that
+    member, because the applicant is then a clone. Any other applicant passes only if the applicant
+    itself answers at that address.
     """
 
     member: MemberRow

@@ -9,8 +9,14 @@ then sets `context.problems[Kind.NAME]` to a description, and to "" when the pro
 * the metric `raftdjango_problems` has a sample with the problem's code and severity;
 * the admin page shows the problem with its next step.
 
-A node that has several problems which block readiness reports only the one whose row comes first.
-A replica or a closed database reports nothing but that reason, under the code `no_status`.
+Every problem in `health`, even a `NOTICE`, makes the cluster degraded. A node that has several
+problems which block readiness reports only the one whose row comes first, and a member with lost
+writes shows only that problem. A replica or a closed database reports only why it is not ready,
+under the code `no_status`, and a replica has no `raftdjango_problems` metric.
+
+Two groups of rows are detected elsewhere. Problems that no member can report about itself, such as
+a member that is down, are derived in `node/status/summary.py`. Rows with `Severity.NOTE` are derived
+in `notes_of()` in `ops/health/status.py`, and appear neither in `health` nor in the metric.
 
 The tests also require an entry in docs/troubleshooting.md, and a case that follows the advice.
 """
@@ -103,7 +109,7 @@ class Row:
     next_step: str = ""
     """What the operator should do. Leave it empty if the detail already says so."""
     is_cluster_wide: bool = False
-    """Whether reports from different machines have the same cause, and are shown only once."""
+    """Whether the site's view merges the reports of all databases, whichever machines they name."""
     superseded_by: str = ""
     """The code of a problem that says the same. While that problem is the reason why the node is
     not ready, this one is not reported."""

@@ -17,14 +17,20 @@ identified, the command fails (`local_cluster.own_timeline()`).
 
 A site is **used** if anything other than `migrate` and `restore` has written to it. The local
 site also counts as used if it has tables and the archive of the `ARCHIVE` setting still lacks
-some of its entries after a wait, because those entries might be writes.
+some of its entries after a wait, because those entries might be writes. For the same reason, so
+does a site with a timeline whose entries cannot all be read, or that has only base backups.
 
-A site **continues** an earlier site if it was restored, adopted or recovered in each database in
-which the earlier site has data (`Site.continues()` has two exceptions).
+A database is **seeded** if its timeline has a restore, or does not begin at the first log entry.
+That is the case after an adoption or a recovery. It is also the case once retention has pruned the
+timeline, so a site that has run for longer than the archive keeps entries counts as seeded.
 
-A site is a **candidate** if it is used, or if it continues the previous candidate. The first
-candidate must be used, or have a database that was restored, adopted or recovered. So a cluster
-that was only migrated is not a candidate, and neither is one whose `restore --all` stopped halfway.
+A site **continues** an earlier site if it is seeded in each database in which the earlier site has
+data (`Site.continues()` has two exceptions).
+
+The **candidates** are found by going through the sites from oldest to newest. A used site is always
+a candidate. An unused site is a candidate if it continues the latest candidate so far or, if there
+is none yet, if it has a seeded database. So a new cluster that was only migrated is not a
+candidate, and neither is one whose `restore --all` stopped halfway.
 
 Step 1: the site
 ----------------
@@ -43,7 +49,7 @@ For `restore --all --as-of latest` (or `now`), the first row that matches decide
     | S5  | otherwise                          | the newest (*) candidate (**)                   |
 
     (*)  Error "Several clusters wrote" if an older one of those sites was still writing after the
-         chosen site had started.
+         chosen site's first base backup, with a tolerance of two seconds.
     (**) Error "began without the data" if there is a candidate before the chosen site and the
          chosen site does not continue it. This is the cluster that started empty after a disaster
          and has been written to since: only the operator knows which data matters.
@@ -62,15 +68,16 @@ Step 2: the timelines of each database
 --------------------------------------
 
 The first row that matches decides. "Has data" means that the local database has tables, or that
-step 1 chose the local site and that site is used or was restored, adopted or recovered.
+step 1 chose the local site and that site is used or seeded. With `restore --all`, `--timeline`
+always leads to D1; row D2 is for the commands that skip step 1.
 
     | row | situation                            | result                                        |
     |-----|--------------------------------------|-----------------------------------------------|
     | D1  | step 1 chose a site other than the   | that site's timelines of the database; error  |
     |     | local site                           | "does not tell which" if none can be matched  |
     | D2  | `--timeline` is given                | the timeline of that name (or else prefix)    |
-    | D3  | the local cluster has a timeline     | that timeline, preceded by the timelines that |
-    |     | with writes, or has one and has data | `raftctl recover` continued it from           |
+    | D3  | the local cluster has a timeline,    | that timeline, preceded by the timelines that |
+    |     | and has archived writes or has data  | `raftctl recover` continued it from           |
     | D4  | the database has data and belongs to | error: "nothing of this machine's cluster"    |
     |     | a cluster, and the archive is that   |                                               |
     |     | of the `ARCHIVE` setting             |                                               |
@@ -78,7 +85,8 @@ step 1 chose the local site and that site is used or was restored, adopted or re
     |     |                                      | data, or all timelines if there are none      |
 
 `latest` is the last entry of the newest of these timelines. Except in D3, note (*) applies to them.
-If the archive has no timeline of the database at all, the command fails.
+If the archive has no timeline of the database at all, the command fails. `now` chooses the same
+timelines, but fails if the archive lags behind the running cluster.
 
 Step 3: the entries
 -------------------

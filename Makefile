@@ -104,7 +104,7 @@ archive: $(DEV) ### Compare 100 moments from an S3 archive with the database, un
 	$(PY) -m tests.system.archive.proof $(ARGS)
 oracle: $(DEV) ### Compare a real cluster with stock SQLite on random programs (ARGS="--seconds 600")
 	$(PY) -m tests.system.oracle $(ARGS)
-sites: $(DEV) ### Use Wagtail, django-mptt and Oscar on one file and on three nodes (ARGS=brief)
+sites: $(DEV) ### Use Wagtail, django-mptt, Oscar and pretix on one file and on three nodes (ARGS=brief)
 	$(PY) -m tests.system.sites $(ARGS)
 two-hours: $(DEV) ### Run two hours of periodic tasks in two minutes, with kills (ARGS="--seed 7")
 	$(PY) -m tests.system.celery.two_hours $(ARGS)

@@ -18,6 +18,7 @@ from tests.support.harness import ROOT
 from tests.system.sites.images import image_outlasts_its_machine
 from tests.system.sites.packages import installed
 from tests.system.sites.pages import Pages
+from tests.system.sites.pretix import sale
 from tests.system.sites.rounds import Outcome, Round, faults, play
 from tests.system.sites.servers import OneFile, ThreeNodes
 from tests.system.sites.shop import Shop
@@ -50,20 +51,26 @@ def main() -> int:
     """Play the rounds that the command line chooses, and return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m tests.system.sites", description=__doc__)
     parser.add_argument("form", nargs="?", choices=["all", "brief"], default="all")
-    parser.add_argument("--site", choices=SITES, help="only this application")
+    parser.add_argument("--site", choices=[*SITES, "pretix"], help="only this application")
     parser.add_argument("--visits", type=int, default=3, help="of each user in each round")
     arguments = parser.parse_args()
     rounds, settings = (BRIEF, BRIEF_SETTINGS) if arguments.form == "brief" else (ALL, {})
-    rounds = [each for each in rounds if each.site is SITES.get(arguments.site, each.site)]
+    if arguments.site:
+        rounds = [each for each in rounds if each.site is SITES.get(arguments.site)]
+    if arguments.form == "brief" and arguments.site == "pretix":
+        parser.error("pretix has no brief form. Leave out 'brief' to run it.")
+    with_pretix = arguments.form == "all" and arguments.site in (None, "pretix")
 
-    # Raftnodes are forked and get this process's path; web servers get the variable.
-    sys.path.append(packages := str(installed()))
-    os.environ["PYTHONPATH"] = os.pathsep.join([packages, str(ROOT)])
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     folder = Path(tempfile.mkdtemp(prefix="sites-"))
     right = False
     try:
-        right = run(rounds, arguments.visits, folder, settings)
+        results = []
+        if rounds:
+            results.append(run(rounds, arguments.visits, folder, settings))
+        if with_pretix:
+            results.append(sale.run(folder / "pretix"))
+        right = all(results)
     finally:
         if right:
             shutil.rmtree(folder)
@@ -74,6 +81,9 @@ def main() -> int:
 
 def run(rounds: list[Round], visits: int, folder: Path, settings: dict[str, int]) -> bool:
     """Print a line for each round, and say whether all were right."""
+    # Raftnodes are forked and get this process's path; web servers get the variable.
+    sys.path.append(packages := str(installed()))
+    os.environ["PYTHONPATH"] = os.pathsep.join([packages, str(ROOT)])
     right, references = True, {}
     with (
         closing(OneFile(folder / "stock")) as file,

@@ -19,12 +19,18 @@ SETTINGS = "tests.system.sites.project.settings"
 class Gunicorn(Server):
     """One web server with its workers, which is launched at once."""
 
-    def __init__(self, environment: dict[str, str], workers: int, log: Path) -> None:
+    def __init__(
+        self,
+        environment: dict[str, str],
+        workers: int,
+        log: Path,
+        application: str = "tests.system.sites.project.wsgi",
+    ) -> None:
         (port,) = free_ports(1)
         self.url = f"http://127.0.0.1:{port}"
         options = [f"--bind=127.0.0.1:{port}", f"--workers={workers}", "--preload"]
         options += [f"--timeout={TIMEOUT_S:.0f}", "--no-control-socket"]
-        command = [sys.executable, "-m", "gunicorn", *options, "tests.system.sites.project.wsgi"]
+        command = [sys.executable, "-m", "gunicorn", *options, application]
         super().__init__(command, port=port, log=log, environment=environment, cwd=ROOT)
         self.launch()
 

@@ -31,6 +31,8 @@ class Record:
 class User:
     """One of the six. It stays with its web server until that does not answer."""
 
+    csrf_cookie = "csrftoken"
+
     def __init__(self, number: int, servers: Sequence[str], record: Record) -> None:
         self.number = number
         self.record = record
@@ -39,13 +41,17 @@ class User:
         self.browser = requests.Session()
         self.browser.trust_env = False
 
+    def choose_server(self) -> str:
+        """Return the URL of the web server for the next request."""
+        return self._servers[self._server % len(self._servers)]
+
     def get(self, path: str, expect: Sequence[int] = (200,)) -> requests.Response:
         return self._request("GET", path, {}, expect)
 
     def post(
         self, path: str, form: dict[str, Any], expect: Sequence[int] = (302,)
     ) -> requests.Response:
-        token = self.browser.cookies.get("csrftoken")
+        token = self.browser.cookies.get(self.csrf_cookie)
         return self._request("POST", path, {**form, "csrfmiddlewaretoken": token}, expect)
 
     def log_in(self) -> None:
@@ -70,7 +76,7 @@ class User:
         self, method: str, path: str, form: dict[str, Any], expect: Sequence[int]
     ) -> requests.Response:
         self.record.requests.append(path)
-        url = self._servers[self._server % len(self._servers)] + path
+        url = self.choose_server() + path
         try:
             answer = self.browser.request(
                 method, url, data=form, allow_redirects=False, timeout=TIMEOUT_S

@@ -9,11 +9,14 @@ from __future__ import annotations
 
 import functools
 import logging
+from types import MethodType
 from typing import TYPE_CHECKING, Any
 
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction
 from django.conf import settings
+from django.contrib.sessions.backends.base import UpdateError
 from django.contrib.sessions.exceptions import SessionInterrupted
+from django.contrib.sessions.middleware import SessionMiddleware
 from django.core.handlers.asgi import ASGIHandler
 from django.core.signals import request_finished
 from django.db import connections
@@ -30,7 +33,6 @@ from raftdjango.middleware.errors import RECORD_ATTRIBUTE, replication_error_beh
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from django.contrib.sessions.middleware import SessionMiddleware
     from django.core.handlers.base import BaseHandler
     from django.http import HttpRequest
 
@@ -60,7 +62,7 @@ def saving_sessions(process_response: ProcessResponse) -> ProcessResponse:
         was_accessed = hasattr(request, "session") and request.session.accessed
         try:
             return process_response(self, request, response)
-        except (SessionInterrupted, ReplicationError) as error:
+        except (SessionInterrupted, UpdateError, ReplicationError) as error:
             reason = replication_error_behind(error)
             if reason is None:
                 raise
@@ -74,6 +76,22 @@ def saving_sessions(process_response: ProcessResponse) -> ProcessResponse:
         return _session_not_saved(request)
 
     return answered
+
+
+def saving_sessions_in_subclasses(init: Callable[..., None]) -> Callable[..., None]:
+    """Wrap `SessionMiddleware.__init__` to apply `saving_sessions` to a subclass's own method.
+
+    Some applications override `process_response` and save the session without calling `super()`.
+    """
+
+    @functools.wraps(init)
+    def initialize(self: Any, *args: Any, **kwargs: Any) -> None:
+        init(self, *args, **kwargs)
+        process_response = type(self).process_response
+        if process_response is not SessionMiddleware.process_response:
+            self.process_response = MethodType(saving_sessions(process_response), self)
+
+    return initialize
 
 
 def _is_session_unchanged(middleware: SessionMiddleware, request: HttpRequest) -> bool:

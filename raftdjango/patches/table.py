@@ -266,7 +266,10 @@ FEATURES = (
         patches={
             "contrib.sessions.middleware:SessionMiddleware.process_response": (
                 requests.saving_sessions
-            )
+            ),
+            "contrib.sessions.middleware:SessionMiddleware.__init__": (
+                requests.saving_sessions_in_subclasses
+            ),
         },
         when=_has_sessions,
     ),

@@ -3,6 +3,7 @@
 import pytest
 from asgiref.sync import async_to_sync
 from django.contrib.sessions.backends.db import SessionStore
+from django.contrib.sessions.middleware import SessionMiddleware
 from django.db import transaction
 from django.http import HttpResponse
 from django.test import AsyncClient, Client
@@ -156,6 +157,39 @@ def test_a_changed_session_is_503(visitor, settings, engine, action):
     with inject(unavailable, times=None):
         response = visitor.get("/", action=action)
     assert (response.status_code, response["Retry-After"]) == (503, "5")
+
+
+class ReplacingMiddleware(SessionMiddleware):
+    """Saves the session without Django's method, as pretix does to set its own cookies."""
+
+    def process_response(self, request, response):
+        request.session.save()
+        response["Saved-By"] = "subclass"
+        return response
+
+
+class ExtendingMiddleware(SessionMiddleware):
+    def process_response(self, request, response):
+        response = super().process_response(request, response)
+        response["Saved-By"] = "subclass"
+        return response
+
+
+@pytest.mark.parametrize("subclass", ["ReplacingMiddleware", "ExtendingMiddleware"])
+def test_a_subclass_of_the_session_middleware_fails_in_the_same_way(visitor, settings, subclass):
+    settings.MIDDLEWARE = [f"{__name__}.{subclass}"]
+
+    def empty_cart(request):
+        request.session["cart"] = []
+
+    with inject(unavailable, times=None):
+        changed = visitor.get("/", action=empty_cart)
+        unchanged = visitor.get("/read/")
+    assert (changed.status_code, changed["Retry-After"]) == (503, "5")
+    assert unchanged.content == b"['apple']"
+
+    assert visitor.get("/", action=empty_cart)["Saved-By"] == "subclass"
+    assert visitor.get("/read/").content == b"[]"
 
 
 def test_a_lost_session_change_after_a_commit_does_not_invite_a_retry(visitor):

@@ -24,6 +24,8 @@ from tests.system.sites.user import USERS
 SETTINGS = "tests.system.sites.pretix.settings"
 COMMAND_TIMEOUT_S = 3600
 """pretix has several hundred migrations, which take many minutes on a busy machine."""
+NODE_SETTINGS = STEADY | {"COMMIT_TIMEOUT_S": 30}
+"""A write must be able to outlast an election."""
 RUNPERIODIC = ["runperiodic", "--verbosity=2"]
 
 
@@ -145,7 +147,7 @@ class Deployment:
 
     def migrate(self) -> list[str]:
         """Migrate on all machines at once, and return a name for each time a migration ran."""
-        return re.findall(r"Applying (\S+)\.\.\.", self.manage_everywhere("migrate"))
+        return re.findall(r"Applying (\S+)\.\.\. OK", self.manage_everywhere("migrate"))
 
     def serve(self) -> None:
         for machine in self.machines.values():
@@ -213,7 +215,9 @@ class ThreeMachines(Deployment):
 
     def __init__(self, directory: Path) -> None:
         # pretix has its own version of Django, so its processes cannot be forked from the tests'.
-        self.cluster = _PretixCluster(directory, django_settings=SETTINGS, forks=False, **STEADY)
+        self.cluster = _PretixCluster(
+            directory, django_settings=SETTINGS, forks=False, **NODE_SETTINGS
+        )
         self.cluster.files.append("files.sqlite3")
         workers = USERS // len(self.cluster.names)
         self.machines = {

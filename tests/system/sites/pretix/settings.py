@@ -20,8 +20,8 @@ EMAIL_BACKEND = "django.core.mail.backends.dummy.EmailBackend"
 EMAIL_CUSTOM_SMTP_BACKEND = EMAIL_BACKEND
 FETCH_ECB_RATES = False
 
-# Both deployments get these options. Without them, concurrent transactions on stock SQLite fail
-# with "database is locked".
+# Both deployments get these options. Without them, concurrent transactions on stock SQLite can
+# fail with "database is locked".
 DATABASES["default"]["OPTIONS"] = {
     "transaction_mode": "IMMEDIATE",
     "timeout": 60,

@@ -23,7 +23,7 @@ class Problem:
     """Something that is wrong, where it is wrong, and what the operator should do about it."""
 
     code: str
-    """The code of a `Kind`, or a code from a newer release."""
+    """The code of a `Kind` or of a newer release. It is empty in a status from release 0.3."""
     text: str
     """What is wrong, as one or more complete sentences."""
     next_step: str = ""
@@ -82,7 +82,7 @@ class Problem:
     def from_member_json(cls, data: MemberProblem, machine: str | None, database: str) -> Problem:
         """Rebuild the record from the view in a member's row."""
         return cls(
-            code=data["code"],
+            code=data.get("code", ""),
             text=data["text"],
             next_step=data["next_step"],
             machine=machine,

@@ -118,6 +118,22 @@ def test_the_graver_comes_first_from_whichever_database() -> None:
     ]
 
 
+def test_problems_without_a_code_are_combined_by_their_text() -> None:
+    """A member that was left on release 0.3 may still answer a request for its status."""
+
+    def status_of_0_3(text: str) -> dict[str, Any]:
+        answer = status(DOWN)
+        answer["health"]["problems"] = [{"member": "n3", "text": text, "next_step": ""}]
+        return answer
+
+    texts = {"default": "n3 is down.", "files": "n3 is behind.", "shard_0": "n3 is down."}
+    problems = view({alias: status_of_0_3(text) for alias, text in texts.items()}).problems
+    assert [(problem.text, problem.databases) for problem in problems] == [
+        ("n3 is down.", ("default", "shard_0")),
+        ("n3 is behind.", ("files",)),
+    ]
+
+
 def test_an_advice_names_the_database() -> None:
     problem = Problems("n2", "shard_5").record(Kind.STOPPED_APPLYING, "stopped applying")
     assert problem.next_step.endswith("manage.py raftctl resync --database shard_5 n2.")

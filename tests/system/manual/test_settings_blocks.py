@@ -11,7 +11,9 @@ from django.conf import global_settings
 
 from tests import ROOT
 
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+# The code blocks of the internals are raftdjango's own source, not settings.
+USER_PAGES = [page for page in (ROOT / "docs").rglob("*.md") if page.parent.name != "internals"]
+PAGES = [ROOT / "README.md", *sorted(USER_PAGES)]
 PYTHON_BLOCK = re.compile(r"^ *```python\n(.*?)^ *```$", re.MULTILINE | re.DOTALL)
 REQUIRED = {
     "BASE_DIR": Path("/site"),

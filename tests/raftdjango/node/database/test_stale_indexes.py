@@ -171,7 +171,8 @@ def test_a_replica_rebuilds_its_indexes_without_a_new_snapshot(cluster, software
     assert not cluster.status("r1")["suspect"]
     assert software.findings("r1") == []
     assert cluster.rows("r1", NAMES) == [("Bergen",)]
-    assert cluster.log_of("n1").count("Copied ") == 1
+    # The replica avoids the leader, so its source depends on the election.
+    assert sum(cluster.log_of(name).count("Copied ") for name in ("n1", "n2", "n3")) == 1
 
 
 def test_a_backup_gets_rebuilt_indexes(cluster, software, tmp_path):

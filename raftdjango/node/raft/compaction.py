@@ -22,6 +22,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftcore.storage.errors import LogNotCompacted
+from raftdjango.entries import MemberRole
 from raftdjango.fileio.durable import sync_database
 from raftdjango.node.context import Part
 from raftdjango.node.guards.history import save_history
@@ -85,8 +86,22 @@ class LogCompactor(Part):
             # database after another.
             if silent_ms < away_ms or lacks < LOG_KEPT_BYTES:
                 needed = min(needed, member.match_index)
+        # A machine begins its download as soon as it is admitted, but Raft tracks it only once it
+        # is a learner. Without the entries in between, it would need a second snapshot.
+        if self._has_untracked_member(status):
+            written_since_admission = self._store.bytes_after(state.roster.rows_index)
+            if written_since_admission < LOG_KEPT_BYTES:
+                needed = min(needed, self._unneeded_index)
         self.hold(needed)
         return needed
+
+    def _has_untracked_member(self, status: Status) -> bool:
+        """Return whether a machine has been admitted, but is not yet in Raft's membership."""
+        return any(
+            row.role in {MemberRole.VOTER, MemberRole.OBSERVER}
+            and row.node_id not in status.membership.members
+            for row in self._state.roster.rows.values()
+        )
 
     def hold(self, held: int) -> None:
         """Record the leader's report that no member needs the entries up to `held`."""

@@ -15,7 +15,8 @@ from raftdjango.sql.integrity import find_damage
     ("schema", "expected"),
     [
         ("CREATE TABLE t (a); CREATE INDEX i ON t (a, f(a))", ["i"]),
-        ("CREATE TABLE t (a); CREATE INDEX i ON t (a) WHERE f(a) = 'ADA'", ["i"]),
+        # The row is missing from the index. Newer versions of SQLite do not report a surplus row.
+        ("CREATE TABLE t (a); CREATE INDEX i ON t (a) WHERE f(a) = 'ada'", ["i"]),
         ("CREATE TABLE t (a, b AS (f(a))); CREATE INDEX i ON t (b)", ["i"]),
         ("CREATE TABLE t (a, b AS (f(a)) UNIQUE)", ["sqlite_autoindex_t_1"]),
         ("CREATE TABLE t (a PRIMARY KEY) WITHOUT ROWID; CREATE INDEX i ON t (f(a))", ["i"]),

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from raftcore.status import MemberStatus
-from raftdjango.entries import VerdictKind
+from raftdjango.entries import MemberRole, VerdictKind
 from raftdjango.node.database import installing
 from raftdjango.node.limits import AWAY_MS
 from raftdjango.node.link.peers import Peers
@@ -202,6 +202,7 @@ def test_what_a_member_lacks_is_kept_unless_it_is_away(
     store: Any = SimpleNamespace(snapshot=None, bytes_after=lambda index: (150 - index) * size)
     state: Any = SimpleNamespace(core=None, opened=SimpleNamespace(store=store))
     state.database = SimpleNamespace(stat=lambda: SimpleNamespace(st_size=database_mib << 20))
+    state.roster = SimpleNamespace(rows={})
     state.peers, state.now = Peers(), lambda: 1000
     state.peers["n3"].known_since = 1000 - known_s
     found = compaction.LogCompactor(state, None, on_failure=None)
@@ -212,6 +213,32 @@ def test_what_a_member_lacks_is_kept_unless_it_is_away(
     )
     status: Any = SimpleNamespace(commit_index=90, members=members)
     assert found.lead(status, led_ms) == needed
+
+
+@pytest.mark.parametrize(
+    ("role", "admitted_at", "needed"),
+    [
+        (MemberRole.VOTER, 80, 50),
+        (MemberRole.OBSERVER, 80, 50),
+        (MemberRole.EXPECTED, 80, 90),  # It is announced, but has not asked to join.
+        (MemberRole.VOTER, 10, 90),  # The log does not grow without a bound.
+    ],
+)
+def test_the_log_is_kept_for_a_machine_that_is_not_yet_a_learner(role, admitted_at, needed):
+    size = compaction.LOG_KEPT_BYTES // 128
+    store = SimpleNamespace(snapshot=None, bytes_after=lambda index: (150 - index) * size)
+    state = SimpleNamespace(core=None, opened=SimpleNamespace(store=store))
+    state.database = SimpleNamespace(stat=lambda: SimpleNamespace(st_size=0))
+    row = SimpleNamespace(node_id="n2", role=role)
+    state.roster = SimpleNamespace(rows={"n2": row}, rows_index=admitted_at)
+    compactor = compaction.LogCompactor(state, None, on_failure=None)
+    compactor.hold(50)
+    status = SimpleNamespace(
+        commit_index=90,
+        members=[MemberStatus("n1", True, 100, 0)],
+        membership=SimpleNamespace(members={"n1"}),
+    )
+    assert compactor.lead(status, 90_000) == needed
 
 
 def test_a_node_alone_compacts_its_log():

@@ -83,6 +83,8 @@ class Comparer(Part, ABC):
         self._failures: dict[int, str] = {}
         """The errors of the latest comparisons that failed, by index."""
         self._judging_damage = asyncio.Lock()
+        self._sound_index = 0
+        """The index of the latest comparison whose check found no corruption on this node."""
         self._running = 0
         self._propose_at, self._pauses = 0.0, back_off(*RETRY_S)
         self._take_marker(read_marker(context.folder))
@@ -194,6 +196,7 @@ class Comparer(Part, ABC):
             del self._examinations[index]
         if examination.stale_indexes:
             self._on_stale(examination.stale_indexes, index - 1)  # This comparison can clear it.
+        self._sound_index = max(self._sound_index, index)
         self._watch.on_check_passed()
         return digests
 
@@ -203,10 +206,12 @@ class Comparer(Part, ABC):
         # repaired their databases by then.
         async with self._judging_damage:
             watch = self._watch
-            if damage.finding == watch.shared_finding or await self._is_shared(index, damage):
-                watch.on_shared_damage(damage.finding)
-            else:
+            is_known = damage.finding == watch.shared_finding
+            if not (is_known or await self._is_shared(index, damage)):
                 watch.on_damage(damage.finding)
+            elif index > self._sound_index:
+                # A later check may have passed while this node waited for the others' findings.
+                watch.on_shared_damage(damage.finding)
 
     def _patience(self) -> Patience:
         return Patience(self._context.database.stat().st_size)

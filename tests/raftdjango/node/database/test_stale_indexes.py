@@ -5,6 +5,7 @@ An upgrade is imitated by an SQL function whose result changes.
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 import sqlite3
 from contextlib import closing, suppress
@@ -20,6 +21,7 @@ from raftdjango.data_dir.damage_report import is_damage_reported, report_damage
 from raftdjango.entries import Compare
 from raftdjango.exceptions import ReplicationError
 from raftdjango.node.database import examining, stale_indexes
+from raftdjango.node.members.majority import MemberComparer
 from raftdjango.node.problems import Kind
 from raftdjango.node.raft.catching_up import catch_up
 from raftdjango.ops.backups.backup import back_up
@@ -306,6 +308,28 @@ def test_a_mismatch_of_one_node_is_corruption(cluster, software):
     report_damage(cluster.settings("n2").group_dir(GROUP))
     wait_until(lambda: "healed with a copy" in cluster.log_of("n2"), "n2 to heal")
     assert software.findings("n2") == []
+
+
+def test_a_late_result_does_not_bring_back_a_warning_that_has_ended(cluster, monkeypatch):
+    waiting, released = [], []
+
+    async def is_shared_later(comparer, index, damage, is_shared=MemberComparer._is_shared):
+        result = await is_shared(comparer, index, damage)
+        waiting.append(comparer)
+        while not released:
+            await asyncio.sleep(0.1)
+        waiting.remove(comparer)
+        return result
+
+    monkeypatch.setattr(MemberComparer, "_is_shared", is_shared_later)
+    with monkeypatch.context() as patch:
+        patch.setattr(examining, "find_damage", lambda *_, **__: "Page 7: never used")
+        change(cluster, "n1", Compare())
+        wait_until(lambda: len(waiting) == 3, "all members to find the corruption shared")
+    compare(cluster)
+    released.append(True)
+    wait_until(lambda: not waiting, "the results of the first comparison")
+    await_all_healthy(cluster)
 
 
 @carries_out(Kind.SHARED_DAMAGE)

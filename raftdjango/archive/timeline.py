@@ -111,7 +111,7 @@ class Timeline:
 
     @property
     def was_filled(self) -> bool:
-        """Whether the timeline, which must not be empty, has a restore or lacks its first entries."""
+        """Whether the timeline has a restore, or starts after log index 1. It must not be empty."""
         return self.start.first > 1 or any(each.kind == pieces.RESTORE for each in self.segments)
 
     @property

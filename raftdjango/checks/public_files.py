@@ -24,7 +24,7 @@ MIDDLEWARE = "raftdjango.middleware.PublicFilesMiddleware"
 
 @register(Tags.compatibility)
 def check_public_files(**kwargs: Any) -> list[CheckMessage]:
-    """Report invalid prefixes (E071, E072), and a setup that lacks one of its halves (W071, W072)."""
+    """Report invalid prefixes (E071, E072), and missing middleware or prefixes (W071, W072)."""
     aliases = aliases_with_public_prefixes()
     messages = [message for alias in aliases for message in _check_storage(alias)]
     has_middleware = position_of(list(settings.MIDDLEWARE or ()), PublicFilesMiddleware) is not None

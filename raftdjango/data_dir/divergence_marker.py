@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 FORKED_IN_0_3 = ("its cluster was recovered", "its cluster has gone back to an earlier state")
-"""The values of `differs` that mean `has_forked` in a file of release 0.3, which lacks that key."""
+"""The values of `differs` that mean `has_forked` in a file of release 0.3, which has no such key."""
 COPIES_MAX = 3
 """The most snapshots that a node fetches by itself within a day. If it needs more, something keeps
 damaging the database.

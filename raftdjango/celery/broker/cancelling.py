@@ -156,7 +156,9 @@ def _revoke_stamped(app: Celery, using: str, stamps: Mapping[str, Any] | list[st
         candidates = table.filter(payload__contains=dumps(name)).values_list("pk", "payload")
         for key, payload in candidates.iterator():
             found = (loads(payload)["headers"].get("stamps") or {}).get(name)
-            if found is not None and any(each in maybe_list(values) for each in maybe_list(found)):
+            if found is not None and any(
+                stamp in maybe_list(values) for stamp in maybe_list(found)
+            ):
                 keys.append(key)
     for start in range(0, len(keys), BATCH):
         cancel(app, table.filter(pk__in=keys[start : start + BATCH]))

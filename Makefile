@@ -78,7 +78,7 @@ test-lowest: $(LOWEST)/.lowest ### Run Celery's tests and a short suite with the
 test-old-sqlite: $(DEV) $(OLD_SQLITE) ### Run the backend's tests on the lowest allowed SQLite
 	$(PY) -m tests.support.old_sqlite $(OLD_SQLITE)/lib/libsqlite3.so.0 -n 2 --dist loadfile \
 		-m 'not (needs or slow)' $(addprefix tests/raftdjango/,$(USE_SQLITE_FEATURES)) \
-		--ignore-glob='*/test_fresh_reads*' --ignore-glob='*/test_client.py' \
+		--ignore-glob='*/test_consistent_reads*' --ignore-glob='*/test_client.py' \
 		--ignore-glob='*/test_users_tests.py' $(EVERY_KIND_OF_WRITE) $(ARGS)
 test-django: $(DEV) ### Run those of Django's own tests that write (LABELS=...)
 	$(PY) -m tests.system.django_suite $(LABELS)

@@ -48,15 +48,15 @@ def main() -> None:
     if PostgreSQL in chosen and PostgreSQL.programs() is None:
         print("PostgreSQL's programs are not installed: measured without it.", file=sys.stderr)
         chosen.remove(PostgreSQL)
-    folder = Path(tempfile.mkdtemp(prefix="raftdjango-bench-"))
-    folder.chmod(0o755)
+    directory = Path(tempfile.mkdtemp(prefix="raftdjango-bench-"))
+    directory.chmod(0o755)
     measurements: list[Measurement] = []
     with contextlib.ExitStack() as stack:
-        stack.callback(shutil.rmtree, folder, ignore_errors=True)
+        stack.callback(shutil.rmtree, directory, ignore_errors=True)
         systems = []
         for kind in chosen:
             print(f"starting {kind.name} ...", file=sys.stderr)
-            system = kind(folder)
+            system = kind(directory)
             stack.callback(system.stop)
             system.start()
             systems.append(system)

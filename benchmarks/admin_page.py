@@ -54,7 +54,7 @@ def print_cost(sites: Sites, session: requests.Session, name: str) -> None:
 
 
 def main() -> None:
-    with tempfile.TemporaryDirectory() as folder, Sites(Path(folder)) as sites:
+    with tempfile.TemporaryDirectory() as directory, Sites(Path(directory)) as sites:
         sites.begin()
         here, others = sites.leader(), sites.followers()
         session = log_in(sites.page(here))

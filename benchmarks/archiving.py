@@ -37,9 +37,9 @@ def write(workload: str, owner: int, seconds: float) -> int:
     return count
 
 
-def start(stack: ExitStack, folder: Path, archive: str) -> tuple[Cluster, list[Worker]]:
+def start(stack: ExitStack, directory: Path, archive: str) -> tuple[Cluster, list[Worker]]:
     """Start a cluster, and workers on all its nodes, the leader's first."""
-    cluster = Cluster(folder, django_settings=SETTINGS, COMMIT_TIMEOUT_S=60, ARCHIVE=archive)
+    cluster = Cluster(directory, django_settings=SETTINGS, COMMIT_TIMEOUT_S=60, ARCHIVE=archive)
     stack.enter_context(cluster).start_and_migrate()
     names = itertools.cycle([cluster.leader(), *cluster.followers()])
     count = max(writers for _, writers in CASES)

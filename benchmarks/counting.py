@@ -20,7 +20,7 @@ from raftdjango.entries import Command, WriteSet, encode_command
 from raftdjango.entries.locked_rows import is_write
 from raftdjango.node.status.activity.last_hour import HOUR_S, LastHour
 from raftdjango.node.status.activity.meter import Meter
-from raftdjango.wire.worker_pb2 import LockRequest, LockState, Request
+from raftdjango.wire.application_pb2 import LockRequest, LockState, Request
 
 if TYPE_CHECKING:
     from collections.abc import Callable

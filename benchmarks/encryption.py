@@ -35,9 +35,9 @@ def time_writes(workload: str) -> list[float]:
     return times
 
 
-def start(stack: ExitStack, folder: Path, proxy: str | None) -> dict[str, Worker]:
+def start(stack: ExitStack, directory: Path, proxy: str | None) -> dict[str, Worker]:
     """Start a cluster, and return a worker on its leader and one on a follower."""
-    cluster = stack.enter_context(Cluster(folder, django_settings=SETTINGS, COMMIT_TIMEOUT_S=60))
+    cluster = stack.enter_context(Cluster(directory, django_settings=SETTINGS, COMMIT_TIMEOUT_S=60))
     if proxy is not None:
         stack.enter_context(encryption.encrypted(cluster, proxy))
     cluster.start_and_migrate()
@@ -49,9 +49,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.encryption", description=__doc__)
     parser.add_argument("--turns", type=int, default=60)
     turns = parser.parse_args().turns
-    with tempfile.TemporaryDirectory(prefix="raftdjango-") as folder, ExitStack() as stack:
+    with tempfile.TemporaryDirectory(prefix="raftdjango-") as directory, ExitStack() as stack:
         workers = {
-            name: start(stack, Path(folder) / str(number), proxy)
+            name: start(stack, Path(directory) / str(number), proxy)
             for number, (name, proxy) in enumerate(SET_UPS.items())
         }
         times: dict[tuple[str, str, str], list[float]] = defaultdict(list)

@@ -50,10 +50,10 @@ def main() -> None:
     parser.add_argument("--rows", type=int, default=1_000_000, help="of the large update")
     options = parser.parse_args()
     times: dict[tuple[str, int], list[float]] = defaultdict(list)
-    with tempfile.TemporaryDirectory(prefix="raftdjango-") as folder, ExitStack() as stack:
+    with tempfile.TemporaryDirectory(prefix="raftdjango-") as directory, ExitStack() as stack:
         clusters = [
             stack.enter_context(Cluster(path, django_settings=SETTINGS, COMMIT_TIMEOUT_S=60))
-            for path in (Path(folder, "without"), Path(folder, "with"))
+            for path in (Path(directory, "without"), Path(directory, "with"))
         ]
         for cluster in clusters:
             cluster.start_and_migrate()

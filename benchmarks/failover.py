@@ -42,8 +42,8 @@ def main() -> None:
     parser.add_argument("--kills", type=int, default=100)
     options = parser.parse_args()
     with contextlib.ExitStack() as stack:
-        folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="raftdjango-bench-"))
-        system = RaftDjango(Path(folder))
+        directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="raftdjango-bench-"))
+        system = RaftDjango(Path(directory))
         stack.callback(system.stop)
         system.start()
         waits = sorted(longest_wait_s(system) for _ in range(options.kills))

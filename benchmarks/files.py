@@ -99,7 +99,7 @@ class Bench:
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
-        self.file = cluster.folder / "backup.sqlite3"
+        self.file = cluster.directory / "backup.sqlite3"
         self.size = cluster.database("n1").stat().st_size
         self.writer = cluster.worker("n1", BENCH_SCRIPTS=__spec__.name)
         self._plain_s = 0.0
@@ -156,8 +156,8 @@ class Bench:
             self._restart(next(each for each in self.cluster.followers() if each != "n1"))
 
     def archive(self) -> None:
-        (folder := self.cluster.folder / "archive").mkdir()
-        self.cluster.settings["ARCHIVE"] = str(folder)
+        (directory := self.cluster.directory / "archive").mkdir()
+        self.cluster.settings["ARCHIVE"] = str(directory)
         self._restart(*self.cluster.names)
         with self._measuring("the archive's base copy"):
             self._await(
@@ -176,7 +176,7 @@ class Bench:
         wait_until(lambda: time.sleep(SAMPLE_EVERY_S) or condition(), "the step", TIMEOUT_S)
 
     def _raftctl(self, *arguments: str) -> None:
-        log = self.cluster.folder / "n2" / "raftctl.log"
+        log = self.cluster.directory / "n2" / "raftctl.log"
         command = self.cluster.spawn("n2", ["django", "raftctl", *arguments], log=log.name)
         self._command = command.pid
         assert command.wait(TIMEOUT_S) == 0, log.read_text()
@@ -192,16 +192,16 @@ class Bench:
 
     def _disk_bytes(self) -> int:
         sizes = {}
-        for folder, _, names in os.walk(self.cluster.folder):
+        for directory, _, names in os.walk(self.cluster.directory):
             for name in names:
                 with suppress(OSError):
-                    stat = Path(folder, name).stat()
+                    stat = Path(directory, name).stat()
                     sizes[stat.st_ino] = stat.st_blocks * 512
         return sum(sizes.values())
 
     @contextmanager
     def _measuring(self, step: str) -> Iterator[None]:
-        (stop := self.cluster.folder / "stop").unlink(missing_ok=True)
+        (stop := self.cluster.directory / "stop").unlink(missing_ok=True)
         disk, command_mib, done = [self._disk_bytes()], [0.0], threading.Event()
 
         def sample() -> None:
@@ -252,9 +252,9 @@ def main() -> None:
     parser.add_argument("--keep", action="store_true", help="leave the files, with the nodes' logs")
     options = parser.parse_args()
     for size in options.sizes:
-        folder = Path(tempfile.mkdtemp(prefix="raftdjango-bench-"))
+        directory = Path(tempfile.mkdtemp(prefix="raftdjango-bench-"))
         try:
-            with Cluster(folder, django_settings=SETTINGS, forks=False) as cluster:
+            with Cluster(directory, django_settings=SETTINGS, forks=False) as cluster:
                 cluster.start_and_migrate()
                 cluster.kill()
                 fill(cluster, size)
@@ -262,7 +262,7 @@ def main() -> None:
                 for name in cluster.names:
                     cluster.await_ready(name, TIMEOUT_S)
                 bench = Bench(cluster)
-                print(f"\n{bench.size / MIB:,.0f} MiB in {folder}\n")
+                print(f"\n{bench.size / MIB:,.0f} MiB in {directory}\n")
                 print(f"| {' | '.join(COLUMNS)} |\n{'|---' * len(COLUMNS)}|", flush=True)
                 bench.yardsticks()
                 for step in STEPS:
@@ -270,7 +270,7 @@ def main() -> None:
                         getattr(bench, step)()
         finally:
             if not options.keep:
-                shutil.rmtree(folder, ignore_errors=True)
+                shutil.rmtree(directory, ignore_errors=True)
 
 
 if __name__ == "__main__":

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING
 
 from raftdjango.client import proposal_ids
 from raftdjango.entries import (
+    ApplyResultKind,
     BlindInsert,
     Command,
     Pins,
     Statement,
     Table,
-    VerdictKind,
     WriteSet,
     encode_command,
 )
@@ -53,7 +53,7 @@ def fill(path: Path, size: int) -> None:
 
 def begin_with(system: RaftDjango, size: int) -> None:
     """Have the cluster's database hold so many MiB."""
-    file = system.folder / "file.sqlite3"
+    file = system.directory / "file.sqlite3"
     raftctl(system, "backup", str(file))
     fill(file, size)
     raftctl(system, "restore", str(file), "--yes")
@@ -69,7 +69,7 @@ def write_entries(system: RaftDjango, count: int) -> None:
             for _ in range(times):
                 command = Command(proposal_ids.next(), client.cluster_time_ms() + 60_000, write_set)
                 outcome = client.propose(command.proposal_id, encode_command(command), timeout_s=60)
-                assert outcome.verdict.kind is VerdictKind.APPLIED, outcome
+                assert outcome.verdict.kind is ApplyResultKind.APPLIED, outcome
         return outcome.log_index
 
     sql = "CREATE TABLE IF NOT EXISTS short (id integer PRIMARY KEY AUTOINCREMENT, body text)"

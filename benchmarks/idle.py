@@ -30,7 +30,7 @@ for n in range({count}):
 def usage(cluster: Cluster, name: str) -> dict[str, float]:
     """Return what a node has used so far."""
     process = Path("/proc", str(cluster.nodes[name].pid))
-    files = [path for path in (cluster.folder / name).rglob("*") if path.is_file()]
+    files = [path for path in (cluster.directory / name).rglob("*") if path.is_file()]
     return {
         "processor": threads_cpu_s(cluster.nodes[name].pid),
         "MiB of disk": sum(path.stat().st_blocks for path in files) / 2048,
@@ -50,13 +50,13 @@ def main() -> None:
     parser.add_argument("--databases", type=int, default=32)
     parser.add_argument("--seconds", type=float, default=20)
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
-        os.environ["PYTHONPATH"] = os.pathsep.join([str(ROOT), folder])
+    with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
+        os.environ["PYTHONPATH"] = os.pathsep.join([str(ROOT), directory])
         clusters = []
         for count in (0, options.databases):
-            Path(folder, f"idle_{count}.py").write_text(SETTINGS.format(count=count))
+            Path(directory, f"idle_{count}.py").write_text(SETTINGS.format(count=count))
             cluster = Cluster(
-                Path(folder, str(count)), django_settings=f"idle_{count}", forks=False
+                Path(directory, str(count)), django_settings=f"idle_{count}", forks=False
             )
             clusters.append(stack.enter_context(cluster))
             cluster.start()

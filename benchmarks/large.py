@@ -25,11 +25,11 @@ def main() -> None:
     parser.add_argument("--workloads", nargs="+", choices=list(LARGE), default=list(LARGE))
     parser.add_argument("--seconds", type=float, default=10.0, help="of each measurement")
     options = parser.parse_args()
-    folder = Path(tempfile.mkdtemp(prefix="raftdjango-bench-"))
-    folder.chmod(0o755)
+    directory = Path(tempfile.mkdtemp(prefix="raftdjango-bench-"))
+    directory.chmod(0o755)
     with contextlib.ExitStack() as stack:
-        stack.callback(shutil.rmtree, folder, ignore_errors=True)
-        systems = [kind(folder) for kind in SYSTEMS if kind.name in options.systems]
+        stack.callback(shutil.rmtree, directory, ignore_errors=True)
+        systems = [kind(directory) for kind in SYSTEMS if kind.name in options.systems]
         for system in systems:
             stack.callback(system.stop)
             system.start()

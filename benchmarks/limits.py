@@ -33,13 +33,13 @@ HEAD = (
 )
 
 
-def measure(case: str, folder: Path, *, stock: bool) -> str:
+def measure(case: str, directory: Path, *, stock: bool) -> str:
     """Return a row of the table. Memory is the peak above what the process had before."""
     kind, *numbers = case.split(":")
     settings = "tests.system.cluster.settings.large"
-    with Cluster(folder, django_settings=settings, COMMIT_TIMEOUT_S=TIMEOUT_S) as cluster:
+    with Cluster(directory, django_settings=settings, COMMIT_TIMEOUT_S=TIMEOUT_S) as cluster:
         if stock:
-            worker = cluster.worker("n1", STOCK_DATABASE=str(folder / "stock.sqlite3"))
+            worker = cluster.worker("n1", STOCK_DATABASE=str(directory / "stock.sqlite3"))
         else:
             cluster.start_and_migrate()
             worker = cluster.worker(cluster.leader())
@@ -71,8 +71,8 @@ def main() -> None:
     print(HEAD)
     for case in options.cases:
         for stock in (False, True) if options.stock else (False,):
-            with tempfile.TemporaryDirectory(prefix="raftdjango-bench-") as folder:
-                print(measure(case, Path(folder), stock=stock), flush=True)
+            with tempfile.TemporaryDirectory(prefix="raftdjango-bench-") as directory:
+                print(measure(case, Path(directory), stock=stock), flush=True)
 
 
 if __name__ == "__main__":

@@ -129,13 +129,13 @@ def main() -> None:
     )
     parser.add_argument("--fillers", type=int, default=1, help="how many they are")
     options = parser.parse_args()
-    folder = Path(tempfile.mkdtemp(prefix="raftdjango-bench-"))
+    directory = Path(tempfile.mkdtemp(prefix="raftdjango-bench-"))
     during: list[float] = []
     joining: list[float] = []
     else_: list[float] = []
     with contextlib.ExitStack() as stack:
-        stack.callback(shutil.rmtree, folder, ignore_errors=True)
-        system = RaftDjango(folder)
+        stack.callback(shutil.rmtree, directory, ignore_errors=True)
+        system = RaftDjango(directory)
         stack.callback(system.stop)
         system.start()
         if options.begin:

@@ -169,9 +169,9 @@ def main() -> None:
     options = parser.parse_args()
     os.environ["BENCH_SCRIPTS"] = "benchmarks.plans"
     with ExitStack() as stack:
-        folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="raftdjango-bench-"))
+        directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="raftdjango-bench-"))
         network = stack.enter_context(closing(Network()))
-        cluster = stack.enter_context(RaftDjango(Path(folder)).cluster)
+        cluster = stack.enter_context(RaftDjango(Path(directory)).cluster)
         for name in cluster.names:
             port = cluster.urls[name].rpartition(":")[2]
             cluster.listen[name] = f"{HOST}:{port}"

@@ -16,7 +16,7 @@ import time
 from contextlib import closing
 from pathlib import Path
 
-from raftdjango.archive import pieces
+from raftdjango.archive import files
 from raftdjango.entries import (
     BlindInsert,
     BlindUpdate,
@@ -27,7 +27,7 @@ from raftdjango.entries import (
     WriteSet,
     row_digest,
 )
-from raftdjango.ops.restore.moments import now_ms
+from raftdjango.ops.restore.restore_points import now_ms
 from tests.raftdjango.applier.replica import sql
 from tests.support.archive.writing import ArchivedDatabase
 from tests.support.harness import Cluster
@@ -67,16 +67,18 @@ def write(number: int) -> tuple[Operation, ...]:
     return (BlindUpdate(ORDER, ((key // 2 + 1,),), ((4, 1),)),)
 
 
-def make_archive(folder: Path, writes: int) -> None:
+def make_archive(directory: Path, writes: int) -> None:
     start_ms = now_ms() - writes * DAY_MS // WRITES_A_DAY - 10_000
-    with closing(ArchivedDatabase(folder / "archive", folder / "db", time_ms=start_ms)) as source:
+    with closing(
+        ArchivedDatabase(directory / "archive", directory / "db", time_ms=start_ms)
+    ) as source:
         source.connection.execute("PRAGMA synchronous = OFF")
         version = source.apply(WriteSet(0, tuple(map(sql, SCHEMA)))).index
         for first in range(0, writes, BATCH):
             bodies = [WriteSet(version, write(number)) for number in range(first, first + BATCH)]
             source.apply(*bodies, time_ms=source.last.time_ms + BATCH * DAY_MS // WRITES_A_DAY)
             if (first + BATCH) % SEGMENT == 0:
-                source.flush(pieces.MERGED)
+                source.flush(files.MERGED)
 
 
 def measure(cluster: Cluster, *arguments: str) -> str:
@@ -97,14 +99,14 @@ def main() -> None:
     print("| writes | command | s | processor s | memory, MiB |\n|---|---|---|---|---|")
     for writes in options.writes:
         with tempfile.TemporaryDirectory() as name:
-            folder = Path(name)
-            make_archive(folder, writes)
-            with Cluster(folder, 1, ARCHIVE=str(folder / "archive")) as cluster:
-                cells = measure(cluster, "backup", str(folder / "then"), "--as-of", "now")
+            directory = Path(name)
+            make_archive(directory, writes)
+            with Cluster(directory, 1, ARCHIVE=str(directory / "archive")) as cluster:
+                cells = measure(cluster, "backup", str(directory / "then"), "--as-of", "now")
                 print(f"| {writes:,} | `backup --as-of` | {cells} |", flush=True)
                 if options.history:
                     print(f"| {writes:,} | `history` | {measure(cluster, 'history')} |", flush=True)
-            with closing(sqlite3.connect(folder / "then")) as then:
+            with closing(sqlite3.connect(directory / "then")) as then:
                 assert then.execute("SELECT count(*) FROM shop_line").fetchone() == (writes // 4,)
 
 

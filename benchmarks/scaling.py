@@ -59,12 +59,12 @@ def time_writes(workload: str) -> list[float]:
 class Running:
     """A cluster with a writer on its leader, and its figures for each turn."""
 
-    def __init__(self, stack: ExitStack, folder: Path, shape: Shape) -> None:
+    def __init__(self, stack: ExitStack, directory: Path, shape: Shape) -> None:
         self.shape = shape
         # A busy machine must not cause elections.
         self._cluster = stack.enter_context(
             Cluster(
-                folder,
+                directory,
                 shape.voters,
                 django_settings=SETTINGS,
                 COMMIT_TIMEOUT_S=60,
@@ -83,7 +83,7 @@ class Running:
         cluster.await_level(self._leader)
         self._others = [f"o{number + 1}" for number in range(shape.observers)]
         for name, port in zip(self._others, free_ports(shape.observers), strict=True):
-            (cluster.folder / name).mkdir()
+            (cluster.directory / name).mkdir()
             cluster.roots[name] = ROOT
             cluster.nodes_setting[name] = cluster.urls | {name: f"http://127.0.0.1:{port}"}
             cluster.start(name, options=["--join", "--observer"])
@@ -148,9 +148,9 @@ def main() -> None:
     parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=["create", "atomic"])
     options = parser.parse_args()
     os.environ["BENCH_SCRIPTS"] = "benchmarks.scaling"
-    with tempfile.TemporaryDirectory(prefix="raftdjango-") as folder, ExitStack() as stack:
+    with tempfile.TemporaryDirectory(prefix="raftdjango-") as directory, ExitStack() as stack:
         clusters = [
-            Running(stack, Path(folder, str(number)), shape)
+            Running(stack, Path(directory, str(number)), shape)
             for number, shape in enumerate(COMPARISONS[options.comparison])
         ]
         for cluster in clusters:

@@ -38,9 +38,9 @@ class System(ABC):
     placements: ClassVar[tuple[str, ...]] = ("",)
     """The places where writers can run. Only a cluster has more than one."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder / self.name
-        self.folder.mkdir(parents=True)
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory / self.name
+        self.directory.mkdir(parents=True)
         self.processes: dict[str, Process] = {}
 
     @abstractmethod
@@ -89,7 +89,7 @@ class StockSQLite(System):
     def database(self, node: str) -> dict[str, Any]:
         return {
             "ENGINE": "django.db.backends.sqlite3",
-            "NAME": str(self.folder / "db.sqlite3"),
+            "NAME": str(self.directory / "db.sqlite3"),
             "OPTIONS": {
                 "timeout": 60,
                 "transaction_mode": "IMMEDIATE",
@@ -117,17 +117,17 @@ class PostgreSQL(System):
     @classmethod
     def version(cls) -> str:
         """Return "PostgreSQL" and its version, or nothing if it is not installed."""
-        if (folder := cls.programs()) is None:
+        if (directory := cls.programs()) is None:
             return ""
-        printed = subprocess.check_output([folder / "postgres", "--version"], text=True)
+        printed = subprocess.check_output([directory / "postgres", "--version"], text=True)
         return f"PostgreSQL {printed.split()[2]}"
 
-    def __init__(self, folder: Path) -> None:
-        super().__init__(folder)
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory)
         self.ports = free_ports(3)
 
     def start(self) -> None:
-        self.start_servers(str(self.folder), self.ports[0])
+        self.start_servers(str(self.directory), self.ports[0])
         manage(self.environment("n1"), "migrate", "--run-syncdb", "--verbosity=0")
 
     def start_servers(self, host: str, port: int) -> None:
@@ -138,18 +138,26 @@ class PostgreSQL(System):
         # PostgreSQL refuses to run as root.
         self.user = "postgres" if os.getuid() == 0 else pwd.getpwuid(os.getuid()).pw_name
         if os.getuid() == 0:
-            shutil.chown(self.folder, self.user)
+            shutil.chown(self.directory, self.user)
         self._run("initdb", "--auth=trust", "--username=bench", "--no-sync", "-D", self._data(0))
-        common = f"unix_socket_directories = '{self.folder}'\nmax_connections = 200\nlogging_collector = off\n"
-        with (self.folder / "d0" / "postgresql.conf").open("a") as file:
+        common = f"unix_socket_directories = '{self.directory}'\nmax_connections = 200\nlogging_collector = off\n"
+        with (self.directory / "d0" / "postgresql.conf").open("a") as file:
             file.write(common + "wal_level = replica\nmax_wal_senders = 6\n")
         self._server(0)
         for n in (1, 2):
             self._run(
-                *("pg_basebackup", "-h", str(self.folder), "-p", str(self.ports[0]), "-U", "bench"),
+                *(
+                    "pg_basebackup",
+                    "-h",
+                    str(self.directory),
+                    "-p",
+                    str(self.ports[0]),
+                    "-U",
+                    "bench",
+                ),
                 *("-D", self._data(n), "-R", "-X", "stream", "--no-sync", "--checkpoint=fast"),
             )
-            with (self.folder / f"d{n}" / "postgresql.auto.conf").open("a") as file:
+            with (self.directory / f"d{n}" / "postgresql.auto.conf").open("a") as file:
                 file.write(
                     f"primary_conninfo = 'host={host} port={port} user=bench application_name=s{n}'\n"
                 )
@@ -160,7 +168,7 @@ class PostgreSQL(System):
         wait_until(lambda: self._sql(quorum) == "2", "two quorum standbys")
 
     def _data(self, n: int) -> str:
-        return str(self.folder / f"d{n}")
+        return str(self.directory / f"d{n}")
 
     def _run(self, program: str, *arguments: str) -> str:
         command = [self.bin / program, *arguments]
@@ -170,12 +178,12 @@ class PostgreSQL(System):
         return done.stdout.strip()
 
     def _sql(self, statement: str) -> str:
-        where = ("-h", str(self.folder), "-p", str(self.ports[0]), "-U", "bench")
+        where = ("-h", str(self.directory), "-p", str(self.ports[0]), "-U", "bench")
         return self._run("psql", *where, "-d", "postgres", "-qAtc", statement)
 
     def _server(self, n: int) -> None:
         port = str(self.ports[n])
-        with (self.folder / f"log{n}").open("w") as log:
+        with (self.directory / f"log{n}").open("w") as log:
             self.processes[f"server {n + 1}"] = subprocess.Popen(
                 [self.bin / "postgres", "-D", self._data(n), "-p", port, "-h", "127.0.0.1"],
                 user=self.user,
@@ -183,7 +191,7 @@ class PostgreSQL(System):
                 stderr=log,
                 cwd="/",
             )
-        ready = [self.bin / "pg_isready", "-q", "-h", self.folder, "-p", port, "-U", "bench"]
+        ready = [self.bin / "pg_isready", "-q", "-h", self.directory, "-p", port, "-U", "bench"]
         wait_until(lambda: subprocess.call(ready, cwd="/") == 0, f"PostgreSQL server {n + 1}")
 
     def stop(self) -> None:
@@ -196,7 +204,7 @@ class PostgreSQL(System):
             "ENGINE": "django.db.backends.postgresql",
             "NAME": "postgres",
             "USER": "bench",
-            "HOST": str(self.folder),
+            "HOST": str(self.directory),
             "PORT": self.ports[0],
             "CONN_MAX_AGE": None,
         }
@@ -211,16 +219,16 @@ class Floor(System):
     def start(self) -> None:
         ports = [str(port) for port in free_ports(2)]
         for name, arguments in (("n2", ports[:1]), ("n3", ports[1:]), ("n1", ports)):
-            tables = StockSQLite(self.folder / name)
+            tables = StockSQLite(self.directory / name)
             tables.start()
             process = self.processes[name] = subprocess.Popen(
-                [sys.executable, "-m", self.module, str(tables.folder), *arguments],
+                [sys.executable, "-m", self.module, str(tables.directory), *arguments],
                 cwd=ROOT,
                 stdout=subprocess.PIPE,
             )
             assert process.stdout is not None
             process.stdout.readline()
-        self._socket = tables.folder / "node.sock"
+        self._socket = tables.directory / "node.sock"
 
     def database(self, node: str) -> dict[str, Any]:
         return {"ENGINE": "benchmarks.floor", "NAME": ":memory:", "HOST": str(self._socket)}
@@ -234,14 +242,14 @@ class NoRaft(Floor):
 
     def start(self) -> None:
         super().start()
-        (self.folder / "default").symlink_to(self._socket.parent)
+        (self.directory / "default").symlink_to(self._socket.parent)
 
     def database(self, node: str) -> dict[str, Any]:
         path = self._socket.with_name("db.sqlite3")
         return {"ENGINE": "raftdjango.backends.sqlite3", "NAME": str(path)}
 
     def environment(self, node: str) -> dict[str, str]:
-        settings = {"raftdjango": {"DATA_DIR": str(self.folder)}}
+        settings = {"raftdjango": {"DATA_DIR": str(self.directory)}}
         return super().environment(node) | {"CLUSTER_NODE": json.dumps(settings)}
 
 
@@ -251,10 +259,10 @@ class RaftDjango(System):
     name = "raftdjango"
     placements = ("leader", "follower", "spread")
 
-    def __init__(self, folder: Path) -> None:
-        super().__init__(folder)
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory)
         self.cluster = Cluster(
-            self.folder, django_settings=SETTINGS, forks=False, COMMIT_TIMEOUT_S=60
+            self.directory, django_settings=SETTINGS, forks=False, COMMIT_TIMEOUT_S=60
         )
         self.processes = self.cluster.nodes
 

@@ -170,11 +170,11 @@ def main() -> None:
     options = parser.parse_args()
     columns = {}
     with tempfile.TemporaryDirectory(prefix="raftdjango-") as name, ExitStack() as stack:
-        folder = Path(name)
-        os.environ[STARTS] = str(folder / "starts")
-        (folder / "starts").touch()
+        directory = Path(name)
+        os.environ[STARTS] = str(directory / "starts")
+        (directory / "starts").touch()
         settings = "benchmarks.project.task_settings"
-        cluster = stack.enter_context(Cluster(folder, django_settings=settings))
+        cluster = stack.enter_context(Cluster(directory, django_settings=settings))
         cluster.start_and_migrate()
         cluster.files.append("tasks.sqlite3")
         done = cluster.manage("n1", "migrate", "--database=tasks", "raftdjango_celery")
@@ -185,7 +185,7 @@ def main() -> None:
             "Redis, `appendfsync always`": "yes",
             "Redis in memory": "no",
         }.items():
-            redis = stack.enter_context(closing(Redis(folder / f"redis-{appends}")))
+            redis = stack.enter_context(closing(Redis(directory / f"redis-{appends}")))
             redis.start()
             urls[title] = redis.settings["CELERY_BROKER_URL"]
             Client.from_url(urls[title]).config_set("appendonly", appends)

@@ -58,8 +58,8 @@ def main() -> None:
     options = parser.parse_args()
     starts = []
     print("| CPU ms per test | sqlite | raftdjango | x sqlite |\n|---|---|---|---|", flush=True)
-    with tempfile.TemporaryDirectory(prefix="raftdjango-bench-") as folder:
-        stock, own = StockSQLite(Path(folder)), RaftDjango(Path(folder))
+    with tempfile.TemporaryDirectory(prefix="raftdjango-bench-") as directory:
+        stock, own = StockSQLite(Path(directory)), RaftDjango(Path(directory))
         for case, name in CASES.items():
             tests = []
             for _ in range(options.rounds):

@@ -18,8 +18,8 @@ def main() -> None:
     parser.add_argument("--mebibytes", type=int, default=1024, help="of the largest file")
     largest = parser.parse_args().mebibytes
     with (
-        tempfile.TemporaryDirectory(prefix="uploads-") as folder,
-        Cluster(Path(folder), django_settings="tests.system.files.settings") as cluster,
+        tempfile.TemporaryDirectory(prefix="uploads-") as directory,
+        Cluster(Path(directory), django_settings="tests.system.files.settings") as cluster,
     ):
         cluster.start()
         worker = cluster.worker(cluster.followers()[0])
@@ -27,7 +27,7 @@ def main() -> None:
         print("|---|---|---|---|---|")
         for label, (size, count) in (SIZES | {f"{largest} MiB": (largest << 20, 1)}).items():
             runs = [
-                worker.call("time_both", size, f"{folder}/media", timeout_s=1800)
+                worker.call("time_both", size, f"{directory}/media", timeout_s=1800)
                 for _ in range(count)
             ]
             cells = (

@@ -67,10 +67,10 @@ def manage_command(arguments: str, *, node_id: str = "") -> str:
     """
     python = Path(sys.executable)
     shown = python.relative_to(BASE_DIR) if python.is_relative_to(BASE_DIR) else python
-    folder = os.environ.get(FOLDER_VARIABLE)
+    directory = os.environ.get(FOLDER_VARIABLE)
     variables = [
         f"{NODE_ID_VARIABLE}={node_id} " if node_id else "",
-        f"{FOLDER_VARIABLE}={shlex.quote(folder)} " if folder else "",
+        f"{FOLDER_VARIABLE}={shlex.quote(directory)} " if directory else "",
     ]
     return f"{''.join(variables)}{shown} manage.py {arguments}"
 
@@ -81,21 +81,21 @@ def demo_folder() -> Path:
     return Path(os.environ.get(FOLDER_VARIABLE) or BASE_DIR / ".demo").absolute()
 
 
-def saved_layout(folder: Path) -> Layout | None:
+def saved_layout(directory: Path) -> Layout | None:
     """Return the layout with which the data in `folder` was created, or None if none is saved."""
     try:
-        saved = json.loads((folder / "demo.json").read_text())
+        saved = json.loads((directory / "demo.json").read_text())
         return Layout(nodes=int(saved["nodes"]), base_port=int(saved["base_port"]))
     except FileNotFoundError:
         return None
 
 
-def save_layout(folder: Path, layout: Layout) -> None:
+def save_layout(directory: Path, layout: Layout) -> None:
     """Save the layout beside the data, which depends on it because the log holds the nodes'
     addresses.
     """
-    folder.mkdir(parents=True, exist_ok=True)
-    (folder / "demo.json").write_text(json.dumps(asdict(layout)))
+    directory.mkdir(parents=True, exist_ok=True)
+    (directory / "demo.json").write_text(json.dumps(asdict(layout)))
 
 
 def current_layout() -> Layout:

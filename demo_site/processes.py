@@ -85,8 +85,8 @@ class DemoProcess:
 class ProcessList:
     """The file `processes.json`, which lists the supervisor and then its children."""
 
-    def __init__(self, folder: Path) -> None:
-        self._path = folder / "processes.json"
+    def __init__(self, directory: Path) -> None:
+        self._path = directory / "processes.json"
 
     def save(self, processes: Iterable[DemoProcess]) -> None:
         """Replace the file atomically with a list of these processes."""
@@ -117,15 +117,15 @@ def register_site(node_folder: Path, file: str = SITE_FILE) -> None:
     (node_folder / file).write_text(text)
 
 
-def started_by_hand(folder: Path, others: Iterable[DemoProcess] = ()) -> list[DemoProcess]:
+def started_by_hand(directory: Path, others: Iterable[DemoProcess] = ()) -> list[DemoProcess]:
     """Return the running processes that use the demo's folders and are not among `others`.
 
     Sites and workers come before raftnodes, which is the order in which to stop them.
     """
     known = {process.pid for process in others}
-    registered = [*folder.glob(f"n*/{SITE_FILE}"), *folder.glob(f"n*/{WORKER_FILE}")]
+    registered = [*directory.glob(f"n*/{SITE_FILE}"), *directory.glob(f"n*/{WORKER_FILE}")]
     sites = [_site(path) for path in sorted(registered)]
-    nodes = [_raftnode(path) for path in sorted(folder.glob("n*/raft/lock"))]
+    nodes = [_raftnode(path) for path in sorted(directory.glob("n*/raft/lock"))]
     return [p for p in (*sites, *nodes) if p is not None and p.alive() and p.pid not in known]
 
 

@@ -16,7 +16,7 @@ from raftdjango.shards import shard_databases
 
 _layout = current_layout()
 _node_id = os.environ.get("RAFTDJANGO_NODE_ID") or "n1"
-_folder = demo_folder() / _node_id
+_directory = demo_folder() / _node_id
 
 # A demo on loopback has no secrets. All nodes share the key, so that a login is valid on each.
 SECRET_KEY = "demo-only-never-use-this-key-for-anything-real"  # noqa: S105
@@ -43,13 +43,13 @@ INSTALLED_APPS = [
 _replicated = "raftdjango.backends.sqlite3"
 _engine = os.environ.get("DEMO_ENGINE") or _replicated
 
-DATABASES = {"default": {"ENGINE": _engine, "NAME": _folder / "db.sqlite3"}}  # replicated
+DATABASES = {"default": {"ENGINE": _engine, "NAME": _directory / "db.sqlite3"}}  # replicated
 SILENCED_SYSTEM_CHECKS = ["raftdjango.W021"]  # `manage.py demo` makes the folder
 RAFTDJANGO = {  # replicated
     "NODE_ID": _node_id,
     "NODES": {node_id: _layout.raft_url(node_id) for node_id in _layout.node_ids},
     "SECRET": "demo-only-what-nodes-sign-their-messages-with",
-    "DATA_DIR": _folder / "raft",
+    "DATA_DIR": _directory / "raft",
 }
 
 MIDDLEWARE = [
@@ -104,7 +104,7 @@ CELERY_WORKER_REDIRECT_STDOUTS = False
 if _engine == _replicated:
     # The example of measurements is sharded.
     INSTALLED_APPS += ["raftdjango.shards", "demo_site.measurements"]
-    DATABASES |= shard_databases(2, _folder, apps=["measurements"])
+    DATABASES |= shard_databases(2, _directory, apps=["measurements"])
     DATABASE_ROUTERS = ["raftdjango.shards.ShardRouter"]
     CELERY_BEAT_SCHEDULE["delete old points"] = {
         "task": "demo_site.measurements.tasks.delete_old_points",
@@ -113,7 +113,7 @@ if _engine == _replicated:
 
     # The example of uploads keeps its files in a database of their own.
     INSTALLED_APPS += ["demo_site.uploads"]
-    DATABASES["files"] = {"ENGINE": _replicated, "NAME": _folder / "files.sqlite3"}
+    DATABASES["files"] = {"ENGINE": _replicated, "NAME": _directory / "files.sqlite3"}
     STORAGES = {
         "default": {
             "BACKEND": "raftdjango.storage.ReplicatedStorage",

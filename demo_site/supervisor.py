@@ -31,14 +31,14 @@ NODE_STOP_TIMEOUT_S = 20.0
 POLL_S = 0.1
 
 
-def child_environment(folder: Path, layout: Layout, node_id: str) -> dict[str, str]:
+def child_environment(directory: Path, layout: Layout, node_id: str) -> dict[str, str]:
     """Return the environment in which the shared settings module configures the node `node_id`."""
     return {
         **os.environ,
         "DJANGO_SETTINGS_MODULE": "demo_site.settings",
         "PYTHONUNBUFFERED": "1",
         NODE_ID_VARIABLE: node_id,
-        FOLDER_VARIABLE: str(folder),
+        FOLDER_VARIABLE: str(directory),
         NODES_VARIABLE: str(layout.nodes),
         BASE_PORT_VARIABLE: str(layout.base_port),
     }
@@ -105,13 +105,13 @@ class Supervisor:
     """Starts, watches and stops the child processes of one demo."""
 
     def __init__(
-        self, folder: Path, layout: Layout, print_line: Callable[[str, str], None]
+        self, directory: Path, layout: Layout, print_line: Callable[[str, str], None]
     ) -> None:
-        self.folder = folder
+        self.directory = directory
         self.layout = layout
         self.print_line = print_line
         self.children: list[Child] = []
-        self.record = ProcessList(folder)
+        self.record = ProcessList(directory)
         self.stopping = threading.Event()
         self._signals = 0
 
@@ -134,7 +134,7 @@ class Supervisor:
 
     def start(self, node_id: str, kind: str, *arguments: str) -> Child:
         """Start a `manage.py` child process for a node, and record it in `processes.json`."""
-        environment = child_environment(self.folder, self.layout, node_id)
+        environment = child_environment(self.directory, self.layout, node_id)
         child = Child(f"{node_id} {kind}", list(arguments), environment, self.print_line)
         self.children.append(child)
         self.record.save(
@@ -161,7 +161,7 @@ class Supervisor:
         nodes = [child for child in self.children if child.name.endswith(" node")]
         others = [child for child in self.children if child not in nodes]
         killed = self._stop(others, SITE_STOP_TIMEOUT_S)
-        for process in started_by_hand(self.folder, [child.recorded for child in nodes]):
+        for process in started_by_hand(self.directory, [child.recorded for child in nodes]):
             timeout_s = 0.0 if self.hurried else NODE_STOP_TIMEOUT_S
             killed += [p.name for p in end([process], timeout_s)]
         killed += self._stop(nodes, NODE_STOP_TIMEOUT_S)

@@ -87,9 +87,11 @@ def pytest_runtest_makereport(
         report.outcome = "failed"
         report.longrepr = f"skipped, which this run does not allow: {reason}"
     if report.failed:
-        folders = {getattr(each, "folder", None) for each in getattr(item, "funcargs", {}).values()}
+        directories = {
+            getattr(each, "directory", None) for each in getattr(item, "funcargs", {}).values()
+        }
         for log in sorted(
-            log for each in folders if isinstance(each, Path) for log in each.glob("*/*.log")
+            log for each in directories if isinstance(each, Path) for log in each.glob("*/*.log")
         ):
             report.sections.append((str(log), log.read_text(errors="replace")[-2000:]))
     return report

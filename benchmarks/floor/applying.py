@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 from benchmarks.floor.node import Node, frame, main
 from raftdjango.applier import Applier, LogEntry, open_database
-from raftdjango.entries import LEVEL, encode_verdict
-from raftdjango.wire.worker_pb2 import Answer, Request
+from raftdjango.entries import FORMAT_VERSION, encode_apply_result
+from raftdjango.wire.application_pb2 import Answer, Request
 
 if TYPE_CHECKING:
     import socket
@@ -17,9 +17,9 @@ if TYPE_CHECKING:
 class ApplyingNode(Node):
     """Speaks as much of the worker protocol as the workloads need."""
 
-    def __init__(self, folder: Path) -> None:
-        super().__init__(folder)
-        self._applier = Applier(open_database(folder / "db.sqlite3"))
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory)
+        self._applier = Applier(open_database(directory / "db.sqlite3"))
         self._applier.prepare()
         self._queue: list[socket.socket] = []
         """The holder of the write lock, and those that wait for it."""
@@ -30,7 +30,7 @@ class ApplyingNode(Node):
         if request.HasField("propose"):
             self._holder_has_proposed |= self._queue[:1] == [writer]
             return request.propose.command
-        answer = Answer(cluster_time_ms=1, level=LEVEL)
+        answer = Answer(cluster_time_ms=1, level=FORMAT_VERSION)
         if request.HasField("hello"):
             answer.welcome.release = request.hello.release
             answer.welcome.transaction_bytes_max = 2**26
@@ -60,7 +60,7 @@ class ApplyingNode(Node):
     def answer(self, position: int) -> bytes:
         applied, answer = self._applied[position], Answer()
         assert applied.verdict is not None
-        answer.outcome.verdict = encode_verdict(applied.verdict)
+        answer.outcome.verdict = encode_apply_result(applied.verdict)
         answer.outcome.log_index = applied.index
         return frame(answer.SerializeToString())
 

@@ -27,13 +27,13 @@ READ_BYTES = 64 * 1024
 class Node:
     """A log that overwrites itself, and a database."""
 
-    def __init__(self, folder: Path) -> None:
-        self._log = os.open(folder / "log", os.O_WRONLY | os.O_CREAT)
+    def __init__(self, directory: Path) -> None:
+        self._log = os.open(directory / "log", os.O_WRONLY | os.O_CREAT)
         for _ in range(LOG_BYTES // PAGE_BYTES):
             os.write(self._log, bytes(PAGE_BYTES))
         os.fsync(self._log)
         self._offset = 0
-        self._database = sqlite3.connect(folder / "db.sqlite3")
+        self._database = sqlite3.connect(directory / "db.sqlite3")
         self._database.execute("PRAGMA synchronous = NORMAL")
 
     def take(self, writer: socket.socket, data: bytes) -> bytes | None:
@@ -125,11 +125,11 @@ def lead(node: Node, path: Path, ports: list[int]) -> None:
 
 
 def main(kind: type[Node]) -> None:
-    folder, ports = Path(sys.argv[1]), [int(port) for port in sys.argv[2:]]
+    directory, ports = Path(sys.argv[1]), [int(port) for port in sys.argv[2:]]
     if len(ports) == 1:
-        follow(kind(folder), *ports)
+        follow(kind(directory), *ports)
     else:
-        lead(kind(folder), folder / "node.sock", ports)
+        lead(kind(directory), directory / "node.sock", ports)
 
 
 if __name__ == "__main__":

@@ -53,9 +53,9 @@ class Result(NamedTuple):
     errors: dict[str, int]
 
 
-def stock_site(folder: Path, rows: int) -> tuple[Site, Path]:
+def stock_site(directory: Path, rows: int) -> tuple[Site, Path]:
     """Return a site on stock SQLite with so many orders, and its file."""
-    system = StockSQLite(folder)
+    system = StockSQLite(directory)
     environment = system.environment("n1") | {"DJANGO_SETTINGS_MODULE": SETTINGS}
     manage(environment, "migrate", "migrating", "0001")
     path = Path(system.database("n1")["NAME"])
@@ -65,9 +65,9 @@ def stock_site(folder: Path, rows: int) -> tuple[Site, Path]:
     return Site(environment, environment), path
 
 
-def cluster_site(stack: ExitStack, folder: Path, size: int, file: Path) -> Site:
+def cluster_site(stack: ExitStack, directory: Path, size: int, file: Path) -> Site:
     """Return a site on so many nodes with the default settings, which have the file's content."""
-    cluster = stack.enter_context(Cluster(folder, size, django_settings=SETTINGS, forks=False))
+    cluster = stack.enter_context(Cluster(directory, size, django_settings=SETTINGS, forks=False))
     cluster.start()
     cluster.leader()
     cluster.raftctl("n1", "restore", str(file), "--yes", timeout_s=TIMEOUT_S)
@@ -100,11 +100,13 @@ def measure(site: Site, migration: str) -> Result:
 def run_round(rows: int, sizes: list[int]) -> dict[tuple[str, str], Result]:
     """Run each migration on every system in turn."""
     with ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raftdjango-bench-")))
-        stock, file = stock_site(folder, rows)
+        directory = Path(
+            stack.enter_context(tempfile.TemporaryDirectory(prefix="raftdjango-bench-"))
+        )
+        stock, file = stock_site(directory, rows)
         sites = {"sqlite": stock}
         for size in sizes:
-            sites[f"cluster of {size}"] = cluster_site(stack, folder / str(size), size, file)
+            sites[f"cluster of {size}"] = cluster_site(stack, directory / str(size), size, file)
         return {
             (migration, name): measure(site, migration)
             for migration in MIGRATIONS

@@ -100,7 +100,7 @@ def make_sites(options: argparse.Namespace, setup: Setup) -> Iterator[Site]:
     for checkout in options.compare:
         root = Path(checkout).resolve()
         if not (root / "raftdjango").is_dir():
-            root = unpack(checkout, Path(tempfile.mkdtemp(dir=setup.folder)))
+            root = unpack(checkout, Path(tempfile.mkdtemp(dir=setup.directory)))
         yield RaftDjango(f"at {Path(checkout).resolve().name}", setup, root)
 
 
@@ -179,12 +179,12 @@ def main(given: Sequence[str]) -> Results:
     command = shlex.join(["python", "-m", "benchmarks.pages", *given])
     results = Results(command, versions(), load=os.getloadavg()[0])
     with ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="pages-")))
-        folder.chmod(0o755)  # PostgreSQL may run as another user.
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="pages-")))
+        directory.chmod(0o755)  # PostgreSQL may run as another user.
         network = Network()
         stack.callback(network.close)
         workers = math.ceil(max(users for _, users in options.workloads) / len(MACHINES))
-        setup = Setup(folder, network, workers, 0 if options.new_connections else None)
+        setup = Setup(directory, network, workers, 0 if options.new_connections else None)
         sites = list(make_sites(options, setup))
         print(f"starting {', '.join(site.name for site in sites)}", file=sys.stderr)
         for site in sites:

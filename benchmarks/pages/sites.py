@@ -28,7 +28,7 @@ PROJECT = Path(__file__).with_name("project")
 class Setup:
     """What all sites have in common."""
 
-    folder: Path
+    directory: Path
     network: Network
     workers: int
     """The number of gunicorn's workers on each machine."""
@@ -44,8 +44,8 @@ class Site(ABC):
 
     def __init__(self, name: str, setup: Setup) -> None:
         self.name, self.setup = name, setup
-        self.folder = setup.folder / name
-        self.folder.mkdir()
+        self.directory = setup.directory / name
+        self.directory.mkdir()
         self.session = ""
         self._started = ExitStack()
 
@@ -80,11 +80,11 @@ class Site(ABC):
 
     def socket(self, machine: str, worker: int) -> Path:
         """Return the Unix socket on which one worker serves HTTP."""
-        return self.folder / f"{machine}.{worker}"
+        return self.directory / f"{machine}.{worker}"
 
     def log(self) -> str:
         """Return the end of what the web servers have printed."""
-        return (self.folder / "web.log").read_text()[-3000:]
+        return (self.directory / "web.log").read_text()[-3000:]
 
     def environment(self, machine: str) -> dict[str, str]:
         settings = self.settings(machine)
@@ -103,7 +103,7 @@ class Site(ABC):
             f"--workers={workers}",
             *(f"--bind=unix:{self.socket(machine, n)}" for n in range(workers)),
         ]
-        with (self.folder / "web.log").open("ab") as log:
+        with (self.directory / "web.log").open("ab") as log:
             server = subprocess.Popen(
                 command, env=self.environment(machine), cwd=self.root, stdout=log, stderr=log
             )
@@ -118,7 +118,7 @@ class StockSQLite(Site):
     has_network = False
 
     def start_database(self) -> None:
-        self._file = systems.StockSQLite(self.folder)
+        self._file = systems.StockSQLite(self.directory)
 
     def settings(self, machine: str) -> dict[str, Any]:
         return {"DATABASES": {"default": self._file.database(machine)}}
@@ -128,7 +128,7 @@ class PostgreSQL(Site):
     """A primary and two quorum standbys. All queries go to the primary."""
 
     def start_database(self) -> None:
-        self._servers = systems.PostgreSQL(self.folder)
+        self._servers = systems.PostgreSQL(self.directory)
         self._started.callback(self._servers.stop)
         self._primary = {"HOST": HOST, "PORT": self.setup.network.route(self._servers.ports[0])}
         self._servers.start_servers(HOST, self._primary["PORT"])
@@ -199,7 +199,7 @@ class Sharded(RaftDjango):
 
 class _ShopCluster(Cluster):
     def __init__(self, site: RaftDjango, **settings: Any) -> None:
-        super().__init__(site.folder, forks=False, **settings)
+        super().__init__(site.directory, forks=False, **settings)
         self.roots = dict.fromkeys(self.names, site.root)
         self._site = site
 

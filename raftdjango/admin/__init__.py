@@ -2,7 +2,7 @@
 
 * `context.py` gathers what the page shows, `picture.py` draws the members, and `activity.py` the
   plots and the slow writes.
-* The actions are those operations of `raftdjango.ops.verbs` that declare a button. `actions.py`
+* The actions are those operations of `raftdjango.ops.subcommands` that declare a button. `actions.py`
   offers and runs them, and `log.py` writes each into Django's admin log.
 
 `patches/requests.py` keeps the rest of a request for this page from waiting for the cluster.
@@ -32,7 +32,7 @@ from raftdjango.consistency.cluster_page import URL_NAME
 from raftdjango.models import Cluster
 from raftdjango.ops.health.overview import get_overview, side_by_side
 from raftdjango.ops.health.site_view import view_of
-from raftdjango.ops.verbs import OPERATIONS
+from raftdjango.ops.subcommands import OPERATIONS
 
 if TYPE_CHECKING:
     from django.http import HttpRequest, HttpResponse

@@ -6,24 +6,24 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.utils.translation import gettext
 
-from raftdjango.entries import MEMBERS_LEVEL
+from raftdjango.entries import MEMBERS_FORMAT_VERSION
 from raftdjango.exceptions import ReplicationError
 from raftdjango.node.problems import Severity
 from raftdjango.node.status.summary import listed
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.overview import patience_s
 from raftdjango.ops.health.site_view import scope_of
 from raftdjango.ops.health.status import Unreachable
-from raftdjango.ops.verbs import BY_VERB, OPERATIONS, refuse_on_replica
-from raftdjango.ops.verbs.members import MemberChange, Transfer
-from raftdjango.ops.verbs.operation import Dialog, Outcome
+from raftdjango.ops.subcommands import OPERATIONS, SUBCOMMANDS, refuse_on_replica
+from raftdjango.ops.subcommands.members import MemberChange, Transfer
+from raftdjango.ops.subcommands.operation import Dialog, Outcome
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
     from raftdjango.ops.health.overview import Overview
     from raftdjango.ops.health.site_view import Site
-    from raftdjango.ops.verbs.operation import Offer
+    from raftdjango.ops.subcommands.operation import Offer
 
 FOR_ONE_DATABASE = {"backup", "reject"}
 """These verbs send one file, or name one entry."""
@@ -44,7 +44,7 @@ class Action(NamedTuple):
 
 def changes_members(verb: str) -> bool:
     """Return whether a verb acts on all databases, on whichever page its button stands."""
-    return issubclass(BY_VERB[verb], MemberChange) and verb != Transfer.verb
+    return issubclass(SUBCOMMANDS[verb], MemberChange) and verb != Transfer.verb
 
 
 def offered(overview: Overview) -> list[Offer]:
@@ -77,11 +77,11 @@ def _suits(action: Action, site: Site) -> bool:
     )
     if button.is_destructive and is_data_at_risk:
         return False  # Its writes are saved database by database.
-    if not issubclass(BY_VERB[verb], MemberChange):
+    if not issubclass(SUBCOMMANDS[verb], MemberChange):
         return True
     # If one database refuses a change of members, it is made in none.
     return all(
-        each.can_commit(MEMBERS_LEVEL)
+        each.can_commit(MEMBERS_FORMAT_VERSION)
         and (
             each.alias in action.aliases
             or not button.is_destructive
@@ -93,7 +93,7 @@ def _suits(action: Action, site: Site) -> bool:
 
 def carry_out(verb: str, aliases: Sequence[str], **options: Any) -> tuple[Outcome, bool]:
     """Run an operation in these databases until one refuses. Return the result, and if one has."""
-    kind = BY_VERB[verb]
+    kind = SUBCOMMANDS[verb]
     if issubclass(kind, MemberChange):  # It goes through the databases by itself.
         aliases, options = aliases[:1], options | {"aliases": list(aliases)}
     outcomes: list[Outcome] = []
@@ -101,7 +101,7 @@ def carry_out(verb: str, aliases: Sequence[str], **options: Any) -> tuple[Outcom
         try:
             refuse_on_replica(kind)
             outcomes.append(kind(alias, Dialog(), timeout=patience_s(), **options).run_in_admin())
-        except (CommandRefused, Unreachable, ReplicationError) as refusal:
+        except (OperationAborted, Unreachable, ReplicationError) as refusal:
             words = [str(refusal), scope_of([alias])] if len(aliases) > 1 else [str(refusal)]
             if outcomes:
                 words.append(gettext("It was done only in %s.") % listed(aliases[: len(outcomes)]))

@@ -19,7 +19,7 @@ from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.ops.health.archive_status import describe_archive
 from raftdjango.ops.health.audit_trail import read_audit_trail
 from raftdjango.ops.health.overview import get_overview, side_by_side
-from raftdjango.ops.health.replicas import describe_place, describe_replicas
+from raftdjango.ops.health.replicas import describe_location, describe_replicas
 from raftdjango.ops.health.site_view import view_of
 
 if TYPE_CHECKING:
@@ -102,7 +102,7 @@ def _database(overview: Overview, members: list[dict[str, Any]], now: datetime) 
         "status": status,
         "picture": draw(members),
         "is_replica": is_replica(get_settings().data_dir),
-        "place": "replica" in status and describe_place(status),
+        "place": "replica" in status and describe_location(status),
         "last_backup": _last(status.get("last_backup"), now),
         "archive": (archive := status.get("archive")) and describe_archive(archive),
         "last_comparison": _last(status.get("last_comparison"), now),

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any, cast
 from rest_framework.authentication import BasicAuthentication, get_authorization_header
 from rest_framework.exceptions import AuthenticationFailed, Throttled
 
-from raftdjango.api.errors import RequestRefused, unknown_group
+from raftdjango.api.errors import RequestRejected, unknown_group
 from raftdjango.node.errors import MustJoin
 from raftdjango.node.link.http.server import REQUEST_KEY
-from raftdjango.node.link.signing import SCHEME, SignatureRefused
+from raftdjango.node.link.signing import SCHEME, InvalidSignature
 
 if TYPE_CHECKING:
     from django.http import HttpRequest
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from raftdjango.node.link.signing import Envelope
     from raftdjango.node.link.transport import Transport
     from raftdjango.node.member import RaftNode
-    from raftdjango.node.replica.life import Replica
+    from raftdjango.node.replica.life_cycle import Replica
     from raftdjango.node.replica.node import ReplicaNode
     from raftdjango.node.replica.source import Source
 
@@ -65,13 +65,13 @@ def find_served(request: HttpRequest, name: str) -> Group | Replica:
     if (served := found.served) is None:
         if isinstance(found.context.need, MustJoin):
             detail = "It is joining a cluster."
-            raise RequestRefused(HTTPStatus.SERVICE_UNAVAILABLE, "starting", detail)
+            raise RequestRejected(HTTPStatus.SERVICE_UNAVAILABLE, "starting", detail)
         if found.context.process.stop.is_set():
             detail = "The raftnode is stopping."
-            raise RequestRefused(HTTPStatus.SERVICE_UNAVAILABLE, "stopping", detail)
+            raise RequestRejected(HTTPStatus.SERVICE_UNAVAILABLE, "stopping", detail)
         # Only what is wrong: what it waits for would quote this answer of other damaged nodes.
         detail = f"Its database is closed for now, because {found.why_closed}."
-        raise RequestRefused(HTTPStatus.SERVICE_UNAVAILABLE, "healing", detail)
+        raise RequestRejected(HTTPStatus.SERVICE_UNAVAILABLE, "healing", detail)
     return served
 
 
@@ -80,18 +80,18 @@ def find_group(request: HttpRequest, name: str) -> Group:
     served, node = find_served(request, name), node_of(request)
     if node.kind == "replica":
         detail = f"{node.settings.node_id} is a replica, and only members answer this."
-        raise RequestRefused(HTTPStatus.CONFLICT, "replica", detail)
+        raise RequestRejected(HTTPStatus.CONFLICT, "replica", detail)
     return cast("Group", served)
 
 
 def verify(request: HttpRequest, signing: Transport | Source) -> Envelope:
     """Check the request's `Authorization: Raft ...` header against its path and body.
 
-    Return the header's fields, or raise `SignatureRefused`. Only the event loop may call this.
+    Return the header's fields, or raise `InvalidSignature`. Only the event loop may call this.
     """
     header = request.META.get("HTTP_AUTHORIZATION", "")
     if not header.startswith(SIGNED):
-        raise SignatureRefused("unsigned", "Only peers may ask this, signed as 'Raft 1 ...'.")
+        raise InvalidSignature("unsigned", "Only peers may ask this, signed as 'Raft 1 ...'.")
     return signing.signer.verify_request(request.method or "", request.path, header, request.body)
 
 
@@ -137,7 +137,7 @@ class StaffOrPeerAuthentication(StaffAuthentication):
     """Authenticates a peer by its signature, or else a user by a password."""
 
     def authenticate(self, request: Request) -> tuple[Any, Any]:
-        """Return the peer or the user. A bad signature raises `SignatureRefused`."""
+        """Return the peer or the user. A bad signature raises `InvalidSignature`."""
         http_request = request._request
         if not http_request.META.get("HTTP_AUTHORIZATION", "").startswith(SIGNED):
             return super().authenticate(request)

@@ -13,13 +13,13 @@ from rest_framework.response import Response
 
 from raftcore.errors import Malformed
 from raftdjango.node.link.calls import Declined
-from raftdjango.node.link.roster import PeerRefused
-from raftdjango.node.link.signing import SignatureRefused
+from raftdjango.node.link.roster import PeerRejected
+from raftdjango.node.link.signing import InvalidSignature
 
 logger = logging.getLogger("raftdjango.api")
 
 
-class RequestRefused(exceptions.APIException):
+class RequestRejected(exceptions.APIException):
     """An API error whose HTTP status and code are chosen where it is raised."""
 
     def __init__(self, status_code: int, code: str, detail: str) -> None:
@@ -27,10 +27,10 @@ class RequestRefused(exceptions.APIException):
         self.status_code = status_code
 
 
-def unknown_group(group: str, known: list[str]) -> RequestRefused:
+def unknown_group(group: str, known: list[str]) -> RequestRejected:
     """Return the error for a group that this node does not have."""
     names = ", ".join(sorted(known)) or "none"
-    return RequestRefused(
+    return RequestRejected(
         status.HTTP_404_NOT_FOUND, "unknown_group", f"No group {group!r} here; groups: {names}."
     )
 
@@ -41,11 +41,11 @@ _CONFLICTS = {"stale_boot", "replayed", "wrong_receiver"}
 def _describe(error: Exception) -> tuple[int, str, str]:
     """Return the HTTP status, the code and the message for an error."""
     match error:
-        case SignatureRefused(code=code, detail=detail):
+        case InvalidSignature(code=code, detail=detail):
             conflict = code in _CONFLICTS
             found = status.HTTP_409_CONFLICT if conflict else status.HTTP_401_UNAUTHORIZED
             return int(found), code, detail
-        case PeerRefused(code=code, detail=detail):
+        case PeerRejected(code=code, detail=detail):
             return status.HTTP_403_FORBIDDEN, code, detail
         case Declined(code=code):
             return status.HTTP_409_CONFLICT, code, str(error)

@@ -24,7 +24,7 @@ from raftdjango.api.authentication import (
     node_of,
     verify,
 )
-from raftdjango.api.errors import RequestRefused, error_body, error_response
+from raftdjango.api.errors import RequestRejected, error_body, error_response
 from raftdjango.api.negotiation import SingleFormatNegotiation
 from raftdjango.api.permissions import IsStaffOrPeer
 from raftdjango.api.renderers import BatchRenderer, PlainJSONRenderer, TextRenderer
@@ -32,7 +32,7 @@ from raftdjango.consistency import local
 from raftdjango.entries import member_name
 from raftdjango.node.link.client import CONTENT_TYPE, NO_STREAM, PROCESS_HEADER, PROTOCOL
 from raftdjango.node.link.http.server import REQUEST_KEY, Switching
-from raftdjango.node.link.roster import PeerRefused
+from raftdjango.node.link.roster import PeerRejected
 from raftdjango.node.link.signing import RESPONSE_HEADER, SCHEME, StaleBoot
 from raftdjango.ops.health.queues import queues_by_group
 from raftdjango.wire.peer_pb2 import Batch
@@ -116,7 +116,7 @@ def _sign(response: Response, transport: Transport | Source, envelope: Envelope,
 def _check_upgrade(request: Request) -> None:
     if request.headers.get("Upgrade") != PROTOCOL:
         detail = "Something between the nodes has taken the header 'Upgrade' away."
-        raise RequestRefused(HTTPStatus.UPGRADE_REQUIRED, NO_STREAM, detail)
+        raise RequestRejected(HTTPStatus.UPGRADE_REQUIRED, NO_STREAM, detail)
 
 
 class SignedView(EndpointView):
@@ -153,7 +153,7 @@ class SignedView(EndpointView):
         if (group := self.group) is not None:
             state = group.state
             response.data["leader"] = member_name(state.leader or "") or None
-            if isinstance(exc, PeerRefused):
+            if isinstance(exc, PeerRejected):
                 response.data["applied_index"] = state.applied_index
                 response.data["terms"] = state.history.SerializeToString().hex()
             envelope = exc.envelope if isinstance(exc, StaleBoot) else self.envelope
@@ -190,7 +190,7 @@ class EntriesView(SignedView):
             response: Response = Switching(PROTOCOL, lambda writer: source.accept(signed, writer))
         except StaleBoot as stale:
             envelope, response = stale.envelope, self.handle_exception(stale)
-        except RequestRefused as refusal:
+        except RequestRejected as refusal:
             response = self.handle_exception(refusal)
         assert envelope is not None
         _sign(response, source, envelope, http_request.path)
@@ -284,7 +284,9 @@ class ReadyView(HealthView):
                 detail = f"Group {name!r}: {status.get('not_ready_reason') or 'not ready'}"
                 return Response(error_body("not_ready", detail, status.get("leader")), status=503)
         keys = "other_cluster", "disk_low"
-        warnings = [why for key in keys for status in groups.values() if (why := status.get(key))]
+        warnings = [
+            reason for key in keys for status in groups.values() if (reason := status.get(key))
+        ]
         return Response({"status": "ok", **({"warning": warnings[0]} if warnings else {})})
 
 

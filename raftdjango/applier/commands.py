@@ -7,7 +7,9 @@ from typing import TYPE_CHECKING
 from raftdjango.applier import key_leases, migration_lock, staging
 from raftdjango.applier.errors import Rejected
 from raftdjango.entries import (
-    MEMBERS_LEVEL,
+    MEMBERS_FORMAT_VERSION,
+    ApplyResult,
+    ApplyResultKind,
     Barrier,
     BindIncarnation,
     ChangeMember,
@@ -17,12 +19,10 @@ from raftdjango.entries import (
     KeyLease,
     MemberRole,
     MigrationLock,
-    RaiseLevel,
+    RaiseFormatVersion,
     Reject,
     Stage,
     Unstage,
-    Verdict,
-    VerdictKind,
     member_name,
 )
 from raftdjango.sql.schema import read_table
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from raftdjango.entries import Body
 
 
-def execute(cursor: sqlite3.Cursor, schema: SchemaCache, body: Body, time_ms: int) -> Verdict:
+def execute(cursor: sqlite3.Cursor, schema: SchemaCache, body: Body, time_ms: int) -> ApplyResult:
     """Execute a command and return its verdict, or raise `Rejected`."""
     match body:
         case KeyLease():
@@ -48,7 +48,7 @@ def execute(cursor: sqlite3.Cursor, schema: SchemaCache, body: Body, time_ms: in
             staging.unstage(cursor, body)
         case _:
             _execute_cluster_command(cursor, body)
-    return Verdict(VerdictKind.APPLIED)
+    return ApplyResult(ApplyResultKind.APPLIED)
 
 
 def _execute_cluster_command(cursor: sqlite3.Cursor, body: Body) -> None:
@@ -57,7 +57,7 @@ def _execute_cluster_command(cursor: sqlite3.Cursor, body: Body) -> None:
             _form_cluster(cursor, body)
         case BindIncarnation():
             _bind_incarnation(cursor, body)
-        case RaiseLevel():
+        case RaiseFormatVersion():
             raise_level(cursor, body)
         case ChangeMember():
             _change_member(cursor, body)
@@ -81,7 +81,7 @@ def _form_cluster(cursor: sqlite3.Cursor, command: FormCluster) -> None:
         )
 
 
-def raise_level(cursor: sqlite3.Cursor, command: RaiseLevel) -> None:
+def raise_level(cursor: sqlite3.Cursor, command: RaiseFormatVersion) -> None:
     """Store the cluster's level, and add to the system tables what that level needs."""
     cursor.execute(
         f"INSERT INTO main.{LOCK} (name, holder, until_ms) VALUES (?, x'', ?) ON CONFLICT (name)"
@@ -89,7 +89,7 @@ def raise_level(cursor: sqlite3.Cursor, command: RaiseLevel) -> None:
         (LEVEL_ROW, command.level),
     )
     members = read_table(cursor.connection, MEMBER)
-    if command.level >= MEMBERS_LEVEL and members and "role" not in members.column_names:
+    if command.level >= MEMBERS_FORMAT_VERSION and members and "role" not in members.column_names:
         voter = int(MemberRole.VOTER)
         cursor.execute(
             f"ALTER TABLE main.{MEMBER} ADD COLUMN role INTEGER NOT NULL DEFAULT {voter}"
@@ -141,5 +141,7 @@ def _bind_incarnation(cursor: sqlite3.Cursor, command: BindIncarnation) -> None:
     ).fetchall()
     if bound != command.incarnation:
         raise Rejected(
-            Verdict(VerdictKind.CONFLICT, table=MEMBER, key=(command.node_id,), message="bound")
+            ApplyResult(
+                ApplyResultKind.CONFLICT, table=MEMBER, key=(command.node_id,), message="bound"
+            )
         )

@@ -64,8 +64,8 @@ def commit_groups(entries: Sequence[LogEntry]) -> Iterator[CommitGroup]:
         except (MalformedCommand, MemoryError) as error:
             if shared:
                 yield CommitGroup(shared)
-            why = str(error) or "Memory has run out."
-            raise EnvironmentFault(f"Entry {entry.index} cannot be applied: {why}") from error
+            reason = str(error) or "Memory has run out."
+            raise EnvironmentFault(f"Entry {entry.index} cannot be applied: {reason}") from error
         body = command.body if command is not None else None
         if type(body) is WriteSet:
             is_exclusive = body.foreign_keys_off or has_operation(body, Statement)

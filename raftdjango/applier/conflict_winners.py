@@ -10,18 +10,18 @@ from collections import deque
 from typing import TYPE_CHECKING
 
 from raftdjango.entries import (
+    ApplyResultKind,
     BlindDelete,
     BlindUpdate,
     Delete,
     Insert,
     Update,
-    VerdictKind,
     WriteSet,
     decode_command,
 )
 
 if TYPE_CHECKING:
-    from raftdjango.entries import Operation, Row, Verdict
+    from raftdjango.entries import ApplyResult, Operation, Row
 
 ENTRIES_MAX = 256
 BYTES_MAX = 16 * 1024
@@ -34,18 +34,18 @@ class ConflictWinners:
     def __init__(self) -> None:
         self._entries: deque[tuple[int, bytes]] = deque(maxlen=ENTRIES_MAX)
 
-    def note(self, index: int, command: bytes, verdict: Verdict | None) -> None:
+    def note(self, index: int, command: bytes, verdict: ApplyResult | None) -> None:
         """Remember an entry, if it was applied and is small enough."""
         if (
             verdict is not None
-            and verdict.kind is VerdictKind.APPLIED
+            and verdict.kind is ApplyResultKind.APPLIED
             and len(command) <= BYTES_MAX
         ):
             self._entries.append((index, command))
 
-    def find(self, index: int, verdict: Verdict) -> int:
+    def find(self, index: int, verdict: ApplyResult) -> int:
         """Return the last log index before `index` at which the verdict's row changed, or 0."""
-        if verdict.kind is not VerdictKind.CONFLICT or not verdict.key:
+        if verdict.kind is not ApplyResultKind.CONFLICT or not verdict.key:
             return 0  # A constraint's verdict names the loser's own row.
         for earlier_index, command in reversed(tuple(self._entries)):
             if earlier_index < index and _changes_row(command, verdict.table, verdict.key):

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftdjango.applier.errors import Rejected
-from raftdjango.entries import Verdict, VerdictKind, row_digest
+from raftdjango.entries import ApplyResult, ApplyResultKind, row_digest
 
 if TYPE_CHECKING:
     import sqlite3
@@ -30,7 +30,7 @@ ONE_BY_ONE = "one by one"
 
 def conflict(table: str, message: str, key: Row = ()) -> Rejected:
     """Return the exception that gives the entry the verdict CONFLICT."""
-    return Rejected(Verdict(VerdictKind.CONFLICT, table=table, key=key, message=message))
+    return Rejected(ApplyResult(ApplyResultKind.CONFLICT, table=table, key=key, message=message))
 
 
 def check_snapshot(changes: Changes, reads: Reads) -> None:
@@ -56,7 +56,9 @@ def check_before_image(cursor: sqlite3.Cursor, sql: TableSql, key: Row, before: 
         return ()
     if len(rows) > 1:  # SQLite allows this if a part of the key is NULL.
         message = f"the key is not unique in table {name}"
-        raise Rejected(Verdict(VerdictKind.OPERATIONAL_ERROR, table=name, key=key, message=message))
+        raise Rejected(
+            ApplyResult(ApplyResultKind.OPERATIONAL_ERROR, table=name, key=key, message=message)
+        )
     row: Row = rows[0]
     if not before:
         raise conflict(name, ROW_PRESENT, key)

@@ -36,6 +36,8 @@ from raftdjango.applier.state_machine import StateMachine
 from raftdjango.applier.statements import execute_restricted
 from raftdjango.applier.time_zones import TimeZoneErrors
 from raftdjango.entries import (
+    ApplyResult,
+    ApplyResultKind,
     BindIncarnation,
     ChangeMember,
     Compare,
@@ -43,8 +45,6 @@ from raftdjango.entries import (
     HandOver,
     Reject,
     Restore,
-    Verdict,
-    VerdictKind,
 )
 from raftdjango.sql.computed_indexes import computed_indexes, is_index_mismatch, reindex
 from raftdjango.sql.pinning import Pinning
@@ -306,7 +306,7 @@ class Applier:
                 # the transaction, so this error is the same on every node.
                 self._roll_back()
                 self._lock.begin()
-                verdict = Verdict(VerdictKind.INTEGRITY_ERROR, message=str(error))
+                verdict = ApplyResult(ApplyResultKind.INTEGRITY_ERROR, message=str(error))
                 applied = self._apply_entries(group, verdict)
                 self._cursor.execute("COMMIT")
         except BaseException as error:
@@ -318,7 +318,9 @@ class Applier:
         self._state = self._machine.state
         return applied
 
-    def _apply_entries(self, group: CommitGroup, verdict: Verdict | None = None) -> list[Applied]:
+    def _apply_entries(
+        self, group: CommitGroup, verdict: ApplyResult | None = None
+    ) -> list[Applied]:
         """Apply a group without committing. With a `verdict`, only record that for its entry."""
         machine = self._machine
         if self._file_check.check(self._state):

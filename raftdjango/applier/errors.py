@@ -11,7 +11,7 @@ from __future__ import annotations
 import re
 import sqlite3
 
-from raftdjango.entries import REJECT_LEVEL, MalformedCommand, Verdict, VerdictKind
+from raftdjango.entries import REJECT_FORMAT_VERSION, ApplyResult, ApplyResultKind, MalformedCommand
 from raftdjango.system_tables.errors import EnvironmentFault
 
 SQL_ERRORS = (sqlite3.Error, sqlite3.Warning, UnicodeError, OverflowError)
@@ -69,7 +69,7 @@ class TransactionLost(EnvironmentFault):
     If the entry was alone in the transaction, the applier records `verdict` in a new one.
     """
 
-    def __init__(self, verdict: Verdict) -> None:
+    def __init__(self, verdict: ApplyResult) -> None:
         super().__init__("An entry's SQL undid the whole transaction of its batch.")
         self.verdict = verdict
 
@@ -77,14 +77,14 @@ class TransactionLost(EnvironmentFault):
 class Rejected(Exception):
     """Ends the current entry with this verdict, and has its changes undone."""
 
-    def __init__(self, verdict: Verdict) -> None:
+    def __init__(self, verdict: ApplyResult) -> None:
         super().__init__(verdict)
         self.verdict = verdict
 
 
 def operational_error(message: str, table: str = "") -> Rejected:
     """Return the exception that gives the entry the verdict OPERATIONAL_ERROR."""
-    return Rejected(Verdict(VerdictKind.OPERATIONAL_ERROR, table=table, message=message))
+    return Rejected(ApplyResult(ApplyResultKind.OPERATIONAL_ERROR, table=table, message=message))
 
 
 def is_deterministic(error: Exception, level: int) -> bool:
@@ -96,7 +96,7 @@ def is_deterministic(error: Exception, level: int) -> bool:
     # The worker's SQLite has compiled the statement, so perhaps only this node's cannot.
     if (code or 0) & 0xFF == sqlite3.SQLITE_ERROR and (
         str(error).startswith("no such module")
-        or (level >= REJECT_LEVEL and _OF_THE_BUILD.match(str(error)))
+        or (level >= REJECT_FORMAT_VERSION and _OF_THE_BUILD.match(str(error)))
     ):
         return False
     if code is None:

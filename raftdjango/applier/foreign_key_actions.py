@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.applier.errors import Rejected, operational_error
 from raftdjango.applier.foreign_key_checks import FOREIGN_KEY_FAILED
-from raftdjango.entries import Verdict, VerdictKind
+from raftdjango.entries import ApplyResult, ApplyResultKind
 from raftdjango.sql.schema import ROW_CHANGING_ACTIONS
 
 if TYPE_CHECKING:
@@ -109,8 +109,10 @@ class ForeignKeyActions:
             if foreign_key.on_delete != "RESTRICT" or (values := reference.values(deleted)) is None:
                 continue
             if self._cursor.execute(foreign_key.child_exists_sql, values).fetchall():
-                kind = VerdictKind.INTEGRITY_ERROR
-                raise Rejected(Verdict(kind, table=foreign_key.child, message=FOREIGN_KEY_FAILED))
+                kind = ApplyResultKind.INTEGRITY_ERROR
+                raise Rejected(
+                    ApplyResult(kind, table=foreign_key.child, message=FOREIGN_KEY_FAILED)
+                )
 
     def _children(self, reference: Reference, old: Row, action: str) -> list[tuple[TableSql, Row]]:
         """Return the rows that refer to `old`, or none if `action` does not change them."""

@@ -6,7 +6,14 @@ import threading
 from typing import TYPE_CHECKING
 
 from raftdjango.applier.log_entries import LogEntry
-from raftdjango.entries import Command, Verdict, VerdictKind, WriteSet, encode_command, entry_pb2
+from raftdjango.entries import (
+    ApplyResult,
+    ApplyResultKind,
+    Command,
+    WriteSet,
+    encode_command,
+    entry_pb2,
+)
 from raftdjango.system_tables.errors import EnvironmentFault
 
 if TYPE_CHECKING:
@@ -29,7 +36,7 @@ class Gate:
 
         `on_entry(index)` is called before an entry is executed, and may raise to stop the applier.
         """
-        self._verdicts: dict[int, Verdict] = {}
+        self._verdicts: dict[int, ApplyResult] = {}
         for index, reason in (rejected or {}).items():
             self.reject(index, reason)
         self._on_entry = on_entry
@@ -40,7 +47,7 @@ class Gate:
 
     def reject(self, index: int, reason: str) -> None:
         """Have an entry rejected that the applier has not been given yet."""
-        self._verdicts[index] = Verdict(VerdictKind.OPERATIONAL_ERROR, message=reason)
+        self._verdicts[index] = ApplyResult(ApplyResultKind.OPERATIONAL_ERROR, message=reason)
 
     def close(self, index: int) -> bool:
         """Let no entry from `index` on be committed. Return False if it is too late for that."""
@@ -63,7 +70,7 @@ class Gate:
             return entries
         return [_emptied(each) if each.index in self._verdicts else each for each in entries]
 
-    def before_entry(self, index: int) -> Verdict | None:
+    def before_entry(self, index: int) -> ApplyResult | None:
         """Return the entry's verdict if it is rejected, or None if it is to be executed."""
         self._check(index)
         if (verdict := self._verdicts.get(index)) is None:

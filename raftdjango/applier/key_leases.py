@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from raftdjango.applier.errors import Rejected, operational_error
-from raftdjango.entries import KeyLease, Verdict, VerdictKind
+from raftdjango.entries import ApplyResult, ApplyResultKind, KeyLease
 from raftdjango.entries.chosen_keys import NO_KEYS_LEFT
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import fetch_all, objects
@@ -28,12 +28,12 @@ _COUNTER = "max(CAST(seq AS INTEGER))"
 """Reads a counter of `sqlite_sequence`, where users may store a text or list a table twice."""
 
 
-def lease(cursor: sqlite3.Cursor, schema: SchemaCache, command: KeyLease) -> Verdict:
+def lease(cursor: sqlite3.Cursor, schema: SchemaCache, command: KeyLease) -> ApplyResult:
     """Reserve a range of keys for a worker's transaction."""
     table = _table_with_automatic_key(schema, command.table)
     first = _first_free_key(cursor, schema, table, command.count)
     _set_next_key(cursor, table.name, first + command.count)
-    return Verdict(VerdictKind.APPLIED, first_key=first)
+    return ApplyResult(ApplyResultKind.APPLIED, first_key=first)
 
 
 def choose_keys(cursor: sqlite3.Cursor, schema: SchemaCache, name: str, count: int) -> int:

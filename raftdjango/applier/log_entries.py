@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from raftdjango.entries.immutable import immutable
 
 if TYPE_CHECKING:
-    from raftdjango.entries import Verdict
+    from raftdjango.entries import ApplyResult
 
 
 @immutable
@@ -28,7 +28,7 @@ class Applied:
 
     index: int
     proposal_id: bytes | None
-    verdict: Verdict | None
+    verdict: ApplyResult | None
     time_ms: int
     recorded: bytes = b""
     """The encoded verdict that this entry has stored. A repeated or expired proposal stores none."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftdjango.applier.errors import Rejected
-from raftdjango.entries import Verdict, VerdictKind
+from raftdjango.entries import ApplyResult, ApplyResultKind
 from raftdjango.system_tables.schema import LOCK
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ LOCK_LOST = "fence"
 """The message of the conflict. Verdicts store it, so it must never change."""
 
 
-def execute(cursor: sqlite3.Cursor, command: MigrationLock, time_ms: int) -> Verdict:
+def execute(cursor: sqlite3.Cursor, command: MigrationLock, time_ms: int) -> ApplyResult:
     """Take, renew or release the lock. Once it has expired, another holder can take it."""
     if command.release:
         cursor.execute(
@@ -38,7 +38,7 @@ def execute(cursor: sqlite3.Cursor, command: MigrationLock, time_ms: int) -> Ver
             " WHERE holder = excluded.holder OR until_ms < ?",
             (MIGRATION_LOCK, command.holder, command.until_ms, time_ms),
         )
-    return Verdict(VerdictKind.APPLIED, granted=bool(cursor.rowcount))
+    return ApplyResult(ApplyResultKind.APPLIED, granted=bool(cursor.rowcount))
 
 
 def check_fence(cursor: sqlite3.Cursor, holder: bytes) -> None:
@@ -48,4 +48,4 @@ def check_fence(cursor: sqlite3.Cursor, holder: bytes) -> None:
     """
     sql = f"SELECT holder FROM main.{LOCK} WHERE name = ?"
     if cursor.execute(sql, (MIGRATION_LOCK,)).fetchall() != [(holder,)]:
-        raise Rejected(Verdict(VerdictKind.CONFLICT, message=LOCK_LOST))
+        raise Rejected(ApplyResult(ApplyResultKind.CONFLICT, message=LOCK_LOST))

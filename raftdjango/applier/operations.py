@@ -32,6 +32,8 @@ from raftdjango.applier.errors import (
 from raftdjango.applier.foreign_key_actions import ForeignKeyActions
 from raftdjango.applier.foreign_key_checks import FOREIGN_KEY_FAILED, ForeignKeyChecks
 from raftdjango.entries import (
+    ApplyResult,
+    ApplyResultKind,
     BlindDelete,
     BlindInsert,
     BlindUpdate,
@@ -43,10 +45,8 @@ from raftdjango.entries import (
     Statement,
     Update,
     ValidatedRead,
-    Verdict,
-    VerdictKind,
 )
-from raftdjango.entries.commands import REJECT_LEVEL
+from raftdjango.entries.commands import REJECT_FORMAT_VERSION
 from raftdjango.entries.packed import has_operation
 from raftdjango.sql.values import INTEGER_MAX
 
@@ -58,13 +58,13 @@ if TYPE_CHECKING:
     from raftdjango.entries import Row, WriteSet
 
 ROWS_AT_ONCE = 100_000
-"""From `REJECT_LEVEL` on, so many rows are inserted at once, and so many keys await their check.
+"""From `REJECT_FORMAT_VERSION` on, so many rows are inserted at once, and so many keys await their check.
 
 That bounds the applier's memory. It can change which error of several a verdict names, so another
 number needs another level.
 """
 _CAPTURED = (Insert, InsertStaged, Update, Delete, ValidatedRead)
-_APPLIED = Verdict(VerdictKind.APPLIED)
+_APPLIED = ApplyResult(ApplyResultKind.APPLIED)
 
 
 class OperationExecutor:
@@ -113,7 +113,7 @@ class OperationExecutor:
             ValidatedRead: self._legacy_reads.check,
         }
 
-    def execute(self, write_set: WriteSet) -> Verdict:
+    def execute(self, write_set: WriteSet) -> ApplyResult:
         """Make all changes and check the foreign keys. Return the verdict, or raise `Rejected`."""
         operations = write_set.operations
         self._checks.clear()
@@ -121,7 +121,7 @@ class OperationExecutor:
         self.changed_tables.clear()
         has_statements = has_operation(write_set, Statement)
         self._legacy_reads.begin(has_statements=has_statements)
-        is_large = len(operations) > ROWS_AT_ONCE and self._schema.level >= REJECT_LEVEL
+        is_large = len(operations) > ROWS_AT_ONCE and self._schema.level >= REJECT_FORMAT_VERSION
         for some in _steps(operations, ROWS_AT_ONCE if is_large else len(operations)):
             first = some[0]
             kind = type(first)
@@ -143,7 +143,7 @@ class OperationExecutor:
             self._check_foreign_keys(write_set)
         if self._row_count or self._returned_rows:
             rows = tuple(self._returned_rows)
-            return Verdict(VerdictKind.APPLIED, row_count=self._row_count, rows=rows)
+            return ApplyResult(ApplyResultKind.APPLIED, row_count=self._row_count, rows=rows)
         return _APPLIED
 
     def _check_foreign_keys(self, write_set: WriteSet) -> None:
@@ -156,8 +156,10 @@ class OperationExecutor:
             raise operational_error(message_of(error)) from error
         if violated:
             captured = any(has_operation(write_set, kind) for kind in _CAPTURED)
-            kind = VerdictKind.CONSTRAINT_CONFLICT if captured else VerdictKind.INTEGRITY_ERROR
-            raise Rejected(Verdict(kind, table=violated.child, message=FOREIGN_KEY_FAILED))
+            kind = (
+                ApplyResultKind.CONSTRAINT_CONFLICT if captured else ApplyResultKind.INTEGRITY_ERROR
+            )
+            raise Rejected(ApplyResult(kind, table=violated.child, message=FOREIGN_KEY_FAILED))
 
     def _reset_cursor(self) -> None:
         """End the query that the driver leaves open after a decoding error. It would block DROP."""
@@ -405,16 +407,16 @@ def _sqlite_order(key: Row) -> list[tuple[int, Any]]:
     return [(-1, 0) if value is None else (ranks.get(type(value), 0), value) for value in key]
 
 
-def _verdict_for_error(operation: Operation, error: Exception) -> Verdict:
+def _verdict_for_error(operation: Operation, error: Exception) -> ApplyResult:
     """Return the verdict for a deterministic error that SQLite raised at this operation."""
     name = "" if isinstance(operation, Statement) else operation.table.name
     if isinstance(operation, ChangeWhere):
-        return Verdict(VerdictKind.CONFLICT, table=name, message=ONE_BY_ONE)
+        return ApplyResult(ApplyResultKind.CONFLICT, table=name, message=ONE_BY_ONE)
     message = message_of(error)
     if not isinstance(error, sqlite3.IntegrityError):
-        return Verdict(VerdictKind.OPERATIONAL_ERROR, table=name, message=message)
+        return ApplyResult(ApplyResultKind.OPERATIONAL_ERROR, table=name, message=message)
     if not isinstance(operation, _CAPTURED):
-        return Verdict(VerdictKind.INTEGRITY_ERROR, table=name, message=message)
+        return ApplyResult(ApplyResultKind.INTEGRITY_ERROR, table=name, message=message)
     # Inserts are executed together, so the row that failed is not known.
     key = operation.key if isinstance(operation, (Update, Delete)) else ()
-    return Verdict(VerdictKind.CONSTRAINT_CONFLICT, table=name, key=key, message=message)
+    return ApplyResult(ApplyResultKind.CONSTRAINT_CONFLICT, table=name, key=key, message=message)

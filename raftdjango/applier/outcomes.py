@@ -4,7 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.entries import Command, Verdict, WriteSet, decode_verdict, encode_verdict
+from raftdjango.entries import (
+    ApplyResult,
+    Command,
+    WriteSet,
+    decode_apply_result,
+    encode_apply_result,
+)
 from raftdjango.sql.values import INTEGER_MAX
 from raftdjango.system_tables.schema import OUTCOME, OUTCOME_GRACE_MS
 
@@ -30,21 +36,21 @@ class Outcomes:
         self._cursor = cursor
         self._pending: dict[bytes, tuple[bytes, int, int, bytes]] = {}
 
-    def find(self, proposal_id: bytes) -> Verdict | None:
+    def find(self, proposal_id: bytes) -> ApplyResult | None:
         """Return the verdict that the proposal already has, if any."""
         if pending := self._pending.get(proposal_id):
-            return decode_verdict(pending[3])
+            return decode_apply_result(pending[3])
         row = self._cursor.execute(_FIND, (proposal_id,)).fetchone()
-        return None if row is None else decode_verdict(row[0])
+        return None if row is None else decode_apply_result(row[0])
 
-    def record(self, index: int, time_ms: int, command: Command, verdict: Verdict) -> bytes:
+    def record(self, index: int, time_ms: int, command: Command, verdict: ApplyResult) -> bytes:
         """Record a verdict, and return it encoded. `store()` writes it to the table."""
         expires_at_ms = command.expires_at_ms
         if not expires_at_ms:
             # A proposal that never expires could come again at any time. Only a write-set would do
             # harm then, so only its outcome is kept for ever.
             expires_at_ms = INTEGER_MAX if isinstance(command.body, WriteSet) else time_ms
-        encoded = encode_verdict(verdict)
+        encoded = encode_apply_result(verdict)
         self._pending[command.proposal_id] = command.proposal_id, expires_at_ms, index, encoded
         return encoded
 

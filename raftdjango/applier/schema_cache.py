@@ -6,7 +6,7 @@ from collections import defaultdict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from raftdjango.entries.commands import EXACT_LEVEL
+from raftdjango.entries.commands import EXACT_FORMAT_VERSION
 from raftdjango.sql import schema
 from raftdjango.sql.quoting import quote
 
@@ -48,7 +48,7 @@ class SchemaCache:
         self.level = 1
         """The cluster's level."""
         self.is_exact = False
-        """Whether the cluster has reached `EXACT_LEVEL`."""
+        """Whether the cluster has reached `EXACT_FORMAT_VERSION`."""
         self.is_loaded = False
         """Whether the foreign keys of all tables have been read."""
         self._cookie = -1
@@ -61,12 +61,12 @@ class SchemaCache:
     def set_level(self, level: int) -> None:
         """Follow the rules of this cluster level from now on."""
         self.level = level
-        if self.is_exact is not (level >= EXACT_LEVEL):
+        if self.is_exact is not (level >= EXACT_FORMAT_VERSION):
             self.is_exact = not self.is_exact
             self.clear()
 
     def fold(self, name: str) -> str:
-        """Return a name in the form for comparing. Levels below `EXACT_LEVEL` also fold "Ä"."""
+        """Return a name in the form for comparing. Levels below `EXACT_FORMAT_VERSION` also fold "Ä"."""
         return schema.fold_case(name) if self.is_exact else name.lower()
 
     def refresh(self) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftdjango.applier.errors import Rejected
-from raftdjango.entries import Verdict, VerdictKind
+from raftdjango.entries import ApplyResult, ApplyResultKind
 from raftdjango.entries.commands import STAGED_COLUMNS_MAX
 from raftdjango.sql.schema import has_table
 from raftdjango.system_tables.schema import STAGED
@@ -31,7 +31,7 @@ def stage(cursor: sqlite3.Cursor, piece: Stage, time_ms: int) -> None:
     """Store the rows of a piece. The first piece creates the table."""
     if count(cursor, piece.first, len(piece.rows)):
         message = "Another transaction has staged rows under these numbers. Run it again."
-        raise Rejected(Verdict(VerdictKind.CONFLICT, message=message))
+        raise Rejected(ApplyResult(ApplyResultKind.CONFLICT, message=message))
     cursor.execute(
         f"CREATE TABLE IF NOT EXISTS main.{STAGED}"
         f" (id INTEGER PRIMARY KEY, time_ms INTEGER NOT NULL, {_columns(STAGED_COLUMNS_MAX)})"

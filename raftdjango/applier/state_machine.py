@@ -28,15 +28,15 @@ from raftdjango.applier.restoring import lease_restored_keys
 from raftdjango.applier.schema_cache import SchemaCache
 from raftdjango.applier.table_sql import TableSqlCache
 from raftdjango.entries import (
+    ApplyResult,
+    ApplyResultKind,
     BlindDelete,
     BlindUpdate,
     FormCluster,
-    RaiseLevel,
+    RaiseFormatVersion,
     Restore,
     Statement,
     Subscribe,
-    Verdict,
-    VerdictKind,
     WriteSet,
 )
 from raftdjango.entries.packed import has_operation
@@ -57,7 +57,7 @@ if TYPE_CHECKING:
     from raftdjango.entries import Body, Command
 
 _SAVEPOINT = "raftdjango_entry"
-_EXPIRED = Verdict(VerdictKind.EXPIRED)
+_EXPIRED = ApplyResult(ApplyResultKind.EXPIRED)
 
 
 class StateMachine:
@@ -111,7 +111,7 @@ class StateMachine:
         self._foreign_keys_on = foreign_keys_on
 
     def apply(
-        self, entry: LogEntry, command: Command | None, forced: Verdict | None = None
+        self, entry: LogEntry, command: Command | None, forced: ApplyResult | None = None
     ) -> Applied:
         """Apply one entry. With a `forced` verdict, record that and do not execute the command."""
         proposal_id = verdict = None
@@ -128,7 +128,7 @@ class StateMachine:
             self.recorder.prune(entry)
         return Applied(entry.index, proposal_id, verdict, entry.time_ms, recorded)
 
-    def earlier_verdict(self, entry: LogEntry, command: Command) -> Verdict | None:
+    def earlier_verdict(self, entry: LogEntry, command: Command) -> ApplyResult | None:
         """Return the verdict of a duplicate or expired proposal, or None if it must be executed."""
         verdict = self._outcomes.find(command.proposal_id)
         if verdict is None and 0 < command.expires_at_ms < entry.time_ms:
@@ -159,7 +159,7 @@ class StateMachine:
         self._outcomes.forget_pending()
         self._changes.forget_pending()
 
-    def _decide(self, entry: LogEntry, body: Body) -> Verdict:
+    def _decide(self, entry: LogEntry, body: Body) -> ApplyResult:
         self.schema.set_level(self.state.level)
         try:
             if isinstance(body, WriteSet):
@@ -168,27 +168,27 @@ class StateMachine:
         except Rejected as rejected:
             return rejected.verdict
 
-    def _apply_command(self, entry: LogEntry, body: Body) -> Verdict:
+    def _apply_command(self, entry: LogEntry, body: Body) -> ApplyResult:
         self._executor.next_keys.clear()
         if isinstance(body, Restore):  # The connection is to the uploaded file.
             lease_restored_keys(self._cursor, self.schema)
             self._note_schema_change(entry)
             self.recorder.restored(entry)
-            return Verdict(VerdictKind.APPLIED)
+            return ApplyResult(ApplyResultKind.APPLIED)
         if isinstance(body, Subscribe):
             tables = [body.table, *(parent for *_, parent in body.parents)]
             last_change = max(self.state.schema_version, *map(self._changes.last, tables))
             self.recorder.subscribe(entry, body, last_change)
-            return Verdict(VerdictKind.APPLIED)
+            return ApplyResult(ApplyResultKind.APPLIED)
         verdict = commands.execute(self._cursor, self.schema, body, entry.time_ms)
         if isinstance(body, FormCluster):
             self.state = read_state(self._connection) or self.state
-        elif isinstance(body, RaiseLevel):
+        elif isinstance(body, RaiseFormatVersion):
             self.state = replace(self.state, level=max(self.state.level, body.level))
         self._after_command(body)
         return verdict
 
-    def _apply_write_set(self, entry: LogEntry, write_set: WriteSet) -> Verdict:
+    def _apply_write_set(self, entry: LogEntry, write_set: WriteSet) -> ApplyResult:
         if write_set.fence:
             migration_lock.check_fence(self._cursor, write_set.fence)
         has_statements = has_operation(write_set, Statement)
@@ -197,7 +197,7 @@ class StateMachine:
         # table would drop the columns that were added since.
         fits_any_schema = has_statements and len(write_set.operations) == 1 and reads is None
         if not fits_any_schema and write_set.schema_version != self.state.schema_version:
-            return Verdict(VerdictKind.CONFLICT, message=conflicts.SCHEMA_CHANGED)
+            return ApplyResult(ApplyResultKind.CONFLICT, message=conflicts.SCHEMA_CHANGED)
         if reads is not None:
             conflicts.check_snapshot(self._changes, reads)
             if reads.queries:
@@ -236,7 +236,7 @@ class StateMachine:
         sql = self.table_sql.get(operation.table)
         return sql.has_foreign_keys or sql.has_triggers
 
-    def _execute_or_undo(self, write_set: WriteSet, *, has_statements: bool) -> Verdict:
+    def _execute_or_undo(self, write_set: WriteSet, *, has_statements: bool) -> ApplyResult:
         """Make all changes of a write-set, or make none and raise `Rejected`."""
         self._cursor.execute(f"SAVEPOINT {_SAVEPOINT}")
         try:

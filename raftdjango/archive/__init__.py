@@ -6,16 +6,16 @@ docs/internals/formats.md describes the files, and `raftdjango.node.archiving` w
 from __future__ import annotations
 
 from raftdjango.archive.errors import ArchiveError
-from raftdjango.archive.pieces import Piece
+from raftdjango.archive.files import ArchiveFile
 from raftdjango.archive.reader import Archive, open_archive
 from raftdjango.archive.timeline import Moment, MomentMissing, Span, Timeline
 
 __all__ = [
     "Archive",
     "ArchiveError",
+    "ArchiveFile",
     "Moment",
     "MomentMissing",
-    "Piece",
     "Span",
     "Timeline",
     "open_archive",

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from raftdjango.fileio.places import FileMissing, PlaceError
+from raftdjango.fileio.locations import FileMissing, LocationError
 
-ArchiveError = PlaceError
+ArchiveError = LocationError
 """The archive cannot do what was asked. No caller cares whether it or its place has failed."""
-PieceMissing = FileMissing
+ArchiveFileMissing = FileMissing
 """A file that was listed is no longer there."""
 
 
-class PieceDamaged(ArchiveError):
+class ArchiveFileCorrupt(ArchiveError):
     """A file does not have the content that its name promises."""

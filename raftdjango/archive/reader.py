@@ -5,21 +5,21 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING
 
-from raftdjango.archive.dating import SKEW_MS, Dating
 from raftdjango.archive.errors import ArchiveError
+from raftdjango.archive.time_index import SKEW_MS, Dating
 from raftdjango.archive.timeline import MomentMissing, Timeline, local_time
 from raftdjango.conf import get_settings
 from raftdjango.entries import MalformedCommand, Restore, WriteSet, decode_command
-from raftdjango.fileio.places import open_place
+from raftdjango.fileio.locations import open_location
 
 if TYPE_CHECKING:
     import os
     from collections.abc import Iterable
 
-    from raftdjango.archive.dating import Present
-    from raftdjango.archive.pieces import Piece
+    from raftdjango.archive.files import ArchiveFile
+    from raftdjango.archive.time_index import Present
     from raftdjango.archive.timeline import Moment
-    from raftdjango.fileio.places import Place
+    from raftdjango.fileio.locations import Location
 
 _TIMELINE = re.compile(r"(?:[0-9a-f]{2})+-[1-9][0-9]*")
 
@@ -27,7 +27,7 @@ _TIMELINE = re.compile(r"(?:[0-9a-f]{2})+-[1-9][0-9]*")
 class Archive:
     """All that clusters have archived in one place for one group."""
 
-    def __init__(self, place: Place, group: str) -> None:
+    def __init__(self, place: Location, group: str) -> None:
         self.place = place
         self.group = group
 
@@ -108,7 +108,7 @@ class Choice:
         return chosen
 
 
-def wrote_beside(piece: Piece, timeline: Timeline) -> bool:
+def wrote_beside(piece: ArchiveFile, timeline: Timeline) -> bool:
     """Return whether another timeline got a piece after this one had begun."""
     # The first entries of a fork are older than the fork, and its first base is not.
     began_ms = (timeline.bases or timeline.segments)[0].earliest_ms
@@ -157,7 +157,7 @@ def open_archive(group: str, where: str | os.PathLike[str] | None = None) -> Arc
     """Return a group's archive in a folder or a storage, by default in that of `ARCHIVE`."""
     if not (where := where or get_settings().archive):
         raise ArchiveError("The project has no archive, since RAFTDJANGO['ARCHIVE'] is not set.")
-    return Archive(open_place(where), group)
+    return Archive(open_location(where), group)
 
 
 def described(timelines: list[Timeline]) -> str:

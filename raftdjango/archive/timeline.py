@@ -13,18 +13,18 @@ from datetime import datetime
 from tempfile import TemporaryFile
 from typing import IO, TYPE_CHECKING, NamedTuple
 
-from raftdjango.archive import pieces
-from raftdjango.archive.errors import ArchiveError, PieceDamaged, PieceMissing
-from raftdjango.fileio.places import CHUNK_BYTES, PRIVATE_MODE
+from raftdjango.archive import files
+from raftdjango.archive.errors import ArchiveError, ArchiveFileCorrupt, ArchiveFileMissing
+from raftdjango.fileio.locations import CHUNK_BYTES, PRIVATE_MODE
 from raftdjango.fileio.progress import no_progress
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from raftdjango.archive.pieces import Piece
+    from raftdjango.archive.files import ArchiveFile
     from raftdjango.entries.feed import FeedEntry
-    from raftdjango.fileio.places import Place
+    from raftdjango.fileio.locations import Location
     from raftdjango.fileio.progress import Progress
 
 SITE = "site"
@@ -55,24 +55,24 @@ class Span(NamedTuple):
 class MomentMissing(ArchiveError):
     """A moment cannot be reached. `latest` is the last one before it that can, if there is any."""
 
-    def __init__(self, why: str, latest: Moment | None) -> None:
+    def __init__(self, reason: str, latest: Moment | None) -> None:
         reached = f"The latest earlier moment that can be reached is {latest}."
-        super().__init__(f"{why} {reached if latest else 'No earlier moment can be reached.'}")
+        super().__init__(f"{reason} {reached if latest else 'No earlier moment can be reached.'}")
         self.latest = latest
 
 
 class Timeline:
     """The files of one history, as of the last `refresh()`. One thread at a time may use it."""
 
-    def __init__(self, place: Place, group: str, name: str) -> None:
+    def __init__(self, place: Location, group: str, name: str) -> None:
         self.place = place
         self.name = name
         """The cluster's id in hexadecimal digits, a hyphen, and a number that a fork raises."""
         self.path = f"{group}/{name}"
-        self.bases: list[Piece] = []
-        self.segments: list[Piece] = []
+        self.bases: list[ArchiveFile] = []
+        self.segments: list[ArchiveFile] = []
         """In the order of their entries. They may overlap."""
-        self.unusable: dict[Piece, ArchiveError] = {}
+        self.unusable: dict[ArchiveFile, ArchiveError] = {}
         """What is wrong with each piece that could not be read. The two lists leave these out."""
 
     @property
@@ -85,17 +85,17 @@ class Timeline:
         """The number that a fork raises."""
         return int(self.name.partition("-")[2])
 
-    def listed(self, folder: str) -> list[Piece]:
+    def listed(self, directory: str) -> list[ArchiveFile]:
         """Return the pieces that one of the folders has now."""
-        path = f"{self.path}/{folder}"
-        found = (pieces.parse_name(f"{path}/{name}") for name in self.place.list(path)[1])
+        path = f"{self.path}/{directory}"
+        found = (files.parse_name(f"{path}/{name}") for name in self.place.list(path)[1])
         return sorted(each for each in found if each and each not in self.unusable)
 
     def refresh(self) -> None:
         """List the files anew."""
         # A merged segment is written before its parts are deleted, so this order misses nothing.
-        self.segments = sorted([*self.listed(pieces.RECENT), *self.listed(pieces.MERGED)])
-        self.bases = self.listed(pieces.BASES)
+        self.segments = sorted([*self.listed(files.RECENT), *self.listed(files.MERGED)])
+        self.bases = self.listed(files.BASES)
 
     def marks(self) -> set[bytes]:
         """Return the ids that the main database's cluster has had on the writers' machines."""
@@ -112,15 +112,15 @@ class Timeline:
     @property
     def was_filled(self) -> bool:
         """Whether the timeline has a restore, or starts after log index 1. It must not be empty."""
-        return self.start.first > 1 or any(each.kind == pieces.RESTORE for each in self.segments)
+        return self.start.first > 1 or any(each.kind == files.RESTORE for each in self.segments)
 
     @property
-    def start(self) -> Piece:
+    def start(self) -> ArchiveFile:
         """The piece with the first entry. There must be a piece."""
         return min([*self.bases, *self.segments])
 
     @property
-    def end(self) -> Piece:
+    def end(self) -> ArchiveFile:
         """The piece with the last entry. There must be a piece."""
         return max([*self.bases, *self.segments], key=lambda each: each.last)
 
@@ -139,7 +139,7 @@ class Timeline:
                 spans.append(span)
         return spans
 
-    def bases_for(self, index: int) -> list[Piece]:
+    def bases_for(self, index: int) -> list[ArchiveFile]:
         """Return the bases from which an entry can be reached, the newest first."""
         reach = zip(self.bases, self._from_each_base(), strict=True)
         return [base for base, span in reach if span.first <= index <= span.last][::-1]
@@ -179,7 +179,7 @@ class Timeline:
                 return Moment(self, index, base.latest_ms)
         return Moment(self, index, next(self.entries(index, index)).time_ms)
 
-    def without_overlaps(self) -> Iterator[tuple[Piece, int]]:
+    def without_overlaps(self) -> Iterator[tuple[ArchiveFile, int]]:
         """Yield pieces in order, each with its first entry that no earlier one has."""
         done = -1
         for piece in sorted([*self.segments, *self.bases], key=lambda p: (p.first, -p.last)):
@@ -200,21 +200,21 @@ class Timeline:
         wrong = [
             str(error)
             for piece, error in self.unusable.items()
-            if piece.first <= index <= piece.last or (piece.kind == pieces.BASE and wanted)
+            if piece.first <= index <= piece.last or (piece.kind == files.BASE and wanted)
         ]
         if wrong:
-            why = " ".join(wrong)
+            reason = " ".join(wrong)
         elif not later:
-            why = f"The archive ends before entry {wanted or index}."
+            reason = f"The archive ends before entry {wanted or index}."
         elif (following := min(later)) > index:
-            why = f"The entries {index} to {following - 1} are missing in {self.path}."
+            reason = f"The entries {index} to {following - 1} are missing in {self.path}."
         elif not any(each.first <= index <= each.last for each in self.segments):
-            why = f"Entry {index} is missing in {self.path}."
+            reason = f"Entry {index} is missing in {self.path}."
         elif any(each.last == index > each.replayable for each in self.segments):
-            why = f"Entry {index} is a restore, and its base copy is missing in {self.path}."
+            reason = f"Entry {index} is a restore, and its base copy is missing in {self.path}."
         else:
-            why = f"{self.path} has no base copy from which entry {index} can be reached."
-        return MomentMissing(why, self.latest(index - 1))
+            reason = f"{self.path} has no base copy from which entry {index} can be reached."
+        return MomentMissing(reason, self.latest(index - 1))
 
     # -- reading -------------------------------------------------------------------------------
 
@@ -228,21 +228,21 @@ class Timeline:
 
     def _entries_from(self, index: int, after_ms: int) -> list[FeedEntry]:
         """Return entries from `index` on that follow an entry of the cluster time `after_ms`."""
-        foreign: list[Piece] = []
+        foreign: list[ArchiveFile] = []
         while True:
             found = [p for p in self.segments if p.first <= index <= p.last and p not in foreign]
             if not found and foreign:
-                why = f"{foreign[0].name} belongs to another history than the entries before it."
-                raise MomentMissing(why, self.latest(index - 1))
+                reason = f"{foreign[0].name} belongs to another history than the entries before it."
+                raise MomentMissing(reason, self.latest(index - 1))
             if not found:
                 raise self.missing(index)
             piece = max(found, key=lambda each: each.last)
             try:
                 entries, before_ms = self.read_segment(piece)
-            except PieceMissing:
+            except ArchiveFileMissing:
                 self.refresh()  # A writer has merged it into a larger one.
                 continue
-            except PieceDamaged:
+            except ArchiveFileCorrupt:
                 continue
             if skipped := index - piece.first:
                 before_ms = entries[skipped - 1].cluster_ms
@@ -250,13 +250,13 @@ class Timeline:
                 return entries[skipped:]
             foreign.append(piece)
 
-    def read_segment(self, piece: Piece) -> tuple[list[FeedEntry], int]:
+    def read_segment(self, piece: ArchiveFile) -> tuple[list[FeedEntry], int]:
         """Return a segment's entries, and the cluster time of the one before them, or -1."""
         file = io.BytesIO()
         self.check(piece, file)
         try:
-            return pieces.decode_segment(piece, file.getvalue())
-        except PieceDamaged as error:
+            return files.decode_segment(piece, file.getvalue())
+        except ArchiveFileCorrupt as error:
             self._set_aside(piece, error)
             raise
 
@@ -269,30 +269,30 @@ class Timeline:
                 with TemporaryFile(dir=path.parent) as packed:
                     self.check(base, packed)
                     _unpack(packed, path, progress)
-            except (PieceMissing, PieceDamaged):
+            except (ArchiveFileMissing, ArchiveFileCorrupt):
                 continue
             except (OSError, EOFError, zlib.error) as error:
                 raise ArchiveError(f"Cannot unpack {base.name} to {path}: {error}.") from error
             return base.last
 
-    def check(self, piece: Piece, into: IO[bytes] | None = None) -> None:
-        """Read a piece, if wanted `into` a file. Raise `PieceMissing` or `PieceDamaged`."""
+    def check(self, piece: ArchiveFile, into: IO[bytes] | None = None) -> None:
+        """Read a piece, if wanted `into` a file. Raise `ArchiveFileMissing` or `ArchiveFileCorrupt`."""
         try:
             if not self.place.read(piece.name, into).hex().startswith(piece.checksum):
-                raise PieceDamaged(f"{piece.name} is damaged: its checksum is wrong.")
-        except (PieceMissing, PieceDamaged) as error:
+                raise ArchiveFileCorrupt(f"{piece.name} is damaged: its checksum is wrong.")
+        except (ArchiveFileMissing, ArchiveFileCorrupt) as error:
             self._set_aside(piece, error)
             raise
 
-    def is_sound(self, piece: Piece) -> bool:
+    def is_sound(self, piece: ArchiveFile) -> bool:
         """Read a piece, and return whether it is there and whole."""
         try:
             self.check(piece)
-        except (PieceMissing, PieceDamaged):
+        except (ArchiveFileMissing, ArchiveFileCorrupt):
             return False
         return True
 
-    def _set_aside(self, piece: Piece, error: ArchiveError) -> None:
+    def _set_aside(self, piece: ArchiveFile, error: ArchiveError) -> None:
         self.unusable[piece] = copy(error)  # A copy has no traceback, which holds the data.
         self.segments = [each for each in self.segments if each != piece]
         self.bases = [each for each in self.bases if each != piece]

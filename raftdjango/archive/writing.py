@@ -9,11 +9,11 @@ from typing import IO, TYPE_CHECKING
 
 from django.core.files.storage import FileSystemStorage
 
-from raftdjango.archive import pieces
-from raftdjango.archive.errors import ArchiveError, PieceDamaged
-from raftdjango.archive.pieces import Piece
+from raftdjango.archive import files
+from raftdjango.archive.errors import ArchiveError, ArchiveFileCorrupt
+from raftdjango.archive.files import ArchiveFile
 from raftdjango.entries import Restore, decode_command
-from raftdjango.fileio.places import CHUNK_BYTES, get_storage, is_alias, open_place
+from raftdjango.fileio.locations import CHUNK_BYTES, get_storage, is_alias, open_location
 from raftdjango.fileio.privacy import PUBLIC_STORAGES, why_public
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from raftdjango.archive.timeline import Timeline
     from raftdjango.entries.feed import FeedEntry
-    from raftdjango.fileio.places import Place
+    from raftdjango.fileio.locations import Location
 
 RESTORE_BYTES_MAX = 128
 """No `Restore` command is longer, so longer commands need not be decoded to find one."""
@@ -31,17 +31,19 @@ ENTRY_OVERHEAD_BYTES = 200
 """What an entry counts for in a segment besides its command, for the memory that it takes."""
 
 
-def open_private_place(where: str | Path) -> Place:
+def open_private_location(where: str | Path) -> Location:
     """Return the place to write to. Refuse one that visitors of the site can see."""
     if not is_alias(where) and not Path(where).is_absolute():
         raise ArchiveError(f"{where} is neither an alias in STORAGES nor an absolute path.")
     if where in PUBLIC_STORAGES:
-        why = "holds what visitors of the site can see"
+        reason = "holds what visitors of the site can see"
     else:
-        why = why_public(get_storage(str(where)) if is_alias(where) else FileSystemStorage(where))
-    if why:
-        raise ArchiveError(f"The archive has passwords and sessions, but {where} {why}.")
-    return open_place(where)
+        reason = why_public(
+            get_storage(str(where)) if is_alias(where) else FileSystemStorage(where)
+        )
+    if reason:
+        raise ArchiveError(f"The archive has passwords and sessions, but {where} {reason}.")
+    return open_location(where)
 
 
 def is_restore(entry: FeedEntry) -> bool:
@@ -62,7 +64,7 @@ def in_segments(entries: Iterable[FeedEntry]) -> Iterator[list[FeedEntry]]:
     for entry in entries:
         segment.append(entry)
         size += len(entry.command or b"") + ENTRY_OVERHEAD_BYTES
-        if size >= pieces.SEGMENT_BYTES or is_restore(entry):
+        if size >= files.SEGMENT_BYTES or is_restore(entry):
             yield segment
             segment, size = [], 0
     if segment:
@@ -75,22 +77,22 @@ def write_segment(
     *,
     after_ms: int,
     machine: str,
-    folder: str = pieces.RECENT,
-) -> Piece:
+    directory: str = files.RECENT,
+) -> ArchiveFile:
     """Store one result of `in_segments`. `after_ms` is as for `encode_segment`."""
-    file, last = io.BytesIO(pieces.encode_segment(entries, after_ms)), entries[-1]
+    file, last = io.BytesIO(files.encode_segment(entries, after_ms)), entries[-1]
     times = [each.time_ms for each in entries]
-    piece = Piece(
+    piece = ArchiveFile(
         entries[0].index,
         last.index,
         min(times),
         max(times),
         last.cluster_ms,
-        pieces.checksum(file),
-        pieces.in_names(machine),
-        pieces.RESTORE if is_restore(last) else pieces.ENTRIES,
+        files.checksum(file),
+        files.in_names(machine),
+        files.RESTORE if is_restore(last) else files.ENTRIES,
     )
-    return _save(timeline, folder, piece, file)
+    return _save(timeline, directory, piece, file)
 
 
 def write_base(
@@ -101,38 +103,38 @@ def write_base(
     entry: FeedEntry,
     machine: str,
     pause: Callable[[], object] = lambda: None,
-) -> Piece:
+) -> ArchiveFile:
     """Store a database that is as of `entry`, and read it back to check it.
 
     `scratch` is an empty file for the compressed data. `pause` is called often, and may raise.
     """
-    with gzip.GzipFile("", "wb", pieces.GZIP_LEVEL, scratch, mtime=0) as packed:
+    with gzip.GzipFile("", "wb", files.GZIP_LEVEL, scratch, mtime=0) as packed:
         while data := database.read(CHUNK_BYTES):
             packed.write(data)
             pause()
-    piece = Piece(
+    piece = ArchiveFile(
         entry.index,
         entry.index,
         entry.time_ms,
         entry.time_ms,
         entry.cluster_ms,
-        pieces.checksum(scratch),
-        pieces.in_names(machine),
-        pieces.BASE,
+        files.checksum(scratch),
+        files.in_names(machine),
+        files.BASE,
     )
-    piece = _save(timeline, pieces.BASES, piece, scratch)
+    piece = _save(timeline, files.BASES, piece, scratch)
     try:
         timeline.check(piece)
-    except PieceDamaged:
+    except ArchiveFileCorrupt:
         timeline.place.delete(piece.name)  # Other nodes would take it for a base.
         raise
     return piece
 
 
-def _save(timeline: Timeline, folder: str, piece: Piece, file: IO[bytes]) -> Piece:
-    path = f"{timeline.path}/{folder}/"
+def _save(timeline: Timeline, directory: str, piece: ArchiveFile, file: IO[bytes]) -> ArchiveFile:
+    path = f"{timeline.path}/{directory}/"
     name = timeline.place.save(path + piece.file_name, file)
-    saved = pieces.parse_name(name)
+    saved = files.parse_name(name)
     if saved is None or not name.startswith(path) or saved._replace(name="") != piece:
         timeline.place.delete(name)
         raise ArchiveError(

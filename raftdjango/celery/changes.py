@@ -145,14 +145,14 @@ class ChangeQueue:
         """Return whether a task's changes wait behind one that could not be sent."""
         return time.monotonic() < self._paused.get(listener.name, 0.0)
 
-    def pause(self, task: ChangeTask, seconds: float, why: str) -> None:
+    def pause(self, task: ChangeTask, seconds: float, reason: str) -> None:
         """Let a change wait, and with it the later ones of its task."""
         if task.listener.name not in self._paused:
             logger.warning(
                 "The task %s could not be sent. It is tried again, and the later changes wait "
                 "behind it: %s",
                 task,
-                why,
+                reason,
             )
         self._paused[task.listener.name] = time.monotonic() + seconds
 

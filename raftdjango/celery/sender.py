@@ -159,7 +159,7 @@ class Sender:
             self._has_warned = False
             logger.warning("Celery's broker is back.")
 
-    def _warn(self, why: str) -> None:
+    def _warn(self, reason: str) -> None:
         if not self._has_warned:
             self._has_warned = True
-            logger.warning("%s. Tasks wait in the outbox, and are sent once it is back.", why)
+            logger.warning("%s. Tasks wait in the outbox, and are sent once it is back.", reason)

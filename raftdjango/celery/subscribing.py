@@ -22,7 +22,7 @@ from raftdjango.celery.models import Message
 from raftdjango.celery.outbox import build_message
 from raftdjango.celery.shards import HEADER as SHARD_HEADER
 from raftdjango.conf import replicated_aliases
-from raftdjango.entries import EVENTS_LEVEL
+from raftdjango.entries import EVENTS_FORMAT_VERSION
 from raftdjango.events.sources import local_database
 from raftdjango.shards.current import inside
 from raftdjango.system_tables.events import LEASE_MS, WATCHERS, last_changed, read_subscriptions
@@ -50,7 +50,7 @@ def subscribe_after_migrate(using: str, **kwargs: Any) -> None:
         logger.warning("Tasks cannot be imported, so @on_change waits for a scheduler: %r", error)
     for listener in listeners([using]):
         if listener.source.subscription(listener.name) is None:
-            connections[using].replication.proposer.await_level(EVENTS_LEVEL)  # type: ignore[attr-defined]
+            connections[using].replication.proposer.await_level(EVENTS_FORMAT_VERSION)  # type: ignore[attr-defined]
         _keep_subscribed(listener, logger.warning)
 
 
@@ -65,7 +65,7 @@ def _keep_subscribed(listener: Listener, warn: Callable[[str], object]) -> bool:
     found = source.subscription(name)
     if found is not None and found.covers(source.parents) and not source.is_due(found):
         return True
-    if source.state().level < EVENTS_LEVEL:
+    if source.state().level < EVENTS_FORMAT_VERSION:
         warn(f"The task {name} gets no changes until all nodes run this release of raftdjango.")
         return False
     source.subscribe(name)

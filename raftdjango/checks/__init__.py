@@ -14,8 +14,8 @@ from raftdjango.checks.archive import check_archive
 from raftdjango.checks.commands import check_commands
 from raftdjango.checks.databases import check_contents, check_databases
 from raftdjango.checks.dbbackup import check_dbbackup
+from raftdjango.checks.directories import check_folders
 from raftdjango.checks.django_internals import check_django
-from raftdjango.checks.folders import check_folders
 from raftdjango.checks.middleware import check_middleware
 from raftdjango.checks.production import check_production
 from raftdjango.checks.public_files import check_public_files

@@ -10,11 +10,17 @@ from django.core.checks import CheckMessage, Tags, register
 from django.core.files.storage import FileSystemStorage
 
 from raftdjango.archive.errors import ArchiveError
-from raftdjango.archive.writing import open_private_place
+from raftdjango.archive.writing import open_private_location
 from raftdjango.checks.lenient_settings import LenientSettings
 from raftdjango.checks.messages import error, warning
 from raftdjango.conf import group_of, replicated_aliases
-from raftdjango.fileio.places import FIT_PLACES, Folder, get_storage, is_alias, why_unfit
+from raftdjango.fileio.locations import (
+    FIT_PLACES,
+    DirectoryLocation,
+    get_storage,
+    is_alias,
+    why_unfit,
+)
 from raftdjango.fileio.privacy import PUBLIC_STORAGES, way_to_privacy, why_public
 
 
@@ -28,18 +34,18 @@ def check_archive(**kwargs: Any) -> list[CheckMessage]:
         storage = get_storage(where) if is_alias(where) else FileSystemStorage(where)
         if why_public(storage) and where not in PUBLIC_STORAGES:
             hint = way_to_privacy(storage)
-        place = open_private_place(where)
+        place = open_private_location(where)
     except ArchiveError as refusal:
         return [error("E018", f"RAFTDJANGO['ARCHIVE'] cannot be used. {refusal}", hint)]
     for alias in replicated_aliases():
         # A database that is named "media" has a folder of that name in the archive.
         with suppress(AttributeError):  # Its OPTIONS are wrong, which another check reports.
-            if why := why_public(storage, group_of(alias)):
-                message = f"RAFTDJANGO['ARCHIVE'] cannot be used. For {alias!r} it {why}."
+            if reason := why_public(storage, group_of(alias)):
+                message = f"RAFTDJANGO['ARCHIVE'] cannot be used. For {alias!r} it {reason}."
                 return [error("E018", message, way_to_privacy(storage))]
-    if why := why_unfit(storage):
-        return [warning("W006", f"RAFTDJANGO['ARCHIVE'] is not safe: {why}.", FIT_PLACES)]
-    if isinstance(place, Folder) and not (
+    if reason := why_unfit(storage):
+        return [warning("W006", f"RAFTDJANGO['ARCHIVE'] is not safe: {reason}.", FIT_PLACES)]
+    if isinstance(place, DirectoryLocation) and not (
         os.path.isdir(place.root) and os.access(place.root, os.W_OK)  # noqa: PTH112
     ):
         message = f"RAFTDJANGO['ARCHIVE'] is no folder that this user can write to: {place.root}."

@@ -1,6 +1,6 @@
 """Consistency levels, which say how fresh the snapshot of a read has to be.
 
-`backends/sqlite3/fresh_reads.py` decides when a read has to ask the leader to satisfy its level.
+`backends/sqlite3/consistent_reads.py` decides when a read has to ask the leader to satisfy its level.
 """
 
 from __future__ import annotations

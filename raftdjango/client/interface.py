@@ -8,10 +8,10 @@ from raftdjango.entries.immutable import immutable
 from raftdjango.exceptions import ClusterUnavailable
 
 if TYPE_CHECKING:
-    from raftdjango.entries import Verdict
+    from raftdjango.entries import ApplyResult
+    from raftdjango.wire.application_pb2 import LockRequest, LockState, Note
     from raftdjango.wire.commit_token import CommitToken
     from raftdjango.wire.status import Status
-    from raftdjango.wire.worker_pb2 import LockRequest, LockState, Note
 
 INTERRUPTED = (
     "A signal handler used the database connection while that waited for the raftnode, so this "
@@ -51,7 +51,7 @@ class LockedOut(Exception):
 class Outcome:
     """The result of a proposal. A client returns it once the local database has applied it."""
 
-    verdict: Verdict
+    verdict: ApplyResult
     log_index: int
     winner_index: int = 0
     """After a conflict, a hint: the log index from which the local database shows the winner."""
@@ -98,7 +98,7 @@ class NodeClient(Protocol):
         """Wait until this node has applied all that is committed now. Return its applied index."""
 
     def lock(self, take: LockRequest, *, timeout_s: float) -> LockState:
-        """Request row locks or the write lock, as `wire/worker.proto` describes.
+        """Request row locks or the write lock, as `wire/application.proto` describes.
 
         Raise `ClusterUnavailable` if no raftnode answers in time, or if it accepts no writes.
         """

@@ -16,7 +16,7 @@ from raftdjango.system_tables.schema import project_tables_and_views, read_state
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from raftdjango.entries import Verdict
+    from raftdjango.entries import ApplyResult
     from raftdjango.system_tables.schema import AppliedState
 
 
@@ -89,7 +89,7 @@ def _how_to_adopt(path: Path) -> str:
     )
 
 
-def local_outcome(path: Path, proposal_id: bytes) -> tuple[Verdict | None, AppliedState | None]:
+def local_outcome(path: Path, proposal_id: bytes) -> tuple[ApplyResult | None, AppliedState | None]:
     """Return a proposal's stored verdict and the applied state, both from one snapshot."""
     with closing(connect_read_only(path)) as connection:
         connection.execute("BEGIN")

@@ -88,7 +88,7 @@ class NodeAbsence:
         self._since: float | None = None
         self._should_warn = worth_a_warning
 
-    def should_give_up(self, why: str) -> bool:
+    def should_give_up(self, reason: str) -> bool:
         """Return whether no raftnode can come, or none has shown itself for so long that none will.
 
         `why` describes the latest failure, for the warning.
@@ -103,7 +103,7 @@ class NodeAbsence:
             self._since = now
         if self._should_warn and now - self._since >= WARNING_S:
             self._should_warn = False
-            logger.warning("Waiting: %s", why)
+            logger.warning("Waiting: %s", reason)
         return now - self._since >= GRACE_S and not self._ended_lately()
 
     def _is_raftnode_there(self) -> bool:

@@ -34,14 +34,14 @@ from raftdjango.client.starter import Starter
 from raftdjango.client.stream import ConnectionLost, Stream
 from raftdjango.conf import database_path, get_settings, group_of
 from raftdjango.data_dir import layout
-from raftdjango.entries import VerdictKind, decode_command, decode_verdict
+from raftdjango.entries import ApplyResultKind, decode_apply_result, decode_command
 from raftdjango.exceptions import (
     ClusterUnavailable,
     CommitUncertain,
     TransactionTooLarge,
 )
 from raftdjango.system_tables.schema import OUTCOME_GRACE_MS
-from raftdjango.wire import worker_pb2
+from raftdjango.wire import application_pb2
 from raftdjango.wire.commit_token import CommitToken
 from raftdjango.wire.releases import LAST_UNSTATED, is_supported, too_old
 
@@ -64,7 +64,7 @@ NOTES_MAX = 16
 
 NEEDS_NO_START = frozenset({"get_status", "keep_lock", "unlock"})
 
-Reason = worker_pb2.Refusal
+Reason = application_pb2.Refusal
 
 
 class UnknownOutcome(Exception):
@@ -106,15 +106,15 @@ class SocketClient:
         self._starter = starter
         self._group = group_of(alias)
         self._path = settings.socket_path(self._group)
-        self._folder = str(self._path.parent)
+        self._directory = str(self._path.parent)
         self._lock_path = settings.data_dir / layout.LOCK
         self._database = database or database_path(alias)
         self._connect_timeout_s = settings.commit_timeout_s
         self._stream: Stream | None = None
-        self._pool_key = (self._folder, self._group, str(self._database)) if pooled else None
+        self._pool_key = (self._directory, self._group, str(self._database)) if pooled else None
         self._tokens: set[bytes] = set()
         """The transactions that may hold locks. `close` disconnects to release those locks."""
-        self._notes: deque[worker_pb2.Note] = deque(maxlen=NOTES_MAX)
+        self._notes: deque[application_pb2.Note] = deque(maxlen=NOTES_MAX)
         self._lock = threading.RLock()
         self._is_busy = self._was_interrupted = False
         self._cluster_time_ms = 0
@@ -122,8 +122,8 @@ class SocketClient:
         self._time_may_lag = False
         self._level = 1
         self.transaction_bytes_max = settings.transaction_bytes_max
-        if why := other_user(self._path, self._database):
-            raise not_reached(f"{why}.", has_remedy=True)
+        if reason := other_user(self._path, self._database):
+            raise not_reached(f"{reason}.", has_remedy=True)
 
     def cluster_time_ms(self) -> int:
         """Return the cluster time from the node's last answer, plus the time since that answer."""
@@ -157,7 +157,7 @@ class SocketClient:
                 f"The transaction is {len(command)} bytes long; TRANSACTION_BYTES_MAX is "
                 f"{self.transaction_bytes_max}. Split it, or raise the setting on every node."
             )
-        request = worker_pb2.Request()
+        request = application_pb2.Request()
         propose = request.propose
         propose.proposal_id, propose.command = proposal_id, command
         propose.may_send_back, propose.patient = may_send_back, patient
@@ -167,8 +167,8 @@ class SocketClient:
             raise self._uncertain(proposal_id, command, unknown) from unknown
         self._tokens.discard(proposal_id)
         outcome = answer.outcome
-        verdict = decode_verdict(outcome.verdict)
-        if verdict.kind is VerdictKind.EXPIRED:
+        verdict = decode_apply_result(outcome.verdict)
+        if verdict.kind is ApplyResultKind.EXPIRED:
             if answer.cluster_time_ms > decode_command(command).expires_at_ms + OUTCOME_GRACE_MS:
                 # An earlier attempt may have been applied, and its outcome pruned since.
                 late = UnknownOutcome("the cluster no longer remembers what became of it.")
@@ -180,25 +180,27 @@ class SocketClient:
 
     def refresh(self, *, timeout_s: float, by_entry: bool = False) -> int:
         """See `NodeClient.refresh`. `by_entry` also advances the database's cluster time."""
-        request = worker_pb2.Request()
+        request = application_pb2.Request()
         request.refresh.SetInParent()
         request.refresh.by_entry = by_entry
         return self._ask_read(request, timeout_s).refreshed.applied_index
 
-    def lock(self, take: worker_pb2.LockRequest, *, timeout_s: float) -> worker_pb2.LockState:
+    def lock(
+        self, take: application_pb2.LockRequest, *, timeout_s: float
+    ) -> application_pb2.LockState:
         """See `NodeClient.lock`."""
         self._tokens.add(take.proposal_id)
-        return self._ask_read(worker_pb2.Request(lock=take), timeout_s).lock_state
+        return self._ask_read(application_pb2.Request(lock=take), timeout_s).lock_state
 
-    def keep(self, token: bytes) -> worker_pb2.LockState:
+    def keep(self, token: bytes) -> application_pb2.LockState:
         """See `NodeClient.keep`."""
-        request = worker_pb2.Request()
+        request = application_pb2.Request()
         request.keep_lock.proposal_id = token
         return self._ask_read(request, ANSWER_GRACE_S).lock_state
 
     def unlock(self, token: bytes, *, keep_rows: bool = False) -> None:
         """See `NodeClient.unlock`."""
-        request = worker_pb2.Request()
+        request = application_pb2.Request()
         request.unlock.proposal_id, request.unlock.keep_rows = token, keep_rows
         if self._stream is not None:  # Else they have ended with the connection.
             with suppress(OperationalError):
@@ -206,19 +208,19 @@ class SocketClient:
         if not keep_rows:
             self._tokens.discard(token)
 
-    def note(self, note: worker_pb2.Note) -> None:
+    def note(self, note: application_pb2.Note) -> None:
         """See `NodeClient.note`."""
         self._notes.append(note)
 
     def status(self, *, timeout_s: float, of_member: bool = False) -> Status:
         """See `NodeClient.status`."""
-        request = worker_pb2.Request(get_status=worker_pb2.GetStatus(of_member=of_member))
+        request = application_pb2.Request(get_status=application_pb2.GetStatus(of_member=of_member))
         status: Status = json.loads(self._ask_read(request, timeout_s).status.json)
         return status
 
     def activity(self, *, timeout_s: float) -> dict[str, Any]:
         """See `NodeClient.activity`."""
-        request = worker_pb2.Request(get_status=worker_pb2.GetStatus(activity=True))
+        request = application_pb2.Request(get_status=application_pb2.GetStatus(activity=True))
         facts: dict[str, Any] = json.loads(self._ask_read(request, timeout_s).status.json)
         return facts
 
@@ -242,15 +244,19 @@ class SocketClient:
             self._stream, self.transaction_bytes_max, self._level = kept[:3]
             self._cluster_time_ms, self._cluster_time_at, self._time_may_lag = kept[3:]
 
-    def _ask_read(self, request: worker_pb2.Request | None, timeout_s: float) -> worker_pb2.Answer:
+    def _ask_read(
+        self, request: application_pb2.Request | None, timeout_s: float
+    ) -> application_pb2.Answer:
         """Send a request that writes nothing, and return the answer."""
         try:
             return self._request(request, timeout_s)
         except UnknownOutcome as unknown:  # A request that writes nothing cannot be uncertain.
-            why = f"The raftnode did not answer: {unknown}"
-            raise not_reached(why, has_remedy=unknown.has_remedy, prefix="") from unknown
+            reason = f"The raftnode did not answer: {unknown}"
+            raise not_reached(reason, has_remedy=unknown.has_remedy, prefix="") from unknown
 
-    def _request(self, request: worker_pb2.Request | None, timeout_s: float) -> worker_pb2.Answer:
+    def _request(
+        self, request: application_pb2.Request | None, timeout_s: float
+    ) -> application_pb2.Answer:
         """Send a request and return the answer, one request at a time.
 
         Other threads simply wait. A signal handler is refused, because it would wait for
@@ -274,8 +280,8 @@ class SocketClient:
             return answer
 
     def _request_with_retries(
-        self, request: worker_pb2.Request | None, timeout_s: float
-    ) -> worker_pb2.Answer:
+        self, request: application_pb2.Request | None, timeout_s: float
+    ) -> application_pb2.Answer:
         """Repeat a request until it is answered or the time is up, and reconnect as needed.
 
         If `request` is None, only connect. Raise `UnknownOutcome` if a raftnode may have accepted
@@ -291,7 +297,7 @@ class SocketClient:
             try:
                 stream = self._connected(deadline, maybe_taken=maybe_taken)
                 if request is None:
-                    return worker_pb2.Answer()
+                    return application_pb2.Answer()
                 request.timeout_ms = max(1, int((deadline - time.monotonic()) * 1000))
                 _forbid_sending_back(request, maybe_taken=maybe_taken)
                 sent = True
@@ -303,11 +309,11 @@ class SocketClient:
                     answer = self._note_time(stream.next_answer(deadline + ANSWER_GRACE_S))
                 if body != "refusal":
                     return answer
-                why = self._handle_refusal(answer.refusal, maybe_taken=maybe_taken)
+                reason = self._handle_refusal(answer.refusal, maybe_taken=maybe_taken)
             except ConnectionLost as lost:
                 self._disconnect()
                 maybe_taken = maybe_taken or sent
-                why, has_remedy = str(lost), isinstance(lost, NoRaftnode)
+                reason, has_remedy = str(lost), isinstance(lost, NoRaftnode)
             except LockedOut:
                 raise
             except BaseException:
@@ -319,16 +325,16 @@ class SocketClient:
             absence = absence or NodeAbsence(
                 self._path, self._lock_path, worth_a_warning=timeout_s > GRACE_S
             )
-            is_gone = absence.should_give_up(why)
+            is_gone = absence.should_give_up(reason)
             if left <= 0 or (is_gone and not maybe_taken):
                 break
             time.sleep(min(left, pause * (0.5 + random.random())))  # noqa: S311 - jitter
             pause = min(pause * 2, RECONNECT_S_MAX)
-        raise (UnknownOutcome if maybe_taken else not_reached)(why, has_remedy=has_remedy)
+        raise (UnknownOutcome if maybe_taken else not_reached)(reason, has_remedy=has_remedy)
 
     def _start(
         self,
-        request: worker_pb2.Request | None,
+        request: application_pb2.Request | None,
         timeout_s: float,
         maybe_taken: bool,  # noqa: FBT001
     ) -> float:
@@ -361,11 +367,11 @@ class SocketClient:
         except ConnectionLost as lost:
             # The text of a FileNotFoundError would only repeat the path.
             missing = isinstance(lost.__cause__, FileNotFoundError)
-            why = self._no_raftnode if missing else f"{self._no_raftnode} ({lost})"
+            reason = self._no_raftnode if missing else f"{self._no_raftnode} ({lost})"
             cause = never_answers(self._path, self._database) or not_served(self._path, self._alias)
-            raise NoRaftnode(cause or why) from lost
+            raise NoRaftnode(cause or reason) from lost
         state = local_state(self._database)
-        request = worker_pb2.Request()
+        request = application_pb2.Request()
         request.hello.version = PROTOCOL_VERSION
         request.hello.group = self._group
         request.hello.database = str(self._database)
@@ -377,7 +383,7 @@ class SocketClient:
         release = answer.welcome.release
         if not release:
             # Of the releases that do not state their number, only the last has this key.
-            status = ask(worker_pb2.Request(get_status=worker_pb2.GetStatus())).status
+            status = ask(application_pb2.Request(get_status=application_pb2.GetStatus())).status
             release = LAST_UNSTATED if "copied_bytes" in json.loads(status.json) else ""
         if not is_supported(release):
             message = too_old("This machine's raftnode", release)
@@ -385,8 +391,13 @@ class SocketClient:
         return stream
 
     def _ask_at_start(
-        self, stream: Stream, deadline: float, request: worker_pb2.Request, *, maybe_taken: bool
-    ) -> worker_pb2.Answer:
+        self,
+        stream: Stream,
+        deadline: float,
+        request: application_pb2.Request,
+        *,
+        maybe_taken: bool,
+    ) -> application_pb2.Answer:
         """Send a request without whose answer the connection is of no use."""
         answer = self._ask(stream, request, max(deadline, time.monotonic() + ANSWER_GRACE_S))
         if answer.WhichOneof("body") == "refusal":
@@ -394,18 +405,18 @@ class SocketClient:
         return answer
 
     def _ask(
-        self, stream: Stream, request: worker_pb2.Request, deadline: float
-    ) -> worker_pb2.Answer:
+        self, stream: Stream, request: application_pb2.Request, deadline: float
+    ) -> application_pb2.Answer:
         return self._note_time(stream.ask(request, deadline))
 
-    def _note_time(self, answer: worker_pb2.Answer) -> worker_pb2.Answer:
+    def _note_time(self, answer: application_pb2.Answer) -> application_pb2.Answer:
         if time_ms := answer.cluster_time_ms:
             self._cluster_time_ms, self._time_may_lag = time_ms, answer.time_may_lag
             self._cluster_time_at = time.monotonic()
             self._level = max(1, answer.level)
         return answer
 
-    def _handle_refusal(self, refusal: worker_pb2.Refusal, *, maybe_taken: bool) -> str:
+    def _handle_refusal(self, refusal: application_pb2.Refusal, *, maybe_taken: bool) -> str:
         """Raise the exception for a final refusal. For a temporary one, return the reason.
 
         `maybe_taken` says that a raftnode which has since gone away may have accepted the request.
@@ -467,7 +478,7 @@ class SocketClient:
                 return None
             verdict, state = local_outcome(self._database, uncertain.proposal_id)
             if verdict is not None:
-                return verdict.kind is VerdictKind.APPLIED
+                return verdict.kind is ApplyResultKind.APPLIED
             cluster_id = (state.cluster_id if state else None) or b""
             if uncertain.cluster_id and cluster_id != uncertain.cluster_id:
                 raise ValueError("The token belongs to a write of another cluster. Ask there.")
@@ -483,7 +494,7 @@ class SocketClient:
         return None
 
 
-def _forbid_sending_back(request: worker_pb2.Request, *, maybe_taken: bool) -> None:
+def _forbid_sending_back(request: application_pb2.Request, *, maybe_taken: bool) -> None:
     """A proposal that may be in the log cannot be sent in another way, so the node must keep it."""
     if maybe_taken and request.propose.may_send_back:
         request.propose.may_send_back = False

@@ -74,14 +74,14 @@ class Starter:
     def __init__(self, settings: Settings, group: str) -> None:
         self._settings = settings
         self._group = group
-        self._folder = settings.data_dir
-        self.log = self._folder / layout.ON_DEMAND_LOG
+        self._directory = settings.data_dir
+        self.log = self._directory / layout.ON_DEMAND_LOG
 
     def is_idle(self) -> bool:
         """Return whether it is certain that no node of this release runs or is about to."""
         try:
-            is_running = is_locked(self._folder / layout.ON_DEMAND)
-            return not is_running and not is_locked(self._folder / layout.CLAIM)
+            is_running = is_locked(self._directory / layout.ON_DEMAND)
+            return not is_running and not is_locked(self._directory / layout.CLAIM)
         except OSError:
             return False
 
@@ -100,17 +100,17 @@ class Starter:
 
         That is so if the file was deleted, or after a power cut while a node ran.
         """
-        if is_nearly_empty(database) and awaits_its_data(self._folder, database):
+        if is_nearly_empty(database) and awaits_its_data(self._directory, database):
             if not database.exists():  # A developer deletes it to begin anew.
                 logger.warning(
                     "The database file %s is gone. The raftnode makes it again, with all its rows, "
                     "from %s. To begin with nothing, delete that folder together with the files of "
                     "all replicated databases. To delete only the rows: manage.py flush",
                     database,
-                    self._folder,
+                    self._directory,
                 )
             self.start()
-        elif read_report(self._folder).phase in {"serving", "stopping"} and self.is_idle():
+        elif read_report(self._directory).phase in {"serving", "stopping"} and self.is_idle():
             # Reads go on if the start fails, and the next write reports the reason.
             with suppress(ClusterUnavailable):
                 self.start()
@@ -118,9 +118,9 @@ class Starter:
     def _start(self) -> bool:
         deadline = time.monotonic() + START_S
         has_waited = has_seen_a_start = has_replaced = False
-        while not is_locked(self._folder / layout.CLAIM):
-            is_running = is_locked(self._folder / layout.ON_DEMAND)
-            report = read_report(self._folder)
+        while not is_locked(self._directory / layout.CLAIM):
+            is_running = is_locked(self._directory / layout.ON_DEMAND)
+            report = read_report(self._directory)
             if not is_running:
                 if has_seen_a_start:
                     self._raise_failure(report)
@@ -132,7 +132,7 @@ class Starter:
                 break
             else:  # The project has got another database since that node was started.
                 has_replaced, has_seen_a_start = True, False
-                if claimed := claim(self._folder):
+                if claimed := claim(self._directory):
                     claimed.release()
             if time.monotonic() > deadline:
                 raise _not_started(f"It is not ready after {START_S:g} s: see {self.log}.")
@@ -150,8 +150,8 @@ class Starter:
     def _spawn(self) -> bool:
         """Start the process, and hand it the lock. Return False if another worker was quicker."""
         databases, python = self._checked_databases(), _python()
-        self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        if (running := FileLock.take(self._folder / layout.ON_DEMAND)) is None:
+        self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if (running := FileLock.take(self._directory / layout.ON_DEMAND)) is None:
             return False
         try:
             write_report(running, Report("starting"))
@@ -171,7 +171,7 @@ class Starter:
                 # The process forks and ends, so the worker has no child to wait for later. In a
                 # session of its own the node gets no Ctrl-C, and it keeps no pipe of ours open.
                 subprocess.run(  # noqa: S603
-                    [python, "-P", "-c", PROGRAM, self._folder],
+                    [python, "-P", "-c", PROGRAM, self._directory],
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,
@@ -193,17 +193,17 @@ class Starter:
             with suppress(sqlite3.Error):  # The node has more to say about an unreadable file.
                 if problem := database_folder_problem(alias, path) or not_adopted(path):
                     raise _not_started(problem)
-        if self._folder.exists() and self._folder.stat().st_uid != os.geteuid() == 0:
+        if self._directory.exists() and self._directory.stat().st_uid != os.geteuid() == 0:
             raise _not_started(
-                f"This process runs as {this_user()}, and would leave files in {self._folder} that "
-                f"its owner {owner_of(self._folder)} cannot use: {RUN_AS_ONE}, or start one "
+                f"This process runs as {this_user()}, and would leave files in {self._directory} that "
+                f"its owner {owner_of(self._directory)} cannot use: {RUN_AS_ONE}, or start one "
                 "yourself: manage.py raftnode"
             )
         return databases
 
 
-def _not_started(why: str) -> ClusterUnavailable:
-    return not_reached(f"no raftnode could be started. {why}", has_remedy=True)
+def _not_started(reason: str) -> ClusterUnavailable:
+    return not_reached(f"no raftnode could be started. {reason}", has_remedy=True)
 
 
 def _python() -> str:

@@ -1,6 +1,6 @@
 """The context managers and decorators that put a consistency level in force, and `last_write()`.
 
-Nothing here waits. The backend does, before it takes a snapshot (`backends/sqlite3/fresh_reads.py`).
+Nothing here waits. The backend does, before it takes a snapshot (`backends/sqlite3/consistent_reads.py`).
 """
 
 from __future__ import annotations

@@ -16,14 +16,14 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from raftdjango.data_dir.errors import StartRefused
+from raftdjango.data_dir.errors import StartupError
 from raftdjango.data_dir.on_demand_files import POLL_S, FileLock, is_locked
 
 if TYPE_CHECKING:
     from pathlib import Path
 
 
-class DatabaseTaken(StartRefused):
+class DatabaseTaken(StartupError):
     """Another node, or a command of one, uses a database file."""
 
 

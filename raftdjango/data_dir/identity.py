@@ -15,9 +15,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from raftdjango.data_dir import layout
-from raftdjango.data_dir.errors import LogLost, StartRefused
+from raftdjango.data_dir.errors import LogLost, StartupError
 from raftdjango.data_dir.replica_marker import check_is_no_replica
-from raftdjango.fileio.durable import sync_folder, write_atomically
+from raftdjango.fileio.durable import sync_directory, write_atomically
 
 FORMAT = 1
 INCARNATION_BYTES = 16
@@ -37,7 +37,7 @@ class Identity:
 def open_identity(group_dir: Path, *, group: str, node_id: str) -> Identity:
     """Read the identity of a group's directory, or create it if the directory is new.
 
-    Raise `StartRefused` if the directory belongs to another node or group, and `LogLost` if the
+    Raise `StartupError` if the directory belongs to another node or group, and `LogLost` if the
     identity is corrupt.
     """
     check_is_no_replica(group_dir.parent)
@@ -51,20 +51,20 @@ def open_identity(group_dir: Path, *, group: str, node_id: str) -> Identity:
         return identity
     identity = _read_identity(path)
     if identity.node_id != node_id:
-        raise StartRefused(
+        raise StartupError(
             f"{group_dir} belongs to node {identity.node_id!r}, and this is node {node_id!r}. "
             "Correct RAFTDJANGO['NODE_ID'] or RAFTDJANGO['DATA_DIR']. If both are right, the "
             "folder was copied from another machine or made by a start with a wrong id: move it "
             "and the database file away."
         )
     if identity.group != group:
-        raise StartRefused(
+        raise StartupError(
             f"{group_dir} belongs to group {identity.group!r}, not to {group!r}. "
             "Correct OPTIONS['raft']['group'] of the database, or DATA_DIR."
         )
     # The raftnode that wrote the file may have been killed before it synced the directory.
-    sync_folder(group_dir)
-    sync_folder(group_dir.parent)
+    sync_directory(group_dir)
+    sync_directory(group_dir.parent)
     return identity
 
 
@@ -72,7 +72,7 @@ def cluster_ids(data_dir: Path) -> dict[str, bytes]:
     """Return the cluster id of each group in `data_dir`. It is b"" until the cluster has formed."""
     found = {}
     for path in data_dir.glob(f"*/{layout.IDENTITY}"):
-        with suppress(OSError, StartRefused, LogLost):
+        with suppress(OSError, StartupError, LogLost):
             # Skip the directories that a recovery has renamed.
             if (identity := _read_identity(path)).group == path.parent.name:
                 found[identity.group] = identity.cluster_id
@@ -95,7 +95,7 @@ def write_identity(group_dir: Path, identity: Identity) -> None:
     }
     text = json.dumps({**fields, "checksum": _checksum(fields)}, indent=1)
     write_atomically(group_dir / layout.IDENTITY, text + "\n")
-    sync_folder(group_dir.parent)
+    sync_directory(group_dir.parent)
 
 
 def _read_identity(path: Path) -> Identity:
@@ -105,7 +105,7 @@ def _read_identity(path: Path) -> Identity:
         if "checksum" in fields and fields.pop("checksum") != _checksum(fields):
             raise ValueError("its checksum is wrong")
         if fields["format"] != FORMAT:
-            raise StartRefused(
+            raise StartupError(
                 f"{path} has format {fields['format']}; this release knows {FORMAT}. "
                 "Run the release that wrote it, or a newer one."
             )

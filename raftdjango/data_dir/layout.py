@@ -34,7 +34,7 @@ FORMER_GROUP_DIR = "{}.before-{}"  # The directory that a recovery replaced, by 
 
 # -- DATA_DIR/<group>/ ----------------------------------------------------------------------------
 
-SOCKET = "node.sock"  # The Unix socket for application processes: node/workers/server.py
+SOCKET = "node.sock"  # The Unix socket for application processes: node/app_socket/server.py
 
 # Membership. A replica has no identity and no peers.
 IDENTITY = "identity.json"  # The node id, incarnation and cluster id: data_dir/identity.py
@@ -46,8 +46,8 @@ FORMER_CLUSTERS = "former-clusters"  # The clusters that a replica left: node/re
 LOG_DIR = "log"  # The entries and the hard state: raftcore.storage
 FIRST_CORRUPT_LOG_DIR = "log.damaged-1"  # The first corrupt log, kept for the operator
 LATEST_CORRUPT_LOG_DIR = "log.damaged-2"  # The latest corrupt log, if there were several
-PROGRESS = "progress"  # The synced log position and the applied index: node/raft/marks.py
-ENTRIES_LOST = "entries-lost"  # The log is missing acknowledged entries: node/raft/marks.py
+PROGRESS = "progress"  # The synced log position and the applied index: node/raft/watermarks.py
+ENTRIES_LOST = "entries-lost"  # The log is missing acknowledged entries: node/raft/watermarks.py
 TERMS = "terms"  # The index at which each committed term began
 APPLYING = "applying"  # Counts crashes while applying an entry: node/raft/stuck/crashes.py
 REJECTIONS = "rejected.json"  # The state of `raftctl reject`: node/raft/stuck/record.py
@@ -56,10 +56,10 @@ REJECTIONS = "rejected.json"  # The state of `raftctl reject`: node/raft/stuck/r
 DATABASE_MARKER = "database-path"  # The file that held the data: data_dir/database_marker.py
 STOP_INDEX = "shown"  # The applied index at the last clean stop: node/startup_checks.py
 INDEX_VERSIONS = "indexes-built-with.json"  # Software versions: node/database/stale_indexes.py
-DAMAGE_REPORT = "damage-reported"  # Requests an integrity check: data_dir/damage_report.py
+CORRUPTION_REPORT = "damage-reported"  # Requests an integrity check: data_dir/corruption_report.py
 DIVERGENCE_MARKER = "doubt.json"  # The data may have diverged: data_dir/divergence_marker.py
 
-# Snapshots in transit: node/database/copies.py and node/database/installing.py
+# Snapshots in transit: node/database/snapshots.py and node/database/installing.py
 SNAPSHOTS = "copy.*"  # A glob pattern for the next four names
 SNAPSHOT_FOR_MEMBERS = "copy.made"  # Being sent to other members
 SNAPSHOT_FOR_REPLICAS = "copy.for-replicas"  # Being sent to replicas
@@ -70,7 +70,7 @@ RECEIVED_SNAPSHOT = "copy.taken"  # Downloaded, and waiting to be installed
 UPLOADS_DIR = "given"  # The database files for pending restores
 UNDO_BACKUP = "before-restore-{}.sqlite3"  # The backup taken before a restore, by time
 ARCHIVE_DIR = "archive"  # The base backups that have yet to be archived
-FEED = "feed.sqlite3"  # The results and times of applied entries: node/archiving/notes.py
+FEED = "feed.sqlite3"  # The results and times of applied entries: node/archiving/entry_metadata.py
 AUDIT_TRAIL = "audit_trail"  # The recorded events: node/status/audit_trail/files.py
 AUDIT_NOTE = "audit-{}.note"  # An event from `raftctl` that has yet to be recorded, by key
 
@@ -87,7 +87,7 @@ PREPARED_RESTORE = "prepared"  # The file that the restore is preparing
 PARTIAL_UPLOAD = "{}.part"  # A file that is being received, by SHA-256
 UPLOAD = "{}.{}.sqlite3"  # A complete file, by SHA-256 and expiry time
 
-# -- DATA_DIR/<group>/archive/: node/archiving/bases.py -------------------------------------------
+# -- DATA_DIR/<group>/archive/: node/archiving/base_backups.py -------------------------------------------
 
 BASE_BACKUP = "copy"  # The base backup that is being archived
 RESTORED_BASE = "{}.restored"  # The database as a restore left it, by log index

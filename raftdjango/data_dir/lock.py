@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.database_lock import DatabaseLock
-from raftdjango.data_dir.errors import StartRefused
+from raftdjango.data_dir.errors import StartupError
 from raftdjango.data_dir.on_demand_files import FileLock, claim
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-class DataDirTaken(StartRefused):
+class DataDirTaken(StartupError):
     """Another process has the lock of the data directory."""
 
 
@@ -66,7 +66,7 @@ class DataDirLock:
         for database in databases:
             self._databases.append(DatabaseLock(database, node_id, self._path.parent))
 
-    def release(self, why: str = "") -> None:
+    def release(self, reason: str = "") -> None:
         """Release the lock. If the raftnode failed, record the reason `why` for `raftctl status`.
 
         The file is not removed, because two processes could then lock two different files.
@@ -75,9 +75,9 @@ class DataDirLock:
         while self._databases:
             self._databases.pop().release()
         if self._descriptor >= 0:
-            if why:
+            if reason:
                 with suppress(OSError):  # Most likely the disk is full.
-                    (self._path.parent / layout.EXIT_REASON).write_text(why, encoding="utf-8")
+                    (self._path.parent / layout.EXIT_REASON).write_text(reason, encoding="utf-8")
             # This tells application processes when the raftnode exited. A broken disk may fail.
             with suppress(OSError):
                 os.utime(self._descriptor)

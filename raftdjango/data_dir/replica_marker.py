@@ -6,7 +6,7 @@ import os
 from typing import TYPE_CHECKING
 
 from raftdjango.data_dir import layout
-from raftdjango.data_dir.errors import StartRefused
+from raftdjango.data_dir.errors import StartupError
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -26,9 +26,9 @@ def mark_as_replica(data_dir: Path) -> None:
 
 
 def check_is_no_replica(data_dir: Path) -> None:
-    """Raise `StartRefused` if the data directory is a replica's."""
+    """Raise `StartupError` if the data directory is a replica's."""
     if is_replica(data_dir):
-        raise StartRefused(
+        raise StartupError(
             f"{data_dir} is the DATA_DIR of a replica. Start it with: manage.py raftnode --follow "
             "URL. To make this machine a member, move that folder and the database files away."
         )

@@ -16,10 +16,12 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 from raftdjango.entries import entry_pb2 as pb
 from raftdjango.entries import operations, packed, reads
 from raftdjango.entries.commands import (
-    LEVEL,
+    FORMAT_VERSION,
     STAGED_BYTES_MAX,
     STAGED_COLUMNS_MAX,
-    WHERE_LEVEL,
+    WHERE_FORMAT_VERSION,
+    ApplyResult,
+    ApplyResultKind,
     Barrier,
     BindIncarnation,
     Body,
@@ -32,15 +34,13 @@ from raftdjango.entries.commands import (
     MemberRole,
     MigrationLock,
     Operation,
-    RaiseLevel,
+    RaiseFormatVersion,
     Reject,
     Restore,
     Stage,
     Subscribe,
     Table,
     Unstage,
-    Verdict,
-    VerdictKind,
     WriteSet,
 )
 from raftdjango.entries.errors import MalformedCommand
@@ -86,7 +86,7 @@ def encode_command(command: Command, *, level: int = 0) -> bytes:
         )
     else:
         positions: dict[Table, int] = {}
-        rows_min = operations.ROWS_MIN if level >= WHERE_LEVEL else None
+        rows_min = operations.ROWS_MIN if level >= WHERE_FORMAT_VERSION else None
         operations.encode_all(every, message.write_set, positions, rows_min=rows_min)
         _encode_all_but_operations(body, message.write_set, positions)
     return message.SerializeToString(deterministic=True)
@@ -207,7 +207,7 @@ def _encode_subscribe(body: Subscribe, message: pb.Subscribe) -> None:
 
 def _encode_cluster_command(body: Body, message: pb.Command) -> None:
     """Encode a command that concerns the cluster and not its users' data."""
-    if isinstance(body, RaiseLevel):
+    if isinstance(body, RaiseFormatVersion):
         message.raise_level.level = body.level
     elif isinstance(body, ChangeMember):
         change = message.change_member
@@ -297,13 +297,13 @@ def _decode_cluster_command(kind: str | None, message: pb.Command) -> Body:
     raise MalformedCommand("The command has no body that this version of raftdjango knows.")
 
 
-def _decode_raise_level(level: int) -> RaiseLevel:
-    if level > LEVEL:
+def _decode_raise_level(level: int) -> RaiseFormatVersion:
+    if level > FORMAT_VERSION:
         raise MalformedCommand(
             f"The cluster is of level {level} from here on, and this version of raftdjango "
-            f"knows level {LEVEL}. Upgrade this node."
+            f"knows level {FORMAT_VERSION}. Upgrade this node."
         )
-    return RaiseLevel(level)
+    return RaiseFormatVersion(level)
 
 
 @lru_cache(maxsize=1024)
@@ -396,19 +396,19 @@ def _decode_write_set_head(data: bytes) -> tuple[WriteSet, tuple[Table, ...]]:
 
 
 @lru_cache(maxsize=256)
-def _plain_verdict(kind: VerdictKind, row_count: int) -> bytes:
+def _plain_verdict(kind: ApplyResultKind, row_count: int) -> bytes:
     """Encode a verdict with only a kind and a row count. Nearly all are such, or add one row."""
-    message = pb.Verdict(kind=int(kind), row_count=row_count)  # type: ignore[arg-type]
+    message = pb.ApplyResult(kind=int(kind), row_count=row_count)  # type: ignore[arg-type]
     return message.SerializeToString(deterministic=True)
 
 
-_ROW_TAG = bytes([pb.Verdict.ROWS_FIELD_NUMBER << 3 | 2])
-_ONE_ROW_PREFIX = _plain_verdict(VerdictKind.APPLIED, 1) + _ROW_TAG
+_ROW_TAG = bytes([pb.ApplyResult.ROWS_FIELD_NUMBER << 3 | 2])
+_ONE_ROW_PREFIX = _plain_verdict(ApplyResultKind.APPLIED, 1) + _ROW_TAG
 """The first bytes of the verdict on a `create()`. One byte of length and the row follow."""
 _ONE_BYTE_MAX = 127
 
 
-def encode_verdict(verdict: Verdict) -> bytes:
+def encode_apply_result(verdict: ApplyResult) -> bytes:
     """Encode a verdict, for the node to store under the proposal id and to send to the worker."""
     if not (
         verdict.message or verdict.table or verdict.key or verdict.first_key or verdict.granted
@@ -418,7 +418,7 @@ def encode_verdict(verdict: Verdict) -> bytes:
             return plain
         if len(verdict.rows) == 1 and len(row := pack_row(verdict.rows[0])) <= _ONE_BYTE_MAX:
             return b"%b%b%c%b" % (plain, _ROW_TAG, len(row), row)
-    return pb.Verdict(
+    return pb.ApplyResult(
         kind=int(verdict.kind),  # type: ignore[arg-type]
         table=verdict.table,
         key=pack_row(verdict.key) if verdict.key else b"",
@@ -430,7 +430,7 @@ def encode_verdict(verdict: Verdict) -> bytes:
     ).SerializeToString(deterministic=True)
 
 
-def decode_verdict(data: bytes) -> Verdict:
+def decode_apply_result(data: bytes) -> ApplyResult:
     """Decode a verdict, or raise `MalformedCommand`."""
     at = len(_ONE_ROW_PREFIX)
     if (
@@ -438,23 +438,23 @@ def decode_verdict(data: bytes) -> Verdict:
         and at < len(data)
         and data[at] == len(data) - at - 1 <= _ONE_BYTE_MAX
     ):
-        return Verdict(VerdictKind.APPLIED, row_count=1, rows=(unpack_row(data[at + 1 :]),))
+        return ApplyResult(ApplyResultKind.APPLIED, row_count=1, rows=(unpack_row(data[at + 1 :]),))
     return _decode_plain_verdict(data) if len(data) <= PLAIN_BYTES_MAX else _decode_verdict(data)
 
 
 @lru_cache(maxsize=256)
-def _decode_plain_verdict(data: bytes) -> Verdict:
+def _decode_plain_verdict(data: bytes) -> ApplyResult:
     """Decode a short verdict through a cache, since the same few recur all the time."""
     return _decode_verdict(data)
 
 
-def _decode_verdict(data: bytes) -> Verdict:
-    message: Any = _parse(pb.Verdict, data, "verdict")
+def _decode_verdict(data: bytes) -> ApplyResult:
+    message: Any = _parse(pb.ApplyResult, data, "verdict")
     try:
-        kind = VerdictKind(message.kind)
+        kind = ApplyResultKind(message.kind)
     except ValueError:
         raise MalformedCommand(f"A verdict of kind {message.kind} is unknown here.") from None
-    return Verdict(
+    return ApplyResult(
         kind,
         message.table,
         unpack_row(message.key) if message.key else (),

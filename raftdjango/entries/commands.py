@@ -13,33 +13,33 @@ from enum import IntEnum
 from raftdjango.entries.immutable import immutable
 from raftdjango.sql.values import Row, Value
 
-LEVEL = 9
+FORMAT_VERSION = 9
 """The highest cluster level that this release knows. docs/internals/formats.md lists the levels."""
-MEMBERS_LEVEL = 3
+MEMBERS_FORMAT_VERSION = 3
 """The level that adds `ChangeMember`, `HandOver` and the column `role` of the member table."""
 
-RESTORE_LEVEL = 4
+RESTORE_FORMAT_VERSION = 4
 """The level that adds `Restore` and `Compare`."""
 
-WHERE_LEVEL = 5
+WHERE_FORMAT_VERSION = 5
 """The level that adds `ChangeWhere`, and the encoding of many operations as one message."""
 
-STAGED_LEVEL = 6
+STAGED_FORMAT_VERSION = 6
 """The level that adds large inserts in pieces: `Stage`, `InsertStaged` and `Unstage`."""
 STAGED_COLUMNS_MAX = 64
 STAGED_BYTES_MAX = 512 * 1024 * 1024
 """The size limit of one `Stage`, which ensures that SQLite can store each of its rows."""
 
-EXACT_LEVEL = 7
+EXACT_FORMAT_VERSION = 7
 """The level from which the applier follows SQLite exactly in two respects.
 
 They are the letter case of names, and triggers that ignore or replace rows.
 """
 
-REJECT_LEVEL = 8
+REJECT_FORMAT_VERSION = 8
 """The level that adds `Reject`, and from which a limit of one build of SQLite is no verdict."""
 
-EVENTS_LEVEL = 9
+EVENTS_FORMAT_VERSION = 9
 """The level that adds `Subscribe`."""
 
 
@@ -298,7 +298,7 @@ class MigrationLock:
 
 
 @immutable
-class RaiseLevel:
+class RaiseFormatVersion:
     """Raise the cluster's level to `level` from this entry on, unless it is already as high."""
 
     level: int
@@ -407,7 +407,7 @@ Body = (
     | FormCluster
     | BindIncarnation
     | MigrationLock
-    | RaiseLevel
+    | RaiseFormatVersion
     | ChangeMember
     | HandOver
     | Restore
@@ -427,7 +427,7 @@ class Command:
     body: Body
 
 
-class VerdictKind(IntEnum):
+class ApplyResultKind(IntEnum):
     """How a command ended, which is the same on every node. The numbers are part of the format."""
 
     APPLIED = 1
@@ -442,10 +442,10 @@ class VerdictKind(IntEnum):
 
 
 @immutable
-class Verdict:
+class ApplyResult:
     """The result of applying a command."""
 
-    kind: VerdictKind
+    kind: ApplyResultKind
     table: str = ""
     key: Row = ()
     message: str = ""

@@ -34,7 +34,7 @@ class Command(_message.Message):
     form_cluster: FormCluster
     bind_incarnation: BindIncarnation
     migration_lock: MigrationLock
-    raise_level: RaiseLevel
+    raise_level: RaiseFormatVersion
     change_member: ChangeMember
     hand_over: HandOver
     restore: Restore
@@ -43,7 +43,7 @@ class Command(_message.Message):
     unstage: Unstage
     reject: Reject
     subscribe: Subscribe
-    def __init__(self, proposal_id: _Optional[bytes] = ..., expires_at_ms: _Optional[int] = ..., write_set: _Optional[_Union[WriteSet, _Mapping]] = ..., key_lease: _Optional[_Union[KeyLease, _Mapping]] = ..., barrier: _Optional[_Union[Barrier, _Mapping]] = ..., form_cluster: _Optional[_Union[FormCluster, _Mapping]] = ..., bind_incarnation: _Optional[_Union[BindIncarnation, _Mapping]] = ..., migration_lock: _Optional[_Union[MigrationLock, _Mapping]] = ..., raise_level: _Optional[_Union[RaiseLevel, _Mapping]] = ..., change_member: _Optional[_Union[ChangeMember, _Mapping]] = ..., hand_over: _Optional[_Union[HandOver, _Mapping]] = ..., restore: _Optional[_Union[Restore, _Mapping]] = ..., compare: _Optional[_Union[Compare, _Mapping]] = ..., stage: _Optional[_Union[Stage, _Mapping]] = ..., unstage: _Optional[_Union[Unstage, _Mapping]] = ..., reject: _Optional[_Union[Reject, _Mapping]] = ..., subscribe: _Optional[_Union[Subscribe, _Mapping]] = ...) -> None: ...
+    def __init__(self, proposal_id: _Optional[bytes] = ..., expires_at_ms: _Optional[int] = ..., write_set: _Optional[_Union[WriteSet, _Mapping]] = ..., key_lease: _Optional[_Union[KeyLease, _Mapping]] = ..., barrier: _Optional[_Union[Barrier, _Mapping]] = ..., form_cluster: _Optional[_Union[FormCluster, _Mapping]] = ..., bind_incarnation: _Optional[_Union[BindIncarnation, _Mapping]] = ..., migration_lock: _Optional[_Union[MigrationLock, _Mapping]] = ..., raise_level: _Optional[_Union[RaiseFormatVersion, _Mapping]] = ..., change_member: _Optional[_Union[ChangeMember, _Mapping]] = ..., hand_over: _Optional[_Union[HandOver, _Mapping]] = ..., restore: _Optional[_Union[Restore, _Mapping]] = ..., compare: _Optional[_Union[Compare, _Mapping]] = ..., stage: _Optional[_Union[Stage, _Mapping]] = ..., unstage: _Optional[_Union[Unstage, _Mapping]] = ..., reject: _Optional[_Union[Reject, _Mapping]] = ..., subscribe: _Optional[_Union[Subscribe, _Mapping]] = ...) -> None: ...
 
 class WriteSet(_message.Message):
     __slots__ = ("schema_version", "foreign_keys_off", "tables", "operations", "expected_digest", "reads", "fence")
@@ -230,7 +230,7 @@ class MigrationLock(_message.Message):
     renew: bool
     def __init__(self, release: bool = ..., holder: _Optional[bytes] = ..., until_ms: _Optional[int] = ..., renew: bool = ...) -> None: ...
 
-class RaiseLevel(_message.Message):
+class RaiseFormatVersion(_message.Message):
     __slots__ = ("level",)
     LEVEL_FIELD_NUMBER: _ClassVar[int]
     level: int
@@ -311,24 +311,24 @@ class Subscribe(_message.Message):
     sent_number: int
     def __init__(self, table: _Optional[str] = ..., reader: _Optional[str] = ..., parents: _Optional[_Iterable[_Union[Subscribe.Parent, _Mapping]]] = ..., sent_index: _Optional[int] = ..., sent_number: _Optional[int] = ...) -> None: ...
 
-class Verdict(_message.Message):
+class ApplyResult(_message.Message):
     __slots__ = ("kind", "table", "key", "message", "row_count", "rows", "first_key", "granted")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
-        UNSPECIFIED: _ClassVar[Verdict.Kind]
-        APPLIED: _ClassVar[Verdict.Kind]
-        CONFLICT: _ClassVar[Verdict.Kind]
-        INTEGRITY_ERROR: _ClassVar[Verdict.Kind]
-        CONSTRAINT_CONFLICT: _ClassVar[Verdict.Kind]
-        EXPIRED: _ClassVar[Verdict.Kind]
-        OPERATIONAL_ERROR: _ClassVar[Verdict.Kind]
-    UNSPECIFIED: Verdict.Kind
-    APPLIED: Verdict.Kind
-    CONFLICT: Verdict.Kind
-    INTEGRITY_ERROR: Verdict.Kind
-    CONSTRAINT_CONFLICT: Verdict.Kind
-    EXPIRED: Verdict.Kind
-    OPERATIONAL_ERROR: Verdict.Kind
+        UNSPECIFIED: _ClassVar[ApplyResult.Kind]
+        APPLIED: _ClassVar[ApplyResult.Kind]
+        CONFLICT: _ClassVar[ApplyResult.Kind]
+        INTEGRITY_ERROR: _ClassVar[ApplyResult.Kind]
+        CONSTRAINT_CONFLICT: _ClassVar[ApplyResult.Kind]
+        EXPIRED: _ClassVar[ApplyResult.Kind]
+        OPERATIONAL_ERROR: _ClassVar[ApplyResult.Kind]
+    UNSPECIFIED: ApplyResult.Kind
+    APPLIED: ApplyResult.Kind
+    CONFLICT: ApplyResult.Kind
+    INTEGRITY_ERROR: ApplyResult.Kind
+    CONSTRAINT_CONFLICT: ApplyResult.Kind
+    EXPIRED: ApplyResult.Kind
+    OPERATIONAL_ERROR: ApplyResult.Kind
     KIND_FIELD_NUMBER: _ClassVar[int]
     TABLE_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
@@ -337,7 +337,7 @@ class Verdict(_message.Message):
     ROWS_FIELD_NUMBER: _ClassVar[int]
     FIRST_KEY_FIELD_NUMBER: _ClassVar[int]
     GRANTED_FIELD_NUMBER: _ClassVar[int]
-    kind: Verdict.Kind
+    kind: ApplyResult.Kind
     table: str
     key: bytes
     message: str
@@ -345,4 +345,4 @@ class Verdict(_message.Message):
     rows: _containers.RepeatedScalarFieldContainer[bytes]
     first_key: int
     granted: bool
-    def __init__(self, kind: _Optional[_Union[Verdict.Kind, str]] = ..., table: _Optional[str] = ..., key: _Optional[bytes] = ..., message: _Optional[str] = ..., row_count: _Optional[int] = ..., rows: _Optional[_Iterable[bytes]] = ..., first_key: _Optional[int] = ..., granted: bool = ...) -> None: ...
+    def __init__(self, kind: _Optional[_Union[ApplyResult.Kind, str]] = ..., table: _Optional[str] = ..., key: _Optional[bytes] = ..., message: _Optional[str] = ..., row_count: _Optional[int] = ..., rows: _Optional[_Iterable[bytes]] = ..., first_key: _Optional[int] = ..., granted: bool = ...) -> None: ...

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from raftdjango.entries.codec import decode_verdict
-from raftdjango.entries.commands import VerdictKind
+from raftdjango.entries.codec import decode_apply_result
+from raftdjango.entries.commands import ApplyResultKind
 from raftdjango.entries.immutable import immutable
 
 
@@ -16,7 +16,7 @@ class FeedEntry:
     cluster_ms: int
     """The cluster time that the leader stamped on the entry."""
     time_ms: int
-    """The Unix time of the commit, as one node has judged it: see `archive/dating.py`."""
+    """The Unix time of the commit, as one node has judged it: see `archive/time_index.py`."""
     command: bytes | None
     """The encoded command, or None for an entry of Raft's own."""
     verdict: bytes = b""
@@ -27,7 +27,9 @@ class FeedEntry:
     @property
     def is_applied(self) -> bool:
         """Whether the command took effect at this entry."""
-        return bool(self.verdict) and decode_verdict(self.verdict).kind is VerdictKind.APPLIED
+        return (
+            bool(self.verdict) and decode_apply_result(self.verdict).kind is ApplyResultKind.APPLIED
+        )
 
     def has_effect_of(self, verdict: bytes) -> bool:
         """Return whether another database's encoded verdict for this entry says the same."""
@@ -38,5 +40,5 @@ def _effect(data: bytes) -> object:
     """Return a verdict without its message, whose words differ between versions of SQLite."""
     if not data:
         return None
-    verdict = decode_verdict(data)
+    verdict = decode_apply_result(data)
     return verdict.kind, verdict.row_count, verdict.rows, verdict.first_key, verdict.granted

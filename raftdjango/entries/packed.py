@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftdjango.entries import entry_pb2 as pb
 from raftdjango.entries import operations
-from raftdjango.entries.commands import WHERE_LEVEL, Operation
+from raftdjango.entries.commands import WHERE_FORMAT_VERSION, Operation
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -75,7 +75,9 @@ def pack(some: Sequence[Operation], positions: dict[Table, int], level: int) -> 
     """Encode operations for a cluster of this level, and add their tables to `positions`."""
     message = pb.WriteSet()
     # Even short runs are encoded as such, so that cutting a long one adds next to no bytes.
-    operations.encode_all(some, message, positions, rows_min=2 if level >= WHERE_LEVEL else None)
+    operations.encode_all(
+        some, message, positions, rows_min=2 if level >= WHERE_FORMAT_VERSION else None
+    )
     data = message.SerializeToString(deterministic=True)
     return Part(data, len(some), frozenset(map(type, some)))
 

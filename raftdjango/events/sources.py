@@ -15,7 +15,7 @@ from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.client import proposal_ids
 from raftdjango.conf import get_settings
 from raftdjango.data_dir.replica_marker import is_replica
-from raftdjango.entries import EVENTS_LEVEL, Subscribe, VerdictKind
+from raftdjango.entries import EVENTS_FORMAT_VERSION, ApplyResultKind, Subscribe
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.sql.schema import describe, find_table_or_view, fold_case
 from raftdjango.system_tables.events import (
@@ -158,8 +158,8 @@ class Source:
         proposer = replication.proposer
         if replication.has_write_lock:  # Its open transaction would keep the applier waiting.
             replication.transaction.yield_lock()
-        proposer.await_level(EVENTS_LEVEL)
-        if proposer.client.level() < EVENTS_LEVEL:
+        proposer.await_level(EVENTS_FORMAT_VERSION)
+        if proposer.client.level() < EVENTS_FORMAT_VERSION:
             raise ClusterUnavailable(
                 f"The changes of {self} cannot be recorded yet, since some nodes run an earlier "
                 "release of raftdjango. Upgrade all of them. That takes effect within five minutes."
@@ -170,7 +170,7 @@ class Source:
         outcome = proposer.client.propose(
             proposal_id, command, timeout_s=timeout_s or get_settings().commit_timeout_s
         )
-        if outcome.verdict.kind is not VerdictKind.APPLIED:
+        if outcome.verdict.kind is not ApplyResultKind.APPLIED:
             raise OperationalError(f"The subscription to {self} came too late. Try again.")
 
     # -- changes --------------------------------------------------------------------------------

@@ -53,7 +53,7 @@ def replacing(path: Path, part: Path, *, sync: bool = True) -> Iterator[Path]:
         part.unlink(missing_ok=True)
         raise
     if sync:
-        sync_folder(path.parent)
+        sync_directory(path.parent)
 
 
 def write_atomically(path: Path, content: str | bytes, *, sync: bool = True) -> None:
@@ -70,9 +70,9 @@ def sync_file(path: Path) -> None:
     _sync(path, os.O_RDONLY)
 
 
-def sync_folder(folder: Path) -> None:
+def sync_directory(directory: Path) -> None:
     """Make the creation and renaming of files in `folder` durable."""
-    _sync(folder, os.O_RDONLY | os.O_DIRECTORY)
+    _sync(directory, os.O_RDONLY | os.O_DIRECTORY)
 
 
 def sync_database(path: Path) -> None:
@@ -84,7 +84,7 @@ def sync_database(path: Path) -> None:
     # SQLite keeps its write-ahead log beside the real file, not beside a symbolic link.
     path = path.resolve()
     _sync(path.with_name(path.name + "-wal"), os.O_RDWR)
-    sync_folder(path.parent)
+    sync_directory(path.parent)
 
 
 def _sync(path: Path, flags: int) -> None:

@@ -33,14 +33,14 @@ def first_inaccessible(path: Path, *, to_make: bool = False) -> Path | None:
     Return None if there is none. A path that does not exist counts as usable, except that with
     `to_make` the last existing folder has to be writable.
     """
-    path = folder = path.absolute()
+    path = directory = path.absolute()
     for step in (*reversed(path.parents), path):
         if not step.exists():
-            return folder if to_make and not _may(folder, os.W_OK | os.X_OK) else None
+            return directory if to_make and not _may(directory, os.W_OK | os.X_OK) else None
         needed = os.X_OK if step.is_dir() else 0
         if not _may(step, needed | os.R_OK | os.W_OK if step == path else needed):
             return step
-        folder = step
+        directory = step
     return None
 
 

@@ -81,9 +81,9 @@ def _public_storages() -> Iterator[tuple[str, Storage]]:
 def _why_folder_is_public(storage: FileSystemStorage, name: str) -> str:
     if not storage.base_location or storage.base_location == settings.MEDIA_ROOT:
         return gettext("writes to MEDIA_ROOT")
-    for folder in filter(None, _public_folders()):
-        if Path(storage.location, name).resolve().is_relative_to(Path(folder).resolve()):
-            return gettext("writes to %(path)s, which visitors can see") % {"path": folder}
+    for directory in filter(None, _public_folders()):
+        if Path(storage.location, name).resolve().is_relative_to(Path(directory).resolve()):
+            return gettext("writes to %(path)s, which visitors can see") % {"path": directory}
     return ""
 
 

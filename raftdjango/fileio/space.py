@@ -41,26 +41,28 @@ def to_replace(database: Path, size: int) -> int:
     return size + max(0, size - (database.stat().st_size if database.exists() else 0))
 
 
-def shortage(folders: Iterable[Path], size: int = LOW_BYTES, fraction: float = LOW_FRACTION) -> str:
+def shortage(
+    directories: Iterable[Path], size: int = LOW_BYTES, fraction: float = LOW_FRACTION
+) -> str:
     """Describe the first folder that is short of space, or return "" if none is.
 
     A folder is short of space if less than `size` bytes and less than `fraction` of its disk are
     free.
     """
-    for folder in folders:
+    for directory in directories:
         try:
-            disk = shutil.disk_usage(folder)
+            disk = shutil.disk_usage(directory)
         except OSError:  # The next write to this folder will report the error.
             continue
         if disk.free < min(size, fraction * disk.total):
-            return f"the disk is nearly full: {disk.free >> 20} MiB are free in {folder}"
+            return f"the disk is nearly full: {disk.free >> 20} MiB are free in {directory}"
     return ""
 
 
-def is_writable(folder: Path) -> bool:
+def is_writable(directory: Path) -> bool:
     """Return whether a trial write finds space. An exhausted quota shows in no other way."""
     try:
-        with TemporaryFile(dir=folder) as trial:
+        with TemporaryFile(dir=directory) as trial:
             trial.write(bytes(TRIAL_BYTES))
             trial.flush()
             os.fsync(trial.fileno())
@@ -69,7 +71,7 @@ def is_writable(folder: Path) -> bool:
     return True
 
 
-def is_full(error: BaseException | None, folder: Path) -> bool:
+def is_full(error: BaseException | None, directory: Path) -> bool:
     """Return whether this error, or its cause, means that `folder` has no space left."""
     while error is not None:
         if isinstance(error, OSError) and error.errno in FULL_ERRNOS:
@@ -78,6 +80,6 @@ def is_full(error: BaseException | None, folder: Path) -> bool:
         if code == sqlite3.SQLITE_FULL:
             return True
         if code == sqlite3.SQLITE_IOERR:  # SQLite reports an exhausted quota as an I/O error.
-            return not is_writable(folder)
+            return not is_writable(directory)
         error = error.__cause__
     return False

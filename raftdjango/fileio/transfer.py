@@ -67,9 +67,9 @@ class IncomingFile:
             (os.fsync if received >= self.size else self._pacer.keep_up)(file.fileno())
         self._sum.update(data)
         if received >= self.size and self._sum.digest() != self.digest:
-            raise DamagedOnItsWay("it was damaged on its way")
+            raise CorruptedInTransit("it was damaged on its way")
         self.received = received
 
 
-class DamagedOnItsWay(OSError):
+class CorruptedInTransit(OSError):
     """A file has arrived with another digest than was announced."""

@@ -215,11 +215,11 @@ class DatabaseMigration:
 
 def _use_temporary_folder_of_raftnode() -> None:
     """SQLite sorts the keys of a large index in temporary files, and `/tmp` may be read-only."""
-    folder = get_settings().data_dir
-    if folder.is_dir():  # Tests need no raftnode, and run on systems that lack its modules.
+    directory = get_settings().data_dir
+    if directory.is_dir():  # Tests need no raftnode, and run on systems that lack its modules.
         from raftdjango.node.resources import keep_temporary_files_in
 
-        keep_temporary_files_in(folder)
+        keep_temporary_files_in(directory)
 
 
 def _not_adopted(file: Path) -> str:

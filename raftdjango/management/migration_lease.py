@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING
 
 from django.db import connections
 
+from raftdjango.backends.sqlite3.apply_errors import MIGRATION_LOCK_LOST, raise_apply_error
 from raftdjango.backends.sqlite3.replication import replication_of
-from raftdjango.backends.sqlite3.verdicts import MIGRATION_LOCK_LOST, raise_verdict
 from raftdjango.conf import get_settings
-from raftdjango.entries import LEVEL, MigrationLock
+from raftdjango.entries import FORMAT_VERSION, MigrationLock
 from raftdjango.exceptions import (
     ClusterUnavailable,
     CommitUncertain,
@@ -83,7 +83,7 @@ class MigrationLease:
 
     def _propose(self, body: MigrationLock, *, patient: bool) -> bool:
         outcome = self.replication.proposer.propose(body, timeout_s=None if patient else ANSWER_S)
-        raise_verdict(outcome)
+        raise_apply_error(outcome)
         return outcome.verdict.granted
 
 
@@ -113,7 +113,7 @@ def migration_lock(
                 break
     try:
         replication.refresh()
-        replication.proposer.await_level(LEVEL)
+        replication.proposer.await_level(FORMAT_VERSION)
         replication.proposer.fence = lock.holder
         _held[lock.holder] = lock
         with _kept(lock):

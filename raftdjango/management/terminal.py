@@ -9,8 +9,8 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.ops.errors import CommandRefused
-from raftdjango.ops.verbs.operation import Dialog
+from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.subcommands.operation import Dialog
 
 if TYPE_CHECKING:
     from django.core.management.base import BaseCommand
@@ -81,7 +81,7 @@ class Terminal(Dialog):
         if self._has_agreed:
             return
         if not sys.stdin.isatty():
-            raise CommandRefused(
+            raise OperationAborted(
                 "Nothing was changed. This command cannot ask here: add --yes to go on."
             )
         try:
@@ -90,7 +90,7 @@ class Terminal(Dialog):
             answer = ""
             self._stdout.write("")  # End the line of the question.
         if answer.strip().lower() not in {"y", "yes"}:
-            raise CommandRefused("Nothing was changed.")
+            raise OperationAborted("Nothing was changed.")
 
     def step(self, label: str) -> Progress:
         return partial(self._note, label) if self._shows_progress else super().step(label)

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from raftdjango.conf import Settings
-    from raftdjango.node.errors import NeedsCopy
+    from raftdjango.node.errors import SnapshotNeeded
     from raftdjango.wire.status import Status
 
     Handlers = Mapping[type, Callable[..., Any]]
@@ -53,11 +53,11 @@ class Process:
             self.hurry.set()
         self.stop.set()
 
-    def fail(self, why: str) -> None:
+    def fail(self, reason: str) -> None:
         """End the raftnode at once."""
         if not self.failure:
-            self.failure = why
-            logger.critical("%s", why)
+            self.failure = reason
+            logger.critical("%s", reason)
         self.stop.set()
         self.hurry.set()
 
@@ -72,8 +72,8 @@ class Context:
         self.machine = self.settings.node_id
         """This node's name as operators know it."""
         self.database = database
-        self.folder = self.settings.group_dir(name)
-        self.folders = self.settings.data_dir, database.resolve().parent
+        self.directory = self.settings.group_dir(name)
+        self.directories = self.settings.data_dir, database.resolve().parent
         """The folders that the group writes to."""
         self.problems = Problems(self.machine, name)
         self.tasks = Tasks()
@@ -102,10 +102,10 @@ class Context:
         self.copied_bytes: tuple[int, int] | None = None
         """How much of a copy is here, and its size, which is 0 while another node makes it."""
         self.must_reopen = asyncio.Event()
-        self.need: NeedsCopy | None = None
+        self.need: SnapshotNeeded | None = None
         """Why the database has to be replaced when the group is reopened."""
 
-    def reopen(self, need: NeedsCopy | None = None) -> None:
+    def reopen(self, need: SnapshotNeeded | None = None) -> None:
         """Have the group closed and opened again, with a copy of the database if it needs one.
 
         The first request counts. The opening finds again what a later one would have mended.

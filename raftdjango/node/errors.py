@@ -7,29 +7,29 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.data_dir.errors import LogLost, NeedsCopy, StartRefused
+from raftdjango.data_dir.errors import LogLost, SnapshotNeeded, StartupError
 
 if TYPE_CHECKING:
     from pathlib import Path
 
 __all__ = [
-    "DatabaseDamaged",
+    "DatabaseCorrupt",
     "DatabaseIncomplete",
     "LogLost",
     "MustJoin",
-    "NeedsCopy",
-    "StartRefused",
+    "SnapshotNeeded",
+    "StartupError",
 ]
 
 
-class DatabaseIncomplete(NeedsCopy):
+class DatabaseIncomplete(SnapshotNeeded):
     """Entries are missing between the database's applied index and the first entry of the log."""
 
     def __init__(self, text: str, index_min: int) -> None:
         super().__init__("its database is lost, or ends before its log begins", index_min, text)
 
 
-class MustJoin(NeedsCopy):
+class MustJoin(SnapshotNeeded):
     """The raftnode was started with `--join`, and has neither a log nor data."""
 
     def __init__(self, group: str) -> None:
@@ -40,12 +40,14 @@ class MustJoin(NeedsCopy):
         )
 
 
-class DatabaseDamaged(NeedsCopy):
+class DatabaseCorrupt(SnapshotNeeded):
     """SQLite cannot read the database."""
 
     def __init__(self, database: Path, finding: str, index_min: int) -> None:
-        why = f"its database is damaged ({finding})"
-        super().__init__(why, index_min, f"This node cannot go on: {why}. {self.remedy(database)}.")
+        reason = f"its database is damaged ({finding})"
+        super().__init__(
+            reason, index_min, f"This node cannot go on: {reason}. {self.remedy(database)}."
+        )
 
     @staticmethod
     def remedy(database: Path) -> str:

@@ -12,16 +12,16 @@ from raftcore.types import Role
 from raftdjango.node.archiving.archiver import Archiver
 from raftdjango.node.archiving.feed import Feed, remove_notes
 from raftdjango.node.context import Parts
-from raftdjango.node.database.copies import Copies
 from raftdjango.node.database.local import LocalDatabase
+from raftdjango.node.database.snapshots import SnapshotServer
 from raftdjango.node.database.uploads import UploadedFiles, Uploads
 from raftdjango.node.guards.lost_writes import LostWrites
-from raftdjango.node.guards.other_clusters import OtherClusters
+from raftdjango.node.guards.split_brain import SplitBrainGuard
 from raftdjango.node.link.calls import GetStatus
 from raftdjango.node.members.bootstrap import Bootstrap
 from raftdjango.node.members.changes import MembershipChanges
-from raftdjango.node.members.facts import Facts
 from raftdjango.node.members.healing import Healer
+from raftdjango.node.members.info_exchange import Facts
 from raftdjango.node.members.join_requests import JoinRequests
 from raftdjango.node.members.majority import MemberComparer
 from raftdjango.node.raft.replication import Replication
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from raftdjango.node.link.lanes import ConnectionTurns
     from raftdjango.node.raft.state import GroupState
     from raftdjango.node.status.audit_trail.keeper import AuditTrailKeeper
-    from raftdjango.node.status.machine import MachineFacts
+    from raftdjango.node.status.machine import MachineInfo
     from raftdjango.wire.status import Status
 
 READY_S = 0.2
@@ -55,7 +55,7 @@ READY_S = 0.2
 class Lasting:
     """What a group hands on to the one that replaces it."""
 
-    machine: MachineFacts
+    machine: MachineInfo
     turns: ConnectionTurns
     audit_trail: AuditTrailKeeper
     first_ready: asyncio.Event
@@ -85,7 +85,7 @@ class Group:
         self._healer.is_shared = self.comparer.is_shared_by_damaged_members
         self._feed = self._archiver = None
         if lasting.is_from_copy or not state.settings.archive:
-            remove_notes(state.folder)
+            remove_notes(state.directory)
         if state.settings.archive:
             self._feed = Feed(state, lambda: member_clocks(state.peers))
             self._archiver = Archiver(state, self._feed, self.comparer, raft)
@@ -110,11 +110,11 @@ class Group:
             Facts(state, raft),
             JoinRequests(state, raft.proposals),
             MembershipChanges(state, raft),
-            OtherClusters(state, wants_to_join=lasting.wants_to_join),
+            SplitBrainGuard(state, wants_to_join=lasting.wants_to_join),
             self.comparer,
             lost_writes,
-            Copies(state, state.core),
-            Uploads(UploadedFiles(state.folder, state.database), opened.applier),
+            SnapshotServer(state, state.core),
+            Uploads(UploadedFiles(state.directory, state.database), opened.applier),
             self.replicas,
             self.activity,
             RaftStatus(state, raft, database),

@@ -17,16 +17,16 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 from raftdjango.applier import Locked, remove_database
+from raftdjango.node.app_socket.server import AppSocketServer
 from raftdjango.node.database.installing import copy_path
-from raftdjango.node.errors import NeedsCopy, StartRefused
+from raftdjango.node.errors import SnapshotNeeded, StartupError
 from raftdjango.node.tasks import Stopped, offload, unless
-from raftdjango.node.workers.server import WorkerSocket
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable
 
+    from raftdjango.node.app_socket.server import Answering, Session
     from raftdjango.node.context import Context
-    from raftdjango.node.workers.server import Answering, Session
     from raftdjango.wire.status import Status
 
 logger = logging.getLogger("raftdjango.node")
@@ -46,17 +46,17 @@ class LifeCycle(ABC, Generic[Fetched]):
         self._process, settings = context.process, context.settings
         self.why_closed = "it is being started"
         self.first_ready = asyncio.Event()
-        self.worker_socket = WorkerSocket(
+        self.worker_socket = AppSocketServer(
             settings.socket_path(context.name),
             command_bytes_max=settings.transaction_bytes_max,
             session=self.open_session,
         )
 
     def start(self) -> None:
-        """Open the database, or note that it needs a copy. Raise `StartRefused` if neither helps."""
+        """Open the database, or note that it needs a copy. Raise `StartupError` if neither helps."""
         try:
             self._open()
-        except NeedsCopy as need:
+        except SnapshotNeeded as need:
             self.context.need = need
             self.context.must_reopen.set()
             self._await_copy(need)
@@ -70,7 +70,7 @@ class LifeCycle(ABC, Generic[Fetched]):
                     await self._serve_and_reopen()
             with suppress(Stopped):
                 await unless(process.hurry, self._drain())
-        except StartRefused as refusal:
+        except StartupError as refusal:
             process.fail(f"{refusal}")
         except Exception as error:
             if not isinstance(error, OSError | sqlite3.Error):
@@ -96,7 +96,9 @@ class LifeCycle(ABC, Generic[Fetched]):
             if stop.is_set():  # A thread may still use the database.
                 return
             if fetched is not None:
-                with suppress(NeedsCopy):  # The log is damaged too, which the opening finds again.
+                with suppress(
+                    SnapshotNeeded
+                ):  # The log is damaged too, which the opening finds again.
                     await self._install_when_unlocked(fetched)
             self.start()
         except Stopped:
@@ -116,10 +118,10 @@ class LifeCycle(ABC, Generic[Fetched]):
                     return await offload(self._install, fetched)
                 except Locked as error:
                     self.context.copied_bytes = None  # `raftctl resync` must not wait for ever.
-                    why = f"A copy cannot replace {path}: another program keeps its write lock"
+                    reason = f"A copy cannot replace {path}: another program keeps its write lock"
                     if self._process.stop.is_set():
-                        raise StartRefused(f"{why}.") from error
-                    logger.warning("%s. End that program's transaction.", why)
+                        raise StartupError(f"{reason}.") from error
+                    logger.warning("%s. End that program's transaction.", reason)
         finally:
             await offload(remove_database, copy_path(self.context))
 
@@ -138,11 +140,11 @@ class LifeCycle(ABC, Generic[Fetched]):
         """Open the files and start the parts, with a context that does not ask to be reopened."""
 
     @abstractmethod
-    def _await_copy(self, need: NeedsCopy) -> None:
-        """Note why the database stays closed, or raise `StartRefused` if no node can help."""
+    def _await_copy(self, need: SnapshotNeeded) -> None:
+        """Note why the database stays closed, or raise `StartupError` if no node can help."""
 
     @abstractmethod
-    async def _fetch(self, need: NeedsCopy) -> Fetched | None:
+    async def _fetch(self, need: SnapshotNeeded) -> Fetched | None:
         """Download a snapshot, however long that takes. Return None to reopen without one."""
 
     @abstractmethod

@@ -15,13 +15,14 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from raftdjango.fileio.space import is_full
+from raftdjango.node.app_socket.sessions import AppSession, ClosedSession
 from raftdjango.node.context import Context
 from raftdjango.node.database.healing_history import HealingHistory
 from raftdjango.node.database.installing import unfinished_copies
-from raftdjango.node.database.survey import survey
-from raftdjango.node.errors import DatabaseDamaged, LogLost, MustJoin, NeedsCopy
+from raftdjango.node.database.stored_state import survey
+from raftdjango.node.errors import DatabaseCorrupt, LogLost, MustJoin, SnapshotNeeded
 from raftdjango.node.group import Group, Lasting
-from raftdjango.node.guards.copied_disks import refuse_copy
+from raftdjango.node.guards.cloned_disks import refuse_copy
 from raftdjango.node.life_cycle import LifeCycle
 from raftdjango.node.link.lanes import ConnectionTurns
 from raftdjango.node.members.healing import TAKES_A_COPY
@@ -36,17 +37,16 @@ from raftdjango.node.members.plans import (
 )
 from raftdjango.node.members.successor import Successor
 from raftdjango.node.process import Node
-from raftdjango.node.raft import marks
+from raftdjango.node.raft import watermarks
 from raftdjango.node.raft.faults import describe_full_disk, wait_for_space
 from raftdjango.node.raft.leadership_transfer import balance_leaders
 from raftdjango.node.raft.opening import open_group
 from raftdjango.node.raft.state import GroupState
 from raftdjango.node.startup_checks import check_before_writing
 from raftdjango.node.status.audit_trail.keeper import AuditTrailKeeper
-from raftdjango.node.status.machine import MachineFacts
+from raftdjango.node.status.machine import MachineInfo
 from raftdjango.node.status.summary import down
 from raftdjango.node.tasks import every
-from raftdjango.node.workers.sessions import ClosedSession, WorkerSession
 from raftdjango.wire.peer_pb2 import Join
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from raftdjango.conf import Settings
-    from raftdjango.node.workers.server import Answering, Session
+    from raftdjango.node.app_socket.server import Answering, Session
     from raftdjango.system_tables.members import MemberRow
     from raftdjango.wire.status import Status
 
@@ -82,7 +82,7 @@ class RaftNode(Node["Member"]):
         self.join = join
         if join is not None:
             join.process = self.id
-        self.machine = MachineFacts(self.http)
+        self.machine = MachineInfo(self.http)
         self.turns = ConnectionTurns()
 
     async def run(self) -> None:
@@ -96,7 +96,7 @@ class RaftNode(Node["Member"]):
         check_before_writing(self.settings, self.databases)
 
     async def _check_identity(self) -> None:
-        await refuse_copy(self.settings, self.databases, marks.boot_id())
+        await refuse_copy(self.settings, self.databases, watermarks.boot_id())
 
     def _make_group(self, name: str, database: Path) -> Member:
         return Member(self, name, database)
@@ -120,7 +120,7 @@ class Member(LifeCycle[FetchedSnapshot]):
         self._lasting = Lasting(
             node.machine,
             node.turns,
-            AuditTrailKeeper(context.folder, context.machine),
+            AuditTrailKeeper(context.directory, context.machine),
             self.first_ready,
             self.worker_socket,
             wants_to_join=node.join is not None,
@@ -147,7 +147,7 @@ class Member(LifeCycle[FetchedSnapshot]):
 
     def open_session(self, connection: Answering) -> Session:
         if self.group is not None:
-            return WorkerSession(connection, self.group)
+            return AppSession(connection, self.group)
         return ClosedSession(connection, self.context, self, is_disk_full=self._closed.is_disk_full)
 
     def status(self) -> Status:
@@ -201,7 +201,7 @@ class Member(LifeCycle[FetchedSnapshot]):
             self._must_resync = False
             self.group.comparer.resync()
 
-    def _await_copy(self, need: NeedsCopy) -> None:
+    def _await_copy(self, need: SnapshotNeeded) -> None:
         """Choose the plan for a database that cannot be opened."""
         context = self.context
         applied, members = survey(context.database)
@@ -215,29 +215,29 @@ class Member(LifeCycle[FetchedSnapshot]):
         if isinstance(need, MustJoin):
             assert self._join_request is not None
             self._plan = JoinPlan(members=members, request=self._join_request)
-            self._stay_closed(need.why)
+            self._stay_closed(need.reason)
             return
         if isinstance(need, LogLost):
             successor = Successor(context, applied, members)
-            self._plan = RejoinPlan(members=members, damage=need.why, successor=successor)
+            self._plan = RejoinPlan(members=members, damage=need.reason, successor=successor)
             self._visible_index = 0  # There is no log from which the snapshot could catch up.
             remedy = JOINS_ANEW
         else:
-            if isinstance(need, DatabaseDamaged):
-                context.damage = need.why
-            self._plan = self._resync_plan(need, members, damage=need.why)
-            self._visible_index = marks.read_marks(context.folder).applied_index
+            if isinstance(need, DatabaseCorrupt):
+                context.damage = need.reason
+            self._plan = self._resync_plan(need, members, damage=need.reason)
+            self._visible_index = watermarks.read_marks(context.directory).applied_index
             remedy = TAKES_A_COPY
-        self._stay_closed(need.why, f"; {remedy}")
+        self._stay_closed(need.reason, f"; {remedy}")
         logger.critical(
-            "Group %s, node %s: %s; %s.", context.name, context.machine, need.why, remedy
+            "Group %s, node %s: %s; %s.", context.name, context.machine, need.reason, remedy
         )
 
-    def _resync_plan(self, need: NeedsCopy, members: Iterable[MemberRow], damage: str) -> Plan:
+    def _resync_plan(self, need: SnapshotNeeded, members: Iterable[MemberRow], damage: str) -> Plan:
         index_min = max(need.index_min, self._retry_index, 1)
         return ResyncPlan(members=tuple(members), damage=damage, index_min=index_min)
 
-    async def _fetch(self, need: NeedsCopy) -> FetchedSnapshot | None:
+    async def _fetch(self, need: SnapshotNeeded) -> FetchedSnapshot | None:
         if self.group is not None:  # A part of the open group has requested the snapshot.
             members = self.group.state.roster.members.values()
             self._plan = self._resync_plan(need, members, damage=self.context.damage)
@@ -260,7 +260,7 @@ class Member(LifeCycle[FetchedSnapshot]):
         if self._process.stop.is_set():
             self._stay_closed("it is stopping")
         elif self.context.need is not None:
-            self._stay_closed(self.context.need.why)
+            self._stay_closed(self.context.need.reason)
         else:
             self._stay_closed("it is reopening its files")
         await group.close()
@@ -284,7 +284,9 @@ class Member(LifeCycle[FetchedSnapshot]):
 
     def _on_failure(self, error: Exception) -> Awaitable[None]:
         context = self.context
-        if not (full := [folder for folder in context.folders if is_full(error, folder)]):
+        if not (
+            full := [directory for directory in context.directories if is_full(error, directory)]
+        ):
             raise error
         context.waits_for = ""
         self._stay_closed(describe_full_disk(context, full[0]), is_disk_full=True)

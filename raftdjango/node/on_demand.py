@@ -26,8 +26,8 @@ from raftdjango.conf import Settings
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.lock import DataDirTaken
 from raftdjango.data_dir.on_demand_files import FileLock, Report, is_locked, write_report
-from raftdjango.entries import LEVEL
-from raftdjango.node.errors import StartRefused
+from raftdjango.entries import FORMAT_VERSION
+from raftdjango.node.errors import StartupError
 from raftdjango.node.interpreter import log_to, run_node
 from raftdjango.node.member import RaftNode
 from raftdjango.node.sole_member import check_databases, check_logs
@@ -92,13 +92,15 @@ class OnDemandNode(RaftNode):
         with suppress(TimeoutError):
             async with asyncio.timeout(READY_S):
                 await self.ready()
-                await until(lambda: all(g.context.level >= LEVEL for g in self.groups.values()))
+                await until(
+                    lambda: all(g.context.level >= FORMAT_VERSION for g in self.groups.values())
+                )
         if self._phase == "starting":
             self._report("serving")
 
     async def _watch(self) -> None:
-        loop, folder = asyncio.get_running_loop(), self.settings.data_dir
-        files = {path: _inode(path) for path in (folder / layout.LOCK, *self.databases.values())}
+        loop, directory = asyncio.get_running_loop(), self.settings.data_dir
+        files = {path: _inode(path) for path in (directory / layout.LOCK, *self.databases.values())}
         used_at = loop.time()
         while True:
             await asyncio.sleep(WATCH_S)
@@ -109,7 +111,7 @@ class OnDemandNode(RaftNode):
             is_used = any(len(group.worker_socket) for group in self.groups.values())
             if is_used or self._phase == "starting":
                 used_at = loop.time()
-            is_due = loop.time() - used_at > LINGER_S or is_locked(folder / layout.CLAIM)
+            is_due = loop.time() - used_at > LINGER_S or is_locked(directory / layout.CLAIM)
             if is_due and not self.stop.is_set():
                 self.request_stop()
 
@@ -141,7 +143,7 @@ def main() -> None:
             failure = run_node(lambda: OnDemandNode(settings, databases, running))
     except DataDirTaken as refusal:
         logger.info("%s", refusal)  # Another raftnode has come first.
-    except StartRefused as refusal:
+    except StartupError as refusal:
         logger.error("%s", failure := str(refusal))
     write_report(running, Report("failed", failure=failure) if failure else Report())
     running.release()

@@ -13,10 +13,10 @@ from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from raftdjango.data_dir.database_lock import check_not_taken
+from raftdjango.data_dir.known_addresses import BEING_CLONED, why_copy
 from raftdjango.data_dir.lock import DataDirLock
-from raftdjango.data_dir.whereabouts import BEING_CLONED, why_copy
 from raftdjango.node.context import Process
-from raftdjango.node.errors import StartRefused
+from raftdjango.node.errors import StartupError
 from raftdjango.node.life_cycle import LifeCycle
 from raftdjango.node.link.http.server import HttpServer
 from raftdjango.node.resources import keep_temporary_files_in
@@ -51,7 +51,7 @@ class Node(Process, ABC, Generic[Role]):
         self._life_cycles: list[asyncio.Task[None]] = []
 
     async def start(self, *, owns_process: bool = False) -> None:
-        """Open all databases and begin to serve, or raise `StartRefused` and leave nothing open.
+        """Open all databases and begin to serve, or raise `StartupError` and leave nothing open.
 
         A node that `owns_process` may change how SQLite works in all of it.
         """
@@ -61,8 +61,8 @@ class Node(Process, ABC, Generic[Role]):
                 check_not_taken(database, settings.data_dir)
             self._check_files()
             self._lock.acquire()
-            if why := why_copy(settings.data_dir, BEING_CLONED):
-                raise StartRefused(why)
+            if reason := why_copy(settings.data_dir, BEING_CLONED):
+                raise StartupError(reason)
             self._lock.add_databases(settings.node_id, self.databases.values())
             if owns_process:
                 keep_temporary_files_in(settings.data_dir)
@@ -79,7 +79,7 @@ class Node(Process, ABC, Generic[Role]):
                 f"{error}", [asyncio.ensure_future(g.end()) for g in self.groups.values()]
             )
             if isinstance(error, OSError | sqlite3.Error):
-                raise StartRefused(f"{error}. DATA_DIR is {settings.data_dir}.") from error
+                raise StartupError(f"{error}. DATA_DIR is {settings.data_dir}.") from error
             raise
         self._life_cycles = [asyncio.ensure_future(group.run()) for group in self.groups.values()]
         logger.info(
@@ -104,18 +104,18 @@ class Node(Process, ABC, Generic[Role]):
         await self._close("", self._life_cycles)
         logger.info("%s %s has stopped", self.kind, self.settings.node_id)
 
-    async def _close(self, why: str, ending: list[asyncio.Task[None]]) -> None:
+    async def _close(self, reason: str, ending: list[asyncio.Task[None]]) -> None:
         await self.tasks.close()
         await asyncio.gather(*ending)
         await self.http.stop()
-        self._lock.release(why or self.failure)
+        self._lock.release(reason or self.failure)
 
     @abstractmethod
     def _check_files(self) -> None:
-        """Raise `StartRefused` for settings and files that do not fit. This writes nothing."""
+        """Raise `StartupError` for settings and files that do not fit. This writes nothing."""
 
     async def _check_identity(self) -> None:
-        """Raise `StartRefused` if another machine has this one's identity."""
+        """Raise `StartupError` if another machine has this one's identity."""
 
     def _take_files(self) -> None:
         """Prepare `DATA_DIR`, once this node has its lock."""

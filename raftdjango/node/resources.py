@@ -25,7 +25,7 @@ OPEN_FILES_RESERVED_FROM_HTTP = 64
 """HTTP connections leave fewer, since those of the peers are among them."""
 
 
-def keep_temporary_files_in(folder: Path) -> None:
+def keep_temporary_files_in(directory: Path) -> None:
     """Have SQLite create the temporary files of this process in a folder that the node watches.
 
     An entry that changes more than 64 KiB needs such a file, and a container may have no writable
@@ -35,7 +35,7 @@ def keep_temporary_files_in(folder: Path) -> None:
     if chosen and os.access(chosen, os.W_OK | os.X_OK):
         return
     # SQLite has read the environment when Python imported it, so only the PRAGMA still works.
-    literal = str(folder.absolute()).replace("'", "''")
+    literal = str(directory.absolute()).replace("'", "''")
     with closing(sqlite3.connect(":memory:")) as connection:
         connection.execute(f"PRAGMA temp_store_directory = '{literal}'")
 

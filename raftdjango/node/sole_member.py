@@ -16,8 +16,8 @@ from raftdjango.client.local_database import connect_read_only
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.database_marker import noted_database
 from raftdjango.entries import MemberRole, member_name
-from raftdjango.node.database.aside import is_lost
-from raftdjango.node.errors import StartRefused
+from raftdjango.node.database.quarantine import is_lost
+from raftdjango.node.errors import StartupError
 from raftdjango.node.raft.opening import open_log
 from raftdjango.system_tables.members import read_members
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 
 def check_databases(settings: Settings, databases: Mapping[str, Path]) -> None:
-    """Raise `StartRefused` if a database has other members, or another's log. This only reads."""
+    """Raise `StartupError` if a database has other members, or another's log. This only reads."""
     for group, database in databases.items():
         _refuse_neighbours_log(settings.group_dir(group), database.resolve())
         # A file that is new or damaged names no members. Its log does, if it has one.
@@ -42,48 +42,50 @@ def check_databases(settings: Settings, databases: Mapping[str, Path]) -> None:
 
 
 def check_logs(settings: Settings, groups: Iterable[str]) -> None:
-    """Raise `StartRefused` if a group's folder knows other members. Hold `DATA_DIR`'s lock."""
-    for folder in map(settings.group_dir, groups):
-        _refuse_others(settings, folder, _members_in_log(settings, folder) or _peers_met(folder))
+    """Raise `StartupError` if a group's folder knows other members. Hold `DATA_DIR`'s lock."""
+    for directory in map(settings.group_dir, groups):
+        _refuse_others(
+            settings, directory, _members_in_log(settings, directory) or _peers_met(directory)
+        )
 
 
-def _refuse_neighbours_log(folder: Path, database: Path) -> None:
+def _refuse_neighbours_log(directory: Path, database: Path) -> None:
     """Files in one folder share the default `DATA_DIR`. Each would get the other's writes.
 
     A file in another folder is no obstacle, since the project may have been copied from there.
     """
-    owner = noted_database(folder)
+    owner = noted_database(directory)
     if owner is None or owner.parent != database.parent or is_lost(owner):
         return
     if not (database.exists() and owner.samefile(database)):
-        raise StartRefused(
-            f"{folder} has the log of {owner}, and NAME in DATABASES is now {database}. Give each "
+        raise StartupError(
+            f"{directory} has the log of {owner}, and NAME in DATABASES is now {database}. Give each "
             f"database a RAFTDJANGO['DATA_DIR'] of its own. If the new file is to take the place "
             f"of {owner.name}, move that one away."
         )
 
 
-def _members_in_log(settings: Settings, folder: Path) -> frozenset[str]:
-    if not any((folder / layout.LOG_DIR).glob(layout.LOG_SEGMENTS)):
+def _members_in_log(settings: Settings, directory: Path) -> frozenset[str]:
+    if not any((directory / layout.LOG_DIR).glob(layout.LOG_SEGMENTS)):
         return frozenset()
-    with closing(open_log(folder)) as log:
+    with closing(open_log(directory)) as log:
         if not log.last_index:
             return frozenset()
         alone = Membership(voters=frozenset({settings.node_id}))
         return MembershipHistory.of(log, alone).current.members
 
 
-def _peers_met(folder: Path) -> list[str]:
+def _peers_met(directory: Path) -> list[str]:
     """Return the nodes with which this one was about to form a cluster."""
     try:
-        return list(json.loads((folder / layout.PEERS).read_bytes())["seen"])
+        return list(json.loads((directory / layout.PEERS).read_bytes())["seen"])
     except (FileNotFoundError, ValueError, KeyError, TypeError):
         return []  # Opening the group refuses a damaged file.
 
 
 def _refuse_others(settings: Settings, path: Path, ids: Iterable[str]) -> None:
     if others := sorted({member_name(each) for each in ids} - {settings.node_id}):
-        raise StartRefused(
+        raise StartupError(
             f"{path} belongs to a cluster with {', '.join(others)}, but this process is node "
             f"{settings.node_id} and has no RAFTDJANGO['NODES']. Give it the cluster's settings, "
             "and start the node with them: manage.py raftnode"

@@ -19,11 +19,11 @@ from raftdjango.data_dir.database_lock import lock_path
 from raftdjango.data_dir.replica_marker import check_is_no_replica
 from raftdjango.fileio.durable import sync_database, write_atomically
 from raftdjango.fileio.permissions import first_inaccessible, this_user, why_inaccessible
-from raftdjango.node.database.aside import is_lost
-from raftdjango.node.errors import DatabaseIncomplete, LogLost, StartRefused
+from raftdjango.node.database.quarantine import is_lost
+from raftdjango.node.errors import DatabaseIncomplete, LogLost, StartupError
 from raftdjango.node.link.http.address import check_address
 from raftdjango.node.link.http.tls import ServerCertificate
-from raftdjango.sql.integrity import may_be_damage
+from raftdjango.sql.integrity import may_be_corruption
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 
 def check_before_writing(settings: Settings, databases: Mapping[str, Path]) -> None:
-    """Run the checks that write nothing, and raise `StartRefused` if one fails."""
+    """Run the checks that write nothing, and raise `StartupError` if one fails."""
     check_is_no_replica(settings.data_dir)
     check_address(settings)
     if settings.speaks_tls:
@@ -49,10 +49,10 @@ def check_before_writing(settings: Settings, databases: Mapping[str, Path]) -> N
 
 
 def check_socket_path(path: Path) -> None:
-    """Raise `StartRefused` if the path is too long for a Unix socket."""
+    """Raise `StartupError` if the path is too long for a Unix socket."""
     size = len(os.fsencode(path))
     if size > layout.SOCKET_PATH_BYTES_MAX:
-        raise StartRefused(
+        raise StartupError(
             f"The worker socket would be {path}, which is {size} bytes long; the system "
             f"allows {layout.SOCKET_PATH_BYTES_MAX}. Set RAFTDJANGO['DATA_DIR'] to a shorter path."
         )
@@ -67,7 +67,7 @@ def check_rights(group_dir: Path, database: Path) -> None:
     for path in files:
         if place := first_inaccessible(path, to_make=True):
             me = this_user()
-            raise StartRefused(
+            raise StartupError(
                 f"{why_inaccessible(place)}. {me} has to own what the raftnode uses: all of "
                 f"{group_dir.parent}, and {database} with its folder. Hand them over with chown, "
                 "or start the raftnode as the user that has them."
@@ -80,7 +80,7 @@ def check_file(path: Path, *, has_identity: bool = False) -> None:
     If this node `has_identity`, it may be a member, which can heal a damaged file.
     """
     if not path.parent.is_dir():
-        raise StartRefused(
+        raise StartupError(
             f"The folder of database file {path} does not exist. Make it, or correct "
             "NAME in DATABASES."
         )
@@ -88,22 +88,22 @@ def check_file(path: Path, *, has_identity: bool = False) -> None:
         # SQLite would delete the `-wal` beside an empty file.
         problem = "" if is_lost(path) else not_adopted(path)
     except (sqlite3.Error, UnicodeDecodeError) as error:
-        if has_identity and may_be_damage(error):
+        if has_identity and may_be_corruption(error):
             return
-        raise StartRefused(f"Database file {path} cannot be read: {error}.") from error
+        raise StartupError(f"Database file {path} cannot be read: {error}.") from error
     if problem:
-        raise StartRefused(problem)
+        raise StartupError(problem)
 
 
 def check_owner(path: Path, state: AppliedState, identity: Identity, group_dir: Path) -> None:
     """Refuse a database of another group or cluster."""
     if state.group_name and state.group_name != identity.group:
-        raise StartRefused(
+        raise StartupError(
             f"Database file {path} belongs to group {state.group_name!r}, and {group_dir} to group "
             f"{identity.group!r}. Correct NAME or OPTIONS['raft']['group'] in DATABASES."
         )
     if identity.cluster_id and state.cluster_id and identity.cluster_id != state.cluster_id:
-        raise StartRefused(
+        raise StartupError(
             f"Database file {path} belongs to cluster {state.cluster_id.hex()}, and {group_dir} to "
             f"cluster {identity.cluster_id.hex()}. Correct NAME in DATABASES or "
             "RAFTDJANGO['DATA_DIR']."
@@ -117,7 +117,7 @@ def check_state(
     check_owner(path, state, identity, group_dir)
     stop_index = _read_stop_index(group_dir)
     if 0 < state.applied_index < stop_index:
-        raise StartRefused(
+        raise StartupError(
             f"Database file {path} shows entry {state.applied_index}, and showed entry "
             f"{stop_index} when this node was stopped: an older copy was put in its place. To "
             "make that copy the state of the cluster, move it away, start the raftnodes, and "
@@ -139,7 +139,7 @@ def check_state(
         )
     index = state.applied_index
     if index > log.last_index and not identity.cluster_id:
-        raise StartRefused(
+        raise StartupError(
             f"Database file {path} is applied up to index {index}, beyond the end of the log at "
             f"{log.last_index}: {group_dir} is new, so the log was lost or DATA_DIR points "
             "elsewhere. Bring the log back. If it is gone for good and no other machine has the "

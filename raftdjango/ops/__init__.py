@@ -18,5 +18,5 @@ do the work, and are grouped by subject:
     media.py         raftfiles
 
 These modules run in the command's own process, beside this machine's raftnode. They print nothing,
-and raise `CommandRefused` with a message for the operator.
+and raise `OperationAborted` with a message for the operator.
 """

@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from raftdjango.fileio.durable import write_atomically
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -49,29 +49,31 @@ class Authority(NamedTuple):
     key: PrivateKey
 
 
-def make_certificates(folder: Path, hosts: Mapping[str, str], days: int) -> Iterator[Written]:
+def make_certificates(directory: Path, hosts: Mapping[str, str], days: int) -> Iterator[Written]:
     """Write a certificate for each node's host, and first the authority and keys that are missing.
 
-    Raise `CommandRefused` or `OSError`.
+    Raise `OperationAborted` or `OSError`.
     """
     if AUTHORITY in map(str.lower, hosts):
-        raise CommandRefused(f"The files of a node {AUTHORITY!r} would be those of the authority.")
-    authority = _read_authority(folder)
+        raise OperationAborted(
+            f"The files of a node {AUTHORITY!r} would be those of the authority."
+        )
+    authority = _read_authority(directory)
     for name in hosts:
-        _check_is_ours(folder / f"{name}.crt", authority)
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        _check_is_ours(directory / f"{name}.crt", authority)
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     for name in (AUTHORITY, *hosts):
-        if not (path := folder / f"{name}.key").exists():
+        if not (path := directory / f"{name}.key").exists():
             _write_new_key(path)
             yield Written(path, "a new private key")
     if authority is None:
-        authority = _new_authority(_read_key(folder / f"{AUTHORITY}.key"))
+        authority = _new_authority(_read_key(directory / f"{AUTHORITY}.key"))
         yield _write_certificate(
-            folder / f"{AUTHORITY}.crt", authority.certificate, "the authority"
+            directory / f"{AUTHORITY}.crt", authority.certificate, "the authority"
         )
     for name, host in hosts.items():
-        certificate = _issue(authority, name, host, _read_key(folder / f"{name}.key"), days)
-        yield _write_certificate(folder / f"{name}.crt", certificate, f"for {host}")
+        certificate = _issue(authority, name, host, _read_key(directory / f"{name}.key"), days)
+        yield _write_certificate(directory / f"{name}.crt", certificate, f"for {host}")
 
 
 # -- certificates ----------------------------------------------------------------------------------
@@ -140,20 +142,20 @@ def _name(text: str) -> x509.Name:
 # -- files -----------------------------------------------------------------------------------------
 
 
-def _read_authority(folder: Path) -> Authority | None:
-    path, key_path = folder / f"{AUTHORITY}.crt", folder / f"{AUTHORITY}.key"
+def _read_authority(directory: Path) -> Authority | None:
+    path, key_path = directory / f"{AUTHORITY}.crt", directory / f"{AUTHORITY}.key"
     if not path.exists():
         return None
     if not key_path.exists():
-        raise CommandRefused(
+        raise OperationAborted(
             f"{path} is there, but not its key, {key_path.name}. Run this command where the "
             "authority was made, or name an empty folder to make a new one."
         )
     authority = Authority(_read_certificate(path), _read_key(key_path))
     if authority.certificate.public_key() != authority.key.public_key():
-        raise CommandRefused(f"{key_path} is not the key of {path}. Put the right one there.")
+        raise OperationAborted(f"{key_path} is not the key of {path}. Put the right one there.")
     if authority.certificate.not_valid_after_utc < datetime.now(UTC):
-        raise CommandRefused(f"{path} has expired. Name an empty folder to make a new authority.")
+        raise OperationAborted(f"{path} has expired. Name an empty folder to make a new authority.")
     return authority
 
 
@@ -161,7 +163,7 @@ def _check_is_ours(path: Path, authority: Authority | None) -> None:
     """Refuse to replace a certificate that another authority has signed."""
     if not path.exists():
         return
-    refusal = CommandRefused(
+    refusal = OperationAborted(
         f"{path} was not signed by this folder's {AUTHORITY}.crt, so it is not replaced. Move it "
         "away, or name another folder."
     )
@@ -177,7 +179,7 @@ def _read_certificate(path: Path) -> x509.Certificate:
     try:
         return x509.load_pem_x509_certificate(path.read_bytes())
     except ValueError:
-        raise CommandRefused(f"{path} is no certificate as PEM. Move it away.") from None
+        raise OperationAborted(f"{path} is no certificate as PEM. Move it away.") from None
 
 
 def _read_key(path: Path) -> PrivateKey:
@@ -186,7 +188,9 @@ def _read_key(path: Path) -> PrivateKey:
     except (ValueError, TypeError):
         key = None
     if not isinstance(key, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
-        raise CommandRefused(f"{path} is no EC or RSA key as PEM without a password. Move it away.")
+        raise OperationAborted(
+            f"{path} is no EC or RSA key as PEM without a password. Move it away."
+        )
     return key
 
 

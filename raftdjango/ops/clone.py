@@ -32,18 +32,18 @@ from raftdjango.applier import (
 from raftdjango.applier.restoring import copy_into
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import DEFAULT_URL, database_path, get_settings, group_of, replicated_aliases
-from raftdjango.data_dir import layout, whereabouts
+from raftdjango.data_dir import known_addresses, layout
 from raftdjango.data_dir.database_marker import noted_database
 from raftdjango.data_dir.identity import Identity, open_identity
-from raftdjango.fileio.durable import sync_folder, write_atomically
+from raftdjango.fileio.durable import sync_directory, write_atomically
 from raftdjango.models import LockPlace
-from raftdjango.node.database.aside import is_lost, set_database_aside
-from raftdjango.node.database.survey import survey
+from raftdjango.node.database.quarantine import is_lost, quarantine_database
+from raftdjango.node.database.stored_state import survey
 from raftdjango.node.link.calls import CompareClusters
 from raftdjango.node.link.remote import Caller
 from raftdjango.ops.adoption.adopt import prepare_file
 from raftdjango.ops.adoption.in_place import make_cluster_database
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.history.terms import TASK_TABLES
 from raftdjango.ops.repair.recover import (
     BUSY_TIMEOUT_S,
@@ -54,7 +54,7 @@ from raftdjango.ops.repair.recover import (
 from raftdjango.ops.restore.shard_files import check_has_shards, check_is_of_shard
 from raftdjango.shards.databases import KEYS_ALIAS
 from raftdjango.sql.schema import has_table
-from raftdjango.wire.peer_pb2 import ClusterFacts
+from raftdjango.wire.peer_pb2 import ClusterInfo
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -82,7 +82,7 @@ def check_has_data(copies: Mapping[str, Path | None]) -> None:
     for alias, copy in copies.items():
         has_had = noted_database(settings.group_dir(group_of(alias)))
         if copy is None and (has_had or not any(copies.values())):
-            raise CommandRefused(
+            raise OperationAborted(
                 f"Nothing was changed. The new site gets its data from {settings.node_id}, but "
                 f"{database_path(alias)} is missing, damaged or no database of a cluster. Name a "
                 "backup, or a moment with --as-of. Or, if another machine has a copy of a disk, "
@@ -105,7 +105,7 @@ def check_is_apart(copies: Mapping[str, Path | None], *, is_first: bool) -> list
         old_urls |= known
         # Raftnodes that were started before the data came have formed a cluster without tables.
         if known & listed and known != alone and state.schema_version:
-            raise CommandRefused(
+            raise OperationAborted(
                 f"Nothing was changed, since RAFTDJANGO['NODES'] has addresses of the cluster of "
                 f"{copy}: {', '.join(sorted(known & listed))}. A new site needs addresses of its "
                 "own: correct NODES, and run the command again. To replace the data of this "
@@ -115,7 +115,7 @@ def check_is_apart(copies: Mapping[str, Path | None], *, is_first: bool) -> list
     for name, url in settings.nodes.items() if listed != {DEFAULT_URL} else ():
         # The first machine may have begun the new site already.
         if (found := _cluster_at(name, url)) and (is_first or found in old_ids):
-            raise CommandRefused(
+            raise OperationAborted(
                 f"Nothing was changed, since {name} runs at {url} as a member of the cluster "
                 f"{found.hex()[:8]}. If that is another site, correct RAFTDJANGO['NODES']. If that "
                 "machine is to be one of the new site, stop its raftnode, and run the command on "
@@ -129,25 +129,25 @@ def _cluster_at(name: str, url: str) -> bytes:
     settings, group = get_settings(), group_of(replicated_aliases()[0])
     caller = Caller.of_machine(settings, group, Identity(group, settings.node_id, bytes(16)))
     with suppress(OSError), caller.at(name, [url], PROBE_TIMEOUT_S) as remote:
-        return remote.ask(CompareClusters(ClusterFacts())).id
+        return remote.ask(CompareClusters(ClusterInfo())).id
     return b""
 
 
 @contextmanager
 def work_folder() -> Iterator[Path]:
     """Yield a folder for the new databases, and turn the faults of files into refusals."""
-    folder = get_settings().data_dir / layout.CLONE_WORK_DIR
+    directory = get_settings().data_dir / layout.CLONE_WORK_DIR
     try:
-        shutil.rmtree(folder, ignore_errors=True)
-        folder.mkdir(mode=0o700)
-        yield folder
+        shutil.rmtree(directory, ignore_errors=True)
+        directory.mkdir(mode=0o700)
+        yield directory
     except (sqlite3.Error, Error, EnvironmentFault, StorageError, OSError) as error:
-        raise CommandRefused(
+        raise OperationAborted(
             f"The site was not made: {f'{error}'.rstrip('.')}. Nothing is lost; mend that and "
             "run the command again."
         ) from error
     finally:
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)
 
 
 def read_copy(alias: str, copy: Path | None, path: Path, progress: Progress) -> str:
@@ -163,19 +163,19 @@ def read_copy(alias: str, copy: Path | None, path: Path, progress: Progress) -> 
         if copy == database_path(alias).resolve():
             # Applying a restore would use up its uploaded file, so none is offered.
             apply_whole_log(group_dir, path, uploads_in=path.parent)
-    except (CommandRefused, IndexError, StorageError, EnvironmentFault) as error:
+    except (OperationAborted, IndexError, StorageError, EnvironmentFault) as error:
         return f"{error.__cause__ or error}".rstrip(".")
     return ""
 
 
 def make_database(
-    alias: str, source: Path, folder: Path, progress: Progress, *, is_same_site: bool = False
+    alias: str, source: Path, directory: Path, progress: Progress, *, is_same_site: bool = False
 ) -> Path:
     """Return a new cluster's database with the rows of `source`, and nothing else of it.
 
     Only the same site goes on with the work that was under way, such as the outbox's tasks.
     """
-    prepared, new = folder / "prepared", folder / f"{group_of(alias)}.sqlite3"
+    prepared, new = directory / "prepared", directory / f"{group_of(alias)}.sqlite3"
     prepare_file(source, prepared, alias, progress)
     connections[alias].close()
     check_is_of_shard(alias, prepared)
@@ -205,14 +205,14 @@ def replace_files(new: Mapping[str, Path]) -> list[Path]:
     if is_member:
         old.add(data_dir / layout.REPLICA_MARKER)
     kept: list[Path | None] = []
-    whereabouts.note_copy(data_dir, whereabouts.BEING_CLONED, INTERRUPTED)
+    known_addresses.note_copy(data_dir, known_addresses.BEING_CLONED, INTERRUPTED)
     if present := sorted(filter(os.path.lexists, old)):
-        (folder := data_dir / layout.BEFORE_CLONE_DIR.format(timestamp)).mkdir(mode=0o700)
+        (directory := data_dir / layout.BEFORE_CLONE_DIR.format(timestamp)).mkdir(mode=0o700)
         for path in present:
-            shutil.move(path, folder)
-        sync_folder(folder)
-        sync_folder(data_dir)
-        kept.append(folder)
+            shutil.move(path, directory)
+        sync_directory(directory)
+        sync_directory(data_dir)
+        kept.append(directory)
     for alias in aliases:
         if new:
             start_new_cluster(settings, group_of(alias), new[alias])
@@ -220,7 +220,7 @@ def replace_files(new: Mapping[str, Path]) -> list[Path]:
             _await_cluster(group_of(alias))
     kept += [_replace_database(database_path(alias), new.get(alias), label) for alias in aliases]
     (data_dir / layout.CLONE_MARKER).unlink()
-    sync_folder(data_dir)
+    sync_directory(data_dir)
     return list(filter(None, kept))
 
 
@@ -231,8 +231,8 @@ def _await_cluster(group: str) -> None:
     counts only until the node has joined: see `Roster`.
     """
     settings = get_settings()
-    open_identity(folder := settings.group_dir(group), group=group, node_id=settings.node_id)
-    write_atomically(folder / layout.PEERS, json.dumps({"seen": {}, "told": bytes(16).hex()}))
+    open_identity(directory := settings.group_dir(group), group=group, node_id=settings.node_id)
+    write_atomically(directory / layout.PEERS, json.dumps({"seen": {}, "told": bytes(16).hex()}))
 
 
 def _replace_database(database: Path, new: Path | None, label: str) -> Path | None:
@@ -240,7 +240,7 @@ def _replace_database(database: Path, new: Path | None, label: str) -> Path | No
         # What is kept must be whole without its `-wal`, which is moved after it.
         with suppress(sqlite3.Error), closing(sqlite3.connect(database)) as old:
             old.execute("PRAGMA wal_checkpoint(TRUNCATE)")
-    kept = set_database_aside(database, label)
+    kept = quarantine_database(database, label)
     if new is not None:
         with closing(open_database(database)) as live, editing_copy(new) as source:
             copy_into(live, source, BUSY_TIMEOUT_S)

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 
-class CommandRefused(Exception):
+class OperationAborted(Exception):
     """An operation was refused or has failed. The message says why, and what to do next."""
 
 
-class WrongUsage(Exception):
+class UsageError(Exception):
     """The arguments of an operation do not go together. Nothing was tried."""

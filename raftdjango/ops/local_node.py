@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 from django.db import connections
 
+from raftdjango.backends.sqlite3.apply_errors import raise_apply_error
 from raftdjango.backends.sqlite3.replication import replication_of
-from raftdjango.backends.sqlite3.verdicts import raise_verdict
 
 if TYPE_CHECKING:
     from raftdjango.client import NodeClient
@@ -22,5 +22,5 @@ def node_client(alias: str) -> NodeClient:
 def propose(alias: str, body: Body) -> int:
     """Commit one entry and return its log index, or raise the error of its verdict."""
     outcome = replication_of(connections[alias]).proposer.propose(body)
-    raise_verdict(outcome)
+    raise_apply_error(outcome)
     return int(outcome.log_index)

@@ -39,14 +39,14 @@ Result = tuple[str, Outcome, str]
 """A file's name, what has become of it, and why it was left out."""
 
 
-def import_folder(folder: Path, bucket: Bucket, *, overwrite: bool) -> Iterator[Result]:
+def import_folder(directory: Path, bucket: Bucket, *, overwrite: bool) -> Iterator[Result]:
     """Copy all files below a folder into the storage, under the names that they have there."""
     unreadable: list[OSError] = []
-    for parent, folders, files in os.walk(folder, onerror=unreadable.append):
-        links = [name for name in folders if Path(parent, name).is_symlink()]
-        folders.sort()
+    for parent, directories, files in os.walk(directory, onerror=unreadable.append):
+        links = [name for name in directories if Path(parent, name).is_symlink()]
+        directories.sort()
         for path in sorted(Path(parent, name) for name in files + links):
-            name = path.relative_to(folder).as_posix()
+            name = path.relative_to(directory).as_posix()
             yield _attempt(name, _import_file, path, name, bucket, overwrite=overwrite)
     for error in unreadable:
         yield str(error.filename), Outcome.LEFT_OUT, str(error.strerror)
@@ -67,12 +67,12 @@ def _import_file(path: Path, name: str, bucket: Bucket, *, overwrite: bool) -> O
     return Outcome.COPIED
 
 
-def export_folder(folder: Path, bucket: Bucket, *, overwrite: bool) -> Iterator[Result]:
+def export_folder(directory: Path, bucket: Bucket, *, overwrite: bool) -> Iterator[Result]:
     """Copy all files of the storage into a folder."""
     with linearizable(bucket.database):
-        bucket.tables.is_folder("")  # This machine catches up.
+        bucket.tables.is_directory("")  # This machine catches up.
     for name in bucket.tables.names("", recursive=True):
-        yield _attempt(name, _export_file, folder / name, name, bucket, overwrite=overwrite)
+        yield _attempt(name, _export_file, directory / name, name, bucket, overwrite=overwrite)
 
 
 def _export_file(path: Path, name: str, bucket: Bucket, *, overwrite: bool) -> Outcome:

@@ -42,11 +42,11 @@ def current_shard() -> str:
     return required("current_shard() was called")
 
 
-def required(why: str) -> str:
+def required(reason: str) -> str:
     """Return the alias of the current shard. `why` begins the error if there is none."""
     if (alias := chosen()) is None:
         raise NoShardChosen(
-            f"{why}, but no shard is chosen. Put the code inside `with shard(key):`, have a "
+            f"{reason}, but no shard is chosen. Put the code inside `with shard(key):`, have a "
             "ShardMiddleware choose one for the request, or name one with .using(alias)."
         )
     return known(alias)

@@ -28,8 +28,8 @@ _OF_KEYS = "row not in PRIMARY KEY order"
 _ALL = 2**31 - 1
 
 
-def may_be_damage(error: BaseException | None) -> bool:
-    """Return whether a damaged file gives this error or its cause. `find_damage` makes sure."""
+def may_be_corruption(error: BaseException | None) -> bool:
+    """Return whether a damaged file gives this error or its cause. `find_corruption` makes sure."""
     while error is not None:
         code = getattr(error, "sqlite_errorcode", 0)
         if code == sqlite3.SQLITE_CORRUPT_VTAB:
@@ -45,7 +45,7 @@ def may_be_damage(error: BaseException | None) -> bool:
     return False
 
 
-def find_damage(
+def find_corruption(
     connection: sqlite3.Connection, *, on_stale: Callable[[str], object] = lambda index: None
 ) -> str:
     """Read every page, compare each index with its table, and return the first damage or "".
@@ -68,7 +68,7 @@ def find_damage(
             elif index in plain or finding.startswith(_OF_KEYS):
                 return finding
     except (sqlite3.Error, UnicodeDecodeError) as error:
-        if not may_be_damage(error):
+        if not may_be_corruption(error):
             raise
         return describe(error)
     return ""
@@ -96,14 +96,17 @@ def _run(connection: sqlite3.Connection, check: str) -> Generator[str, None, boo
         with closing(connection.execute(f"PRAGMA main.{check}")) as findings:
             yield from (finding for (finding,) in findings)
     except sqlite3.OperationalError as error:
-        if may_be_damage(error) or getattr(error, "sqlite_errorcode", 0) != sqlite3.SQLITE_ERROR:
+        if (
+            may_be_corruption(error)
+            or getattr(error, "sqlite_errorcode", 0) != sqlite3.SQLITE_ERROR
+        ):
             raise
         return False
     return True
 
 
 def describe(error: BaseException) -> str:
-    """Return SQLite's own words for an error that `may_be_damage` has recognised."""
+    """Return SQLite's own words for an error that `may_be_corruption` has recognised."""
     while error.__cause__ is not None:
         error = error.__cause__
     return "malformed database schema" if isinstance(error, UnicodeDecodeError) else str(error)

@@ -51,7 +51,7 @@ class Bucket:
         name, tables = normalized(name), self.tables
         if file := tables.confirmed(partial(tables.find, name)):
             return file
-        number = errno.EISDIR if not name or tables.is_folder(name) else errno.ENOENT
+        number = errno.EISDIR if not name or tables.is_directory(name) else errno.ENOENT
         raise OSError(number, os.strerror(number), name)
 
     def read(self, file: FileRow) -> IO[bytes]:
@@ -65,13 +65,13 @@ class Bucket:
 
     def listdir(self, path: str) -> tuple[list[str], list[str]]:
         """Return the folders and files in a folder. A folder exists only while it has files."""
-        folder, tables = normalized(path), self.tables
-        names = tables.confirmed(lambda: list(tables.names(folder, recursive=False)))
+        directory, tables = normalized(path), self.tables
+        names = tables.confirmed(lambda: list(tables.names(directory, recursive=False)))
         if not names:
-            _check_no_file(tables, folder)
-        names = [name.removeprefix(f"{folder}/") for name in names]
-        folders = [name[:-1] for name in names if name.endswith("/")]
-        return folders, [name for name in names if not name.endswith("/")]
+            _check_no_file(tables, directory)
+        names = [name.removeprefix(f"{directory}/") for name in names]
+        directories = [name[:-1] for name in names if name.endswith("/")]
+        return directories, [name for name in names if not name.endswith("/")]
 
     # -- writing -------------------------------------------------------------------------------
 
@@ -118,7 +118,7 @@ class Bucket:
         elif former := tables.find(file.name):
             tables.remove_file(former)
             file = file._replace(created=former.created)
-        elif not file.name or tables.is_folder(file.name):
+        elif not file.name or tables.is_directory(file.name):
             raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), file.name)
         tables.add_file(file)
         return file.name
@@ -141,7 +141,7 @@ class Bucket:
         def remove() -> None:
             if file := tables.find(name):
                 tables.remove_file(file)
-            elif tables.is_folder(name):
+            elif tables.is_directory(name):
                 raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY), name)
 
         if self.exists(name):
@@ -170,15 +170,15 @@ def normalized(name: str | os.PathLike[str]) -> str:
 
 
 def _is_taken(tables: FileTables, name: str) -> bool:
-    return tables.find(name) is not None or tables.is_folder(name)
+    return tables.find(name) is not None or tables.is_directory(name)
 
 
-def _check_no_file(tables: FileTables, folder: str) -> None:
+def _check_no_file(tables: FileTables, directory: str) -> None:
     """Raise `FileExistsError` if a file has the name of this folder, or of one above it."""
-    while folder:
-        if tables.find(folder):
-            raise FileExistsError(errno.EEXIST, "This is a file, and no folder", folder)
-        folder = posixpath.dirname(folder)
+    while directory:
+        if tables.find(directory):
+            raise FileExistsError(errno.EEXIST, "This is a file, and no folder", directory)
+        directory = posixpath.dirname(directory)
 
 
 def _batches(chunks: Iterable[bytes | str]) -> Iterator[tuple[list[bytes], bool]]:

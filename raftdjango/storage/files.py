@@ -205,11 +205,11 @@ class StoredFile(File):  # type: ignore[type-arg]
         return isinstance(self._binary, Draft) and self._binary.end()
 
 
-def _report(name: str, process: int, why: str) -> None:
+def _report(name: str, process: int, reason: str) -> None:
     if process == os.getpid():
         logger.error(
             "Nothing was saved to %r%s: the file was opened for writing, and its close() was never "
             "called. Write it in a block of `with storage.open(...)`.",
             name,
-            why,
+            reason,
         )

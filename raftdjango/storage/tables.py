@@ -73,14 +73,14 @@ class FileTables:
         rows = self._select(sql, self._bucket, name)
         return FileRow(*rows[0]) if rows else None
 
-    def is_folder(self, name: str) -> bool:
+    def is_directory(self, name: str) -> bool:
         """Return whether any file is in this folder, or below it."""
         return bool(self._names(name, first="", limit=1))
 
-    def names(self, folder: str, *, recursive: bool) -> Iterator[str]:
+    def names(self, directory: str, *, recursive: bool) -> Iterator[str]:
         """Yield the files in a folder, and unless `recursive`, its folders with a final slash."""
-        first, depth = "", len(folder) + bool(folder)
-        while names := self._names(folder, first=first, limit=LIST_ROWS):
+        first, depth = "", len(directory) + bool(directory)
+        while names := self._names(directory, first=first, limit=LIST_ROWS):
             for name in names:
                 if name < first:
                     continue
@@ -91,11 +91,11 @@ class FileTables:
                     yield name[: slash + 1]
                     first = name[:slash] + AFTER_SLASH
 
-    def _names(self, folder: str, *, first: str, limit: int) -> list[str]:
+    def _names(self, directory: str, *, first: str, limit: int) -> list[str]:
         sql = "SELECT name FROM raft_file WHERE bucket = %s AND name >= %s"
-        values = [self._bucket, max(first, f"{folder}/") if folder else first]
-        if folder:
-            sql, values = f"{sql} AND name < %s", [*values, folder + AFTER_SLASH]
+        values = [self._bucket, max(first, f"{directory}/") if directory else first]
+        if directory:
+            sql, values = f"{sql} AND name < %s", [*values, directory + AFTER_SLASH]
         return [name for (name,) in self._select(f"{sql} ORDER BY name LIMIT {limit}", *values)]
 
     def piece_at(self, content: str, position: int) -> tuple[int, bytes]:

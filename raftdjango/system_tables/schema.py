@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.entries import LEVEL, Verdict, decode_verdict
+from raftdjango.entries import FORMAT_VERSION, ApplyResult, decode_apply_result
 from raftdjango.entries.immutable import immutable
 from raftdjango.sql.schema import fetch_all, fold_case, has_table, names
 from raftdjango.system_tables.errors import EnvironmentFault
@@ -147,10 +147,10 @@ def read_state(connection: sqlite3.Connection, *, any_level: bool = False) -> Ap
             f"raftdjango knows format {FORMAT}. Upgrade this node."
         )
     state = AppliedState(*values)
-    if state.level > LEVEL and not any_level:
+    if state.level > FORMAT_VERSION and not any_level:
         raise EnvironmentFault(
             f"The database is of level {state.level}, and this version of "
-            f"raftdjango knows level {LEVEL}. "
+            f"raftdjango knows level {FORMAT_VERSION}. "
             "Upgrade this node."
         )
     return state
@@ -167,11 +167,11 @@ def write_state(cursor: sqlite3.Cursor, state: AppliedState) -> None:
 
 def stored_outcome(
     connection: sqlite3.Connection, proposal_id: bytes
-) -> tuple[Verdict, int] | None:
+) -> tuple[ApplyResult, int] | None:
     """Return a proposal's verdict and log index, or None if it is unknown or was pruned."""
     sql = f"SELECT verdict, log_index FROM main.{OUTCOME} WHERE proposal_id = ?"
     rows = fetch_all(connection, sql, (proposal_id,))
-    return (decode_verdict(rows[0][0]), rows[0][1]) if rows else None
+    return (decode_apply_result(rows[0][0]), rows[0][1]) if rows else None
 
 
 def last_proposal(connection: sqlite3.Connection) -> tuple[int, bytes]:

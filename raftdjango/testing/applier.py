@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     import sqlite3
 
     from raftdjango.applier import LogEntry
-    from raftdjango.entries import Verdict, WriteSet
+    from raftdjango.entries import ApplyResult, WriteSet
     from raftdjango.sql.pinning import Pinning
 
 _SAVEPOINT = "raftdjango_nested"
@@ -39,7 +39,7 @@ class NestedApplier:
             after_write_set=partial(verify_digest, connection),
         )
 
-    def apply(self, entry: LogEntry) -> Verdict:
+    def apply(self, entry: LogEntry) -> ApplyResult:
         """Apply one entry that holds a command, and return its verdict."""
         if entry.command is None:
             raise ValueError("Only commands are applied in a test's transaction.")

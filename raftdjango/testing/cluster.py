@@ -26,11 +26,11 @@ from raftdjango.backends.sqlite3.replication import Parts, replication_of
 from raftdjango.client import LockedOut, Outcome, proposal_ids
 from raftdjango.client.local_database import local_outcome
 from raftdjango.entries import (
-    LEVEL,
+    FORMAT_VERSION,
+    ApplyResultKind,
     Command,
-    RaiseLevel,
+    RaiseFormatVersion,
     Statement,
-    VerdictKind,
     WriteSet,
     encode_command,
 )
@@ -50,9 +50,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from raftdjango.backends.sqlite3.django_state import DjangoState
+    from raftdjango.wire.application_pb2 import LockRequest, LockState, Note
     from raftdjango.wire.commit_token import CommitToken
     from raftdjango.wire.status import MemberStatus, Status
-    from raftdjango.wire.worker_pb2 import LockRequest, LockState, Note
 
 TRANSACTION_BYTES_MAX = 64 * 1024 * 1024
 APPLIED_INDEX_SQL = "SELECT applied_index FROM main.raftdjango_state"
@@ -78,8 +78,8 @@ class InProcessCluster:
             after_write_set=partial(verify_digest, self.connection),
         )
         self.applier.prepare()
-        if self.applier.state.level < LEVEL:
-            commands.raise_level(self.connection.cursor(), RaiseLevel(LEVEL))
+        if self.applier.state.level < FORMAT_VERSION:
+            commands.raise_level(self.connection.cursor(), RaiseFormatVersion(FORMAT_VERSION))
             self.applier.prepare()
         self._started = time.monotonic()
         self._time_ms = self.applier.state.time_ms
@@ -275,7 +275,7 @@ class InProcessClient:
 
     def level(self) -> int:
         """Return the newest format level, since this cluster has no node of an older release."""
-        return LEVEL
+        return FORMAT_VERSION
 
     def propose(
         self,
@@ -350,9 +350,9 @@ class InProcessClient:
         """Answer at once: an entry that was not applied when it was proposed never will be."""
         if in_test_case(self._django.wrapper):
             found = stored_outcome(self._django.wrapper.connection, uncertain.proposal_id)
-            return found is not None and found[0].kind is VerdictKind.APPLIED
+            return found is not None and found[0].kind is ApplyResultKind.APPLIED
         verdict, _ = local_outcome(Path(self.cluster.path), uncertain.proposal_id)
-        return verdict is not None and verdict.kind is VerdictKind.APPLIED
+        return verdict is not None and verdict.kind is ApplyResultKind.APPLIED
 
     def status(self, *, timeout_s: float, of_member: bool = False) -> Status:
         """Return the status of a cluster whose only member is its leader."""

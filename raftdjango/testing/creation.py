@@ -76,10 +76,10 @@ class DatabaseCreation(creation.DatabaseCreation):
         return name
 
     def _create_test_db(self, verbosity: int, autoclobber: bool, keepdb: bool = False) -> str:  # noqa: FBT001, FBT002
-        folder = Path(self._get_test_db_name()).parent
-        if folder.name.startswith(_PREFIX):
-            _remove_abandoned(folder.parent)
-            folder.mkdir(exist_ok=True)
+        directory = Path(self._get_test_db_name()).parent
+        if directory.name.startswith(_PREFIX):
+            _remove_abandoned(directory.parent)
+            directory.mkdir(exist_ok=True)
         if not Path(self._get_test_db_name()).exists():
             verbosity = 0  # Django would say that it destroys an old one.
         name: str = super()._create_test_db(verbosity, autoclobber, keepdb)  # type: ignore[misc]
@@ -128,9 +128,9 @@ class DatabaseCreation(creation.DatabaseCreation):
             _remove(test_database_name)
             if (named := _named()).pop(_key(test_database_name), None) is not None:
                 os.environ[_NAMED] = json.dumps(named)
-            folder = Path(test_database_name).parent
-            if folder.name.startswith(_PREFIX) and not any(folder.iterdir()):
-                folder.rmdir()
+            directory = Path(test_database_name).parent
+            if directory.name.startswith(_PREFIX) and not any(directory.iterdir()):
+                directory.rmdir()
 
     # -- between tests --------------------------------------------------------------------------
 
@@ -240,7 +240,7 @@ def _remove(name: Any) -> None:
 
 def _remove_abandoned(root: Path) -> None:
     """Remove the folders of killed runs, which would otherwise stay in memory."""
-    for folder in root.glob(f"{_PREFIX}-*"):
-        process = folder.name.removeprefix(f"{_PREFIX}-")
+    for directory in root.glob(f"{_PREFIX}-*"):
+        process = directory.name.removeprefix(f"{_PREFIX}-")
         if process.isdigit() and not may_be_alive(int(process)):
-            shutil.rmtree(folder, ignore_errors=True)
+            shutil.rmtree(directory, ignore_errors=True)

@@ -10,6 +10,8 @@ from django.db import connections
 
 from raftdjango.client import Outcome
 from raftdjango.entries import (
+    ApplyResult,
+    ApplyResultKind,
     BlindDelete,
     BlindInsert,
     BlindUpdate,
@@ -18,8 +20,6 @@ from raftdjango.entries import (
     Insert,
     InsertStaged,
     Statement,
-    Verdict,
-    VerdictKind,
     WriteSet,
     decode_command,
 )
@@ -94,14 +94,16 @@ class Injection:
         verdict = self._verdict(command.body)
         return InjectedOutcome(verdict, log_index=index, winner_index=index)
 
-    def _verdict(self, write_set: WriteSet) -> Verdict:
+    def _verdict(self, write_set: WriteSet) -> ApplyResult:
         table, key, columns = _first_row(write_set)
         if self.fault is Fault.CONFLICT:
             message = "" if table else f"Another transaction came first {INJECTED}. Run it again."
-            return Verdict(VerdictKind.CONFLICT, table=table, key=key, message=message)
+            return ApplyResult(ApplyResultKind.CONFLICT, table=table, key=key, message=message)
         names = ", ".join(f"{table}.{column}" for column in columns)
         message = f"UNIQUE constraint failed: {names}"
-        return Verdict(VerdictKind.CONSTRAINT_CONFLICT, table=table, key=key, message=message)
+        return ApplyResult(
+            ApplyResultKind.CONSTRAINT_CONFLICT, table=table, key=key, message=message
+        )
 
 
 _lock = threading.Lock()

@@ -16,8 +16,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from raftdjango.client import Outcome
+    from raftdjango.wire.application_pb2 import LockRequest, LockState
     from raftdjango.wire.peer_pb2 import LockMessage
-    from raftdjango.wire.worker_pb2 import LockRequest, LockState
 
 SWEEP_S = 0.02
 

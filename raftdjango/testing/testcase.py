@@ -21,10 +21,10 @@ from typing import TYPE_CHECKING, Any
 
 from raftdjango.applier import LogEntry
 from raftdjango.backends.sqlite3 import committer
-from raftdjango.backends.sqlite3.fresh_reads import Freshness
+from raftdjango.backends.sqlite3.apply_errors import raise_apply_error
+from raftdjango.backends.sqlite3.consistent_reads import Freshness
 from raftdjango.backends.sqlite3.local_transaction import LocalState
 from raftdjango.backends.sqlite3.replication import replication_of
-from raftdjango.backends.sqlite3.verdicts import raise_verdict
 from raftdjango.backends.sqlite3.writes import execute_write
 from raftdjango.client import Outcome
 from raftdjango.client.own_writes import note_commit
@@ -294,7 +294,7 @@ class CommitterUnderTest(committer.Committer):
         if not isinstance(outcome, injection.InjectedOutcome):
             return super().conflict_of(outcome, write_set)
         try:
-            raise_verdict(outcome)
+            raise_apply_error(outcome)
         except TransactionConflict as conflict:
             if self.executor.progress.autocommit_statement is None:
                 raise

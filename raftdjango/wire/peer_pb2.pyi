@@ -28,22 +28,22 @@ class Batch(_message.Message):
     ACTIVITY_FIELD_NUMBER: _ClassVar[int]
     raft: _containers.RepeatedScalarFieldContainer[bytes]
     forwards: _containers.RepeatedCompositeFieldContainer[Forward]
-    answers: _containers.RepeatedCompositeFieldContainer[ForwardAnswer]
+    answers: _containers.RepeatedCompositeFieldContainer[ForwardResponse]
     fragment: Fragment
     bootstrap_nodes: _containers.RepeatedCompositeFieldContainer[Node]
-    facts: MemberFacts
+    facts: MemberInfo
     payload_lengths: _containers.RepeatedScalarFieldContainer[int]
     newer_raft: _containers.RepeatedScalarFieldContainer[bytes]
     locks: _containers.RepeatedCompositeFieldContainer[LockMessage]
-    copy: CopyPart
+    copy: CallEnvelope
     join: Join
     identity: NodeIdentity
     members: Members
     stuck: _containers.RepeatedCompositeFieldContainer[StuckEntry]
-    cluster: ClusterFacts
+    cluster: ClusterInfo
     report: MemberReport
     activity: _containers.RepeatedCompositeFieldContainer[Activity]
-    def __init__(self, raft: _Optional[_Iterable[bytes]] = ..., forwards: _Optional[_Iterable[_Union[Forward, _Mapping]]] = ..., answers: _Optional[_Iterable[_Union[ForwardAnswer, _Mapping]]] = ..., fragment: _Optional[_Union[Fragment, _Mapping]] = ..., bootstrap_nodes: _Optional[_Iterable[_Union[Node, _Mapping]]] = ..., facts: _Optional[_Union[MemberFacts, _Mapping]] = ..., payload_lengths: _Optional[_Iterable[int]] = ..., newer_raft: _Optional[_Iterable[bytes]] = ..., locks: _Optional[_Iterable[_Union[LockMessage, _Mapping]]] = ..., copy: _Optional[_Union[CopyPart, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., identity: _Optional[_Union[NodeIdentity, _Mapping]] = ..., members: _Optional[_Union[Members, _Mapping]] = ..., stuck: _Optional[_Iterable[_Union[StuckEntry, _Mapping]]] = ..., cluster: _Optional[_Union[ClusterFacts, _Mapping]] = ..., report: _Optional[_Union[MemberReport, _Mapping]] = ..., activity: _Optional[_Iterable[_Union[Activity, _Mapping]]] = ...) -> None: ...
+    def __init__(self, raft: _Optional[_Iterable[bytes]] = ..., forwards: _Optional[_Iterable[_Union[Forward, _Mapping]]] = ..., answers: _Optional[_Iterable[_Union[ForwardResponse, _Mapping]]] = ..., fragment: _Optional[_Union[Fragment, _Mapping]] = ..., bootstrap_nodes: _Optional[_Iterable[_Union[Node, _Mapping]]] = ..., facts: _Optional[_Union[MemberInfo, _Mapping]] = ..., payload_lengths: _Optional[_Iterable[int]] = ..., newer_raft: _Optional[_Iterable[bytes]] = ..., locks: _Optional[_Iterable[_Union[LockMessage, _Mapping]]] = ..., copy: _Optional[_Union[CallEnvelope, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., identity: _Optional[_Union[NodeIdentity, _Mapping]] = ..., members: _Optional[_Union[Members, _Mapping]] = ..., stuck: _Optional[_Iterable[_Union[StuckEntry, _Mapping]]] = ..., cluster: _Optional[_Union[ClusterInfo, _Mapping]] = ..., report: _Optional[_Union[MemberReport, _Mapping]] = ..., activity: _Optional[_Iterable[_Union[Activity, _Mapping]]] = ...) -> None: ...
 
 class Activity(_message.Message):
     __slots__ = ("commits", "lock_waits", "callers", "locking", "unnamed_waiters", "wants_more_than_s", "past")
@@ -137,7 +137,7 @@ class Activity(_message.Message):
     past: Activity.Past
     def __init__(self, commits: _Optional[_Union[Activity.Durations, _Mapping]] = ..., lock_waits: _Optional[_Union[Activity.Durations, _Mapping]] = ..., callers: _Optional[_Iterable[_Union[Activity.Caller, _Mapping]]] = ..., locking: _Optional[_Iterable[_Union[Activity.Locking, _Mapping]]] = ..., unnamed_waiters: _Optional[int] = ..., wants_more_than_s: _Optional[float] = ..., past: _Optional[_Union[Activity.Past, _Mapping]] = ...) -> None: ...
 
-class ClusterFacts(_message.Message):
+class ClusterInfo(_message.Message):
     __slots__ = ("id", "url", "names", "applied_index", "has_tables", "wants_to_join", "has_leader", "yields_to", "rows")
     ID_FIELD_NUMBER: _ClassVar[int]
     URL_FIELD_NUMBER: _ClassVar[int]
@@ -155,9 +155,9 @@ class ClusterFacts(_message.Message):
     has_tables: bool
     wants_to_join: bool
     has_leader: bool
-    yields_to: ClusterFacts
+    yields_to: ClusterInfo
     rows: int
-    def __init__(self, id: _Optional[bytes] = ..., url: _Optional[str] = ..., names: _Optional[_Iterable[str]] = ..., applied_index: _Optional[int] = ..., has_tables: bool = ..., wants_to_join: bool = ..., has_leader: bool = ..., yields_to: _Optional[_Union[ClusterFacts, _Mapping]] = ..., rows: _Optional[int] = ...) -> None: ...
+    def __init__(self, id: _Optional[bytes] = ..., url: _Optional[str] = ..., names: _Optional[_Iterable[str]] = ..., applied_index: _Optional[int] = ..., has_tables: bool = ..., wants_to_join: bool = ..., has_leader: bool = ..., yields_to: _Optional[_Union[ClusterInfo, _Mapping]] = ..., rows: _Optional[int] = ...) -> None: ...
 
 class Members(_message.Message):
     __slots__ = ("index", "rows")
@@ -204,33 +204,33 @@ class Forward(_message.Message):
     command: bytes
     def __init__(self, proposal_id: _Optional[bytes] = ..., command: _Optional[bytes] = ...) -> None: ...
 
-class ForwardAnswer(_message.Message):
+class ForwardResponse(_message.Message):
     __slots__ = ("proposal_id", "result", "term", "index")
     class Result(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
-        UNSPECIFIED: _ClassVar[ForwardAnswer.Result]
-        ACCEPTED: _ClassVar[ForwardAnswer.Result]
-        BUSY: _ClassVar[ForwardAnswer.Result]
-        TRANSFERRING: _ClassVar[ForwardAnswer.Result]
-        TOO_LARGE: _ClassVar[ForwardAnswer.Result]
-        NOT_LEADER: _ClassVar[ForwardAnswer.Result]
-        LOCKED: _ClassVar[ForwardAnswer.Result]
-    UNSPECIFIED: ForwardAnswer.Result
-    ACCEPTED: ForwardAnswer.Result
-    BUSY: ForwardAnswer.Result
-    TRANSFERRING: ForwardAnswer.Result
-    TOO_LARGE: ForwardAnswer.Result
-    NOT_LEADER: ForwardAnswer.Result
-    LOCKED: ForwardAnswer.Result
+        UNSPECIFIED: _ClassVar[ForwardResponse.Result]
+        ACCEPTED: _ClassVar[ForwardResponse.Result]
+        BUSY: _ClassVar[ForwardResponse.Result]
+        TRANSFERRING: _ClassVar[ForwardResponse.Result]
+        TOO_LARGE: _ClassVar[ForwardResponse.Result]
+        NOT_LEADER: _ClassVar[ForwardResponse.Result]
+        LOCKED: _ClassVar[ForwardResponse.Result]
+    UNSPECIFIED: ForwardResponse.Result
+    ACCEPTED: ForwardResponse.Result
+    BUSY: ForwardResponse.Result
+    TRANSFERRING: ForwardResponse.Result
+    TOO_LARGE: ForwardResponse.Result
+    NOT_LEADER: ForwardResponse.Result
+    LOCKED: ForwardResponse.Result
     PROPOSAL_ID_FIELD_NUMBER: _ClassVar[int]
     RESULT_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
     proposal_id: bytes
-    result: ForwardAnswer.Result
+    result: ForwardResponse.Result
     term: int
     index: int
-    def __init__(self, proposal_id: _Optional[bytes] = ..., result: _Optional[_Union[ForwardAnswer.Result, str]] = ..., term: _Optional[int] = ..., index: _Optional[int] = ...) -> None: ...
+    def __init__(self, proposal_id: _Optional[bytes] = ..., result: _Optional[_Union[ForwardResponse.Result, str]] = ..., term: _Optional[int] = ..., index: _Optional[int] = ...) -> None: ...
 
 class LockMessage(_message.Message):
     __slots__ = ("token", "kind", "index", "hold_limit_ms", "rows", "request", "wanted", "taken", "unlocked", "holder", "held_ms", "rows_are_free", "locked_tables", "holds_another")
@@ -300,7 +300,7 @@ class LockMessage(_message.Message):
     holds_another: bool
     def __init__(self, token: _Optional[bytes] = ..., kind: _Optional[_Union[LockMessage.Kind, str]] = ..., index: _Optional[int] = ..., hold_limit_ms: _Optional[int] = ..., rows: _Optional[bytes] = ..., request: _Optional[int] = ..., wanted: _Optional[_Union[LockMessage.Wanted, str]] = ..., taken: _Optional[_Iterable[int]] = ..., unlocked: _Optional[int] = ..., holder: _Optional[str] = ..., held_ms: _Optional[int] = ..., rows_are_free: bool = ..., locked_tables: _Optional[_Iterable[str]] = ..., holds_another: bool = ...) -> None: ...
 
-class CopyPart(_message.Message):
+class CallEnvelope(_message.Message):
     __slots__ = ("name", "offset", "size", "digest", "meta", "data", "index_min", "refusal", "until_ms", "compared", "resync", "reject", "history")
     NAME_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
@@ -362,7 +362,7 @@ class StuckEntry(_message.Message):
     restarted: _containers.RepeatedScalarFieldContainer[str]
     def __init__(self, index: _Optional[int] = ..., progress: _Optional[_Union[StuckEntry.Progress, str]] = ..., is_first_attempt: bool = ..., promised_until_ms: _Optional[int] = ..., lost: _Optional[_Iterable[str]] = ..., reason: _Optional[str] = ..., is_answer: bool = ..., has_restarted: bool = ..., restarted: _Optional[_Iterable[str]] = ...) -> None: ...
 
-class MemberFacts(_message.Message):
+class MemberInfo(_message.Message):
     __slots__ = ("term", "last_index", "members", "level", "held", "url")
     TERM_FIELD_NUMBER: _ClassVar[int]
     LAST_INDEX_FIELD_NUMBER: _ClassVar[int]
@@ -372,13 +372,13 @@ class MemberFacts(_message.Message):
     URL_FIELD_NUMBER: _ClassVar[int]
     term: int
     last_index: int
-    members: _containers.RepeatedCompositeFieldContainer[MemberFact]
+    members: _containers.RepeatedCompositeFieldContainer[MemberProgress]
     level: int
     held: int
     url: str
-    def __init__(self, term: _Optional[int] = ..., last_index: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MemberFact, _Mapping]]] = ..., level: _Optional[int] = ..., held: _Optional[int] = ..., url: _Optional[str] = ...) -> None: ...
+    def __init__(self, term: _Optional[int] = ..., last_index: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MemberProgress, _Mapping]]] = ..., level: _Optional[int] = ..., held: _Optional[int] = ..., url: _Optional[str] = ...) -> None: ...
 
-class MemberFact(_message.Message):
+class MemberProgress(_message.Message):
     __slots__ = ("id", "match_index", "last_contact_ms", "copy_from")
     ID_FIELD_NUMBER: _ClassVar[int]
     MATCH_INDEX_FIELD_NUMBER: _ClassVar[int]

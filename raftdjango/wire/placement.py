@@ -6,7 +6,7 @@ from enum import Enum
 
 
 class NotAppended(Enum):
-    """The reason why the leader did not append a proposal, named as in `ForwardAnswer.Result`."""
+    """The reason why the leader did not append a proposal, named as in `ForwardResponse.Result`."""
 
     BUSY = "busy"
     TRANSFERRING = "transferring"

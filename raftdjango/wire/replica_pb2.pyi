@@ -21,13 +21,13 @@ class Frame(_message.Message):
     piece: Piece
     follow: Follow
     taken_bytes: int
-    facts: SourceFacts
+    facts: SourceInfo
     entries: Entries
     relayed: Relayed
     copy: bytes
     tree: bytes
     call: int
-    def __init__(self, piece: _Optional[_Union[Piece, _Mapping]] = ..., follow: _Optional[_Union[Follow, _Mapping]] = ..., taken_bytes: _Optional[int] = ..., facts: _Optional[_Union[SourceFacts, _Mapping]] = ..., entries: _Optional[_Union[Entries, _Mapping]] = ..., relayed: _Optional[_Union[Relayed, _Mapping]] = ..., copy: _Optional[bytes] = ..., tree: _Optional[bytes] = ..., call: _Optional[int] = ...) -> None: ...
+    def __init__(self, piece: _Optional[_Union[Piece, _Mapping]] = ..., follow: _Optional[_Union[Follow, _Mapping]] = ..., taken_bytes: _Optional[int] = ..., facts: _Optional[_Union[SourceInfo, _Mapping]] = ..., entries: _Optional[_Union[Entries, _Mapping]] = ..., relayed: _Optional[_Union[Relayed, _Mapping]] = ..., copy: _Optional[bytes] = ..., tree: _Optional[bytes] = ..., call: _Optional[int] = ...) -> None: ...
 
 class Piece(_message.Message):
     __slots__ = ("data", "is_last")
@@ -90,20 +90,20 @@ class Relayed(_message.Message):
     message: bytes
     def __init__(self, session: _Optional[int] = ..., message: _Optional[bytes] = ...) -> None: ...
 
-class SourceFacts(_message.Message):
+class SourceInfo(_message.Message):
     __slots__ = ("refusal", "reason", "name", "cluster_id", "level", "cluster_time_ms", "commit_index", "leader", "is_read_only")
     class Refusal(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
-        NONE: _ClassVar[SourceFacts.Refusal]
-        GONE: _ClassVar[SourceFacts.Refusal]
-        BEHIND: _ClassVar[SourceFacts.Refusal]
-        FORKED: _ClassVar[SourceFacts.Refusal]
-        OUT_OF_SERVICE: _ClassVar[SourceFacts.Refusal]
-    NONE: SourceFacts.Refusal
-    GONE: SourceFacts.Refusal
-    BEHIND: SourceFacts.Refusal
-    FORKED: SourceFacts.Refusal
-    OUT_OF_SERVICE: SourceFacts.Refusal
+        NONE: _ClassVar[SourceInfo.Refusal]
+        GONE: _ClassVar[SourceInfo.Refusal]
+        BEHIND: _ClassVar[SourceInfo.Refusal]
+        FORKED: _ClassVar[SourceInfo.Refusal]
+        OUT_OF_SERVICE: _ClassVar[SourceInfo.Refusal]
+    NONE: SourceInfo.Refusal
+    GONE: SourceInfo.Refusal
+    BEHIND: SourceInfo.Refusal
+    FORKED: SourceInfo.Refusal
+    OUT_OF_SERVICE: SourceInfo.Refusal
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
@@ -113,7 +113,7 @@ class SourceFacts(_message.Message):
     COMMIT_INDEX_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
     IS_READ_ONLY_FIELD_NUMBER: _ClassVar[int]
-    refusal: SourceFacts.Refusal
+    refusal: SourceInfo.Refusal
     reason: str
     name: str
     cluster_id: bytes
@@ -122,4 +122,4 @@ class SourceFacts(_message.Message):
     commit_index: int
     leader: str
     is_read_only: bool
-    def __init__(self, refusal: _Optional[_Union[SourceFacts.Refusal, str]] = ..., reason: _Optional[str] = ..., name: _Optional[str] = ..., cluster_id: _Optional[bytes] = ..., level: _Optional[int] = ..., cluster_time_ms: _Optional[int] = ..., commit_index: _Optional[int] = ..., leader: _Optional[str] = ..., is_read_only: bool = ...) -> None: ...
+    def __init__(self, refusal: _Optional[_Union[SourceInfo.Refusal, str]] = ..., reason: _Optional[str] = ..., name: _Optional[str] = ..., cluster_id: _Optional[bytes] = ..., level: _Optional[int] = ..., cluster_time_ms: _Optional[int] = ..., commit_index: _Optional[int] = ..., leader: _Optional[str] = ..., is_read_only: bool = ...) -> None: ...

@@ -2,7 +2,7 @@
 
 * `leader.py` grants the locks, and `rows.py` is the leader's table of row locks.
 * `node.py` requests them from the leader on behalf of one machine's workers.
-* `turns.py` says how long, and how often, a slow machine may keep the others waiting.
+* `fairness.py` says how long, and how often, a slow machine may keep the others waiting.
 
 Nothing here does any input or output, so tests run the same code without a raftnode.
 

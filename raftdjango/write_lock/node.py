@@ -11,16 +11,16 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol
 
+from raftdjango.wire.application_pb2 import LockState
 from raftdjango.wire.peer_pb2 import LockMessage
-from raftdjango.wire.worker_pb2 import LockState
+from raftdjango.write_lock.fairness import LockFairness
 from raftdjango.write_lock.leader import SILENCE_S, KeeperHost, LockKeeper
 from raftdjango.write_lock.limits import LOCK_BYTES_MAX, LOCKING_MAX
-from raftdjango.write_lock.turns import Turns
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from raftdjango.wire.worker_pb2 import LockRequest
+    from raftdjango.wire.application_pb2 import LockRequest
 
 REPEAT_S = 0.25
 """The interval at which a node repeats itself to the leader, and answers a waiting worker."""
@@ -134,7 +134,7 @@ class Locks:
 
     def __init__(self, host: LocksHost, *, election_timeout_s: float) -> None:
         self._host = host
-        self.turns = Turns(lapse_s=max(election_timeout_s / 2, REPEAT_S))
+        self.turns = LockFairness(lapse_s=max(election_timeout_s / 2, REPEAT_S))
         self._transactions: dict[bytes, _Transaction] = {}
         self._awaiting_apply: set[bytes] = set()
         """The tokens of the requests that may advance when more entries are applied."""
@@ -176,7 +176,7 @@ class Locks:
         token, now = params.proposal_id, self._host.now()
         is_full = token not in self._transactions and len(self._transactions) >= LOCKING_MAX
         if is_full or len(params.rows) > LOCK_BYTES_MAX:
-            answered(LockState(why="too many transactions wait for locks"))
+            answered(LockState(reason="too many transactions wait for locks"))
             return
         if self._last_number >= REQUESTS_MAX and not self._transactions:
             self._last_number = 0
@@ -195,7 +195,7 @@ class Locks:
             request.params, request.answered, request.answer_by = params, answered, answer_by
         else:
             if request is not None and request.answered is not None:
-                request.answered(LockState(why="the transaction has asked for another lock"))
+                request.answered(LockState(reason="the transaction has asked for another lock"))
             if not params.rows:
                 transaction.lock, transaction.unlocked = None, self._last_number
             # A transaction that can begin without the lock does not wait for a leader that has been
@@ -224,7 +224,9 @@ class Locks:
         if transaction is None:
             return
         if transaction.request is not None and not transaction.request.params.rows:
-            self._finish(token, transaction, LockState(why="the transaction has stopped waiting"))
+            self._finish(
+                token, transaction, LockState(reason="the transaction has stopped waiting")
+            )
         transaction.lock, transaction.unlocked = None, self._last_number
         self._confirm(token, transaction)
 
@@ -279,7 +281,7 @@ class Locks:
             self._confirm(token, transaction)
         elif params.stall_timeout_ms and request.answered is not None and now >= request.answer_by:
             answered, request.answered = request.answered, None
-            answered(LockState(waiting=True, why=self._describe_wait(request)))
+            answered(LockState(waiting=True, reason=self._describe_wait(request)))
         # After a rest, `sweep` sends the requests in the order in which they have come.
         if transaction.request is request and (request.granted or not (request.number or rests)):
             self._awaiting_apply.add(token)
@@ -364,7 +366,7 @@ class Locks:
         if not request.params.rows:
             transaction.unlocked = self._last_number
         # With `stopping` the worker waits for the restarted node, as it does for a proposal.
-        state = LockState(why=self._describe_wait(request), stopping=self._is_draining)
+        state = LockState(reason=self._describe_wait(request), stopping=self._is_draining)
         self._finish(token, transaction, state)
 
     def _finish(self, token: bytes, transaction: _Transaction, state: LockState) -> None:
@@ -481,7 +483,7 @@ class Locks:
         elif message.kind == LockMessage.WAITING:
             request.waiting, request.progress_at = message, now
         elif message.kind == LockMessage.REFUSED:
-            state = LockState(taken=message.taken, why="the leader has refused the lock")
+            state = LockState(taken=message.taken, reason="the leader has refused the lock")
             self._finish(token, transaction, state)
         elif request.granted is None:
             request.granted, request.granted_at, request.progress_at = message, now, now

@@ -112,13 +112,13 @@ class PrepareTests(TestCase):
 
 def test_migrations_are_complete_and_compared_without_a_database() -> None:
     # pytest's own folders may be too deep for a socket's name.
-    folder = Path(tempfile.gettempdir()) / "never started"
+    directory = Path(tempfile.gettempdir()) / "never started"
     done = subprocess.run(
         [sys.executable, "manage.py", "makemigrations", "--check", "--dry-run"],
         env={
             **os.environ,
             "DJANGO_SETTINGS_MODULE": "demo_site.settings",
-            "DEMO_FOLDER": str(folder),
+            "DEMO_FOLDER": str(directory),
         },
         cwd=ROOT,
         capture_output=True,
@@ -127,4 +127,4 @@ def test_migrations_are_complete_and_compared_without_a_database() -> None:
         check=False,
     )
     assert (done.returncode, done.stdout, done.stderr) == (0, "No changes detected\n", "")
-    assert not folder.exists()
+    assert not directory.exists()

@@ -34,7 +34,7 @@ NODE_LAYERS = [
     "replica",
     "process",
     "life_cycle",
-    "workers",
+    "app_socket",
     "archiving status",
     "members",
     "raft",

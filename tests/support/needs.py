@@ -41,8 +41,8 @@ def which(program: str) -> str | None:
     assert ONLY_PYTHON not in os.environ, f"mark this test with needs({program!r})"
     # Debian's RabbitMQ in /usr/sbin is a wrapper that changes the user and forgets the environment.
     postgresql = Path("/usr/lib/postgresql").glob("*/bin")
-    folders = ["/usr/lib/rabbitmq/bin", os.environ["PATH"], "/usr/sbin", *map(str, postgresql)]
-    return shutil.which(program, path=os.pathsep.join(folders))
+    directories = ["/usr/lib/rabbitmq/bin", os.environ["PATH"], "/usr/sbin", *map(str, postgresql)]
+    return shutil.which(program, path=os.pathsep.join(directories))
 
 
 def find(program: str) -> str:

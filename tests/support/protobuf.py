@@ -35,13 +35,13 @@ def generate(target: Path) -> list[Path]:
 
 def stale() -> list[Path]:
     """Generated files that differ from what their schema would give."""
-    with tempfile.TemporaryDirectory() as folder:
-        made = generate(Path(folder))
+    with tempfile.TemporaryDirectory() as directory:
+        made = generate(Path(directory))
         return [
             path
             for path in made
             if not (ROOT / path).exists()
-            or (ROOT / path).read_bytes() != (Path(folder) / path).read_bytes()
+            or (ROOT / path).read_bytes() != (Path(directory) / path).read_bytes()
         ]
 
 

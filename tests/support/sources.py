@@ -26,22 +26,24 @@ def sources(name: str, versions: str) -> Path:
     """
     prefix = f"{name.lower()}-"
     wanted = SpecifierSet(versions)
-    cached = {Version(folder.name.removeprefix(prefix)): folder for folder in _folders(prefix)}
+    cached = {
+        Version(directory.name.removeprefix(prefix)): directory for directory in _folders(prefix)
+    }
     if fitting := [version for version in cached if version in wanted]:
         return cached[max(fitting)]
     return _fetch(name, versions)
 
 
-def installed(folder: Path, needs: Sequence[str] = ()) -> Path:
+def installed(directory: Path, needs: Sequence[str] = ()) -> Path:
     """Install the package of a source folder, since some read their metadata, and return where.
 
     `needs` must name all of its dependencies, because pip does not resolve them here.
     """
-    target = CACHE / "installed" / folder.name
+    target = CACHE / "installed" / directory.name
     if not target.exists():
         with tempfile.TemporaryDirectory(dir=CACHE) as temporary:
             # pip builds in the sources, which another process may be installing too.
-            copy, made = shutil.copytree(folder, f"{temporary}/sources"), Path(temporary, "made")
+            copy, made = shutil.copytree(directory, f"{temporary}/sources"), Path(temporary, "made")
             _pip("install", "--no-deps", "--target", str(made), copy, *needs)
             _publish(made, target)
     return target
@@ -59,13 +61,13 @@ def libraries(requirements: Path) -> Path:
     return target
 
 
-def extract(archive: Path, folder: Path) -> None:
+def extract(archive: Path, directory: Path) -> None:
     """Unpack a tar file. `tarfile` can do that safely only since 3.11.4, which Debian 12 lacks."""
-    subprocess.run(["tar", "--no-same-owner", "-xf", archive, "-C", folder], check=True)
+    subprocess.run(["tar", "--no-same-owner", "-xf", archive, "-C", directory], check=True)
 
 
 def _folders(prefix: str) -> list[Path]:
-    return [folder for folder in CACHE.glob(f"{prefix}[0-9]*") if folder.is_dir()]
+    return [directory for directory in CACHE.glob(f"{prefix}[0-9]*") if directory.is_dir()]
 
 
 def _fetch(name: str, versions: str) -> Path:
@@ -76,9 +78,9 @@ def _fetch(name: str, versions: str) -> Path:
         (archive,) = Path(temporary).glob("*.tar.gz")
         extract(archive, Path(temporary))
         extracted = Path(temporary) / archive.name.removesuffix(".tar.gz")
-        folder = CACHE / f"{name.lower()}-{extracted.name.rpartition('-')[2]}"
-        _publish(extracted, folder)
-    return folder
+        directory = CACHE / f"{name.lower()}-{extracted.name.rpartition('-')[2]}"
+        _publish(extracted, directory)
+    return directory
 
 
 def _publish(complete: Path, target: Path) -> None:

@@ -21,7 +21,7 @@ DEPEND_ON_VERSIONS = (
     "raftdjango/events",
     "raftdjango/management",
     "raftdjango/middleware",
-    "raftdjango/node/database/test_examining.py",
+    "raftdjango/node/database/test_integrity_check.py",
     "raftdjango/ops/test_members.py",
     "raftdjango/ops/test_named_database.py",
     "raftdjango/ops/health/test_site_view.py",

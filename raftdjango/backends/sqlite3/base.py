@@ -26,7 +26,7 @@ from raftdjango.backends.sqlite3.capture.guard import Guard
 from raftdjango.backends.sqlite3.client import DatabaseClient
 from raftdjango.backends.sqlite3.connection import LockedConnection
 from raftdjango.backends.sqlite3.cursor import ReplicatedCursor
-from raftdjango.backends.sqlite3.database_file import DamageReporter, DatabaseFile
+from raftdjango.backends.sqlite3.database_file import CorruptionReporter, DatabaseFile
 from raftdjango.backends.sqlite3.features import DatabaseFeatures
 from raftdjango.backends.sqlite3.iterator import ChunkedCursor, ChunkPool, SpillingCursor
 from raftdjango.backends.sqlite3.operations import DatabaseOperations
@@ -192,9 +192,9 @@ class ReplicatedDatabaseWrapperMixin:
             self.close()
 
     @cached_property
-    def wrap_database_errors(self) -> DamageReporter:
+    def wrap_database_errors(self) -> CorruptionReporter:
         """Translate the driver's errors as Django does, and report those that show damage."""
-        return DamageReporter(self)
+        return CorruptionReporter(self)
 
     def _close(self) -> None:
         reusable, self._reusable = self._reusable, None

@@ -11,26 +11,26 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftdjango.backends.sqlite3 import large_inserts
+from raftdjango.backends.sqlite3.apply_errors import CAME_FIRST, integrity_error, raise_apply_error
 from raftdjango.backends.sqlite3.blind.by_key import answer_insert
 from raftdjango.backends.sqlite3.cursor import UnexecutedResult
 from raftdjango.backends.sqlite3.modes import Mode
 from raftdjango.backends.sqlite3.planner import Place, Unexecuted
-from raftdjango.backends.sqlite3.verdicts import CAME_FIRST, integrity_error, raise_verdict
 from raftdjango.client import LockedOut
 from raftdjango.conf import get_settings
-from raftdjango.entries import BlindInsert, ChangeWhere, Reads, VerdictKind, WriteSet
+from raftdjango.entries import ApplyResultKind, BlindInsert, ChangeWhere, Reads, WriteSet
 from raftdjango.exceptions import TransactionConflict
 from raftdjango.sql.explain import ANY_TABLE
-from raftdjango.wire.worker_pb2 import Note
+from raftdjango.wire.application_pb2 import Note
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from raftdjango.backends.sqlite3.capture.triggers import Journal
+    from raftdjango.backends.sqlite3.consistent_reads import Freshness
     from raftdjango.backends.sqlite3.cursor import UserStatement
     from raftdjango.backends.sqlite3.django_state import DjangoState
     from raftdjango.backends.sqlite3.executor import Executor
-    from raftdjango.backends.sqlite3.fresh_reads import Freshness
     from raftdjango.client import Outcome
     from raftdjango.entries import Operation, Wanted
     from raftdjango.sql.classify import Kind
@@ -89,19 +89,19 @@ class Committer:
         if outcome is None:
             return False  # As a transaction it can wait in the queue for as long as it takes.
         verdict = outcome.verdict
-        if verdict.kind is VerdictKind.CONFLICT and isinstance(first, ChangeWhere):
+        if verdict.kind is ApplyResultKind.CONFLICT and isinstance(first, ChangeWhere):
             # After a change of the schema, try again rather than send every row.
             return verdict.message == "schema" and self.write_alone(statement)
-        if verdict.kind is VerdictKind.CONFLICT and verdict.message == "schema":
+        if verdict.kind is ApplyResultKind.CONFLICT and verdict.message == "schema":
             return False
         if (
-            verdict.kind is VerdictKind.OPERATIONAL_ERROR
+            verdict.kind is ApplyResultKind.OPERATIONAL_ERROR
             and not isinstance(first, BlindInsert)
             and not verdict.message.startswith(_REJECTED)
         ):
             # The appliers cannot read a row with text that is not UTF-8, but a transaction can.
             return False
-        raise_verdict(outcome)
+        raise_apply_error(outcome)
         if isinstance(first, BlindInsert):
             answer_insert(statement, self.local.capture.spec(first.table.name), first, verdict)
         else:
@@ -251,7 +251,7 @@ class Committer:
     def conflict_of(self, outcome: Outcome, write_set: WriteSet) -> TransactionConflict | None:
         """Return the conflict if a replay may help, and raise any other error of the verdict."""
         try:
-            raise_verdict(outcome, nothing_between=write_set.reads is not None)
+            raise_apply_error(outcome, nothing_between=write_set.reads is not None)
         except TransactionConflict as conflict:
             return conflict
         return None

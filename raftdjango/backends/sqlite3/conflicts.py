@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from raftdjango.backends.sqlite3.modes import DEFERRED, IMMEDIATE
 from raftdjango.exceptions import ConstraintConflict, TransactionConflict
 from raftdjango.sql.row_names import row_name
-from raftdjango.wire.worker_pb2 import Note
+from raftdjango.wire.application_pb2 import Note
 
 if TYPE_CHECKING:
     import sqlite3

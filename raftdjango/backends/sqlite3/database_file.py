@@ -18,12 +18,12 @@ from raftdjango.backends.sqlite3.shard_limits import explain_missing_table
 from raftdjango.client.local_database import local_state
 from raftdjango.client.lost_database import awaits_its_data, is_nearly_empty
 from raftdjango.conf import get_settings, group_of
-from raftdjango.data_dir.damage_report import report_damage
+from raftdjango.data_dir.corruption_report import report_corruption
 from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.fileio.modes import create_private
 from raftdjango.sql.computed_indexes import is_index_mismatch
-from raftdjango.sql.integrity import may_be_damage
+from raftdjango.sql.integrity import may_be_corruption
 
 if TYPE_CHECKING:
     from types import TracebackType
@@ -103,7 +103,7 @@ class DatabaseFile:
         return status.st_dev, status.st_ino
 
 
-class DamageReporter(DatabaseErrorWrapper):
+class CorruptionReporter(DatabaseErrorWrapper):
     """Django's translator of the driver's errors, which also tells the raftnode of damage."""
 
     wrapper: Any
@@ -115,12 +115,12 @@ class DamageReporter(DatabaseErrorWrapper):
         traceback: TracebackType | None,
     ) -> None:
         if error is not None:
-            if may_be_damage(error):
-                report_damage(get_settings().group_dir(group_of(self.wrapper.alias)))
+            if may_be_corruption(error):
+                report_corruption(get_settings().group_dir(group_of(self.wrapper.alias)))
             if is_index_mismatch(error):
                 error.args = (f"{error}. {INDEX_MISMATCH}",)
             if isinstance(error, sqlite3.OperationalError) and (
-                why := explain_missing_table(str(error), self.wrapper.alias)
+                reason := explain_missing_table(str(error), self.wrapper.alias)
             ):
-                error.args = (why,)
+                error.args = (reason,)
             super().__exit__(kind, error, traceback)

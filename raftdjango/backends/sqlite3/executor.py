@@ -30,7 +30,7 @@ from raftdjango.entries import Wanted
 from raftdjango.exceptions import ClusterUnavailable, ReplicationError, TransactionTooLarge
 from raftdjango.sql.classify import SAVEPOINTS, WRITES, Kind
 from raftdjango.sql.row_names import row_name
-from raftdjango.wire.worker_pb2 import Note
+from raftdjango.wire.application_pb2 import Note
 
 if TYPE_CHECKING:
     from collections.abc import Callable

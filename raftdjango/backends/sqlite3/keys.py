@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from django.db import OperationalError
 
 from raftdjango.backends.sqlite3.history import HistoryStep
-from raftdjango.entries import Insert, KeyLease, VerdictKind
+from raftdjango.entries import ApplyResultKind, Insert, KeyLease
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -134,7 +134,7 @@ class Keys:
             except OperationalError:
                 return False
             known = self._unreserved.get(table, first)
-            if verdict.kind is not VerdictKind.APPLIED or verdict.first_key > known:
+            if verdict.kind is not ApplyResultKind.APPLIED or verdict.first_key > known:
                 has_all = False
                 continue
             self._unreserved.pop(table, None)

@@ -23,8 +23,16 @@ from raftdjango.backends.sqlite3.blind.by_key import read_insert
 from raftdjango.backends.sqlite3.capture.triggers import RAW_TEXT
 from raftdjango.client import proposal_ids
 from raftdjango.conf import get_settings
-from raftdjango.entries import Insert, InsertStaged, Stage, Unstage, VerdictKind, WriteSet, pack_row
-from raftdjango.entries.commands import STAGED_BYTES_MAX, STAGED_COLUMNS_MAX, STAGED_LEVEL
+from raftdjango.entries import (
+    ApplyResultKind,
+    Insert,
+    InsertStaged,
+    Stage,
+    Unstage,
+    WriteSet,
+    pack_row,
+)
+from raftdjango.entries.commands import STAGED_BYTES_MAX, STAGED_COLUMNS_MAX, STAGED_FORMAT_VERSION
 from raftdjango.entries.packed import gather
 from raftdjango.entries.rows import COLUMNS_MAX, iterate_rows, unpack_rows
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
@@ -83,11 +91,11 @@ def fits(
         and (None, RAW_TEXT) not in journal.origins()
         and size < STAGED_BYTES_MAX
         and local.capture.foreign_keys_enabled()
-        and proposer.client.level() >= STAGED_LEVEL
+        and proposer.client.level() >= STAGED_FORMAT_VERSION
     )
 
 
-class Piece(NamedTuple):
+class InsertChunk(NamedTuple):
     """The rows of one `Stage`. They stay encoded until it is sent, which takes less memory."""
 
     first: int
@@ -100,7 +108,7 @@ def staged(proposer: Proposer, inserts: Sequence[Operation]) -> Iterator[Sequenc
     """Keep the rows staged on every node, and yield the operations that insert them."""
     # TRANSACTION_BYTES_MAX limits all rows together, so this raises before a piece is sent.
     proposer.encode(WriteSet(0, inserts), proposal_ids.next())
-    pieces: list[Piece] = []
+    pieces: list[InsertChunk] = []
     rest = gather(_split(cast("Sequence[Insert]", inserts), pieces), proposer.client.level())
     try:
         stage(proposer, pieces)
@@ -109,7 +117,7 @@ def staged(proposer: Proposer, inserts: Sequence[Operation]) -> Iterator[Sequenc
         unstage(proposer, pieces)
 
 
-def _split(inserts: Sequence[Insert], pieces: list[Piece]) -> Iterator[Operation]:
+def _split(inserts: Sequence[Insert], pieces: list[InsertChunk]) -> Iterator[Operation]:
     """Fill `pieces`, and yield the operations of the write-set that names them."""
     first = secrets.randbits(62)
     for table, run in groupby(inserts, attrgetter("table")):
@@ -126,19 +134,19 @@ def _split(inserts: Sequence[Insert], pieces: list[Piece]) -> Iterator[Operation
             first += count
 
 
-def _cut(rows: Iterable[Row], first: int) -> Iterator[Piece]:
+def _cut(rows: Iterable[Row], first: int) -> Iterator[InsertChunk]:
     data, length = bytearray(), 0
     for row in rows:
         data += pack_row(row)
         length += 1
         if len(data) >= PIECE_BYTES or length == PIECE_ROWS:
-            yield Piece(first, length, bytes(data))
+            yield InsertChunk(first, length, bytes(data))
             data, first, length = bytearray(), first + length, 0
     if length:
-        yield Piece(first, length, bytes(data))
+        yield InsertChunk(first, length, bytes(data))
 
 
-def stage(proposer: Proposer, pieces: Sequence[Piece]) -> None:
+def stage(proposer: Proposer, pieces: Sequence[InsertChunk]) -> None:
     """Have every node store the pieces. If this raises, the transaction has written nothing."""
     for number, piece in enumerate(pieces, 1):
         body = Stage(piece.first, unpack_rows(piece.data, STAGED_COLUMNS_MAX))
@@ -149,11 +157,11 @@ def stage(proposer: Proposer, pieces: Sequence[Piece]) -> None:
                 f"Nothing was written: the cluster did not confirm piece {number} of {len(pieces)} of a "
                 "large transaction in time. Check `manage.py raftctl status`, then run it again."
             ) from error
-        if verdict.kind is not VerdictKind.APPLIED:
+        if verdict.kind is not ApplyResultKind.APPLIED:
             raise TransactionConflict(verdict.message)
 
 
-def unstage(proposer: Proposer, pieces: Sequence[Piece]) -> None:
+def unstage(proposer: Proposer, pieces: Sequence[InsertChunk]) -> None:
     """Have the pieces deleted. Errors are ignored, so that none hides the commit's own outcome."""
     with suppress(DatabaseError):
         for at in range(0, len(pieces), UNSTAGED_AT_ONCE):

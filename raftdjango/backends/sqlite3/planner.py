@@ -22,7 +22,7 @@ from raftdjango.backends.sqlite3 import large_inserts
 from raftdjango.backends.sqlite3.backfills import is_backfill
 from raftdjango.backends.sqlite3.blind import by_key
 from raftdjango.backends.sqlite3.blind.by_condition import change_where
-from raftdjango.entries import WHERE_LEVEL, BlindUpdate
+from raftdjango.entries import WHERE_FORMAT_VERSION, BlindUpdate
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import foreign_keys
 from raftdjango.sql.values import NotBindable, bound_row, size_of
@@ -143,7 +143,10 @@ class Planner:
         verb, name = statement.parsed.verb, statement.parsed.table
         if not name or statement.many or type(statement.params) is not tuple:
             return None
-        if not self._capture.foreign_keys_enabled() or self._proposer.client.level() < WHERE_LEVEL:
+        if (
+            not self._capture.foreign_keys_enabled()
+            or self._proposer.client.level() < WHERE_FORMAT_VERSION
+        ):
             return None
         tables = self._capture.derived  # A change of the schema empties it.
         if (verb, name) not in tables:

@@ -6,11 +6,11 @@ import time
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from raftdjango.backends.sqlite3.fresh_reads import note_fresh
+from raftdjango.backends.sqlite3.consistent_reads import note_fresh
 from raftdjango.client import proposal_ids
 from raftdjango.client.own_writes import note_commit, note_write, proposing
 from raftdjango.conf import get_settings
-from raftdjango.entries import Command, VerdictKind, WriteSet, encode_command
+from raftdjango.entries import ApplyResultKind, Command, WriteSet, encode_command
 from raftdjango.exceptions import TransactionTooLarge
 
 if TYPE_CHECKING:
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from raftdjango.backends.sqlite3.django_state import DjangoState
     from raftdjango.client import NodeClient, Outcome
-    from raftdjango.entries import Body, Verdict
+    from raftdjango.entries import ApplyResult, Body
 
 LEVEL_WAIT_S, LEVEL_POLL_S = 3.0, 0.25
 """A new cluster learns within the first time which format level all its nodes support."""
@@ -84,13 +84,13 @@ class Proposer:
                 )
             finally:
                 self.is_proposing = False
-            if is_applied := outcome.verdict.kind is VerdictKind.APPLIED:
+            if is_applied := outcome.verdict.kind is ApplyResultKind.APPLIED:
                 note_commit()
         if isinstance(body, WriteSet):
             self.note_write_set(outcome.log_index, asked_at, is_applied=is_applied)
         return outcome
 
-    def propose_aside(self, body: Body, timeout_s: float, *, token: bytes = b"") -> Verdict:
+    def propose_aside(self, body: Body, timeout_s: float, *, token: bytes = b"") -> ApplyResult:
         """Propose a command that only prepares a commit, and so is no write of the request.
 
         With the `token` of the write lock's holder, it passes that lock and leaves it in place.

@@ -12,11 +12,11 @@ from itertools import chain
 from typing import TYPE_CHECKING
 
 from raftdjango.backends.sqlite3 import conflicts
+from raftdjango.backends.sqlite3.apply_errors import SCHEMA_CHANGED
 from raftdjango.backends.sqlite3.capture.triggers import STATEMENT
 from raftdjango.backends.sqlite3.cursor import ReplicatedCursor, UserStatement
 from raftdjango.backends.sqlite3.history import ResultDigest
 from raftdjango.backends.sqlite3.local_transaction import Interrupted
-from raftdjango.backends.sqlite3.verdicts import SCHEMA_CHANGED
 from raftdjango.exceptions import NotReplicable, ReplicationError, TransactionConflict
 from raftdjango.sql.classify import WRITES, Kind
 from raftdjango.sql.explain import ANY_TABLE

@@ -11,9 +11,9 @@ from django.core.exceptions import ImproperlyConfigured
 
 from raftdjango.backends.sqlite3.capture.triggers import Capture
 from raftdjango.backends.sqlite3.committer import Committer
+from raftdjango.backends.sqlite3.consistent_reads import Freshness
 from raftdjango.backends.sqlite3.django_state import DjangoState
 from raftdjango.backends.sqlite3.executor import Executor
-from raftdjango.backends.sqlite3.fresh_reads import Freshness
 from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
 from raftdjango.backends.sqlite3.proposer import Proposer
 from raftdjango.backends.sqlite3.transaction import Transaction

@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Concatenate, ParamSpec, TypeVar
 
 from django.db import OperationalError
 
-from raftdjango.backends.sqlite3 import conflicts, modes, refusals, size_checks
+from raftdjango.backends.sqlite3 import conflicts, modes, size_checks, unsupported
 from raftdjango.backends.sqlite3.local_transaction import LocalState
 from raftdjango.client import INTERRUPTED
 from raftdjango.entries import Wanted
@@ -142,9 +142,9 @@ class Transaction:
             return
         local = self.local
         if kind is not Kind.READ and kind is not Kind.WRITE:
-            refusals.refuse_unreplicable(statement, django, in_transaction=self.is_open)
+            unsupported.refuse_unreplicable(statement, django, in_transaction=self.is_open)
             may_wait = local.state is not LocalState.WRITING  # A writer keeps the applier waiting.
-            refusals.refuse_early_trigger(statement, self.executor.proposer, may_wait=may_wait)
+            unsupported.refuse_early_trigger(statement, self.executor.proposer, may_wait=may_wait)
         try:
             self._dispatch(statement)
         except (sqlite3.Error, MemoryError) as error:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from django.db import OperationalError
 
-from raftdjango.wire.worker_pb2 import LockState, Note
+from raftdjango.wire.application_pb2 import LockState, Note
 
 if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.write_lock import LockHold, WriteLock

@@ -22,7 +22,7 @@ from raftdjango.conf import get_settings
 from raftdjango.entries import Wanted
 from raftdjango.entries.locked_rows import encode_locked_rows
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.wire.worker_pb2 import LockRequest, LockState, Note
+from raftdjango.wire.application_pb2 import LockRequest, LockState, Note
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -188,8 +188,8 @@ class WriteLock:
         self.give_back()
         if optional and not state.waiting:
             return False
-        why = state.why or "the leader has not granted the write lock"
-        raise ClusterUnavailable(f"Nothing was written: {why}.")
+        reason = state.reason or "the leader has not granted the write lock"
+        raise ClusterUnavailable(f"Nothing was written: {reason}.")
 
     def _wait(
         self, take: LockRequest, timeout_s: float, deadline: float, *, is_query: bool

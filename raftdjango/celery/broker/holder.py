@@ -267,8 +267,8 @@ class Holder:
             elif end is End.DIED:
                 queues.bury(rows, reason or "It exceeded its time limit")
             else:
-                why = reason or "It does not know the task, or cannot read the message"
-                queues.dead_letter(rows, f"The worker {self.name} rejected it: {why}.")
+                explanation = reason or "It does not know the task, or cannot read the message"
+                queues.dead_letter(rows, f"The worker {self.name} rejected it: {explanation}.")
         return ended
 
     def _passed_probation(self) -> list[Held]:

@@ -11,7 +11,7 @@ from django.core.management.base import CommandError, CommandParser
 from raftdjango.checks.lenient_settings import LenientSettings
 from raftdjango.checks.validators import NAME_PATTERN, url_problem
 from raftdjango.management.operator_command import OperatorCommand
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 
 DAYS = 5 * 365
 DAYS_MAX = 100 * 365
@@ -27,7 +27,9 @@ class Command(OperatorCommand):
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the folder, the nodes and `--days`."""
-        parser.add_argument("folder", type=Path, help="where the files are kept")
+        parser.add_argument(
+            "folder", metavar="directory", type=Path, help="where the files are kept"
+        )
         parser.add_argument(
             "nodes",
             nargs="*",
@@ -55,7 +57,7 @@ class Command(OperatorCommand):
         try:
             for path, what in make_certificates(folder, _hosts(nodes), days):
                 self.stdout.write(f"{path}: {what}")
-        except (CommandRefused, OSError) as error:
+        except (OperationAborted, OSError) as error:
             raise CommandError(str(error)) from None
         self.stdout.write(
             "Give each machine ca.crt as its CA_FILE, and its own .crt and .key as CERT_FILE and "

@@ -1,6 +1,6 @@
 """`manage.py raftctl`: the operator's command line for a cluster.
 
-This module parses the arguments and runs one of the operations of `raftdjango.ops.verbs`.
+This module parses the arguments and runs one of the operations of `raftdjango.ops.subcommands`.
 
 The exit code is 0 for success, 1 for a refusal or failure, and 2 for wrong usage or a raftnode that
 does not answer. Every refusal names the next command to try.
@@ -20,10 +20,10 @@ from raftdjango.exceptions import ReplicationError
 from raftdjango.management.isolation import isolation
 from raftdjango.management.operator_command import OperatorCommand
 from raftdjango.management.terminal import Terminal
-from raftdjango.ops.errors import CommandRefused, WrongUsage
+from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.health.status import Unreachable
+from raftdjango.ops.subcommands import OPERATIONS, SUBCOMMANDS, refuse_on_replica
 from raftdjango.ops.text.escaping import plain
-from raftdjango.ops.verbs import BY_VERB, OPERATIONS, refuse_on_replica
 
 REFUSED = 1
 NOT_TRIED = 2
@@ -76,13 +76,13 @@ class Command(OperatorCommand):
 
     def execute(self, *args: Any, **options: Any) -> str | None:
         """Skip the checks for an operation that runs before the settings are complete."""
-        if not BY_VERB[options["verb"]].needs_settings:
+        if not SUBCOMMANDS[options["verb"]].needs_settings:
             options["skip_checks"] = True
         return super().execute(*args, **options)
 
     def handle(self, *, verb: str, **options: Any) -> None:
         """Run the verb's operation, and turn its errors into exit codes."""
-        operation = BY_VERB[verb]
+        operation = SUBCOMMANDS[verb]
         terminal = Terminal(self, wants_json=options["json"], has_agreed=bool(options.get("yes")))
         try:
             alias = _chosen_alias(options["database"])
@@ -90,9 +90,9 @@ class Command(OperatorCommand):
             if options.get("missing_rows"):
                 _require_all_models()
             operation(alias, terminal, **options).run_in_terminal()
-        except (WrongUsage, Unreachable) as error:
+        except (UsageError, Unreachable) as error:
             raise CommandError(_message(error), returncode=NOT_TRIED) from None
-        except (CommandRefused, ArchiveError, ReplicationError) as error:
+        except (OperationAborted, ArchiveError, ReplicationError) as error:
             raise CommandError(_message(error), returncode=REFUSED) from None
         except KeyboardInterrupt:
             message = f"Interrupted. {operation.after_interrupt}"
@@ -104,7 +104,7 @@ class Command(OperatorCommand):
 def _require_all_models() -> None:
     """Reject `--missing-rows` if models are missing, since it would overlook their relations."""
     if names := ", ".join(isolation.apps_without_models):
-        raise CommandRefused(
+        raise OperationAborted(
             f"Nothing was changed. --missing-rows needs all models of the project, but {names} "
             "could not be imported. Fix the error that is shown above, and run the command again."
         )
@@ -127,13 +127,13 @@ def _chosen_alias(database: str | None) -> str:
     """Return the alias of `--database`, or the default one. Refuse it if it is not replicated."""
     aliases = replicated_aliases()
     if not aliases:
-        raise WrongUsage(
+        raise UsageError(
             f'No database is replicated: set the ENGINE of one in DATABASES to "{ENGINE}".'
         )
     if database is None:
         return DEFAULT_DB_ALIAS if DEFAULT_DB_ALIAS in aliases else aliases[0]
     if database not in aliases:
-        raise WrongUsage(
+        raise UsageError(
             f"{database!r} is not a replicated database. Choose from: {', '.join(aliases)}"
         )
     return database

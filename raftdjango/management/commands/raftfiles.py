@@ -26,7 +26,9 @@ class Command(OperatorCommand):
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("verb", choices=["import", "export", "clear"])
-        parser.add_argument("folder", nargs="?", help="where from or to (default: MEDIA_ROOT)")
+        parser.add_argument(
+            "folder", metavar="directory", nargs="?", help="where from or to (default: MEDIA_ROOT)"
+        )
         parser.add_argument(
             "--storage", default="default", metavar="ALIAS", help="which of STORAGES"
         )
@@ -55,23 +57,23 @@ class Command(OperatorCommand):
     def _copy(
         self,
         verb: str,
-        folder: str,
+        directory: str,
         bucket: Bucket,
         *,
         overwrite: bool,
         verbosity: int,
         **options: Any,
     ) -> None:
-        if not folder:
+        if not directory:
             raise CommandError("MEDIA_ROOT is not set. Name a folder.", returncode=2)
-        if verb == "import" and not Path(folder).is_dir():
-            raise CommandError(f"{folder} is no folder.", returncode=2)
+        if verb == "import" and not Path(directory).is_dir():
+            raise CommandError(f"{directory} is no folder.", returncode=2)
         copy = import_folder if verb == "import" else export_folder
         counts: Counter[Outcome] = Counter()
-        for name, outcome, why in copy(Path(folder), bucket, overwrite=overwrite):
+        for name, outcome, reason in copy(Path(directory), bucket, overwrite=overwrite):
             counts[outcome] += 1
-            if why:
-                self.stderr.write(f"{name!r} is left out: {why.rstrip('.')}.")
+            if reason:
+                self.stderr.write(f"{name!r} is left out: {reason.rstrip('.')}.")
             elif verbosity > 1:
                 self.stdout.write(name)
         self.stdout.write(

@@ -13,7 +13,7 @@ from django.core.management.base import CommandError, CommandParser
 from raftdjango.conf import database_path, get_settings, group_of, replicated_aliases
 from raftdjango.fileio.unix import IS_UNIX, NEEDS_UNIX
 from raftdjango.management.operator_command import OperatorCommand
-from raftdjango.node.errors import StartRefused
+from raftdjango.node.errors import StartupError
 
 LOG_LEVELS = {0: logging.WARNING, 1: logging.INFO, 2: logging.DEBUG, 3: logging.DEBUG}
 
@@ -100,7 +100,7 @@ class Command(OperatorCommand):
 
             ready = f"raftnode {settings.node_id} ready"
             failure = run_node(make_node, on_ready=lambda: self._write_line(ready))
-        except (StartRefused, ImproperlyConfigured) as refusal:
+        except (StartupError, ImproperlyConfigured) as refusal:
             raise CommandError(str(refusal)) from refusal
         if failure:
             raise CommandError(failure)

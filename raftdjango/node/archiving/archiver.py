@@ -17,15 +17,16 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raftcore.types import Role
-from raftdjango.archive import Archive, ArchiveError, pieces
-from raftdjango.archive.writing import open_private_place
-from raftdjango.entries import RESTORE_LEVEL, Barrier, member_name
-from raftdjango.fileio.places import Folder
+from raftdjango.archive import Archive, ArchiveError
+from raftdjango.archive import files as pieces
+from raftdjango.archive.writing import open_private_location
+from raftdjango.entries import RESTORE_FORMAT_VERSION, Barrier, member_name
+from raftdjango.fileio.locations import DirectoryLocation
 from raftdjango.fileio.space import shortage
-from raftdjango.node.archiving import upkeep
+from raftdjango.node.archiving import maintenance
 from raftdjango.node.archiving.applied import FeedGap
-from raftdjango.node.archiving.bases import BaseFiles
-from raftdjango.node.archiving.neighbours import Neighbours
+from raftdjango.node.archiving.base_backups import BaseFiles
+from raftdjango.node.archiving.other_timelines import Neighbours
 from raftdjango.node.archiving.segments import SegmentWriter
 from raftdjango.node.archiving.site_mark import mark_site
 from raftdjango.node.context import Part
@@ -75,7 +76,7 @@ class Archiver(Part):
         loop = asyncio.get_running_loop()
         compare = partial(post, loop, comparer.propose)
         self._write_entry = partial(post, loop, raft.proposals.submit_own, Barrier())
-        self._files = BaseFiles(state.database, state.folder, compare=compare)
+        self._files = BaseFiles(state.database, state.directory, compare=compare)
         comparer.on_comparison = self._files.on_comparison
         state.opened.applier.on_restore = self._on_restore
         raft.compaction.unneeded_by_feed = feed.unneeded_index
@@ -88,7 +89,7 @@ class Archiver(Part):
         self._marked = ""
         """The timeline that is known to name its site."""
         self._segments: SegmentWriter | None = None
-        self._upkeep: upkeep.Upkeep | None = None
+        self._upkeep: maintenance.Upkeep | None = None
         self._waiting: deque[tuple[float, int]] = deque()
         """Since when entries are not known to be archived, each time with the last of them."""
         self._rank = 0
@@ -236,10 +237,10 @@ class Archiver(Part):
         if feed.knows_time or self._is_ending.is_set():
             feed.catch_up()
         # A base needs a comparison, and so that level.
-        if not state.cluster_id or state.level < RESTORE_LEVEL:
+        if not state.cluster_id or state.level < RESTORE_FORMAT_VERSION:
             return
         if self._segments is None:
-            self._archive = Archive(open_private_place(self._state.settings.archive), state.name)
+            self._archive = Archive(open_private_location(self._state.settings.archive), state.name)
             self._segments = SegmentWriter(
                 self._archive, feed, cluster_id=state.cluster_id, machine=state.machine
             )
@@ -274,7 +275,7 @@ class Archiver(Part):
                 segments.write(self._before_segment)
             finally:
                 is_new |= segments.restores > restores
-                if segments.is_writer and (is_new or segments.recent >= upkeep.MERGE_COUNT):
+                if segments.is_writer and (is_new or segments.recent >= maintenance.MERGE_COUNT):
                     self._needs_survey.set()
 
     def _is_look_due(self, segments: SegmentWriter) -> bool:
@@ -362,7 +363,7 @@ class Archiver(Part):
         if archive is None or segments is None:
             return
         if self._upkeep is None or self._upkeep.timeline.name != segments.timeline.name:
-            self._upkeep = upkeep.Upkeep(
+            self._upkeep = maintenance.Upkeep(
                 archive,
                 segments.timeline.name,
                 files=self._files,
@@ -380,7 +381,7 @@ class Archiver(Part):
 
     @property
     def _kept_ms(self) -> int:
-        return int(self._state.settings.archive_days * 24 * upkeep.HOUR_MS)
+        return int(self._state.settings.archive_days * 24 * maintenance.HOUR_MS)
 
     # -- both threads --------------------------------------------------------------------------
 
@@ -393,22 +394,26 @@ class Archiver(Part):
         except Exception as error:
             if self._is_closed.is_set():
                 return
-            why = str(error)
+            reason = str(error)
             if not isinstance(error, ArchiveError):
-                why = f"Node {self._state.machine} cannot write to the archive: {why.rstrip('.')}."
+                reason = (
+                    f"Node {self._state.machine} cannot write to the archive: {reason.rstrip('.')}."
+                )
             since, before = self._errors.get(job, (self._state.now(), ""))
-            self._errors = self._errors | {job: (since, why)}
+            self._errors = self._errors | {job: (since, reason)}
             if not before:
                 is_expected = isinstance(error, ArchiveError | FeedGap | OSError)
                 logger.warning(
                     "Group %s: %s Writes go on, and the node keeps trying.",
                     self._state.name,
-                    why,
+                    reason,
                     exc_info=not is_expected,
                 )
         else:
             if job in self._errors:
-                self._errors = {each: why for each, why in self._errors.items() if each != job}
+                self._errors = {
+                    each: reason for each, reason in self._errors.items() if each != job
+                }
                 logger.info("Group %s: the archive works again", self._state.name)
 
     def _is_distrusted(self) -> bool:
@@ -422,10 +427,13 @@ class Archiver(Part):
     def _check_space(self, size: int) -> None:
         """Refuse to fill a disk that the database or the log needs."""
         assert self._archive is not None
-        if not isinstance(place := self._archive.place, Folder) or not place.root.is_dir():
+        if (
+            not isinstance(place := self._archive.place, DirectoryLocation)
+            or not place.root.is_dir()
+        ):
             return
         own = {each.stat().st_dev for each in (self._opened.group_dir, self._opened.database)}
         if place.root.stat().st_dev in own and (
-            why := shortage([place.root]) or shortage([place.root], size + LOG_KEPT_BYTES, 1)
+            reason := shortage([place.root]) or shortage([place.root], size + LOG_KEPT_BYTES, 1)
         ):
-            raise ArchiveError(f"The archive shares a disk with the database, and {why}.")
+            raise ArchiveError(f"The archive shares a disk with the database, and {reason}.")

@@ -6,7 +6,7 @@ import time
 from statistics import median_low
 from typing import TYPE_CHECKING
 
-from raftdjango.archive.dating import BRIEF_MS, SKEW_MS
+from raftdjango.archive.time_index import BRIEF_MS, SKEW_MS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

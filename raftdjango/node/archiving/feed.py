@@ -1,7 +1,7 @@
 """Gives this node's applied entries to the archive, with their verdicts and times.
 
 The entries come from the log, which is not compacted past the archive, within a bound. The database
-keeps a verdict for minutes only, so `notes.py` keeps it for as long as the log has its entry.
+keeps a verdict for minutes only, so `entry_metadata.py` keeps it for as long as the log has its entry.
 
 The event loop only queues each applied batch; threads do the rest.
 """
@@ -20,11 +20,11 @@ from raftcore.storage.errors import StorageError
 from raftcore.types import EntryKind
 from raftdjango.applier import Applied
 from raftdjango.data_dir import layout
-from raftdjango.entries import encode_verdict, entry_pb2
+from raftdjango.entries import encode_apply_result, entry_pb2
 from raftdjango.entries.feed import FeedEntry
 from raftdjango.node.archiving.applied import FeedGap, feed_entry, read_log, term_and_time
 from raftdjango.node.archiving.clock import SteadyClock
-from raftdjango.node.archiving.notes import Notes
+from raftdjango.node.archiving.entry_metadata import Notes
 from raftdjango.node.archiving.times import CommitTimes
 from raftdjango.node.context import Part
 from raftdjango.node.limits import APPLY_BATCH_BYTES_MAX, FEED_KEPT_BYTES, LOG_COMPACT_BYTES
@@ -62,7 +62,7 @@ class Feed(Part):
     def __init__(self, state: GroupState, clocks: Callable[[], Sequence[int]] = tuple) -> None:
         """`clocks()` gives the present Unix time in milliseconds by each member that is heard."""
         self._state, self._log = state, state.opened.store
-        self._notes = Notes(state.folder / layout.FEED)
+        self._notes = Notes(state.directory / layout.FEED)
         self._clocks = clocks
         self._ticks_left = CLOCK_TICKS
         self.clock = SteadyClock()
@@ -273,5 +273,5 @@ def _as_it_was_applied(entry: Entry, database: sqlite3.Connection, now_ms: int) 
     may_be_pruned = (command.expires_at_ms or entry.time_ms) < now_ms - OUTCOME_GRACE_MS
     if verdict is None and may_be_pruned and not has_expired:
         return None
-    recorded = encode_verdict(verdict) if verdict and index == entry.index else b""
+    recorded = encode_apply_result(verdict) if verdict and index == entry.index else b""
     return Applied(entry.index, command.proposal_id, verdict, entry.time_ms, recorded)

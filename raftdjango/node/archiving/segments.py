@@ -15,13 +15,13 @@ import logging
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from raftdjango.archive import MomentMissing, pieces
+from raftdjango.archive import MomentMissing, files
 from raftdjango.archive.writing import in_segments, write_segment
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    from raftdjango.archive import Archive, Piece, Timeline
+    from raftdjango.archive import Archive, ArchiveFile, Timeline
     from raftdjango.entries.feed import FeedEntry
     from raftdjango.node.archiving.feed import Feed
 
@@ -44,17 +44,17 @@ class SegmentWriter:
         self._start = feed.first_index - 1
         """The entry after which an empty timeline begins."""
         self._checked_index = 0
-        self._written: Piece | None = None
+        self._written: ArchiveFile | None = None
         self._gaps: set[tuple[int, int]] = set()
         """What other writers have skipped: the entry before each gap, and its last."""
-        self._compared: set[Piece] = set()
+        self._compared: set[ArchiveFile] = set()
         self._left: set[int] = set()
         """The numbers of the timelines that have another history's entries."""
         self._numbers = self._find_numbers()
         self.timeline: Timeline = self._numbered(max(self._numbers, default=1))
         self.own_index = 0
         """The last entry of the timeline that is known to be this node's."""
-        self.end: Piece | None = None
+        self.end: ArchiveFile | None = None
         """The segment with the last entry of the timeline."""
         self.recent = 0
         """The number of segments that are not merged yet."""
@@ -69,7 +69,7 @@ class SegmentWriter:
     @property
     def is_writer(self) -> bool:
         """Whether this machine wrote the end of the timeline. A copy of it has the same name."""
-        end, name = self.end, pieces.in_names(self._machine)
+        end, name = self.end, files.in_names(self._machine)
         return end is not None and end.last == self.own_index and end.machine == name
 
     @property
@@ -147,7 +147,7 @@ class SegmentWriter:
 
     def _write(
         self, after: int, last: int, before_each: Callable[[], None], since_ms: int = 0
-    ) -> Iterator[Piece]:
+    ) -> Iterator[ArchiveFile]:
         known_ms = self._feed.cluster_ms(after)
         after_ms = -1 if known_ms is None else known_ms
         while after < last:
@@ -158,13 +158,13 @@ class SegmentWriter:
                     self.timeline, segment, after_ms=after_ms, machine=self._machine
                 )
                 after, after_ms, since_ms = piece.last, piece.cluster_ms, segment[-1].time_ms
-                self.restores += piece.kind == pieces.RESTORE
+                self.restores += piece.kind == files.RESTORE
                 yield piece
 
-    def _is_foreign(self, piece: Piece) -> bool:
+    def _is_foreign(self, piece: ArchiveFile) -> bool:
         return self._feed.cluster_ms(piece.last) not in {None, piece.cluster_ms}
 
-    def _compare(self, found: list[Piece]) -> Piece | None:
+    def _compare(self, found: list[ArchiveFile]) -> ArchiveFile | None:
         """Return the first piece that is another history's. Two may have written at once."""
         self._compared.intersection_update(found)
         for piece in found:
@@ -189,7 +189,7 @@ class SegmentWriter:
         if not (numbers := self._numbers - self._left) - {self.timeline.number}:
             return
         for timeline in map(self._numbered, sorted(numbers, reverse=True)):
-            end = max(timeline.listed(pieces.RECENT), key=lambda each: each.last, default=None)
+            end = max(timeline.listed(files.RECENT), key=lambda each: each.last, default=None)
             if end is not None and self._feed.cluster_ms(end.last) == end.cluster_ms:
                 if timeline.name != self.timeline.name:
                     self._enter(timeline)
@@ -200,22 +200,22 @@ class SegmentWriter:
         self._checked_index = 0
         self._gaps.clear()
 
-    def _list(self) -> list[Piece]:
+    def _list(self) -> list[ArchiveFile]:
         """Return the timeline's last segments, and note the gaps between them."""
-        recent = self.timeline.listed(pieces.RECENT)
+        recent = self.timeline.listed(files.RECENT)
         self.recent = len(recent)
         reach = self.end.last if self.end and self.end in recent else None
         for piece in recent:
             if reach is not None and piece.first > reach + 1:
                 self._gaps.add((reach, piece.first - 1))
             reach = max(reach or 0, piece.last)
-        found = recent or self.timeline.listed(pieces.MERGED)
+        found = recent or self.timeline.listed(files.MERGED)
         written = self._written
         if written and all(each.last < written.last for each in found) and self._exists(written):
             found.append(written)  # The storage does not list it yet.
         return found
 
-    def _exists(self, piece: Piece) -> bool:
+    def _exists(self, piece: ArchiveFile) -> bool:
         return piece not in self.timeline.unusable and self.timeline.place.exists(piece.name)
 
     def _fork(self, same_at_most: int) -> None:

@@ -1,7 +1,7 @@
 """Compares this node's database with other nodes', as of one entry of the log.
 
 When a node applies a `Compare` entry, it has SQLite check the file for damage, and computes a digest
-of each table: see `examining.py`. Such an entry is proposed on a schedule, at an operator's request,
+of each table: see `integrity_check.py`. Such an entry is proposed on a schedule, at an operator's request,
 and by a node that notices that another program has written to its database, or that an index is stale.
 
 Whom a node believes is up to its role: see `members/majority.py` and `replica/comparing.py`.
@@ -22,11 +22,11 @@ from typing import TYPE_CHECKING
 
 from raftdjango.data_dir.divergence_marker import DivergenceMarker, read_marker, write_marker
 from raftdjango.node.context import Part
-from raftdjango.node.database.examining import Damaged, Examination
+from raftdjango.node.database.integrity_check import Damaged, Examination
 from raftdjango.node.link.calls import Declined, GetDigests
 from raftdjango.node.problems import Blocks, Kind
 from raftdjango.node.tasks import back_off, every, offload, post
-from raftdjango.wire.peer_pb2 import CopyPart
+from raftdjango.wire.peer_pb2 import CallEnvelope
 from raftdjango.wire.releases import too_old
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
     from raftdjango.applier.digests import Digests
     from raftdjango.node.context import Context, Handlers
-    from raftdjango.node.database.damage import DamageWatch
+    from raftdjango.node.database.corruption import CorruptionMonitor
     from raftdjango.node.database.local import LocalDatabase
     from raftdjango.node.link.remote import Callee
     from raftdjango.wire.status import Status
@@ -72,7 +72,7 @@ STALE_INDEX = (
 class Comparer(Part, ABC):
     """Runs the comparisons of one group. Only `_begin` runs off the event loop."""
 
-    def __init__(self, context: Context, database: LocalDatabase, watch: DamageWatch) -> None:
+    def __init__(self, context: Context, database: LocalDatabase, watch: CorruptionMonitor) -> None:
         self._context, self._tasks = context, context.tasks
         self._watch = watch
         self._loop = asyncio.get_running_loop()
@@ -87,7 +87,7 @@ class Comparer(Part, ABC):
         """The index of the latest comparison whose check found no corruption on this node."""
         self._running = 0
         self._propose_at, self._pauses = 0.0, back_off(*RETRY_S)
-        self._take_marker(read_marker(context.folder))
+        self._take_marker(read_marker(context.directory))
         self.foreign_write_after = 0
         """The applied index at another program's last write, or at the last stale index. Only a
         later comparison can clear the suspicion.
@@ -128,7 +128,7 @@ class Comparer(Part, ABC):
     def status(self) -> Status:
         return {"suspect": self._marker.is_suspect, "compared_index": self.equal_at or None}
 
-    async def give_digests(self, call: GetDigests, caller: object) -> CopyPart:
+    async def give_digests(self, call: GetDigests, caller: object) -> CallEnvelope:
         """Answer with the digests as of an entry. While they are yet to come, tell the progress."""
         index, context = call.compared, self._context
         if index in self._failures:
@@ -137,19 +137,19 @@ class Comparer(Part, ABC):
             return encode_digests(self._digests[index])
         if examination := self._examinations.get(index):
             done, total = examination.progress
-            return CopyPart(offset=done, size=total)
-        if why := context.problems.blocking(Blocks.APPLYING) or context.problems[Kind.DAMAGED]:
-            raise Declined(why)
+            return CallEnvelope(offset=done, size=total)
+        if reason := context.problems.blocking(Blocks.APPLYING) or context.problems[Kind.DAMAGED]:
+            raise Declined(reason)
         if index < context.applied_index:
             raise Declined(f"it has made no comparison at entry {index}")
-        return CopyPart()
+        return CallEnvelope()
 
-    async def give_confirmed_digests(self, call: GetDigests, caller: object) -> CopyPart:
+    async def give_confirmed_digests(self, call: GetDigests, caller: object) -> CallEnvelope:
         """Do the same for a replica, which believes them. So others must have confirmed them."""
         answer = await self.give_digests(call, caller)
         if self.equal_at >= call.compared:
             return answer
-        return CopyPart(offset=answer.offset, size=answer.size)
+        return CallEnvelope(offset=answer.offset, size=answer.size)
 
     # -- one comparison ------------------------------------------------------------------------
 
@@ -262,27 +262,27 @@ class Comparer(Part, ABC):
         if marker != self._marker:
             self._take_marker(marker)
             try:
-                write_marker(self._context.folder, marker)  # This is rare, so the loop may wait.
+                write_marker(self._context.directory, marker)  # This is rare, so the loop may wait.
             except OSError as error:
                 logger.warning("The result of a comparison will not outlast a restart: %s", error)
 
     def _take_marker(self, marker: DivergenceMarker) -> None:
-        self._marker, why = marker, ""
+        self._marker, reason = marker, ""
         if marker.has_lost_commits:
-            why = "its database has lost commits, and is being compared"
+            reason = "its database has lost commits, and is being compared"
         elif marker.is_suspect:
-            why = (
+            reason = (
                 "another program or the disk may have changed its database, which is being compared"
             )
-        self._context.problems[Kind.SUSPECT] = why
+        self._context.problems[Kind.SUSPECT] = reason
 
 
 # -- asking other nodes ----------------------------------------------------------------------------
 
 
-def encode_digests(digests: Digests) -> CopyPart:
+def encode_digests(digests: Digests) -> CallEnvelope:
     """Return the answer to `GetDigests`."""
-    return CopyPart(meta=json.dumps(digests).encode())
+    return CallEnvelope(meta=json.dumps(digests).encode())
 
 
 class Patience:
@@ -292,7 +292,7 @@ class Patience:
         self.limit_s = PEER_TIMEOUT_S + database_bytes / SLOWEST_BYTES_PER_S
         self._done, self._moved_at = 0, time.monotonic()
 
-    def take(self, answer: CopyPart) -> Digests | None:
+    def take(self, answer: CallEnvelope) -> Digests | None:
         """Return the digests in an answer, or None to ask again. Raise `OSError` to give up."""
         if answer.meta:
             digests: Digests = json.loads(answer.meta)

@@ -42,9 +42,9 @@ class HealingHistory:
             )
             await asyncio.sleep(pause_s)
 
-    def on_healed(self, why: str, *kept: Path | None) -> str:
+    def on_healed(self, reason: str, *kept: Path | None) -> str:
         """Log and return the line that a copy has replaced damaged files, and where those are."""
-        line = f"healed with a copy after it found that {why}"
+        line = f"healed with a copy after it found that {reason}"
         if paths := [str(path) for path in kept if path is not None]:
             line += f"; the damaged files are kept as {' and '.join(paths)}"
         logger.warning("Group %s, node %s: %s.", self._group, self._machine, line)

@@ -22,25 +22,25 @@ from typing import TYPE_CHECKING
 from raftdjango.applier import editing_copy, open_database, remove_database
 from raftdjango.applier.restoring import copy_into, match_pages
 from raftdjango.data_dir import layout
-from raftdjango.data_dir.damage_report import drop_damage_report
-from raftdjango.fileio.durable import sync_file, sync_folder
+from raftdjango.data_dir.corruption_report import remove_corruption_report
+from raftdjango.fileio.durable import sync_directory, sync_file
 from raftdjango.fileio.modes import pass_on_rights
 from raftdjango.fileio.space import shortage, to_replace
 from raftdjango.fileio.transfer import WINDOW, IncomingFile
-from raftdjango.node.database.aside import is_lost, set_database_aside
-from raftdjango.node.database.damage import file_identities
+from raftdjango.node.database.corruption import file_identities
+from raftdjango.node.database.quarantine import is_lost, quarantine_database
 from raftdjango.node.database.stale_indexes import forget_software
-from raftdjango.node.link.calls import GetChunk, GetCopy
+from raftdjango.node.link.calls import GetChunk, GetSnapshot
 from raftdjango.node.link.client import CallFailed
 from raftdjango.node.tasks import back_off, offload
-from raftdjango.sql.integrity import may_be_damage
+from raftdjango.sql.integrity import may_be_corruption
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from raftdjango.node.context import Context
     from raftdjango.node.link.remote import Callee
-    from raftdjango.wire.peer_pb2 import CopyPart
+    from raftdjango.wire.peer_pb2 import CallEnvelope
 
 logger = logging.getLogger("raftdjango.node")
 
@@ -57,12 +57,12 @@ class Unconfirmed(OSError):
 
 def copy_path(context: Context) -> Path:
     """Return where a downloaded copy waits until it is installed."""
-    return context.folder / layout.RECEIVED_SNAPSHOT
+    return context.directory / layout.RECEIVED_SNAPSHOT
 
 
 def unfinished_copies(context: Context) -> dict[bytes, Path]:
     """Return what transfers that broke off have left, by the digest of the whole."""
-    paths = context.folder.glob(layout.PARTIAL_SNAPSHOT.format("[0-9a-f]" * 64))
+    paths = context.directory.glob(layout.PARTIAL_SNAPSHOT.format("[0-9a-f]" * 64))
     return {bytes.fromhex(path.name.split(".")[1]): path for path in paths}
 
 
@@ -86,10 +86,10 @@ class Download:
         """How many bytes of the copy that was offered last are here."""
         return self._file.received if self._file else 0
 
-    async def ask(self, node: Callee, index_min: int) -> CopyPart:
+    async def ask(self, node: Callee, index_min: int) -> CallEnvelope:
         """Have a node make a copy as of `index_min` or later, and return its description."""
         pauses = back_off(*ASK_AGAIN_S)
-        while not (head := await node.call(GetCopy(index_min))).digest:
+        while not (head := await node.call(GetSnapshot(index_min))).digest:
             self._context.copied_bytes = 0, 0
             await asyncio.sleep(next(pauses))
         if self._file is None or self._file.digest != head.digest:
@@ -98,7 +98,7 @@ class Download:
                 await self._go_on_with(path, head)
         return head
 
-    async def _go_on_with(self, path: Path, head: CopyPart) -> None:
+    async def _go_on_with(self, path: Path, head: CallEnvelope) -> None:
         reopen = partial(IncomingFile, path, head.size, head.digest, goes_on=True)
         try:
             self._file = await offload(reopen)
@@ -107,20 +107,20 @@ class Download:
         else:
             logger.info("%d MiB of that copy are here already", self.received >> 20)
 
-    def lack_of_room(self, head: CopyPart) -> str:
+    def lack_of_room(self, head: CallEnvelope) -> str:
         """Say if the copy does not fit: as a file, and on its way into the database."""
         context, database = self._context, self._context.database.resolve()
         # A file that is replaced need not grow, unless it is on a disk without the copy.
         stays = not context.damage and (context.applied_index or _is_open(database))
         needed = head.size + (to_replace(database, head.size) if stays else head.size)
-        why = shortage(context.folders, needed - self.received, 1)
-        return why and f"copy of {head.size >> 20} MiB has to wait for room: {why}"
+        reason = shortage(context.directories, needed - self.received, 1)
+        return reason and f"copy of {head.size >> 20} MiB has to wait for room: {reason}"
 
-    async def take(self, node: Callee, head: CopyPart) -> None:
+    async def take(self, node: Callee, head: CallEnvelope) -> None:
         """Fetch a copy, and wait until the node has checked it. Or raise `OSError`."""
         try:
             if self._file is None:
-                path = self._context.folder / layout.PARTIAL_SNAPSHOT.format(head.digest.hex())
+                path = self._context.directory / layout.PARTIAL_SNAPSHOT.format(head.digest.hex())
                 self._file = IncomingFile(path, head.size, head.digest)
             await self._take_chunks(node, head.name or head.digest, self._file)
         except OSError as error:
@@ -130,7 +130,7 @@ class Download:
         pauses, digest = back_off(*ASK_AGAIN_S), head.digest
         while not head.name:
             try:
-                head = await node.call(GetCopy(0))
+                head = await node.call(GetSnapshot(0))
             except CallFailed as failure:
                 raise Unconfirmed(str(failure)) from failure
             if head.digest != digest:
@@ -141,7 +141,7 @@ class Download:
 
     async def _take_chunks(self, node: Callee, name: bytes, file: IncomingFile) -> None:
         context, logged_at = self._context, time.monotonic()
-        coming: deque[asyncio.Task[CopyPart]] = deque()
+        coming: deque[asyncio.Task[CallEnvelope]] = deque()
         chunk_bytes = file.size  # The first chunk shows how large the other node makes them.
         try:
             while not file.is_complete:
@@ -178,21 +178,21 @@ def install(context: Context) -> Path | None:
     database, kept = context.database.resolve(), None
     if is_lost(copy_path(context)):  # SQLite would take it for an empty database.
         raise FileNotFoundError(f"the copy {copy_path(context)} was deleted")
-    forget_software(context.folder)
+    forget_software(context.directory)
     # A file that is only empty stays too: nothing shows whether workers have it open.
     stays = context.applied_index or (database.exists() and is_lost(database))
     has_leftovers = is_lost(database) and any([*file_identities(database).values()][1:])
     if is_set_aside := bool(context.damage) or has_leftovers:
-        kept, context.damage = set_database_aside(database), ""
+        kept, context.damage = quarantine_database(database), ""
     try:
         if (stays and not is_set_aside) or not _move_in(copy_path(context), database):
             _copy_in(context)
     except (sqlite3.Error, UnicodeDecodeError) as error:
-        if is_set_aside or not may_be_damage(error):
+        if is_set_aside or not may_be_corruption(error):
             raise
-        kept = set_database_aside(database)
+        kept = quarantine_database(database)
         _copy_in(context)
-    drop_damage_report(context.folder)
+    remove_corruption_report(context.directory)
     return kept
 
 
@@ -222,7 +222,7 @@ def _move_in(copy: Path, database: Path) -> bool:
                 former.truncate()
     except OSError:  # They are on two file systems, or on two mounts of one.
         return False
-    sync_folder(database.parent)
+    sync_directory(database.parent)
     return True
 
 

@@ -32,8 +32,8 @@ from typing import TYPE_CHECKING
 import django
 
 from raftdjango.data_dir import layout
-from raftdjango.data_dir.damage_report import report_damage
-from raftdjango.fileio.durable import sync_database, sync_folder, write_atomically
+from raftdjango.data_dir.corruption_report import report_corruption
+from raftdjango.fileio.durable import sync_database, sync_directory, write_atomically
 from raftdjango.node.problems import Kind
 from raftdjango.node.tasks import post
 from raftdjango.sql.computed_indexes import computed_indexes
@@ -84,7 +84,7 @@ def forget_software(group_dir: Path) -> None:
     """Make the node rebuild its computed indexes the next time it opens the database."""
     with suppress(FileNotFoundError):
         (group_dir / layout.INDEX_VERSIONS).unlink()
-        sync_folder(group_dir)
+        sync_directory(group_dir)
 
 
 def mark_all_stale(group_dir: Path) -> None:
@@ -135,7 +135,7 @@ class StaleIndexes:
 
     def _recorded_software(self) -> object:
         try:
-            return json.loads((self._context.folder / layout.INDEX_VERSIONS).read_bytes())
+            return json.loads((self._context.directory / layout.INDEX_VERSIONS).read_bytes())
         except (OSError, ValueError):
             return None
 
@@ -151,20 +151,24 @@ class StaleIndexes:
     def _rebuild_all(self, connection: sqlite3.Connection) -> None:
         context = self._context
         self._rebuild(list(schema_names(connection, "index")))
-        forget_software(context.folder)
-        report_damage(context.folder)  # The mismatch may have hidden other findings of the check.
+        forget_software(context.directory)
+        report_corruption(
+            context.directory
+        )  # The mismatch may have hidden other findings of the check.
         post(self._loop, context.problems.__setitem__, Kind.REBUILDING_INDEXES, "")
 
     def _rebuild_after_upgrade(self) -> None:
         context = self._context
-        forget_software(context.folder)  # The record must not survive a crash and a downgrade.
+        forget_software(context.directory)  # The record must not survive a crash and a downgrade.
         names = self._rebuild(None)
         if not self._applier.unbuilt_indexes:
             # Without the record, the next start merely rebuilds the indexes again.
             with suppress(OSError):
                 if names:
                     sync_database(context.database)
-                write_atomically(context.folder / layout.INDEX_VERSIONS, json.dumps(self._software))
+                write_atomically(
+                    context.directory / layout.INDEX_VERSIONS, json.dumps(self._software)
+                )
         post(self._loop, context.problems.__setitem__, Kind.REBUILDING_INDEXES, "")
 
     def _rebuild(self, names: Collection[str] | None) -> list[str]:

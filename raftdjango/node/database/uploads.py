@@ -15,14 +15,14 @@ from typing import TYPE_CHECKING
 
 from raftdjango.applier import remove_database
 from raftdjango.data_dir import layout
-from raftdjango.fileio.durable import sync_folder
+from raftdjango.fileio.durable import sync_directory
 from raftdjango.fileio.space import shortage, to_replace
 from raftdjango.fileio.transfer import IncomingFile
 from raftdjango.node.context import Part
 from raftdjango.node.limits import COPY_IDLE_S, LOG_KEPT_BYTES
 from raftdjango.node.link.calls import Declined, Upload
 from raftdjango.node.tasks import next_tick, offload
-from raftdjango.wire.peer_pb2 import CopyPart
+from raftdjango.wire.peer_pb2 import CallEnvelope
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -35,12 +35,12 @@ class UploadedFiles:
     """The uploaded files of one group. Several threads may use it."""
 
     def __init__(self, group_dir: Path, database: Path) -> None:
-        self._folder = group_dir / layout.UPLOADS_DIR
+        self._directory = group_dir / layout.UPLOADS_DIR
         self._database = database
         self._lock = threading.Lock()
         self._incoming: IncomingFile | None = None
         self._sender, self._heard_at = b"", 0.0
-        for leftover in self._folder.glob(layout.PARTIAL_UPLOAD.format("*")):
+        for leftover in self._directory.glob(layout.PARTIAL_UPLOAD.format("*")):
             leftover.unlink()
 
     def receive(self, upload: Upload) -> int:
@@ -59,15 +59,17 @@ class UploadedFiles:
 
     def find(self, digest: bytes) -> Path | None:
         """Return the path of the complete file with this digest, or None."""
-        return next(self._folder.glob(layout.UPLOAD.format(digest.hex(), "*")), None)
+        return next(self._directory.glob(layout.UPLOAD.format(digest.hex(), "*")), None)
 
     def is_in_use(self) -> bool:
         """Return whether there is anything that `sweep` may have to remove."""
-        return self._incoming is not None or any(self._folder.glob(layout.UPLOAD.format("*", "*")))
+        return self._incoming is not None or any(
+            self._directory.glob(layout.UPLOAD.format("*", "*"))
+        )
 
     def sweep(self, time_ms: int) -> None:
         """Remove expired files and an idle upload. `time_ms` is that of the last applied entry."""
-        for path in self._folder.glob(layout.UPLOAD.format("*", "*")):
+        for path in self._directory.glob(layout.UPLOAD.format("*", "*")):
             if int(path.name.split(".")[1]) < time_ms:
                 remove_database(path)
         if self._incoming is not None and time.monotonic() - self._heard_at > COPY_IDLE_S:
@@ -82,10 +84,10 @@ class UploadedFiles:
         file = self._incoming
         if file is None or file.digest != upload.digest:
             self._drop()  # A machine sends one file at a time, so it has given up its earlier one.
-            self._folder.mkdir(mode=0o700, exist_ok=True)
-            if why := space_problem(self._folder, self._database, upload.size):
-                raise OSError(why)
-            path = self._folder / layout.PARTIAL_UPLOAD.format(upload.digest.hex())
+            self._directory.mkdir(mode=0o700, exist_ok=True)
+            if reason := space_problem(self._directory, self._database, upload.size):
+                raise OSError(reason)
+            path = self._directory / layout.PARTIAL_UPLOAD.format(upload.digest.hex())
             self._sender = upload.name
             file = self._incoming = IncomingFile(path, upload.size, upload.digest)
         self._heard_at = time.monotonic()
@@ -112,8 +114,8 @@ class Uploads(Part):
     def handlers(self) -> Handlers:
         return {Upload: self._receive}
 
-    async def _receive(self, upload: Upload, caller: object) -> CopyPart:
-        return CopyPart(offset=await offload(self._files.receive, upload))
+    async def _receive(self, upload: Upload, caller: object) -> CallEnvelope:
+        return CallEnvelope(offset=await offload(self._files.receive, upload))
 
     async def run(self) -> None:
         while True:
@@ -126,17 +128,17 @@ class Uploads(Part):
         await offload(self._files.close)
 
 
-def space_problem(folder: Path, database: Path, size: int, stored: int | None = None) -> str:
+def space_problem(directory: Path, database: Path, size: int, stored: int | None = None) -> str:
     """Return a message if there is too little space to restore a file of this size, else "".
 
     First `stored` more bytes go into `folder`, by default the file. The log needs space as well.
     """
     needed = (size if stored is None else stored) + to_replace(database, size) + LOG_KEPT_BYTES
-    return shortage([folder, database.resolve().parent], needed, 1)
+    return shortage([directory, database.resolve().parent], needed, 1)
 
 
 def keep(path: Path, digest: bytes, until_ms: int) -> None:
     """Rename a complete and synced file in the uploads' folder, so that `find` returns it."""
     path.replace(path.with_name(layout.UPLOAD.format(digest.hex(), until_ms)))
-    sync_folder(path.parent)
-    sync_folder(path.parent.parent)
+    sync_directory(path.parent)
+    sync_directory(path.parent.parent)

@@ -9,7 +9,7 @@ stored. Operators can break each assumption, and `docs/internals/guards.md` expl
     lost_writes.py      Disks were rolled back, and the cluster has lost committed entries.
     history.py          The record of committed terms with which such a loss is detected.
 
-The findings of `copied_disks.py` are stored by `raftdjango/data_dir/whereabouts.py`, where `link/`
+The findings of `cloned_disks.py` are stored by `raftdjango/data_dir/known_addresses.py`, where `link/`
 checks them before every call.
 
 This package is below `raft/`, which keeps the history up to date. The guards that run in an open

@@ -26,7 +26,7 @@ from raftdjango.conf import raftctl
 from raftdjango.entries import MemberRole, member_name
 from raftdjango.fileio.durable import replacing
 from raftdjango.node.context import Part
-from raftdjango.node.database.survey import survey
+from raftdjango.node.database.stored_state import survey
 from raftdjango.node.guards.history import decode, first_difference, how_to_bring_back
 from raftdjango.node.link.calls import Declined, Resync
 from raftdjango.node.problems import Kind

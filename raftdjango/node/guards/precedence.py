@@ -1,6 +1,6 @@
 """Decides which of two clusters stays in service after a split brain. It uses no sockets.
 
-Both sides compare the same two `ClusterFacts`, so they reach the same decision. The cluster that
+Both sides compare the same two `ClusterInfo`, so they reach the same decision. The cluster that
 yields accepts no writes, so it cannot overtake the other cluster and reverse the decision.
 """
 
@@ -21,7 +21,7 @@ from raftdjango.system_tables.schema import is_project_name
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from raftdjango.wire.peer_pb2 import ClusterFacts
+    from raftdjango.wire.peer_pb2 import ClusterInfo
 
 UNCOUNTED = -1
 ROWS_MAX = 5_000_000
@@ -40,7 +40,7 @@ def count_rows(database: Path) -> int:
     return rows
 
 
-def why_precedes(first: ClusterFacts, second: ClusterFacts) -> str:
+def why_precedes(first: ClusterInfo, second: ClusterInfo) -> str:
     """Return the reason why the first cluster takes precedence, or "" if the second cluster does."""
     is_fork = first.id[-ORIGIN_BYTES:] == second.id[-ORIGIN_BYTES:]
     longer = first.applied_index - second.applied_index
@@ -58,7 +58,7 @@ def why_precedes(first: ClusterFacts, second: ClusterFacts) -> str:
     return "the two are alike, and its id is the lower one" if first.id < second.id else ""
 
 
-def describe_conflict(staying: ClusterFacts, yielding: ClusterFacts, group: str) -> str:
+def describe_conflict(staying: ClusterInfo, yielding: ClusterInfo, group: str) -> str:
     """Return the advice for the operator. The nodes of both clusters show the same text.
 
     The advice covers only one group, because the yielding machines may hold the only data of another.
@@ -92,7 +92,7 @@ def describe_conflict(staying: ClusterFacts, yielding: ClusterFacts, group: str)
     )
 
 
-def describe_leaderless(staying: ClusterFacts, other: ClusterFacts, group: str) -> str:
+def describe_leaderless(staying: ClusterInfo, other: ClusterInfo, group: str) -> str:
     """Warn about a cluster that would win if it had a leader, and may hold the only real data."""
     return (
         f"there are two clusters: {_describe(staying)} and {_describe(other)}. {_name(staying)} "
@@ -101,10 +101,10 @@ def describe_leaderless(staying: ClusterFacts, other: ClusterFacts, group: str) 
     )
 
 
-def _name(facts: ClusterFacts) -> str:
+def _name(facts: ClusterInfo) -> str:
     return facts.id.hex()[:8]
 
 
-def _describe(facts: ClusterFacts) -> str:
+def _describe(facts: ClusterInfo) -> str:
     size = f"{facts.rows} rows" if facts.HasField("rows") else f"{facts.applied_index} entries"
     return f"{_name(facts)} ({', '.join(facts.names)}; {size})"

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 NEWER_MESSAGES = (ReadIndex, ReadIndexResponse)
 """The types of Raft messages that travel in `Batch.newer_raft`."""
 LISTS: dict[type, str] = {
-    pb.ForwardAnswer: "answers",
+    pb.ForwardResponse: "answers",
     pb.LockMessage: "locks",
     pb.StuckEntry: "stuck",
     pb.Activity: "activity",
@@ -71,7 +71,7 @@ def make_batch(items: Iterable[PeerItem], *, bootstrap_nodes: Nodes = ()) -> pb.
             field.append(encode_message(item))
         elif name := LISTS.get(type(item)):
             getattr(batch, name).append(item)
-        elif isinstance(item, pb.MemberFacts):
+        elif isinstance(item, pb.MemberInfo):
             batch.facts.CopyFrom(item)  # Later facts replace earlier ones.
         elif isinstance(item, pb.MemberReport):
             batch.report.CopyFrom(item)

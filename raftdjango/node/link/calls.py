@@ -13,7 +13,7 @@ from dataclasses import dataclass, fields
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, Self, TypeVar
 
 from raftcore.errors import Malformed
-from raftdjango.wire.peer_pb2 import Batch, ClusterFacts, CopyPart, Join, StuckEntry
+from raftdjango.wire.peer_pb2 import Batch, CallEnvelope, ClusterInfo, Join, StuckEntry
 from raftdjango.wire.status import Status
 
 if TYPE_CHECKING:
@@ -30,8 +30,8 @@ NEED_NOT_JOIN = "first_member"
 class Declined(Exception):
     """A node does not do what a call asks for. The message says why."""
 
-    def __init__(self, why: str, code: str = "declined") -> None:
-        super().__init__(why)
+    def __init__(self, reason: str, code: str = "declined") -> None:
+        super().__init__(reason)
         self.code = code
 
 
@@ -74,18 +74,18 @@ class Call(Generic[Answer]):
 
 @dataclass(frozen=True)
 class _CopyCall(Call[Answer]):
-    """A call whose fields are those of a `CopyPart`. The first one tells it from the others."""
+    """A call whose fields are those of a `CallEnvelope`. The first one tells it from the others."""
 
     route = "copy"
 
     def encode(self) -> Batch:
-        return Batch(copy=CopyPart(**vars(self)))
+        return Batch(copy=CallEnvelope(**vars(self)))
 
     @classmethod
     def decode(cls, batch: Batch) -> Self | None:
         names = [each.name for each in fields(cls)]
         is_named = any(each.name == names[0] for each, _ in batch.copy.ListFields())
-        if not is_named and cls is not GetCopy:
+        if not is_named and cls is not GetSnapshot:
             return None
         return cls(*[getattr(batch.copy, name) for name in names])
 
@@ -125,7 +125,7 @@ class RejectEntry(_CopyCall[None]):
 
 
 @dataclass(frozen=True)
-class Upload(_CopyCall[CopyPart], _MessageAnswer[CopyPart]):
+class Upload(_CopyCall[CallEnvelope], _MessageAnswer[CallEnvelope]):
     """The node `name` sends a chunk of a file that may become the database until a cluster time.
 
     The answer's `offset` says how much of the file has arrived.
@@ -140,7 +140,7 @@ class Upload(_CopyCall[CopyPart], _MessageAnswer[CopyPart]):
 
 
 @dataclass(frozen=True)
-class GetDigests(_CopyCall[CopyPart], _MessageAnswer[CopyPart]):
+class GetDigests(_CopyCall[CallEnvelope], _MessageAnswer[CallEnvelope]):
     """Asks for the digest of each table as of a `Compare` entry, in `meta` and `data`.
 
     An answer with neither means "ask again": `offset` of `size` is done.
@@ -157,15 +157,15 @@ class Resync(_CopyCall[None]):
 
 
 @dataclass(frozen=True)
-class GetChunk(_CopyCall[CopyPart], _MessageAnswer[CopyPart]):
-    """Asks for the `data` at an offset of the copy that `GetCopy` has named."""
+class GetChunk(_CopyCall[CallEnvelope], _MessageAnswer[CallEnvelope]):
+    """Asks for the `data` at an offset of the copy that `GetSnapshot` has named."""
 
     name: bytes
     offset: int
 
 
 @dataclass(frozen=True)
-class GetCopy(_CopyCall[CopyPart], _MessageAnswer[CopyPart]):
+class GetSnapshot(_CopyCall[CallEnvelope], _MessageAnswer[CallEnvelope]):
     """Asks for `name`, `size`, `digest` and `meta` of a copy that includes an entry.
 
     An answer without a name means "ask again": the node is making the copy, or checks it. During
@@ -191,11 +191,11 @@ class JoinCluster(_MessageAnswer[Join]):
 
 
 @dataclass(frozen=True)
-class CompareClusters(_MessageAnswer[ClusterFacts]):
+class CompareClusters(_MessageAnswer[ClusterInfo]):
     """A node tells of its cluster, and the answer tells of the other node's."""
 
     route, field, is_for_members = "messages", "cluster", False
-    cluster: ClusterFacts
+    cluster: ClusterInfo
 
     def encode(self) -> Batch:
         return Batch(cluster=self.cluster)
@@ -221,11 +221,11 @@ async def answer_call(handlers: Handlers, call: Call[Any], caller: PeerIdentity)
     except Declined as refusal:
         if call.field != "copy":
             raise
-        return Batch(copy=CopyPart(refusal=str(refusal)))
+        return Batch(copy=CallEnvelope(refusal=str(refusal)))
 
 
 def _to_json(value: object) -> Batch:
-    return Batch(copy=CopyPart(data=b"" if value is None else json.dumps(value).encode()))
+    return Batch(copy=CallEnvelope(data=b"" if value is None else json.dumps(value).encode()))
 
 
 def _from_json(batch: Batch) -> Any:

@@ -167,7 +167,7 @@ class Peer:
         self,
         lane: str,
         code: str,
-        why: str,
+        reason: str,
         url: str = "",
         *,
         is_refusal: bool = False,
@@ -186,11 +186,11 @@ class Peer:
         elif now - self._absent_since >= REFUSAL_S:
             self.refuses = False
         known = [was[0] for key, was in self._failures.items() if key[1] == url]
-        self._failures[lane, url] = code, why
+        self._failures[lane, url] = code, reason
         # After a peer has announced its stop, it is no news that it cannot be reached.
         if code not in known and not (code == UNREACHABLE and self._is_stopped):
-            level = logging.INFO if code == STOPPING or is_routine(why) else logging.WARNING
-            logger.log(level, "Peer %s (%s): %s", self.node_id, url, why)
+            level = logging.INFO if code == STOPPING or is_routine(reason) else logging.WARNING
+            logger.log(level, "Peer %s (%s): %s", self.node_id, url, reason)
         if code != UNREACHABLE:
             self._is_stopped = code == STOPPING
 
@@ -207,11 +207,11 @@ class Peer:
     def fault(self) -> str:
         """Describe what is wrong with the connections, unless the peer is merely not there."""
         faults = {
-            url: why
-            for (_, url), (code, why) in self._failures.items()
+            url: reason
+            for (_, url), (code, reason) in self._failures.items()
             if code not in (UNREACHABLE, SILENT, STOPPING)
         }
-        return "; ".join(f"at {url}: {why.rstrip('.')}" for url, why in faults.items())
+        return "; ".join(f"at {url}: {reason.rstrip('.')}" for url, reason in faults.items())
 
 
 class Reply(NamedTuple):
@@ -238,7 +238,7 @@ class SignedRequest:
     def reply(self, status: int, headers: Mapping[str, str], content: bytes) -> Reply | None:
         """Verify and decode the response. Return None if the peer has a new boot id: send again.
 
-        Raise `CallFailed` for an error response, and `SignatureRefused` for a bad signature.
+        Raise `CallFailed` for an error response, and `InvalidSignature` for a bad signature.
         """
         header = headers.get(RESPONSE_HEADER.lower())
         if header is None:
@@ -283,14 +283,14 @@ def _json(content: bytes) -> dict[str, Any]:
 def _unsigned_refusal(status: int, content: bytes) -> CallFailed:
     fields = _json(content)
     if fields.get("code") == "bad_signature":
-        why = (
+        reason = (
             "it has another secret. Set the same RAFTDJANGO['SECRET'] on every node, and restart "
             "each raftnode that began with another"
         )
-        return CallFailed(f"http_{status}", why)
+        return CallFailed(f"http_{status}", reason)
     if fields.get("code") == UNKNOWN_GROUP:
-        why = "it does not have this database. Restart it with the same DATABASES"
-        return CallFailed(UNKNOWN_GROUP, why)
+        reason = "it does not have this database. Restart it with the same DATABASES"
+        return CallFailed(UNKNOWN_GROUP, reason)
     if fields.get("code") == STOPPING:
         return CallFailed(STOPPING, "its raftnode is stopping")
     detail = str(fields.get("detail", ""))[:500]
@@ -317,12 +317,12 @@ def describe_failure(error: OSError) -> tuple[str, str]:
     if isinstance(cause, ssl.SSLEOFError | ssl.SSLZeroReturnError):
         return UNREACHABLE, "not reachable (it closed the connection)"
     if cause is not None:
-        why = explain(cause) if isinstance(cause, ssl.SSLError) else str(cause)
-        return why, why
+        reason = explain(cause) if isinstance(cause, ssl.SSLError) else str(cause)
+        return reason, reason
     # asyncio's text omits that a connection was refused.
     is_of_system = error.errno is not None and error.errno > 0
-    why = os.strerror(error.errno or 0) if is_of_system else error.strerror or str(error)
-    return UNREACHABLE, f"not reachable ({why or type(error).__name__})"
+    reason = os.strerror(error.errno or 0) if is_of_system else error.strerror or str(error)
+    return UNREACHABLE, f"not reachable ({reason or type(error).__name__})"
 
 
 # -- POST ------------------------------------------------------------------------------------------
@@ -372,7 +372,7 @@ class PostClient:
     def post(self, batch: bytes, identity: PeerIdentity, route: str = "") -> Reply:
         """Send a batch to the peer's path followed by `route`, and return the reply.
 
-        Raise `CallFailed`, `SignatureRefused`, or `requests.RequestException` (an `OSError`).
+        Raise `CallFailed`, `InvalidSignature`, or `requests.RequestException` (an `OSError`).
         """
         # `requests` applies the timeout for connecting to sending as well.
         timeout_s = self._timeout_s + len(batch) / 2**20 * SECONDS_PER_MEBIBYTE
@@ -417,7 +417,7 @@ class OpenedStream(NamedTuple):
 async def open_stream(
     peer: Peer, lane: str, signer: Signer, identity: PeerIdentity, batch: bytes
 ) -> OpenedStream:
-    """Ask a peer for a stream, or raise `CallFailed`, `SignatureRefused` or `OSError`."""
+    """Ask a peer for a stream, or raise `CallFailed`, `InvalidSignature` or `OSError`."""
     try:
         return await _ask_for_stream(peer, lane, signer, identity, batch)
     except CallFailed as refusal:

@@ -12,9 +12,9 @@ if TYPE_CHECKING:
     from raftcore.types import NodeId
     from raftdjango.wire.peer_pb2 import (
         Activity,
-        ForwardAnswer,
+        ForwardResponse,
         LockMessage,
-        MemberFacts,
+        MemberInfo,
         MemberReport,
         StuckEntry,
     )
@@ -35,8 +35,8 @@ if TYPE_CHECKING:
     PeerItem = (
         Message
         | Forward
-        | ForwardAnswer
-        | MemberFacts
+        | ForwardResponse
+        | MemberInfo
         | MemberReport
         | LockMessage
         | StuckEntry

@@ -37,11 +37,11 @@ from raftdjango.node.link.client import (
     describe_failure,
     open_stream,
 )
-from raftdjango.node.link.roster import PeerRefused
-from raftdjango.node.link.signing import RUN_BYTES, SignatureRefused, frame_keys
+from raftdjango.node.link.roster import PeerRejected
+from raftdjango.node.link.signing import RUN_BYTES, InvalidSignature, frame_keys
 from raftdjango.node.link.stream import PeerStream
 from raftdjango.node.tasks import back_off, offload, wait_for
-from raftdjango.wire.peer_pb2 import LockMessage, MemberFacts, MemberReport
+from raftdjango.wire.peer_pb2 import LockMessage, MemberInfo, MemberReport
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -64,7 +64,7 @@ CONTROL = {
     TimeoutNow,
     ReadIndex,
     ReadIndexResponse,
-    MemberFacts,
+    MemberInfo,
     MemberReport,
 }
 """The types of items that travel in the control lane."""
@@ -400,14 +400,14 @@ class Lane:
         return self._owner.identity
 
     def deliver(self, sender: PeerIdentity, items: Sequence[PeerItem]) -> None:
-        """Pass items from the peer on to the transport, which may raise `PeerRefused`."""
+        """Pass items from the peer on to the transport, which may raise `PeerRejected`."""
         self._owner.deliver(sender, items)
 
     def on_writable(self) -> None:
         """Resume sending, because a stream accepts data again."""
         self.flush()
 
-    def on_end(self, stream: PeerStream, code: str, why: str) -> None:
+    def on_end(self, stream: PeerStream, code: str, reason: str) -> None:
         """Forget a stream that has ended, and report that items may have been lost."""
         if stream is self._pieces_stream:
             self._pieces = self._pieces_stream = None
@@ -416,14 +416,14 @@ class Lane:
             self._outgoing_ended.set()
         elif stream is self.incoming:
             self.incoming = None
-        if why:
-            self._peer.note_failure(self.name, code, why)
+        if reason:
+            self._peer.note_failure(self.name, code, reason)
         if self._loop is not None:
             self._owner.cut_off(self._peer.node_id)
 
     # -- POST ----------------------------------------------------------------------------------
 
-    async def _send_by_post(self, why: CallFailed) -> None:
+    async def _send_by_post(self, reason: CallFailed) -> None:
         """Send the queued items in POST requests for `POST_S` seconds."""
         loop = asyncio.get_running_loop()
         caller = PostClient(self._post_timeout_s, self._peer, self._signer)
@@ -431,7 +431,7 @@ class Lane:
             # Send no rows to this address before the peer has answered there.
             empty = encode_batch([], bootstrap_nodes=self._bootstrap_nodes)
             await offload(caller.post, empty, self._owner.identity)
-            self._peer.note_failure(self.name, NO_STREAM, f"{SLOW_REQUESTS}: {why}", self._url)
+            self._peer.note_failure(self.name, NO_STREAM, f"{SLOW_REQUESTS}: {reason}", self._url)
             until = loop.time() + POST_S
             while loop.time() < until:
                 if self._queue:
@@ -466,7 +466,9 @@ class Lane:
                     self._peer.try_next_address(self._url)
                 elif sender.cluster:
                     self._owner.refused(sender, error)
-            case SignatureRefused(code=code, detail=detail) | PeerRefused(code=code, detail=detail):
+            case (
+                InvalidSignature(code=code, detail=detail) | PeerRejected(code=code, detail=detail)
+            ):
                 pass
             case OSError():
                 code, detail = describe_failure(error)

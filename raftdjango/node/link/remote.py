@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Protocol, Self
 from urllib.parse import urlsplit
 
 from raftdjango.data_dir.identity import open_identity
+from raftdjango.data_dir.known_addresses import left_addresses, why_copy
 from raftdjango.data_dir.on_demand_files import on_demand_port, read_report
-from raftdjango.data_dir.whereabouts import left_addresses, why_copy
 from raftdjango.node.link.calls import CompareClusters
 from raftdjango.node.link.client import (
     UNREACHABLE,
@@ -23,7 +23,7 @@ from raftdjango.node.link.client import (
     describe_failure,
 )
 from raftdjango.node.link.roster import NO_MEMBER, configured_identity
-from raftdjango.node.link.signing import SignatureRefused, Signer
+from raftdjango.node.link.signing import InvalidSignature, Signer
 from raftdjango.node.tasks import offload
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from raftdjango.data_dir.identity import Identity
     from raftdjango.node.link.calls import Answer, Call
     from raftdjango.node.link.signing import PeerIdentity
-    from raftdjango.wire.peer_pb2 import Batch, ClusterFacts
+    from raftdjango.wire.peer_pb2 import Batch, ClusterInfo
 
 TIMEOUT_S = 30.0
 """The default timeout of a request. It is long because a node sometimes syncs an upload to disk."""
@@ -152,7 +152,7 @@ class Remote:
             url = peer.url  # Another call may move on to the next address meanwhile.
             try:
                 reply = client.post(request, self._caller.identity, f"/{call.route}")
-            except SignatureRefused as refusal:
+            except InvalidSignature as refusal:
                 raise CallFailed(refusal.code, refusal.detail) from refusal
             except CallFailed as failure:
                 if failure.sender is not None:
@@ -169,10 +169,10 @@ class Remote:
                     break
                 time.sleep(RETRY_PAUSE_S)
         faults = [each for each in failures if each.code != UNREACHABLE] or failures[:1]
-        why = "; ".join(dict.fromkeys(each.detail.rstrip(".") for each in faults))
-        raise CallFailed(faults[0].code if faults else UNREACHABLE, why)
+        reason = "; ".join(dict.fromkeys(each.detail.rstrip(".") for each in faults))
+        raise CallFailed(faults[0].code if faults else UNREACHABLE, reason)
 
-    async def cluster_facts(self, mine: ClusterFacts) -> ClusterFacts | None:
+    async def cluster_facts(self, mine: ClusterInfo) -> ClusterInfo | None:
         """Tell the node of this cluster, and return its facts. None means that it is too old."""
         try:
             theirs = await self.call(CompareClusters(mine))

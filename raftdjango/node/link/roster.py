@@ -64,7 +64,7 @@ Nodes = tuple[tuple[str, str], ...]
 """A list of nodes, as sorted pairs of name and URL."""
 
 
-class PeerRefused(Exception):
+class PeerRejected(Exception):
     """A peer has signed correctly but may not take part. `detail` says why, and what to do."""
 
     def __init__(self, code: str, detail: str) -> None:
@@ -151,7 +151,7 @@ class Roster:
     ) -> None:
         """`memory` is the file that keeps what first contacts revealed across restarts.
 
-        `left` has the addresses that must not be called: see `data_dir/whereabouts.py`.
+        `left` has the addresses that must not be called: see `data_dir/known_addresses.py`.
         """
         self.group, self.left = group, left
         self.nodes = sorted_nodes(nodes)
@@ -305,13 +305,13 @@ class Roster:
     # -- what the transport asks ---------------------------------------------------------------
 
     def admit(self, peer: PeerIdentity, peer_nodes: Callable[[], Nodes] = tuple) -> None:
-        """Raise `PeerRefused` unless `peer` may take part. Store a new incarnation."""
+        """Raise `PeerRejected` unless `peer` may take part. Store a new incarnation."""
         try:
             self._admit(peer, peer_nodes)
-        except PeerRefused as refusal:
+        except PeerRejected as refusal:
             if not self._is_joining(peer):
                 raise
-            raise PeerRefused(
+            raise PeerRejected(
                 refusal.code,
                 f"Node {peer.node_id!r} has no copy of the database yet. It is expected, and joins "
                 f"by itself: {NOTHING_TO_DO}",
@@ -328,7 +328,7 @@ class Roster:
         if not peer.cluster:
             self._formed_otherwise.discard(peer.node_id)
         if me.cluster and peer.cluster and me.cluster != peer.cluster:
-            raise PeerRefused(
+            raise PeerRejected(
                 "wrong_cluster",
                 f"Node {me.node_id!r} belongs to cluster {me.cluster.hex()}, node {peer.node_id!r} "
                 f"to cluster {peer.cluster.hex()}. Nodes of two clusters cannot work together. "
@@ -338,15 +338,15 @@ class Roster:
         if me.cluster and member is None:
             raise self._not_a_member(peer)
         if member is not None and member.incarnation not in (b"", peer.incarnation):
-            raise PeerRefused("other_incarnation", _other_incarnation(peer))
+            raise PeerRejected("other_incarnation", _other_incarnation(peer))
         if peer.nodes_digest != me.nodes_digest and not (me.cluster and peer.cluster):
             if peer.cluster:
                 self._formed_otherwise.add(peer.node_id)
             if self.is_left_out:
-                raise PeerRefused("different_nodes", f"This {self.left_out}.")
+                raise PeerRejected("different_nodes", f"This {self.left_out}.")
             their_nodes = peer_nodes()
             theirs = describe(their_nodes) if their_nodes else "another list"
-            raise PeerRefused(
+            raise PeerRejected(
                 "different_nodes",
                 f"Node {me.node_id!r} has RAFTDJANGO['NODES'] = {self.described_members} "
                 f"for group {self.group!r}, node {peer.node_id!r} has {theirs}. "
@@ -357,12 +357,12 @@ class Roster:
         self._check_incarnation(peer)
         self._check_reported_cluster(peer)
 
-    def _not_a_member(self, peer: PeerIdentity) -> PeerRefused:
+    def _not_a_member(self, peer: PeerIdentity) -> PeerRejected:
         is_expected = any(
             row.role is MemberRole.EXPECTED and member_name(row.node_id) == peer.node_id
             for row in self.rows.values()
         )
-        return PeerRefused(
+        return PeerRejected(
             "not_a_member",
             f"Node {peer.node_id!r} is not a member of group {self.group!r} as node "
             f"{self.identity.node_id!r} knows it: {self.described_members}. "
@@ -384,13 +384,13 @@ class Roster:
             self._incarnations[peer.node_id] = peer.incarnation
             self._save()
         elif known != peer.incarnation:
-            raise PeerRefused("other_incarnation", _other_incarnation(peer))
+            raise PeerRejected("other_incarnation", _other_incarnation(peer))
 
     def _check_reported_cluster(self, peer: PeerIdentity) -> None:
         if self.identity.cluster or not peer.cluster:
             return
         if self._reported_cluster and self._reported_cluster != peer.cluster:
-            raise PeerRefused(
+            raise PeerRejected(
                 "wrong_cluster",
                 f"Node {self.identity.node_id!r} was told that it belongs to cluster "
                 f"{self._reported_cluster.hex()}, but node {peer.node_id!r} belongs to "

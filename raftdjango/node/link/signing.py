@@ -90,7 +90,7 @@ class Envelope:
     """The key with which the header was signed."""
 
 
-class SignatureRefused(Exception):
+class InvalidSignature(Exception):
     """A request or response failed verification. `code` is for programs, `detail` for people."""
 
     def __init__(self, code: str, detail: str) -> None:
@@ -99,7 +99,7 @@ class SignatureRefused(Exception):
         self.detail = detail
 
 
-class StaleBoot(SignatureRefused):
+class StaleBoot(InvalidSignature):
     """A request is correctly signed, but names another boot id than this process has now."""
 
     def __init__(self, envelope: Envelope) -> None:
@@ -154,9 +154,9 @@ def _bytes(field: str) -> bytes:
 def _parse_parties(parties: str) -> tuple[PeerIdentity, str, bytes, bytes]:
     parts = parties.split(" ")
     if len(parts) != 10 or parts[0] != SCHEME or len(parties) > HEADER_MAX:
-        raise SignatureRefused("unsigned", "Peers must send the header 'Raft 1 ...'; this is none.")
+        raise InvalidSignature("unsigned", "Peers must send the header 'Raft 1 ...'; this is none.")
     if parts[1] != VERSION:
-        raise SignatureRefused("version", f"This node speaks version {VERSION}, not {parts[1]!r}.")
+        raise InvalidSignature("version", f"This node speaks version {VERSION}, not {parts[1]!r}.")
     try:
         cluster, logged, nodes_digest, incarnation = map(_bytes, parts[4:8])
         boot = bytes.fromhex(parts[8])
@@ -174,8 +174,8 @@ def _parse_parties(parties: str) -> tuple[PeerIdentity, str, bytes, bytes]:
         raise _malformed() from None
 
 
-def _malformed() -> SignatureRefused:
-    return SignatureRefused("unsigned", "The header 'Raft 1 ...' is malformed.")
+def _malformed() -> InvalidSignature:
+    return InvalidSignature("unsigned", "The header 'Raft 1 ...' is malformed.")
 
 
 def _decode(header: str) -> tuple[Envelope, str, str]:
@@ -194,10 +194,10 @@ def _new_boot(run: bytes = b"") -> bytes:
 
 
 def _check_release(peer: PeerIdentity) -> None:
-    """Raise `SignatureRefused` if the peer's release is too old. See also `old_peers.py`."""
+    """Raise `InvalidSignature` if the peer's release is too old. See also `old_peers.py`."""
     release = peer.release or f"{LAST_UNSTATED} or older"
     if not is_supported(release):
-        raise SignatureRefused("old_release", f"{too_old(f'Node {peer.node_id!r}', release)}.")
+        raise InvalidSignature("old_release", f"{too_old(f'Node {peer.node_id!r}', release)}.")
 
 
 def frame_keys(request: Envelope) -> tuple[bytes, bytes]:
@@ -256,21 +256,21 @@ class Signer:
     def _verify(self, what: str, path: str, header: str, body: bytes) -> Envelope:
         envelope, text, mac = _decode(header)
         if envelope.receiver != self._node_id:
-            raise SignatureRefused(
+            raise InvalidSignature(
                 "wrong_receiver",
                 f"Meant for node {envelope.receiver!r}, but this is {self._node_id!r}: "
                 "do NODES give each node its own address?",
             )
         if not self._accepted:
             if mac != "-":
-                raise SignatureRefused(
+                raise InvalidSignature(
                     "no_secret",
                     f"Node {self._node_id!r} has no SECRET, its peer has one. Set the same "
                     "RAFTDJANGO['SECRET'] on every node.",
                 )
             return envelope
         if mac == "-":
-            raise SignatureRefused(
+            raise InvalidSignature(
                 "unsigned",
                 f"Node {self._node_id!r} has a SECRET, but this came unsigned. Set the same "
                 "RAFTDJANGO['SECRET'] on every node.",
@@ -279,7 +279,7 @@ class Signer:
         for key in self._accepted:
             if hmac.compare_digest(given, self._mac(key, what, path, text, body).encode()):
                 return replace(envelope, key=key)
-        raise SignatureRefused(
+        raise InvalidSignature(
             "bad_signature",
             "The signature does not fit. Set the same RAFTDJANGO['SECRET'] on every node, or the "
             "former one in SECRET_FALLBACKS while it is being changed.",
@@ -300,13 +300,13 @@ class Signer:
         return self._sign(f"request {method}", path, envelope, body), envelope
 
     def verify_request(self, method: str, path: str, header: str, body: bytes) -> Envelope:
-        """Return a request's envelope. Raise `SignatureRefused` if it is forged or replayed."""
+        """Return a request's envelope. Raise `InvalidSignature` if it is forged or replayed."""
         envelope = self._verify(f"request {method}", path, header, body)
         _check_release(envelope.sender)
         if envelope.receiver_boot != self.boot:
             raise StaleBoot(envelope)
         if not self._window(envelope).accept(envelope.counter):
-            raise SignatureRefused(
+            raise InvalidSignature(
                 "replayed", "This request was received before; it is not taken again."
             )
         return envelope
@@ -334,13 +334,13 @@ class Signer:
     def verify_response(
         self, status: int, path: str, header: str, body: bytes, *, request: Envelope
     ) -> Envelope:
-        """Return the envelope of the response to `request`, or raise `SignatureRefused`."""
+        """Return the envelope of the response to `request`, or raise `InvalidSignature`."""
         envelope = self._verify(f"response {status}", path, header, body)
         if (
             envelope.counter != request.counter
             or envelope.receiver_boot != request.boot
             or envelope.sender.node_id != request.receiver
         ):
-            raise SignatureRefused("wrong_answer", "This answer belongs to another request.")
+            raise InvalidSignature("wrong_answer", "This answer belongs to another request.")
         _check_release(envelope.sender)
         return envelope

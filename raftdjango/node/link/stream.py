@@ -23,7 +23,7 @@ from google.protobuf.message import DecodeError
 
 from raftcore.errors import Malformed
 from raftdjango.node.link.batches import Assembly, decode_batch
-from raftdjango.node.link.roster import PeerRefused
+from raftdjango.node.link.roster import PeerRejected
 from raftdjango.node.link.sockets import sending_at_once
 from raftdjango.node.tasks import next_tick
 from raftdjango.wire.peer_pb2 import Batch, NodeIdentity
@@ -56,12 +56,12 @@ class StreamOwner(Protocol):
         """The identity that this node sends with its messages."""
 
     def deliver(self, sender: PeerIdentity, items: Sequence[PeerItem]) -> None:
-        """Handle items from the peer, or raise `PeerRefused` to end the stream."""
+        """Handle items from the peer, or raise `PeerRejected` to end the stream."""
 
     def on_writable(self) -> None:
         """Resume sending, because the stream accepts data again."""
 
-    def on_end(self, stream: PeerStream, code: str, why: str) -> None:
+    def on_end(self, stream: PeerStream, code: str, reason: str) -> None:
         """Handle the end of the stream. `code` is empty if the peer or the network ended it."""
 
 
@@ -98,7 +98,7 @@ class SignedStream(asyncio.Protocol):
         if data:
             self.data_received(data)
 
-    def end(self, code: str = "stopped", why: str = "") -> None:
+    def end(self, code: str = "stopped", reason: str = "") -> None:
         """Close the connection, and tell the owner why."""
         if self._transport is not None:
             transport, self._transport = self._transport, None
@@ -106,7 +106,7 @@ class SignedStream(asyncio.Protocol):
             if self._timer is not None:
                 self._timer.cancel()
             transport.abort()
-            self._on_end(code, why)
+            self._on_end(code, reason)
 
     # -- out -----------------------------------------------------------------------------------
 
@@ -177,7 +177,7 @@ class SignedStream(asyncio.Protocol):
     def _on_writable(self) -> None:
         raise NotImplementedError
 
-    def _on_end(self, code: str, why: str) -> None:
+    def _on_end(self, code: str, reason: str) -> None:
         raise NotImplementedError
 
 
@@ -214,8 +214,8 @@ class PeerStream(SignedStream):
     def _on_writable(self) -> None:
         self._owner.on_writable()
 
-    def _on_end(self, code: str, why: str) -> None:
-        self._owner.on_end(self, code, why)
+    def _on_end(self, code: str, reason: str) -> None:
+        self._owner.on_end(self, code, reason)
 
     def _on_frame(self, data: bytes) -> None:
         try:
@@ -235,7 +235,7 @@ class PeerStream(SignedStream):
             else:
                 items = decode_batch(batch)
             self._owner.deliver(self._sender, items)
-        except PeerRefused as refusal:
+        except PeerRejected as refusal:
             self.end(refusal.code, refusal.detail)
         except (DecodeError, Malformed) as error:
             self.end("malformed", f"it sent a frame that is no batch: {error}")

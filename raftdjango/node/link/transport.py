@@ -31,7 +31,7 @@ from raftdjango.node.link.client import CallFailed, Peer
 from raftdjango.node.link.lanes import ConnectionTurns, PeerLink
 from raftdjango.node.link.old_peers import OldPeers
 from raftdjango.node.link.remote import Caller
-from raftdjango.node.link.roster import NO_MEMBER, PeerRefused, is_routine
+from raftdjango.node.link.roster import NO_MEMBER, PeerRejected, is_routine
 from raftdjango.node.link.signing import Signer
 from raftdjango.node.problems import CLONE
 from raftdjango.system_tables.members import MemberRow
@@ -133,10 +133,12 @@ class Transport:
 
     def faults(self) -> dict[str, str]:
         """Return why calls fail, by the name of each peer that is not merely down."""
-        faults = {name: why for name, link in self._links.items() if (why := link.fault())}
+        faults = {name: reason for name, link in self._links.items() if (reason := link.fault())}
         old = self.old_peers.faults.items()
         return faults | {
-            name: why for name, why in old if name in self._links and not self.is_admitted(name)
+            name: reason
+            for name, reason in old
+            if name in self._links and not self.is_admitted(name)
         }
 
     def may_be_running(self, name: str) -> bool:
@@ -205,7 +207,7 @@ class Transport:
     # -- in ------------------------------------------------------------------------------------
 
     def admit_stream(self, sender: PeerIdentity, introduction: Batch, boot: bytes) -> None:
-        """Admit a peer that asks for a stream, or raise `PeerRefused`.
+        """Admit a peer that asks for a stream, or raise `PeerRejected`.
 
         The peer may have joined while this node was down, and may be the only node that can lead.
         This node would then never learn of the peer from its own log. So it adopts the table of
@@ -234,7 +236,7 @@ class Transport:
                 self.on_members()
         self.admit(sender, nodes_of(introduction))
         if (link := self._links[sender.node_id]).reaches_another(boot):
-            raise PeerRefused(
+            raise PeerRejected(
                 "copy",
                 f"This machine is a copy of {sender.node_id}, which runs at {link.peer.url}. {CLONE}",
             )
@@ -260,7 +262,7 @@ class Transport:
     def receive(self, sender: PeerIdentity, batch: Batch) -> Batch:
         """Deliver the batch of a POST request, and return the batch for the response.
 
-        Raise `PeerRefused` if the sender is not admitted, and `Malformed` for bad bytes.
+        Raise `PeerRejected` if the sender is not admitted, and `Malformed` for bad bytes.
         """
         self.admit(sender, nodes_of(batch))
         if not batch.HasField("fragment"):
@@ -276,7 +278,7 @@ class Transport:
         return Batch(fragment=Fragment(digest=piece.digest, received=received))
 
     def deliver(self, sender: PeerIdentity, items: Sequence[PeerItem]) -> None:
-        """Pass the items that `sender` may send to the receiver, or raise `PeerRefused`."""
+        """Pass the items that `sender` may send to the receiver, or raise `PeerRejected`."""
         self.admit(sender)
         name = sender.node_id
         if self.old_peers.may_be_old(name):
@@ -302,7 +304,7 @@ class Transport:
             self._receiver.on_batch(member, allowed)
 
     def admit(self, sender: PeerIdentity, nodes: Nodes = ()) -> None:
-        """Raise `PeerRefused` unless `sender` may participate in the group.
+        """Raise `PeerRejected` unless `sender` may participate in the group.
 
         `nodes` is the sender's `NODES` setting, which only appears in the error message.
         """
@@ -314,15 +316,17 @@ class Transport:
             self.roster.admit(sender, lambda: nodes)
             if link is None:
                 # The roster knows the member, but `on_members` has not made its link yet.
-                raise PeerRefused("not_a_member", f"Node {sender.node_id!r} is not known here.")
-        except PeerRefused as error:
+                raise PeerRejected("not_a_member", f"Node {sender.node_id!r} is not known here.")
+        except PeerRejected as error:
             self._log_refusal(sender, link, error)
             raise
         self._refusals.pop((sender.node_id, sender.incarnation), None)
         link.admitted = sender, self.roster.revision
         self.old_peers.on_contact(sender)
 
-    def _log_refusal(self, sender: PeerIdentity, link: PeerLink | None, error: PeerRefused) -> None:
+    def _log_refusal(
+        self, sender: PeerIdentity, link: PeerLink | None, error: PeerRejected
+    ) -> None:
         # Two machines may speak under one name, of which one is admitted.
         machine = sender.node_id, sender.incarnation
         if self._refusals.get(machine) != error.code:
@@ -376,7 +380,7 @@ class Transport:
     def refused(self, sender: PeerIdentity, refusal: CallFailed) -> None:
         """Handle a refusal by a peer that belongs to a cluster."""
         # A wiped node must learn even from a refusal that the cluster exists.
-        with contextlib.suppress(PeerRefused):
+        with contextlib.suppress(PeerRejected):
             self.admit(sender)
         # If the database was lost, only the log still has the cluster id.
         mine = self.roster.identity.cluster or self.roster.identity.logged

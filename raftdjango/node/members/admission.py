@@ -19,7 +19,7 @@ Before the request is sent, on the joining machine:
   with data but a new `DATA_DIR` (`startup_checks.py`, `../data_dir/identity.py`).
 * Its raftnode does not start if its disk is a clone: the original still runs, or the clone has new
   addresses for all members while one still answers at its old address. This finding is stored, so
-  it outlasts the original (`guards/copied_disks.py`).
+  it outlasts the original (`guards/cloned_disks.py`).
 * It does not ask a member whose release is too old (`members/fetching.py`).
 
 Before `decide` is called, on the member:
@@ -42,7 +42,7 @@ machines that form the cluster and members that restart:
 * A peer whose release is older than `OLDEST_SUPPORTED` is rejected (`link/signing.py`,
   `link/old_peers.py`).
 * A clone is rejected by every node that is connected to the original (`Transport.admit_stream`).
-* Two clusters are never merged. One of them leaves service (`guards/other_clusters.py`).
+* Two clusters are never merged. One of them leaves service (`guards/split_brain.py`).
 * Members that have committed different entries ignore each other (`guards/lost_writes.py`).
 
 Replicas are not members. They need only the secret and a supported release, and never ask to join.
@@ -54,7 +54,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import TYPE_CHECKING
 
-from raftdjango.entries import MEMBERS_LEVEL, MemberRole, member_id, member_name
+from raftdjango.entries import MEMBERS_FORMAT_VERSION, MemberRole, member_id, member_name
 from raftdjango.node.link.roster import JOIN_AGAIN
 from raftdjango.node.problems import CLONE
 from raftdjango.wire.releases import is_supported, too_old
@@ -302,10 +302,10 @@ RULES = (
     ),
     Rule(
         "cluster_level_too_low",
-        lambda case: case.cluster.level < MEMBERS_LEVEL,
+        lambda case: case.cluster.level < MEMBERS_FORMAT_VERSION,
         Outcome.REJECT,
         "the cluster uses format level {cluster.level}, but joining requires level "
-        f"{MEMBERS_LEVEL}. Install the newest release on every member, and let all of them run for "
+        f"{MEMBERS_FORMAT_VERSION}. Install the newest release on every member, and let all of them run for "
         "a few seconds. If a member has lost its DATA_DIR, the level cannot be raised: stop all "
         "raftnodes, and run on one machine: manage.py raftctl recover",
     ),

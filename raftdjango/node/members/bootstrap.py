@@ -24,7 +24,7 @@ from raftdjango.entries import (
     member_name,
 )
 from raftdjango.node.context import Part
-from raftdjango.node.errors import StartRefused
+from raftdjango.node.errors import StartupError
 from raftdjango.node.members.fetching import Admitted, Fetcher
 from raftdjango.node.problems import Blocks, Kind
 from raftdjango.node.tasks import every
@@ -158,7 +158,7 @@ class Bootstrap(Part):
                 if isinstance(result, Admitted):
                     state.take_copy("it has joined the cluster", result.index)
                     return
-            except (OSError, StartRefused) as error:
+            except (OSError, StartupError) as error:
                 logger.warning("Group %s cannot ask to join the cluster: %s", state.name, error)
                 state.reopen()  # The next opening reports what is wrong with the files.
         state.waits_for = ""

@@ -15,7 +15,7 @@ from raftcore.changes import AddLearner, Demote, Promote, Remove
 from raftcore.errors import ChangeRefused, NotLeader
 from raftcore.quorum import majority
 from raftcore.types import Role
-from raftdjango.entries import MEMBERS_LEVEL, ChangeMember, MemberRole, member_name
+from raftdjango.entries import MEMBERS_FORMAT_VERSION, ChangeMember, MemberRole, member_name
 from raftdjango.node.context import Part
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.tasks import every
@@ -55,7 +55,7 @@ class MembershipChanges(Part):
     def _lead(self) -> None:
         """As the leader, make the next change that the table of members asks for, if any."""
         state = self._state
-        if state.role is not Role.LEADER or state.stopping or state.level < MEMBERS_LEVEL:
+        if state.role is not Role.LEADER or state.stopping or state.level < MEMBERS_FORMAT_VERSION:
             return
         status = self._core.status(monotonic_ms())
         if status.membership_pending or status.transferring or not self._roster.is_bound:

@@ -16,23 +16,23 @@ from typing import TYPE_CHECKING, TypeVar
 from raftcore.codec import decode_snapshot_meta
 from raftcore.errors import Malformed
 from raftdjango.data_dir.identity import open_identity, with_cluster, write_identity
-from raftdjango.entries import LEVEL, member_name
+from raftdjango.entries import FORMAT_VERSION, member_name
 from raftdjango.fileio.space import is_full
-from raftdjango.fileio.transfer import DamagedOnItsWay
+from raftdjango.fileio.transfer import CorruptedInTransit
 from raftdjango.node.database.installing import (
     Download,
     Unconfirmed,
     drop_copies,
     unfinished_copies,
 )
-from raftdjango.node.errors import StartRefused
-from raftdjango.node.link.calls import NEED_NOT_JOIN, GetCopy, JoinCluster
+from raftdjango.node.errors import StartupError
+from raftdjango.node.link.calls import NEED_NOT_JOIN, GetSnapshot, JoinCluster
 from raftdjango.node.link.client import CallFailed
 from raftdjango.node.link.remote import Caller
 from raftdjango.node.link.roster import NO_MEMBER, removed
 from raftdjango.node.members.versions import differences, versions
 from raftdjango.node.tasks import offload, until
-from raftdjango.wire.peer_pb2 import ClusterFacts, Join
+from raftdjango.wire.peer_pb2 import ClusterInfo, Join
 from raftdjango.wire.releases import too_old
 
 if TYPE_CHECKING:
@@ -82,7 +82,7 @@ class Fetcher:
         `identity_dir` holds the identity under which to call. The default is the group's directory.
         """
         self._context = context
-        self._identity_dir = identity_dir or context.folder
+        self._identity_dir = identity_dir or context.directory
         self.identity = open_identity(
             self._identity_dir, group=context.name, node_id=context.machine
         )
@@ -115,7 +115,7 @@ class Fetcher:
 
     async def ask_to_join(self, request: Join) -> Admitted | AlreadyMember | NotAdmitted:
         """Ask each member once, until one of them accepts the request."""
-        complete_request = Join(versions=versions(), level=LEVEL)
+        complete_request = Join(versions=versions(), level=FORMAT_VERSION)
         complete_request.MergeFrom(request)
         # `Bootstrap` logs the errors of a machine that was started without `--join`.
         subject = None if request.is_empty else "a place"
@@ -140,10 +140,10 @@ class Fetcher:
             try:
                 with self._caller.at(name, urls, RESPONSE_TIMEOUT_S) as member:
                     result = await ask(name, member)
-            except (CallFailed, DamagedOnItsWay, Unconfirmed, Malformed) as error:
+            except (CallFailed, CorruptedInTransit, Unconfirmed, Malformed) as error:
                 reason = str(error)
             except OSError as error:
-                if not is_full(error, self._context.folder):
+                if not is_full(error, self._context.directory):
                     raise
                 reason = "this machine's disk is full"  # The next attempt waits for free space.
             else:
@@ -182,7 +182,7 @@ class Fetcher:
         """Send the request to one member, and store the cluster's id. Raise `CallFailed` if rejected."""
         context = self._context
         # Check the release first, so that an old cluster does not add a member that it cannot use.
-        if await member.cluster_facts(ClusterFacts()) is None:
+        if await member.cluster_facts(ClusterInfo()) is None:
             raise CallFailed("old_release", too_old("That node"))
         try:
             answer = await member.call(JoinCluster(request))
@@ -215,7 +215,7 @@ class Fetcher:
         That snapshot predates this run's request to join, but already lists this machine as a member.
         """
         if self._was_admitted_before and (unfinished := unfinished_copies(self._context)):
-            head = await member.call(GetCopy(0))
+            head = await member.call(GetSnapshot(0))
             if head.digest in unfinished:
                 return decode_snapshot_meta(head.meta).index
         return None
@@ -232,7 +232,7 @@ class Fetcher:
             # A member that is behind may not know yet that this machine has joined.
             is_same_cluster = error.sender is not None and error.sender.cluster == cluster_id
             if error.code in NO_MEMBER and is_same_cluster and error.applied_index >= index_min:
-                raise StartRefused(removed(context.machine)) from error
+                raise StartupError(removed(context.machine)) from error
             raise
         if member.identity is None or member.identity.cluster != cluster_id:
             raise CallFailed("wrong_cluster", "it belongs to another cluster")

@@ -16,15 +16,15 @@ from typing import TYPE_CHECKING
 from raftdjango.applier import open_database
 from raftdjango.applier.restoring import copy_into
 from raftdjango.client.lost_database import is_nearly_empty
-from raftdjango.data_dir.damage_report import drop_damage_report, report_damage
-from raftdjango.node.database.aside import is_lost, set_database_aside
-from raftdjango.node.database.damage import BEING_CHECKED, DamageWatch, inode
-from raftdjango.node.database.examining import Damaged
+from raftdjango.data_dir.corruption_report import remove_corruption_report, report_corruption
+from raftdjango.node.database.corruption import BEING_CHECKED, CorruptionMonitor, inode
+from raftdjango.node.database.integrity_check import Damaged
+from raftdjango.node.database.quarantine import is_lost, quarantine_database
 from raftdjango.node.database.stale_indexes import mark_all_stale
-from raftdjango.node.errors import DatabaseDamaged
+from raftdjango.node.errors import DatabaseCorrupt
 from raftdjango.node.problems import Kind
 from raftdjango.node.tasks import offload
-from raftdjango.sql.integrity import describe, index_named_in, may_be_damage
+from raftdjango.sql.integrity import describe, index_named_in, may_be_corruption
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -39,7 +39,7 @@ logger = logging.getLogger("raftdjango.node")
 TAKES_A_COPY = "it takes a copy from another member"
 
 
-class Healer(DamageWatch):
+class Healer(CorruptionMonitor):
     """Watches the database of a member, and sorts damage out from the applier's other errors."""
 
     is_shared: Callable[[Damaged], Awaitable[bool]]
@@ -62,10 +62,10 @@ class Healer(DamageWatch):
         """Handle the error that has stopped the applier."""
         if self._state.damage or self.notice_loss():
             return
-        if may_be_damage(error):
+        if may_be_corruption(error):
             self._applier_error = error
             self._state.problems[Kind.DAMAGED] = f"{BEING_CHECKED} ({describe(error)})"
-            report_damage(self._state.folder)
+            report_corruption(self._state.directory)
             self._begin_check()
         else:
             self._rejection.on_applier_fault(error)
@@ -73,25 +73,25 @@ class Healer(DamageWatch):
     def notice_loss(self) -> bool:
         if self._rescue is not None or (path := self._lost_file()) is None:
             return self._rescue is not None
-        why, state = f"its database file {path} was deleted or emptied", self._state
+        reason, state = f"its database file {path} was deleted or emptied", self._state
         if not state.opened.identity.cluster_id:  # The file had no data yet.
             state.reopen()
         elif state.is_alone and not self._tasks.is_closed:
             # A stop must not cancel this, since the data exists nowhere else.
-            self._rescue = asyncio.create_task(self._write_anew(why))
+            self._rescue = asyncio.create_task(self._write_anew(reason))
         else:
-            self._on_found(why)
+            self._on_found(reason)
         return True
 
-    def _heal(self, why: str) -> None:
+    def _heal(self, reason: str) -> None:
         state = self._state
         if state.is_alone:
             # Without the report, a restart brings back what still works.
-            drop_damage_report(state.folder)
-            state.problems[Kind.DAMAGED] = f"{why}. {DatabaseDamaged.remedy(self._path)}"
+            remove_corruption_report(state.directory)
+            state.problems[Kind.DAMAGED] = f"{reason}. {DatabaseCorrupt.remedy(self._path)}"
         else:
-            state.problems[Kind.DAMAGED] = f"{why}; {TAKES_A_COPY}"
-            state.take_copy(why)
+            state.problems[Kind.DAMAGED] = f"{reason}; {TAKES_A_COPY}"
+            state.take_copy(reason)
 
     def _look(self) -> None:
         if self._state.damage and not self._state.is_alone:  # It may have had no peer at first.
@@ -128,7 +128,7 @@ class Healer(DamageWatch):
         if state.damage or state.must_reopen.is_set():
             return
         try:
-            mark_all_stale(state.folder)
+            mark_all_stale(state.directory)
         except OSError as error:
             logger.warning("Group %s cannot rebuild its indexes: %s", state.name, error)
             self.on_damage(damage.finding)
@@ -138,7 +138,7 @@ class Healer(DamageWatch):
             state.name,
             damage.finding,
         )
-        drop_damage_report(state.folder)
+        remove_corruption_report(state.directory)
         state.reopen()
 
     def _on_sound(self) -> None:
@@ -156,23 +156,23 @@ class Healer(DamageWatch):
             return path if is_nearly_empty(path) else None
         return next((each for each, was in self._files.items() if inode(each) != was), None)
 
-    async def _write_anew(self, why: str) -> None:
+    async def _write_anew(self, reason: str) -> None:
         """Save the only node's database from the deleted files, which the applier has open."""
         state = self._state
         remedy = "it writes the file anew from the one that it still has open"
-        state.problems[Kind.DAMAGED] = f"{why}; {remedy}"
+        state.problems[Kind.DAMAGED] = f"{reason}; {remedy}"
         self._database.runner.stop()
         try:
             await offload(self._copy_open_database)
         except (sqlite3.Error, OSError) as error:
-            self._on_found(f"{why}, and could not be written anew ({error})")
+            self._on_found(f"{reason}, and could not be written anew ({error})")
         else:
-            report_damage(state.folder)  # An emptied file reads as zeros.
+            report_corruption(state.directory)  # An emptied file reads as zeros.
             state.reopen()
 
     def _copy_open_database(self) -> None:
         self._database.runner.join(None)
         self._database.applier.finish_checkpoint()
-        set_database_aside(self._path)
+        quarantine_database(self._path)
         with closing(open_database(self._path)) as new:
             copy_into(new, self._database.connection, math.inf)

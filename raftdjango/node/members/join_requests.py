@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.entries import ChangeMember, member_id, member_name
 from raftdjango.node.context import Part
-from raftdjango.node.guards.copied_disks import member_at
+from raftdjango.node.guards.cloned_disks import member_at
 from raftdjango.node.link.calls import NEED_NOT_JOIN, Declined, JoinCluster
 from raftdjango.node.link.client import CallFailed, why_not_at
 from raftdjango.node.members.admission import (
@@ -24,7 +24,7 @@ from raftdjango.node.members.admission import (
 from raftdjango.node.members.changes import silence_limit_ms
 from raftdjango.node.members.versions import PACKAGE, differences, versions
 from raftdjango.node.problems import Kind
-from raftdjango.node.raft.leader_facts import leader_facts
+from raftdjango.node.raft.leader_info import leader_facts
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.raft.proposals.pending import NodeRefusal
 from raftdjango.node.tasks import offload

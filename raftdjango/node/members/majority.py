@@ -15,7 +15,7 @@ from raftcore.quorum import majority
 from raftcore.types import Role
 from raftdjango.conf import raftctl
 from raftdjango.data_dir.divergence_marker import COPIES_MAX, DivergenceMarker
-from raftdjango.entries import RESTORE_LEVEL, Compare
+from raftdjango.entries import RESTORE_FORMAT_VERSION, Compare
 from raftdjango.node.database.comparing import Comparer, digests_at, diverging_tables
 from raftdjango.node.link.calls import Declined
 from raftdjango.node.link.remote import TIMEOUT_S
@@ -25,13 +25,13 @@ from raftdjango.sql.integrity import index_named_in
 
 if TYPE_CHECKING:
     from raftdjango.applier.digests import Digests
-    from raftdjango.node.database.damage import DamageWatch
-    from raftdjango.node.database.examining import Damaged
+    from raftdjango.node.database.corruption import CorruptionMonitor
+    from raftdjango.node.database.integrity_check import Damaged
     from raftdjango.node.database.local import LocalDatabase
     from raftdjango.node.link.calls import GetDigests
     from raftdjango.node.raft.proposals.pending import Proposals
     from raftdjango.node.raft.state import GroupState
-    from raftdjango.wire.peer_pb2 import CopyPart
+    from raftdjango.wire.peer_pb2 import CallEnvelope
 
 logger = logging.getLogger("raftdjango.node")
 
@@ -44,7 +44,11 @@ class MemberComparer(Comparer):
     """Compares a member's database with those of all other members."""
 
     def __init__(
-        self, state: GroupState, database: LocalDatabase, watch: DamageWatch, proposals: Proposals
+        self,
+        state: GroupState,
+        database: LocalDatabase,
+        watch: CorruptionMonitor,
+        proposals: Proposals,
     ) -> None:
         super().__init__(state, database, watch)
         self._state, self._proposals = state, proposals
@@ -56,11 +60,11 @@ class MemberComparer(Comparer):
         await asyncio.gather(super().run(), every(1.0, self._propose_if_due))
 
     def propose(self) -> bool:
-        if is_possible := self._state.level >= RESTORE_LEVEL:
+        if is_possible := self._state.level >= RESTORE_FORMAT_VERSION:
             self._proposals.submit_own(Compare())
         return is_possible
 
-    async def give_digests(self, call: GetDigests, caller: object) -> CopyPart:
+    async def give_digests(self, call: GetDigests, caller: object) -> CallEnvelope:
         if self._state.roster.is_left_out:
             raise Declined("it waits to be let into the cluster")
         return await super().give_digests(call, caller)
@@ -69,10 +73,10 @@ class MemberComparer(Comparer):
         """Return whether a majority, including this node, has left service with this finding."""
         return await self._is_shared(NO_COMPARISON, damage)
 
-    def resync(self, why: str = "it takes a copy of another node's database") -> None:
+    def resync(self, reason: str = "it takes a copy of another node's database") -> None:
         """Take another member's copy. The group is not ready until that is installed."""
-        self._state.problems[Kind.RESYNCING] = why
-        self._state.take_copy(why)
+        self._state.problems[Kind.RESYNCING] = reason
+        self._state.take_copy(reason)
 
     async def _judge(self, index: int, mine: Digests) -> list[str] | None:
         state = self._state
@@ -139,15 +143,15 @@ class MemberComparer(Comparer):
         state, marker = self._state, self._marker
         by_hand = f"have it take another's copy: {raftctl('resync', state.name)} {state.machine}"
         if not state.settings.auto_resync:
-            why = f"{marker.differs}; {by_hand}"
+            reason = f"{marker.differs}; {by_hand}"
         elif len(marker.recent_copies(state.cluster_time_ms())) > COPIES_MAX:
-            why = (
+            reason = (
                 f"{marker.differs}, again after {COPIES_MAX} copies of another's within a day: "
                 f"find the program that writes to it, or replace the disk; then {by_hand}"
             )
         else:
-            self.resync(why := f"{marker.differs}; it takes another's copy")
-        state.problems[Kind.DIFFERS] = why
+            self.resync(reason := f"{marker.differs}; it takes another's copy")
+        state.problems[Kind.DIFFERS] = reason
 
     def _propose_if_due(self) -> None:
         """Followers track the schedule too, so that a new leader does not repeat a comparison."""

@@ -86,7 +86,7 @@ class Plan(ABC):
 
     def _identity_directory(self, context: Context) -> Path:
         """Return the directory of the identity under which this machine calls the members."""
-        return context.folder
+        return context.directory
 
     @abstractmethod
     async def _prepare(self, context: Context, fetcher: Fetcher) -> int | None:
@@ -111,7 +111,7 @@ class RejoinPlan(Plan):
     successor: Successor
 
     def _identity_directory(self, context: Context) -> Path:
-        return self.successor.folder
+        return self.successor.directory
 
     async def _prepare(self, context: Context, fetcher: Fetcher) -> int | None:
         result = await fetcher.join(self.successor.join)
@@ -166,13 +166,13 @@ def install_snapshot(
     # A corrupt file is kept in any case, and may be impossible to copy.
     if not context.damage:
         keep_if_lost(context.database, snapshot.history, has_joined=isinstance(plan, RejoinPlan))
-    save_history(context.folder, snapshot.history)
+    save_history(context.directory, snapshot.history)
     kept_log = plan.successor.take_over() if isinstance(plan, RejoinPlan) else None
     if not continue_log(context, snapshot.meta, visible_index):
         return TooOld(visible_index)
-    forget_stop_index(context.folder)
+    forget_stop_index(context.directory)
     kept_database = install(context)
-    mark_replaced(context.folder)
+    mark_replaced(context.directory)
     return Installed(kept_log, kept_database)
 
 
@@ -182,7 +182,7 @@ def continue_log(context: Context, meta: SnapshotMeta, visible_index: int) -> bo
     Return False if the snapshot cannot get that far, for example because one of those entries
     restores a backup. This blocks, and may be repeated after any error.
     """
-    with closing(open_log(context.folder)) as log:
+    with closing(open_log(context.directory)) as log:
         align(log, meta)
         # Entries after `visible_index` may never be committed.
         last = min(visible_index, log.last_index)

@@ -22,9 +22,9 @@ from typing import TYPE_CHECKING
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.identity import open_identity, with_cluster, write_identity
 from raftdjango.entries import MemberRole, member_name
-from raftdjango.fileio.durable import sync_folder
-from raftdjango.node.errors import LogLost, StartRefused
-from raftdjango.node.raft.marks import note_lost_entries, remove_marks
+from raftdjango.fileio.durable import sync_directory
+from raftdjango.node.errors import LogLost, StartupError
+from raftdjango.node.raft.watermarks import note_lost_entries, remove_marks
 from raftdjango.node.startup_checks import check_owner
 from raftdjango.system_tables.schema import AppliedState
 from raftdjango.wire.peer_pb2 import Join
@@ -49,32 +49,32 @@ class Successor:
         `applied` and `members` are what `survey` has read from the database.
         """
         self._context = context
-        self.folder = context.folder / layout.SUCCESSOR_DIR
+        self.directory = context.directory / layout.SUCCESSOR_DIR
         self._has_taken_over = False
         self._kept_log: Path | None = None
         rows = [row for row in members if member_name(row.node_id) == context.machine]
         row = next((row for row in rows if row.role is not MemberRole.LEAVING), None)
         try:
-            former = self._identity_in(context.folder)
+            former = self._identity_in(context.directory)
         except LogLost as lost:
             if row is None or not row.incarnation or applied.group_name != context.name:
-                raise StartRefused(
-                    f"This node cannot start: {lost.why}, and {context.database} does not say "
-                    f"which member it was. Move that file and {context.folder} away, and let this "
+                raise StartupError(
+                    f"This node cannot start: {lost.reason}, and {context.database} does not say "
+                    f"which member it was. Move that file and {context.directory} away, and let this "
                     "machine join anew: manage.py raftnode --join."
                 ) from lost
             incarnation, self.cluster_id = row.incarnation, applied.cluster_id or b""
         else:
-            check_owner(context.database, applied, former, context.folder)
+            check_owner(context.database, applied, former, context.directory)
             incarnation, self.cluster_id = former.incarnation, former.cluster_id
         new = None
         with suppress(LogLost):
-            new = self._identity_in(self.folder)
+            new = self._identity_in(self.directory)
         if new is None or new.incarnation == incarnation:
             # The file is damaged, or a crash has left it behind after it was used.
-            shutil.rmtree(self.folder)
-            new = self._identity_in(self.folder)
-        write_identity(self.folder, with_cluster(new, self.cluster_id))
+            shutil.rmtree(self.directory)
+            new = self._identity_in(self.directory)
+        write_identity(self.directory, with_cluster(new, self.cluster_id))
         is_observer = row is not None and row.role is MemberRole.OBSERVER
         self.join = Join(url=context.settings.url, observer=is_observer, replaces=incarnation)
 
@@ -85,18 +85,18 @@ class Successor:
         """
         if self._has_taken_over:
             return self._kept_log
-        group_dir = self._context.folder
+        group_dir = self._context.directory
         # The log's files are moved one by one. After a crash, the rest must not look like a log.
         note_lost_entries(group_dir)
         self._kept_log = set_log_aside(group_dir)
-        write_identity(group_dir, self._identity_in(self.folder))
-        shutil.rmtree(self.folder)
+        write_identity(group_dir, self._identity_in(self.directory))
+        shutil.rmtree(self.directory)
         remove_marks(group_dir)
         self._has_taken_over = True
         return self._kept_log
 
-    def _identity_in(self, folder: Path) -> Identity:
-        return open_identity(folder, group=self._context.name, node_id=self._context.machine)
+    def _identity_in(self, directory: Path) -> Identity:
+        return open_identity(directory, group=self._context.name, node_id=self._context.machine)
 
 
 def set_log_aside(group_dir: Path) -> Path | None:
@@ -113,9 +113,9 @@ def set_log_aside(group_dir: Path) -> Path | None:
             shutil.move(path, kept)
         with suppress(OSError):
             shutil.copy(group_dir / layout.IDENTITY, kept)
-        sync_folder(kept)
-        sync_folder(log)
+        sync_directory(kept)
+        sync_directory(log)
     for name in (layout.PEERS, layout.REJECTIONS):
         (group_dir / name).unlink(missing_ok=True)
-    sync_folder(group_dir)
+    sync_directory(group_dir)
     return kept

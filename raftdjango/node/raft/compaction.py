@@ -6,7 +6,7 @@ An applied entry is kept while one of these needs it:
 * This node's database, until it is synced past the entry. SQLite's commits are not synced, because
   the log restores them after a power cut.
 * A member that lacks the entry in its own log. The leader knows that, and tells the other nodes
-  (`leader_facts.py`). For a member that is down, only so much is kept. If it misses more, it
+  (`leader_info.py`). For a member that is down, only so much is kept. If it misses more, it
   fetches a copy of the database when it is back (`node/members/plans.py`).
 * The archive, within a bound (`node/archiving/feed.py`).
 
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from raftcore.effects import Compact
     from raftdjango.node.raft.loop import RaftLoop
     from raftdjango.node.raft.state import GroupState
-    from raftdjango.wire.peer_pb2 import MemberFacts
+    from raftdjango.wire.peer_pb2 import MemberInfo
 
 logger = logging.getLogger("raftdjango.node")
 
@@ -107,7 +107,7 @@ class LogCompactor(Part):
         """Record the leader's report that no member needs the entries up to `held`."""
         self._unneeded_index = max(self._unneeded_index, held)
 
-    def held_up_by(self, facts: MemberFacts) -> list[str]:
+    def held_up_by(self, facts: MemberInfo) -> list[str]:
         """Return the members for whose sake much of the log is kept, by the leader's `facts`."""
         index = self._core.applied_index
         kept = self._bytes_through(index) - self._bytes_through(min(index, self._unneeded_index))
@@ -181,7 +181,7 @@ class LogCompactor(Part):
         state = self._state
         try:
             with suppress(OSError):  # A full disk needs the compaction more than the terms.
-                await offload(save_history, state.folder, state.history.SerializeToString())
+                await offload(save_history, state.directory, state.history.SerializeToString())
             await offload(self._store.compact, effect.meta, effect.through)
         except LogNotCompacted as error:
             logger.warning("%s", error)

@@ -20,7 +20,7 @@ from raftdjango.applier.restoring import FileMissing
 from raftdjango.conf import raftctl
 from raftdjango.fileio.space import is_full, is_writable, needed_to_resume, shortage
 from raftdjango.node.problems import Kind, sentence
-from raftdjango.node.raft.marks import note_lost_entries
+from raftdjango.node.raft.watermarks import note_lost_entries
 from raftdjango.node.tasks import offload
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ POLL_S = 0.5
 
 def on_applier_fault(state: GroupState, error: BaseException) -> None:
     """Handle an error of the applier that is no damage, and did not end in a rejection."""
-    _, database_dir = state.folders
+    _, database_dir = state.directories
     fault = f"{error}" or type(error).__name__
     if is_full(error, database_dir):
         # The core keeps running: the log may still have space, and a majority may need this node.
@@ -50,7 +50,7 @@ def on_applier_fault(state: GroupState, error: BaseException) -> None:
         # The database was lost, and the log does not have the file that was restored or adopted.
         state.problems[Kind.DAMAGED] = (
             f"its database cannot be made anew from the log, since entry {error.index} restores a "
-            f"file that is gone. Stop the raftnode, move {state.database} and {state.folder} away, "
+            f"file that is gone. Stop the raftnode, move {state.database} and {state.directory} away, "
             f"start it again, and bring a backup in: {raftctl('adopt', state.name)} FILE"
         )
     else:
@@ -89,7 +89,7 @@ def on_core_failure(state: GroupState, error: BaseException) -> None:
     elif isinstance(error, LogDamaged | EntriesLost):
         with suppress(OSError):
             if isinstance(error, EntriesLost):
-                note_lost_entries(state.folder)
+                note_lost_entries(state.directory)
             state.problems[Kind.MAY_BE_DAMAGED] = "its log is damaged"
             state.reopen()  # Opening the log reads all of it, and says what is wrong.
             return
@@ -99,32 +99,37 @@ def on_core_failure(state: GroupState, error: BaseException) -> None:
 def warn_of_low_space(state: GroupState) -> None:
     """Note a disk that is nearly full, and log when it has become so."""
     problems = state.problems
-    low = "" if problems[Kind.DISK_FULL] else shortage(state.folders)
+    low = "" if problems[Kind.DISK_FULL] else shortage(state.directories)
     if low and not problems[Kind.DISK_LOW]:
         logger.warning("Group %s, node %s: %s.", state.name, state.machine, low)
     problems[Kind.DISK_LOW] = low
 
 
-def describe_full_disk(context: Context, folder: Path) -> str:
+def describe_full_disk(context: Context, directory: Path) -> str:
     """Return the problem of a node that waits for space in this folder."""
     needed = needed_to_resume(context.settings.transaction_bytes_max)
-    return f"the disk is full; it goes on by itself once {needed >> 20} MiB are free in {folder}"
+    return f"the disk is full; it goes on by itself once {needed >> 20} MiB are free in {directory}"
 
 
 async def wait_for_space(context: Context) -> None:
     """Wait until a group can go on after a full disk."""
-    needed, folders = needed_to_resume(context.settings.transaction_bytes_max), context.folders
+    needed, directories = (
+        needed_to_resume(context.settings.transaction_bytes_max),
+        context.directories,
+    )
     while True:
         await asyncio.sleep(POLL_S)
-        if not shortage(folders, needed, 1) and await offload(all, map(is_writable, folders)):
+        if not shortage(directories, needed, 1) and await offload(
+            all, map(is_writable, directories)
+        ):
             return
 
 
-def _on_full_disk(state: GroupState, folder: Path) -> None:
+def _on_full_disk(state: GroupState, directory: Path) -> None:
     async def reopen_with_space() -> None:
         await wait_for_space(state)
         state.reopen()
 
     state.problems[Kind.DISK_LOW] = ""
-    state.problems[Kind.DISK_FULL] = describe_full_disk(state, folder)
+    state.problems[Kind.DISK_FULL] = describe_full_disk(state, directory)
     state.tasks.start(reopen_with_space())

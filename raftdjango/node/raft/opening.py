@@ -23,22 +23,22 @@ from raftdjango.data_dir import layout
 from raftdjango.data_dir.database_marker import note_database
 from raftdjango.data_dir.divergence_marker import mark_lost_commits
 from raftdjango.data_dir.identity import open_identity, with_cluster, write_identity
-from raftdjango.data_dir.whereabouts import left_addresses
-from raftdjango.node.database.aside import is_lost, set_database_aside
+from raftdjango.data_dir.known_addresses import left_addresses
 from raftdjango.node.database.local import APPLIER_LOCK_TIMEOUT_S
+from raftdjango.node.database.quarantine import is_lost, quarantine_database
 from raftdjango.node.errors import (
-    DatabaseDamaged,
+    DatabaseCorrupt,
     LogLost,
     MustJoin,
-    StartRefused,
+    StartupError,
 )
 from raftdjango.node.guards.history import read_history
 from raftdjango.node.link.roster import Roster
 from raftdjango.node.raft.loop import monotonic_ms
-from raftdjango.node.raft.marks import MarksFile, check_log_end, read_marks
 from raftdjango.node.raft.stuck.record import RejectionRecord
+from raftdjango.node.raft.watermarks import MarksFile, check_log_end, read_marks
 from raftdjango.node.startup_checks import check_state, save_stop_index
-from raftdjango.sql.integrity import describe, may_be_damage
+from raftdjango.sql.integrity import describe, may_be_corruption
 from raftdjango.system_tables.members import read_members
 
 if TYPE_CHECKING:
@@ -108,11 +108,11 @@ class OpenedGroup:
 
 
 def open_group(settings: Settings, name: str, database: Path, *, join: bool = False) -> OpenedGroup:
-    """Open a group's log and database, or raise `StartRefused`.
+    """Open a group's log and database, or raise `StartupError`.
 
     With `join`, an empty log and database raise `MustJoin`: the node must fetch a
     copy from an existing cluster instead of bootstrapping a new one. Damaged files raise
-    another kind of `NeedsCopy`.
+    another kind of `SnapshotNeeded`.
     """
     group_dir = settings.group_dir(name)
     identity = open_identity(group_dir, group=name, node_id=settings.node_id)
@@ -131,12 +131,12 @@ def open_log(group_dir: Path) -> WriteAheadLog:
     try:
         store = WriteAheadLog.open(group_dir / layout.LOG_DIR)
     except LogDamaged as error:
-        why = f"its log is damaged ({error.path}, offset {error.offset}: {error.what})"
-        raise LogLost(why, group_dir) from error
+        reason = f"its log is damaged ({error.path}, offset {error.offset}: {error.what})"
+        raise LogLost(reason, group_dir) from error
     except (StorageError, OSError) as error:
         if getattr(error.__cause__, "errno", None) == errno.EIO:
             raise LogLost(f"its log cannot be read ({error.__cause__})", group_dir) from error
-        raise StartRefused(f"The log of group {group_dir.name} cannot be used: {error}") from error
+        raise StartupError(f"The log of group {group_dir.name} cannot be used: {error}") from error
     try:
         check_log_end(group_dir, store.position)
     except BaseException:
@@ -151,7 +151,7 @@ def _open_with_log(
     name = identity.group
     group_dir = settings.group_dir(name)
     if identity.cluster_id and is_lost(database):
-        kept = set_database_aside(database)
+        kept = quarantine_database(database)
         rest = f" What was left of it is kept as {kept}-wal." if kept else ""
         logger.warning("Group %s: the database file %s is lost.%s", name, database, rest)
     with ExitStack() as on_error:
@@ -161,9 +161,9 @@ def _open_with_log(
             applier.prepare()
             members = read_members(connection)
         except (sqlite3.Error, EnvironmentFault, UnicodeDecodeError) as error:
-            if identity.cluster_id and may_be_damage(error):
-                raise DatabaseDamaged(database, describe(error), store.first_index - 1) from error
-            raise StartRefused(f"Database file {database} cannot be used: {error}") from error
+            if identity.cluster_id and may_be_corruption(error):
+                raise DatabaseCorrupt(database, describe(error), store.first_index - 1) from error
+            raise StartupError(f"Database file {database} cannot be used: {error}") from error
         if join and not store.last_index and not applier.state.applied_index:
             raise MustJoin(name)
         check_state(database, applier.state, identity, store, group_dir)
@@ -244,7 +244,7 @@ def _make_core(
             snapshot_trailing_entries=0,
         )
     except ValueError as error:
-        raise StartRefused(f"RAFTDJANGO: {error}.") from error
+        raise StartupError(f"RAFTDJANGO: {error}.") from error
     try:
         return RaftCore(
             config,
@@ -256,4 +256,4 @@ def _make_core(
             now_ms=monotonic_ms(),
         )
     except InvariantViolation as error:
-        raise StartRefused(f"The raftnode cannot go on from its log: {error}") from error
+        raise StartupError(f"The raftnode cannot go on from its log: {error}") from error

@@ -137,7 +137,7 @@ class IndexReads:
         state = self._state
         behind = state.commit_index - state.applied_index
         holder = self._database.held_up()
-        why = (
+        reason = (
             "no leader is known, so most likely no majority of the nodes can be reached"
             if state.leader is None
             else "the cluster has not formed yet"
@@ -151,7 +151,7 @@ class IndexReads:
             else f"the leader, {state.leader}, did not answer, or could not prove that it "
             "still leads"
         )
-        return f"Node {state.node_id} could not be brought up to date in time: {why}."
+        return f"Node {state.node_id} could not be brought up to date in time: {reason}."
 
 
 def _answer(waiter: PendingRead, result: int | NodeRefusal) -> None:

@@ -30,7 +30,7 @@ from raftdjango.node.link.transport import Transport
 from raftdjango.node.problems import Kind
 from raftdjango.node.raft import faults
 from raftdjango.node.raft.compaction import LogCompactor
-from raftdjango.node.raft.leader_facts import told_by
+from raftdjango.node.raft.leader_info import told_by
 from raftdjango.node.raft.leadership_transfer import LeadershipTransfer
 from raftdjango.node.raft.log_writer import LogWriter
 from raftdjango.node.raft.loop import RaftLoop, monotonic_ms
@@ -38,7 +38,7 @@ from raftdjango.node.raft.proposals.pending import SWEEP_S, NodeRefusal, Reason
 from raftdjango.node.raft.proposals.write_path import WritePath
 from raftdjango.node.raft.reads import BarrierReads, IndexReads
 from raftdjango.node.tasks import every, next_tick, offload, until
-from raftdjango.wire.peer_pb2 import ForwardAnswer, LockMessage, MemberReport
+from raftdjango.wire.peer_pb2 import ForwardResponse, LockMessage, MemberReport
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -138,9 +138,9 @@ class Replication(Part):
         self.locks.drain()
         await until(lambda: not self.locks.is_held_here, DRAIN_S)
         self._state.stopping = True
-        why = f"Node {self._state.machine} is being stopped; nothing was taken."
-        self.proposals.close(NodeRefusal(Reason.STOPPING, why))
-        self.reads.close(NodeRefusal(Reason.STOPPING, why))
+        reason = f"Node {self._state.machine} is being stopped; nothing was taken."
+        self.proposals.close(NodeRefusal(Reason.STOPPING, reason))
+        self.reads.close(NodeRefusal(Reason.STOPPING, reason))
         self.loop.group_commit.release()
         await self.leadership.hand_over()
         await until(lambda: not len(self.proposals), DRAIN_S)
@@ -218,14 +218,14 @@ class Replication(Part):
     def _leave_service(self, problem: Problem) -> None:
         """Refuse writes and fresh reads until the group is reopened. The log keeps replicating."""
         state = self._state
-        why = f"Node {state.machine} has {problem.detail}"
+        reason = f"Node {state.machine} has {problem.detail}"
         if problem.kind is not Kind.STOPPED_APPLYING:
             logger.critical("Group %s, node %s: %s.", state.name, state.machine, problem.detail)
-            why = f"Nothing was written: on node {state.machine} {problem.detail}."
+            reason = f"Nothing was written: on node {state.machine} {problem.detail}."
             # A leader learns much of what it has to do for the others from its own database.
             self.leadership.begin_handover()
-        self.proposals.fail_all(NodeRefusal(Reason.STOPPED_APPLYING, why))
-        self.reads.close(NodeRefusal(Reason.STOPPED_APPLYING, why))
+        self.proposals.fail_all(NodeRefusal(Reason.STOPPED_APPLYING, reason))
+        self.reads.close(NodeRefusal(Reason.STOPPED_APPLYING, reason))
 
     # -- events of the transport: see `Receiver` -----------------------------------------------
 
@@ -242,7 +242,7 @@ class Replication(Part):
                 append = partial(self._on_forward, sender, item)
                 has_write_lock = item.proposal_id == self.locks.keeper.holder
                 loop.group_commit.add(append, len(item.command), at_once=has_write_lock)
-            elif isinstance(item, ForwardAnswer):
+            elif isinstance(item, ForwardResponse):
                 self.proposals.on_forward_answer(item)
             elif isinstance(item, LockMessage):
                 loop.hurry(sender)

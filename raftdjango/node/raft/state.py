@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING
 
 from raftcore.types import Role
 from raftdjango.entries import member_name
-from raftdjango.node.errors import NeedsCopy
+from raftdjango.node.errors import SnapshotNeeded
 from raftdjango.node.guards.member_context import MemberContext
 from raftdjango.node.link.peers import Peers
 from raftdjango.node.problems import Kind
 from raftdjango.node.raft.catching_up import catch_up
 from raftdjango.node.raft.loop import monotonic_ms
-from raftdjango.node.raft.marks import note_lost_entries
+from raftdjango.node.raft.watermarks import note_lost_entries
 from raftdjango.wire.peer_pb2 import MemberReport
 
 if TYPE_CHECKING:
@@ -64,7 +64,7 @@ class GroupState(MemberContext):
         catch_up(snapshot, log, log.last_index)
 
     def mark_log_as_lost(self) -> None:
-        note_lost_entries(self.folder)
+        note_lost_entries(self.directory)
 
     @property
     def is_alone(self) -> bool:
@@ -118,8 +118,10 @@ class GroupState(MemberContext):
             if member.node_id != self.node_id:
                 self.transport.send(member.node_id, item)
 
-    def take_copy(self, why: str, index_min: int = 1) -> None:
+    def take_copy(self, reason: str, index_min: int = 1) -> None:
         """Have the database replaced with another member's copy as of `index_min` or later."""
         # A damaged file is kept. Another would be overwritten, and the lost writes with it.
         if self.damage or not self.problems[Kind.LOST_WRITES]:
-            self.reopen(NeedsCopy(why, max(self.applied_index, index_min, self.applied_elsewhere)))
+            self.reopen(
+                SnapshotNeeded(reason, max(self.applied_index, index_min, self.applied_elsewhere))
+            )

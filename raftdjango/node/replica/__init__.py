@@ -5,5 +5,5 @@ workers' requests go up, from source to source, until a member's ordinary sessio
 replica holds each answer until its own database shows the entry that the answer names.
 
 * The source's side, on members and replicas: `source.py`, with `applied.py` and `member.py`.
-* The replica's side, from the outside in: `node.py`, `life.py`, `follower.py`, `relay.py`.
+* The replica's side, from the outside in: `node.py`, `life_cycle.py`, `follower.py`, `relay.py`.
 """

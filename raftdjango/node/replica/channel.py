@@ -76,8 +76,8 @@ class Channel(SignedStream):
                 return
             self._pieces += frame.piece.data
             if len(self._pieces) > self._bytes_max:
-                why = "Have RAFTDJANGO['TRANSACTION_BYTES_MAX'] the same on all machines"
-                self.end("too_large", f"it sent more than this node takes at once. {why}")
+                reason = "Have RAFTDJANGO['TRANSACTION_BYTES_MAX'] the same on all machines"
+                self.end("too_large", f"it sent more than this node takes at once. {reason}")
             elif frame.piece.is_last:
                 whole, self._pieces = self._pieces, bytearray()
                 self.receive(Frame.FromString(bytes(whole)))

@@ -14,11 +14,11 @@ from raftdjango.client import proposal_ids
 from raftdjango.entries import Command, Compare, encode_command
 from raftdjango.node.database.comparing import POLL_S, Comparer, digests_at
 from raftdjango.node.replica.uplink import SourceLost
-from raftdjango.wire.worker_pb2 import Propose, Request
+from raftdjango.wire.application_pb2 import Propose, Request
 
 if TYPE_CHECKING:
     from raftdjango.applier.digests import Digests
-    from raftdjango.node.database.damage import DamageWatch
+    from raftdjango.node.database.corruption import CorruptionMonitor
     from raftdjango.node.database.local import LocalDatabase
     from raftdjango.node.replica.relay import Relay
     from raftdjango.node.replica.state import ReplicaState
@@ -30,7 +30,7 @@ class ReplicaComparer(Comparer):
     """Compares a replica's database with its source's, whenever the members compare theirs."""
 
     def __init__(
-        self, state: ReplicaState, database: LocalDatabase, watch: DamageWatch, relay: Relay
+        self, state: ReplicaState, database: LocalDatabase, watch: CorruptionMonitor, relay: Relay
     ) -> None:
         super().__init__(state, database, watch)
         self._state, self._relay = state, relay

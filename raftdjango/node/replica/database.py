@@ -17,13 +17,13 @@ from raftdjango.applier import Applier, EnvironmentFault, open_database
 from raftdjango.applier.restoring import FileMissing
 from raftdjango.data_dir.divergence_marker import DivergenceMarker, read_marker, write_marker
 from raftdjango.fileio.space import is_full
-from raftdjango.node.database.aside import is_lost, set_database_aside
-from raftdjango.node.database.damage import DamageWatch
+from raftdjango.node.database.corruption import CorruptionMonitor
 from raftdjango.node.database.installing import install
 from raftdjango.node.database.local import APPLIER_LOCK_TIMEOUT_S, LocalDatabase
-from raftdjango.node.errors import NeedsCopy, StartRefused
+from raftdjango.node.database.quarantine import is_lost, quarantine_database
+from raftdjango.node.errors import SnapshotNeeded, StartupError
 from raftdjango.node.replica.applied import position_of
-from raftdjango.sql.integrity import describe, may_be_damage
+from raftdjango.sql.integrity import describe, may_be_corruption
 from raftdjango.system_tables.members import read_members
 from raftdjango.system_tables.schema import AppliedState, last_proposal, read_state
 from raftdjango.wire.replica_pb2 import Position
@@ -47,10 +47,10 @@ class ReplicaDatabase(LocalDatabase):
     def __init__(
         self, state: ReplicaState, on_entries: Callable[[Sequence[FeedEntry]], None]
     ) -> None:
-        """Open the file, or raise `NeedsCopy` or `StartRefused`. `on_entries` gets applied ones."""
+        """Open the file, or raise `SnapshotNeeded` or `StartupError`. `on_entries` gets applied ones."""
         self._state, self._on_entries = state, on_entries
         if is_lost(state.database):
-            raise NeedsCopy("its database is missing")
+            raise SnapshotNeeded("its database is missing")
         with ExitStack() as on_error:
             try:
                 connection = on_error.enter_context(closing(open_database(state.database)))
@@ -59,26 +59,26 @@ class ReplicaDatabase(LocalDatabase):
                 self.mark = last_proposal(connection) if index else (0, b"")
                 """What tells `received` from another entry at its position: see `Follow.mark`."""
             except (sqlite3.Error, EnvironmentFault, UnicodeDecodeError) as error:
-                if not may_be_damage(error):
-                    why = f"Database file {state.database} cannot be used: {error}"
-                    raise StartRefused(why) from error
+                if not may_be_corruption(error):
+                    reason = f"Database file {state.database} cannot be used: {error}"
+                    raise StartupError(reason) from error
                 state.damage = f"its database is damaged ({describe(error)})"
-                raise NeedsCopy(state.damage) from error
+                raise SnapshotNeeded(state.damage) from error
             state.cluster_id = applied.cluster_id or b""
             self.received = Position(
                 index=index, term=applied.applied_term, cluster_ms=applied.time_ms
             )
             """The last entry that the database shows, or that waits for the applier."""
             state.note_applied(self.received, applied.level)
-            if why := read_marker(state.folder).differs if index else "its database is empty":
-                raise NeedsCopy(why)
+            if reason := read_marker(state.directory).differs if index else "its database is empty":
+                raise SnapshotNeeded(reason)
             applier = Applier(connection, lock_timeout_s=APPLIER_LOCK_TIMEOUT_S)
             applier.prepare()
             state.note_members(read_members(connection))
             on_error.pop_all()
         state.begin_anew()
         super().__init__(state, connection, applier, self)
-        self.watch = DamageWatch(state)
+        self.watch = CorruptionMonitor(state)
         self._unapplied: deque[FeedEntry] = deque()
 
     async def close(self) -> None:
@@ -120,27 +120,27 @@ class ReplicaDatabase(LocalDatabase):
         if state.must_reopen.is_set() or state.tasks.is_closed:
             return
         if isinstance(error, FileMissing):
-            state.reopen(NeedsCopy("the cluster's database was restored"))
+            state.reopen(SnapshotNeeded("the cluster's database was restored"))
         elif is_full(error, state.database.parent):
             state.fault = f"the disk of {state.database} is full"
             state.reopen()
         elif not self.watch.notice_loss():
-            why = f"its applier has stopped: {str(error).rstrip('.')}"
-            state.damage = why if may_be_damage(error) else ""
-            state.reopen(NeedsCopy(why))
+            reason = f"its applier has stopped: {str(error).rstrip('.')}"
+            state.damage = reason if may_be_corruption(error) else ""
+            state.reopen(SnapshotNeeded(reason))
 
 
 def replace_database(state: ReplicaState) -> None:
     """Put the downloaded copy in the place of the closed database. This blocks."""
-    if read_marker(state.folder).has_forked:
+    if read_marker(state.directory).has_forked:
         # A new file also makes workers forget the log indexes that they have seen in this one.
-        if former := set_database_aside(state.database, "former"):
+        if former := quarantine_database(state.database, "former"):
             logger.warning("%s is kept: it may have writes that the cluster has lost.", former)
-        write_marker(state.folder, DivergenceMarker())
+        write_marker(state.directory, DivergenceMarker())
         state.applied_index = 0
     if damaged := install(state):
         logger.warning("The damaged database is kept as %s.", damaged)
-    write_marker(state.folder, DivergenceMarker())
+    write_marker(state.directory, DivergenceMarker())
 
 
 def _log_entry(entry: FeedEntry) -> Entry:

@@ -9,11 +9,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 from raftdjango.data_dir.divergence_marker import read_marker
-from raftdjango.entries import LEVEL
-from raftdjango.fileio.transfer import DamagedOnItsWay
+from raftdjango.entries import FORMAT_VERSION
+from raftdjango.fileio.transfer import CorruptedInTransit
 from raftdjango.node.context import Part
 from raftdjango.node.database.installing import Download, Unconfirmed, unfinished_copies
-from raftdjango.node.errors import NeedsCopy
+from raftdjango.node.errors import SnapshotNeeded
 from raftdjango.node.link.client import CallFailed
 from raftdjango.node.link.signing import Signer
 from raftdjango.node.replica.applied import decode_entries, size_of
@@ -21,7 +21,7 @@ from raftdjango.node.replica.channel import REPLICA, WINDOW_BYTES
 from raftdjango.node.replica.clusters import Lineage
 from raftdjango.node.replica.spool import Spool
 from raftdjango.node.replica.uplink import SourceLost, Uplink
-from raftdjango.wire.replica_pb2 import Follow, Frame, SourceFacts
+from raftdjango.wire.replica_pb2 import Follow, Frame, SourceInfo
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -39,16 +39,16 @@ COPIES_MAX, COPIES_S = 3, 30.0
 """A replica tries at most so many copies within this time. More would only load its source."""
 FAILURES_MAX = 5
 REFUSALS = {
-    SourceFacts.GONE: "it no longer has the entries that this replica lacks",
-    SourceFacts.BEHIND: "it is behind this replica",
-    SourceFacts.FORKED: "it has other entries than this replica has applied",
+    SourceInfo.GONE: "it no longer has the entries that this replica lacks",
+    SourceInfo.BEHIND: "it is behind this replica",
+    SourceInfo.FORKED: "it has other entries than this replica has applied",
 }
 
 
 class FollowerOwner(Protocol):
     """Who hears how following goes."""
 
-    def on_failed(self, url: str, why: str) -> None:
+    def on_failed(self, url: str, reason: str) -> None:
         """Find another source, which `set_source` then names."""
 
     def on_change(self) -> None:
@@ -60,7 +60,7 @@ class Follower(Part):
 
     def __init__(self, state: ReplicaState, relay: Relay, owner: FollowerOwner) -> None:
         self._state, self._relay, self._owner = state, relay, owner
-        self._lineage = Lineage(state.folder)
+        self._lineage = Lineage(state.directory)
         settings = state.settings
         self._signer = Signer(state.name, REPLICA, settings.secret, settings.secret_fallbacks)
         self._url: str | None = None
@@ -104,11 +104,11 @@ class Follower(Part):
         (self._has_url.set if url else self._has_url.clear)()
         self.leave()
 
-    def leave(self, why: str = "") -> None:
+    def leave(self, reason: str = "") -> None:
         """End the stream. With `why`, that is the fault of the source."""
         state, link, self._link = self._state, self._link, None
         if link is not None:
-            link.leave(why)
+            link.leave(reason)
         if state.link is not None:
             state.link = None
             state.leaderless_since = state.leaderless_since or time.monotonic()
@@ -163,11 +163,11 @@ class Follower(Part):
             if url == self._url:
                 await use(link)
                 return True
-        except (SourceLost, CallFailed, DamagedOnItsWay, Unconfirmed) as lost:
-            if why := f"{lost}".rstrip("."):
-                why = why if isinstance(lost, SourceLost) else f"it gives no copy: {why}"
-                self._note_failure(url, why)
-                self._owner.on_failed(url, why)
+        except (SourceLost, CallFailed, CorruptedInTransit, Unconfirmed) as lost:
+            if reason := f"{lost}".rstrip("."):
+                reason = reason if isinstance(lost, SourceLost) else f"it gives no copy: {reason}"
+                self._note_failure(url, reason)
+                self._owner.on_failed(url, reason)
         except OSError as error:
             self._note_write_fault(error)
         return False
@@ -175,9 +175,9 @@ class Follower(Part):
     async def _connect(self, url: str) -> Uplink:
         state = self._state
         link = await Uplink.open(url, state.name, state.settings, self._signer)
-        if why := self._lineage.refusal(state.cluster_id, link.cluster_id):
-            link.leave(why)
-            raise SourceLost(why)
+        if reason := self._lineage.refusal(state.cluster_id, link.cluster_id):
+            link.leave(reason)
+            raise SourceLost(reason)
         return link
 
     async def _follow(self, link: Uplink) -> None:
@@ -202,18 +202,18 @@ class Follower(Part):
         await link.wait_for(link.ended)
 
     async def _download(self, download: Download, link: Uplink) -> None:
-        state, self._spool = self._state, Spool(self._state.folder)
-        shown_index = 0 if read_marker(state.folder).has_forked else state.applied_index
+        state, self._spool = self._state, Spool(self._state.directory)
+        shown_index = 0 if read_marker(state.directory).has_forked else state.applied_index
         begun = next(iter(unfinished_copies(state)), b"")
         link.send(Frame(follow=Follow(name=state.machine, shown_index=shown_index, mark=begun)))
         await link.wait_for(self._admitted)
-        why = state.need.why if state.need else ""
-        logger.info("Group %s: %s. Copying that of %s.", state.name, why, link.url)
+        reason = state.need.reason if state.need else ""
+        logger.info("Group %s: %s. Copying that of %s.", state.name, reason, link.url)
         state.fault, state.failures = "", {}
         while True:
             head = await download.ask(link, self._admitted.result())
-            if why := download.lack_of_room(head):
-                raise OSError(f"a {why}")
+            if reason := download.lack_of_room(head):
+                raise OSError(f"a {reason}")
             had_bytes = download.received
             try:
                 await download.take(link, head)
@@ -249,8 +249,8 @@ class Follower(Part):
             case "relayed":
                 self._relay.on_relayed(frame.relayed)
             case "facts":
-                if why := self._judge(frame.facts):
-                    self.leave(why)
+                if reason := self._judge(frame.facts):
+                    self.leave(reason)
                 elif link is self._link:
                     self._take_facts(frame.facts)
 
@@ -265,7 +265,7 @@ class Follower(Part):
         link.untaken_bytes += size_of(entries)
         self.give_room()
 
-    def _take_facts(self, facts: SourceFacts) -> None:
+    def _take_facts(self, facts: SourceInfo) -> None:
         state = self._state
         before, state.facts = state.facts, facts
         if facts.cluster_time_ms:
@@ -276,41 +276,41 @@ class Follower(Part):
         if (before.leader, before.is_read_only) != (facts.leader, facts.is_read_only):
             self._owner.on_change()
 
-    def _judge(self, facts: SourceFacts) -> str:
+    def _judge(self, facts: SourceInfo) -> str:
         """Return why the source is of no use, or "". Have a database replaced that is wrong."""
         state, refusal, mine = self._state, facts.refusal, self._state.cluster_id
-        if refusal == SourceFacts.OUT_OF_SERVICE:
+        if refusal == SourceInfo.OUT_OF_SERVICE:
             return f"it is out of service: {facts.reason}"
-        if facts.level > LEVEL:
+        if facts.level > FORMAT_VERSION:
             self._note_fault(
                 f"the cluster is of level {facts.level}, and this version of raftdjango knows "
-                f"level {LEVEL}. Upgrade this node"
+                f"level {FORMAT_VERSION}. Upgrade this node"
             )
             return "it runs a later release"
         if mine and mine != facts.cluster_id and not self._lineage.has_left(mine):
-            if why := self._lineage.refusal(mine, facts.cluster_id):
-                return why
+            if reason := self._lineage.refusal(mine, facts.cluster_id):
+                return reason
             if not (facts.leader and state.is_read_only):
                 return "raftctl recover has parted its cluster from this one, which may still run"
             state.differs("its cluster was recovered", has_forked=True)
             self._lineage.leave(mine)
-        elif refusal == SourceFacts.FORKED and facts.leader:
+        elif refusal == SourceInfo.FORKED and facts.leader:
             state.differs("its cluster has gone back to an earlier state", has_forked=True)
-        elif refusal == SourceFacts.GONE and self._was_gone:
-            state.reopen(NeedsCopy("its sources no longer have the entries that it lacks"))
+        elif refusal == SourceInfo.GONE and self._was_gone:
+            state.reopen(SnapshotNeeded("its sources no longer have the entries that it lacks"))
         elif refusal:
-            self._was_gone |= refusal == SourceFacts.GONE
+            self._was_gone |= refusal == SourceInfo.GONE
             return REFUSALS.get(refusal, "it refuses")
         else:
             return ""
         self.leave()  # It is the database that is of no use, so the source is not to blame.
         return ""
 
-    def _note_failure(self, url: str, why: str) -> None:
+    def _note_failure(self, url: str, reason: str) -> None:
         failures = self._state.failures
-        if failures.pop(url, None) != why and self._state.link is None:
-            logger.warning("Group %s: %s is no source: %s.", self._state.name, url, why)
-        failures[url] = why
+        if failures.pop(url, None) != reason and self._state.link is None:
+            logger.warning("Group %s: %s is no source: %s.", self._state.name, url, reason)
+        failures[url] = reason
         if len(failures) > FAILURES_MAX:
             del failures[next(iter(failures))]
 

@@ -5,21 +5,21 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftdjango.entries import member_name
+from raftdjango.node.app_socket.sessions import AppSession
 from raftdjango.node.context import Part
-from raftdjango.node.database.copies import Copies
+from raftdjango.node.database.snapshots import SnapshotServer
 from raftdjango.node.problems import Blocks
 from raftdjango.node.replica.applied import LogEntries
 from raftdjango.node.replica.source import Source, calls_of_replicas
 from raftdjango.node.replica.tree.member import MemberTree
 from raftdjango.node.status.readiness import may_serve_reads, not_ready_reason
-from raftdjango.node.workers.sessions import WorkerSession
-from raftdjango.wire.replica_pb2 import SourceFacts
+from raftdjango.wire.replica_pb2 import SourceInfo
 
 if TYPE_CHECKING:
+    from raftdjango.node.app_socket.server import Answering, Session
+    from raftdjango.node.app_socket.sessions import Served
     from raftdjango.node.database.applier_runner import AppliedBatch
     from raftdjango.node.database.comparing import Comparer
-    from raftdjango.node.workers.server import Answering, Session
-    from raftdjango.node.workers.sessions import Served
     from raftdjango.wire.status import Status
 
 
@@ -30,7 +30,7 @@ class MemberSource(Part):
         self._group, self._state = group, group.state
         self._entries = LogEntries(group.state)
         # A replica must not replace the copy that a member is downloading.
-        self.copies = Copies(group.state, None)
+        self.copies = SnapshotServer(group.state, None)
         self.calls = calls_of_replicas(self.copies, comparer)
         self.tree = MemberTree(group.state)
         self.source = Source(group.state, self._entries, self)
@@ -56,9 +56,9 @@ class MemberSource(Part):
         return self.tree.report(status)
 
     def relayed_session(self, connection: Answering) -> Session:
-        return WorkerSession(connection, self._group, is_greeted=True)
+        return AppSession(connection, self._group, is_greeted=True)
 
-    def facts(self) -> SourceFacts:
+    def facts(self) -> SourceInfo:
         """A member that has only lost its leader still feeds its replicas."""
         state = self._state
         is_fit = (
@@ -66,8 +66,8 @@ class MemberSource(Part):
             and may_serve_reads(state)
             and not state.problems.blocking(Blocks.FEEDING)
         )
-        return SourceFacts(
-            refusal=SourceFacts.NONE if is_fit else SourceFacts.OUT_OF_SERVICE,
+        return SourceInfo(
+            refusal=SourceInfo.NONE if is_fit else SourceInfo.OUT_OF_SERVICE,
             reason=not_ready_reason(state),
             name=state.machine,
             cluster_id=state.cluster_id,

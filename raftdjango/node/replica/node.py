@@ -13,12 +13,12 @@ from raftdjango.conf import NODE_ID_VARIABLE
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.database_marker import note_database, noted_database
 from raftdjango.data_dir.replica_marker import mark_as_replica
-from raftdjango.fileio.durable import sync_folder
-from raftdjango.node.database.aside import is_lost
-from raftdjango.node.errors import StartRefused
+from raftdjango.fileio.durable import sync_directory
+from raftdjango.node.database.quarantine import is_lost
+from raftdjango.node.errors import StartupError
 from raftdjango.node.link.http.address import is_loopback
 from raftdjango.node.process import Node
-from raftdjango.node.replica.life import Replica
+from raftdjango.node.replica.life_cycle import Replica
 from raftdjango.node.replica.state import ReplicaState
 from raftdjango.node.startup_checks import check_file, check_rights, check_socket_path
 
@@ -48,7 +48,7 @@ class ReplicaNode(Node[Replica]):
     ) -> None:
         """`url` is where other replicas reach this one. The default is its own IP address."""
         if settings.node_id in settings.nodes:
-            raise StartRefused(
+            raise StartupError(
                 f"A replica needs a name of its own, and {settings.node_id!r} is a member's. Set "
                 f"RAFTDJANGO['NODE_ID'] or the environment variable {NODE_ID_VARIABLE} to a name "
                 "that is not in NODES, such as this machine's host name. NODES lists the members."
@@ -67,11 +67,11 @@ class ReplicaNode(Node[Replica]):
         """Mark the data directory and the database files as a replica's."""
         mark_as_replica(self.settings.data_dir)
         for name, database in self.databases.items():
-            (folder := self.settings.group_dir(name)).mkdir(mode=0o700, exist_ok=True)
+            (directory := self.settings.group_dir(name)).mkdir(mode=0o700, exist_ok=True)
             # From now on workers get an error that says why, instead of an empty database.
-            note_database(folder, database)
-            sync_folder(folder)
-        sync_folder(self.settings.data_dir)
+            note_database(directory, database)
+            sync_directory(directory)
+        sync_directory(self.settings.data_dir)
 
     def _make_group(self, name: str, database: Path) -> Replica:
         return Replica(ReplicaState(self, name, database), self._follow, self._url)
@@ -106,7 +106,7 @@ def _check_files(settings: Settings, databases: Mapping[str, Path]) -> None:
     """Refuse files that may be a member's, or the only ones with some data. This writes nothing."""
     has_identity = any(settings.data_dir.glob(f"*/{layout.IDENTITY}"))
     if has_identity or any(settings.data_dir.glob(f"*/{layout.LOG_DIR}/*")):
-        raise StartRefused(
+        raise StartupError(
             f"{settings.data_dir} is the DATA_DIR of a member, and a replica needs its own. If "
             "this machine is a member, start it without --follow. If it was one, remove it from "
             "the cluster, and move that folder and the database files away."
@@ -119,7 +119,7 @@ def _check_files(settings: Settings, databases: Mapping[str, Path]) -> None:
         check_file(database, has_identity=is_own)
         state = None if is_own or is_lost(database) else local_state(database)
         if state is not None and state.applied_index:
-            raise StartRefused(
+            raise StartupError(
                 f"Database file {database} has a cluster's data, and this replica did not make it: "
                 "it may be a member's. Move it away, or correct NAME in DATABASES or "
                 "RAFTDJANGO['DATA_DIR']. The replica takes a copy from its source."

@@ -18,19 +18,19 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from raftdjango import __version__
+from raftdjango.node.app_socket.sessions import WAIT_S_MAX, check_hello
 from raftdjango.node.raft.proposals.pending import NOTICE_S
-from raftdjango.node.workers.sessions import WAIT_S_MAX, check_hello
+from raftdjango.wire.application_pb2 import Answer, KeepLock, LockState, Refusal, Request, Unlock
 from raftdjango.wire.replica_pb2 import Frame, Relayed
-from raftdjango.wire.worker_pb2 import Answer, KeepLock, LockState, Refusal, Request, Unlock
+from raftdjango.write_lock.fairness import LockFairness
 from raftdjango.write_lock.node import LAG_MAX
-from raftdjango.write_lock.turns import Turns
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from raftdjango.node.app_socket.frames import ParsedRequest
+    from raftdjango.node.app_socket.server import Answering
     from raftdjango.node.replica.state import ReplicaState
-    from raftdjango.node.workers.frames import ParsedRequest
-    from raftdjango.node.workers.server import Answering
     from raftdjango.wire.status import Status
 
 LAPSE_S = 0.5
@@ -55,7 +55,7 @@ class Relay:
     """The transaction that has the write lock through this replica, and when it was last heard."""
     lock_after: int = 0
     """No request for the write lock is passed on before this entry is applied."""
-    turns: Turns = field(default_factory=lambda: Turns(LAPSE_S))
+    turns: LockFairness = field(default_factory=lambda: LockFairness(LAPSE_S))
     _numbers: itertools.count[int] = field(default_factory=lambda: itertools.count(1))
 
     @property
@@ -207,17 +207,17 @@ class RelaySession:
         if state.stopping and not (token and token == relay.holder[0]):
             return _refusal(Refusal.STOPPING, f"Replica {state.machine} is being stopped.")
         if state.link is None:
-            why = f"replica {state.machine} is not ready: {state.why_unfed().rstrip('.')}"
+            explanation = f"replica {state.machine} is not ready: {state.why_unfed().rstrip('.')}"
         elif body != "get_status" and (process := relay.held_up()):
-            why = f"the local database's write lock is held by {process}"
+            explanation = f"the local database's write lock is held by {process}"
         else:
             return None
         # `CommitUncertain.resolve()` asks by an entry, and means to wait for the end of an outage.
         if not (state.fault or state.is_read_only) or request.refresh.by_entry:
-            return _refusal(Refusal.BUSY, f"{why}.")
+            return _refusal(Refusal.BUSY, f"{explanation}.")
         if body == "lock":
-            return Answer(lock_state=LockState(why=why))
-        return _refusal(Refusal.UNAVAILABLE, f"Nothing was written: {why}.")
+            return Answer(lock_state=LockState(reason=explanation))
+        return _refusal(Refusal.UNAVAILABLE, f"Nothing was written: {explanation}.")
 
     def _pass_on(self, request: Request, body: str) -> None:
         state, relay = self._state, self._relay
@@ -290,8 +290,10 @@ class RelaySession:
         """Return the answer to a worker whose turn has to wait for this replica."""
         turns, now = self._relay.turns, self._state.now()
         turns.on_kept(now)
-        why = f"this replica {turns.describe(now)}; check its disk" if turns.is_slow else LAGS
-        return Answer(lock_state=LockState(waiting=True, why=why))
+        explanation = (
+            f"this replica {turns.describe(now)}; check its disk" if turns.is_slow else LAGS
+        )
+        return Answer(lock_state=LockState(waiting=True, reason=explanation))
 
     def release(self) -> None:
         """Send the held answers whose entries the database shows now."""
@@ -324,13 +326,15 @@ class RelaySession:
         elif time.monotonic() < pending.deadline:
             self._hold(pending, answer, pending.index)
         elif request.HasField("lock"):
-            self._finish(pending, Answer(lock_state=LockState(why=LAGS)))
+            self._finish(pending, Answer(lock_state=LockState(reason=LAGS)))
         else:
             reason = Refusal.UNCERTAIN if request.HasField("propose") else Refusal.UNAVAILABLE
-            why = f"Replica {self._state.machine} could not apply entry {pending.index} in time"
+            explanation = (
+                f"Replica {self._state.machine} could not apply entry {pending.index} in time"
+            )
             if process := relay.held_up():
-                why += f": the local database's write lock is held by {process}"
-            self._finish(pending, _refusal(reason, f"{why}."))
+                explanation += f": the local database's write lock is held by {process}"
+            self._finish(pending, _refusal(reason, f"{explanation}."))
 
     def _finish(self, pending: _Open, answer: Answer) -> None:
         del self.open[pending.request.sequence]

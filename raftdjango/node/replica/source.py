@@ -11,29 +11,29 @@ import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
+from raftdjango.node.app_socket.frames import parse_frame, parse_large_frame
+from raftdjango.node.app_socket.server import LARGE_FRAME_BYTES, Answering
 from raftdjango.node.archiving.applied import FeedGap
-from raftdjango.node.link.calls import GetChunk, GetCopy, GetDigests, answer_call, decode_call
+from raftdjango.node.link.calls import GetChunk, GetDigests, GetSnapshot, answer_call, decode_call
 from raftdjango.node.link.signing import PeerIdentity, Signer, frame_keys
 from raftdjango.node.replica.applied import encode_entries, position_of, size_of
 from raftdjango.node.replica.channel import REPLICA, SOURCE, WINDOW_BYTES, Channel
 from raftdjango.node.tasks import offload
-from raftdjango.node.workers.frames import parse_frame, parse_large_frame
-from raftdjango.node.workers.server import LARGE_FRAME_BYTES, Answering
-from raftdjango.wire.peer_pb2 import Batch, CopyPart
-from raftdjango.wire.replica_pb2 import Frame, Position, Relayed, SourceFacts
-from raftdjango.wire.worker_pb2 import Answer, Request
+from raftdjango.wire.application_pb2 import Answer, Request
+from raftdjango.wire.peer_pb2 import Batch, CallEnvelope
+from raftdjango.wire.replica_pb2 import Frame, Position, Relayed, SourceInfo
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
 
+    from raftdjango.node.app_socket.server import Session
     from raftdjango.node.context import Context, Handlers
     from raftdjango.node.database.comparing import Comparer
-    from raftdjango.node.database.copies import Copies
+    from raftdjango.node.database.snapshots import SnapshotServer
     from raftdjango.node.link.signing import Envelope
     from raftdjango.node.replica.applied import AppliedEntries
     from raftdjango.node.replica.tree.exchange import TreeExchange
     from raftdjango.node.replica.tree.member import MemberTree
-    from raftdjango.node.workers.server import Session
     from raftdjango.wire.replica_pb2 import Follow
 
 logger = logging.getLogger("raftdjango.node")
@@ -61,23 +61,23 @@ class SourceHost(Protocol):
         """The result of `calls_of_replicas`, or nothing while the database is closed."""
 
     @property
-    def copies(self) -> Copies | None:
+    def copies(self) -> SnapshotServer | None:
         """The copies for replicas, unless the database is closed."""
 
     @property
     def tree(self) -> MemberTree | TreeExchange: ...
 
-    def facts(self) -> SourceFacts:
+    def facts(self) -> SourceInfo:
         """Return this node's facts, with the refusal `OUT_OF_SERVICE` while it must feed nobody."""
 
     def relayed_session(self, connection: Answering) -> Session:
         """Return the session for a worker of a replica, which has checked its hello."""
 
 
-def calls_of_replicas(copies: Copies, comparer: Comparer) -> Handlers:
+def calls_of_replicas(copies: SnapshotServer, comparer: Comparer) -> Handlers:
     """Return the handlers of the only calls that a replica may make."""
     digests = comparer.give_confirmed_digests
-    return {GetCopy: copies.describe, GetChunk: copies.read, GetDigests: digests}
+    return {GetSnapshot: copies.describe, GetChunk: copies.read, GetDigests: digests}
 
 
 class Source:
@@ -175,7 +175,7 @@ class Downlink(Channel):
                 self._room_bytes += frame.taken_bytes
                 self.on_clear()
             case "copy":
-                self._begin(self._answer(frame.call, CopyPart.FromString(frame.copy)))
+                self._begin(self._answer(frame.call, CallEnvelope.FromString(frame.copy)))
 
     def _begin(self, work: Coroutine[None, None, None]) -> None:
         def on_done(task: asyncio.Task[None]) -> None:
@@ -187,15 +187,15 @@ class Downlink(Channel):
         self._tasks.add(task := asyncio.create_task(work))
         task.add_done_callback(on_done)
 
-    def _on_end(self, code: str, why: str) -> None:
+    def _on_end(self, code: str, reason: str) -> None:
         self._source.streams.discard(self)
-        self._dismiss(why or "the connection has ended")
+        self._dismiss(reason or "the connection has ended")
 
-    def _dismiss(self, why: str) -> None:
+    def _dismiss(self, reason: str) -> None:
         """Stop feeding the replica, and release its workers' locks."""
         if self.sent is not None:
             name, group = self._name, self._source.group
-            logger.info("Group %s: replica %s no longer follows this node: %s", group, name, why)
+            logger.info("Group %s: replica %s no longer follows this node: %s", group, name, reason)
         self.sent = None
         for task in self._tasks:
             task.cancel()
@@ -212,16 +212,16 @@ class Downlink(Channel):
             # A copy, too, must not take the replica's workers back to older data.
             is_fresh = await self._refresh()
             if entries.last_index < max(follow.after.index, follow.shown_index):
-                self._refuse(SourceFacts.FORKED if is_fresh else SourceFacts.BEHIND)
+                self._refuse(SourceInfo.FORKED if is_fresh else SourceInfo.BEHIND)
                 return
         try:
             position = await self._find_beginning(follow)
         except FeedGap:
-            self._refuse(SourceFacts.GONE)
+            self._refuse(SourceInfo.GONE)
             return
         is_forked = has_entries and (position != follow.after or self._has_another_command(follow))
         if (facts := source.host.facts()).refusal or is_forked:
-            self._refuse(SourceFacts.FORKED)
+            self._refuse(SourceInfo.FORKED)
             return
         self._name, self.sent = follow.name, position
         logger.info(
@@ -263,17 +263,17 @@ class Downlink(Channel):
         finally:
             session.closed()
 
-    def _refuse(self, refusal: SourceFacts.Refusal) -> None:
+    def _refuse(self, refusal: SourceInfo.Refusal) -> None:
         """Refuse, for this reason unless the source is out of service."""
         facts = self._source.host.facts()
         facts.refusal = facts.refusal or refusal
         self.send_facts(facts)
 
-    def send_facts(self, facts: SourceFacts) -> None:
+    def send_facts(self, facts: SourceInfo) -> None:
         """Send the source's facts. After a refusal, the replica ends the stream."""
         self.send(Frame(facts=facts))
         if facts.refusal:
-            self._dismiss(facts.reason or SourceFacts.Refusal.Name(facts.refusal).lower())
+            self._dismiss(facts.reason or SourceInfo.Refusal.Name(facts.refusal).lower())
 
     def on_clear(self) -> None:
         """Send the next batch of entries, if the replica and the socket have room for it."""
@@ -285,7 +285,7 @@ class Downlink(Channel):
         try:
             batch = self._source.batch_after(sent)
         except FeedGap:
-            self._refuse(SourceFacts.GONE)
+            self._refuse(SourceInfo.GONE)
             return
         self.sent = batch.last
         self._room_bytes -= batch.size
@@ -293,9 +293,9 @@ class Downlink(Channel):
         if self.sent.index < entries.last_index:
             asyncio.get_running_loop().call_soon(self.on_clear)
 
-    async def _answer(self, number: int, request: CopyPart) -> None:
+    async def _answer(self, number: int, request: CallEnvelope) -> None:
         call, calls = decode_call("copy", Batch(copy=request)), self._source.host.calls
-        answer = CopyPart(refusal="its database is closed")
+        answer = CallEnvelope(refusal="its database is closed")
         if call is not None and type(call) in calls:
             answer = (await answer_call(calls, call, PeerIdentity(REPLICA))).copy
         self.send(Frame(call=number, copy=answer.SerializeToString()))

@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 class Spool:
     """A queue of entries in a file that has no name."""
 
-    def __init__(self, folder: Path) -> None:
-        self._file = TemporaryFile(dir=folder)  # noqa: SIM115 - `close` closes it
+    def __init__(self, directory: Path) -> None:
+        self._file = TemporaryFile(dir=directory)  # noqa: SIM115 - `close` closes it
         self._sizes: deque[int] = deque()
         self._read_at = 0
 

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 from raftdjango.data_dir.divergence_marker import DivergenceMarker, write_marker
 from raftdjango.entries import MemberRole, member_name
 from raftdjango.node.context import Context
-from raftdjango.node.errors import NeedsCopy
+from raftdjango.node.errors import SnapshotNeeded
 from raftdjango.node.limits import READY_LAG_MAX
 from raftdjango.node.problems import Kind
 from raftdjango.node.tasks import Tasks
-from raftdjango.wire.replica_pb2 import SourceFacts
+from raftdjango.wire.replica_pb2 import SourceInfo
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -37,7 +37,7 @@ class ReplicaState(Context):
         """The URLs of the members by name, as the database has them."""
         self.link: Uplink | None = None
         """The stream to the source, while the database is in order and is fed through it."""
-        self.facts = SourceFacts()
+        self.facts = SourceInfo()
         """What the present or the last source has said."""
         self.goal_index = 0
         """The commit index when the replica came to its source. It is not ready before that entry."""
@@ -60,10 +60,10 @@ class ReplicaState(Context):
         self.tasks, self.need, self.damage = Tasks(), None, ""
         self.must_reopen.clear()
 
-    def differs(self, why: str, *, has_forked: bool = False) -> None:
+    def differs(self, reason: str, *, has_forked: bool = False) -> None:
         """Have the database replaced, also after a restart, because it is not the cluster's."""
-        self.reopen(NeedsCopy(why))
-        write_marker(self.folder, DivergenceMarker(differs=why, has_forked=has_forked))
+        self.reopen(SnapshotNeeded(reason))
+        write_marker(self.directory, DivergenceMarker(differs=reason, has_forked=has_forked))
 
     def note_applied(self, last: Position, level: int) -> None:
         """Take the last entry that the database shows."""
@@ -113,8 +113,8 @@ class ReplicaState(Context):
         """Return why the replica has no `link`."""
         if self.fault:
             return self.fault
-        failures = "; ".join(f"{url}: {why}" for url, why in self.failures.items())
-        what = f"{self.need.why}, so it takes a copy" if self.need else "it has no source"
+        failures = "; ".join(f"{url}: {reason}" for url, reason in self.failures.items())
+        what = f"{self.need.reason}, so it takes a copy" if self.need else "it has no source"
         return f"{what} ({failures})" if failures else what
 
     def _describe_source(self) -> str:

@@ -13,9 +13,9 @@ from raftdjango.node.link.client import (
     open_stream,
 )
 from raftdjango.node.link.remote import read_answer
-from raftdjango.node.link.signing import PeerIdentity, SignatureRefused, frame_keys
+from raftdjango.node.link.signing import InvalidSignature, PeerIdentity, frame_keys
 from raftdjango.node.replica.channel import REPLICA, SOURCE, WINDOW_BYTES, Channel
-from raftdjango.wire.peer_pb2 import Batch, CopyPart
+from raftdjango.wire.peer_pb2 import Batch, CallEnvelope
 from raftdjango.wire.releases import OLDEST_SUPPORTED
 from raftdjango.wire.replica_pb2 import Frame
 
@@ -61,7 +61,7 @@ class Uplink(Channel):
         peer = Peer(SOURCE, [url], f"/raft/v1/{group}", ca_file=settings.ca_file)
         try:
             opened = await open_stream(peer, "entries", signer, PeerIdentity(REPLICA), b"")
-        except (CallFailed, SignatureRefused) as refusal:
+        except (CallFailed, InvalidSignature) as refusal:
             advice = ADVICE.get(refusal.code)
             raise SourceLost(f"{refusal} {advice}" if advice else f"{refusal}") from refusal
         except OSError as error:
@@ -92,7 +92,7 @@ class Uplink(Channel):
     async def call(self, call: Call[Answer]) -> Answer:
         """Return the source's answer to a call, or raise `CallFailed` or `SourceLost`."""
         frame = await self.exchange(Frame(copy=call.encode().copy.SerializeToString()))
-        return read_answer(call, Batch(copy=CopyPart.FromString(frame.copy)))
+        return read_answer(call, Batch(copy=CallEnvelope.FromString(frame.copy)))
 
     async def wait_for(self, future: asyncio.Future[Any]) -> None:
         """Wait until the future is done, or raise `SourceLost` if the stream ends first."""
@@ -100,9 +100,9 @@ class Uplink(Channel):
         if self.ended.done():
             raise SourceLost(self.ended.result())
 
-    def leave(self, why: str) -> None:
+    def leave(self, reason: str) -> None:
         """End the stream. Without `why`, the source is not to blame."""
-        self.end("left", why)
+        self.end("left", reason)
 
-    def _on_end(self, code: str, why: str) -> None:
-        self.ended.set_result(why if code else "the connection has ended")
+    def _on_end(self, code: str, reason: str) -> None:
+        self.ended.set_result(reason if code else "the connection has ended")

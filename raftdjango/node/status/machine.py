@@ -21,7 +21,7 @@ MEASURE_S = 5.0
 """How long the figures from the file system, and the certificate's validity, are used again."""
 
 
-class MachineFacts:
+class MachineInfo:
     """The facts about this machine, for all of its databases."""
 
     def __init__(self, server: HttpServer) -> None:
@@ -40,9 +40,9 @@ class MachineFacts:
         report.versions.update(self._versions)
         sizes = self._sizes
         with suppress(OSError):  # The database is being replaced, or its disk has failed.
-            for folder in {*context.folders} - sizes.keys():
-                sizes[folder] = shutil.disk_usage(folder).free
-            report.free_bytes = min(sizes[folder] for folder in context.folders)
+            for directory in {*context.directories} - sizes.keys():
+                sizes[directory] = shutil.disk_usage(directory).free
+            report.free_bytes = min(sizes[directory] for directory in context.directories)
             if context.database not in sizes:
                 # The size of the -wal file says only how long it has once been.
                 sizes[context.database] = context.database.stat().st_size

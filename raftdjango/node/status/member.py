@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from raftdjango.entries import MemberRole, member_name
 from raftdjango.node.context import Part
 from raftdjango.node.problems import Kind
-from raftdjango.node.raft.leader_facts import leader_facts
+from raftdjango.node.raft.leader_info import leader_facts
 from raftdjango.node.raft.loop import monotonic_ms
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from raftdjango.node.raft.replication import Replication
     from raftdjango.node.raft.state import GroupState
     from raftdjango.system_tables.members import MemberRow
-    from raftdjango.wire.peer_pb2 import MemberFact, MemberFacts
+    from raftdjango.wire.peer_pb2 import MemberInfo, MemberProgress
     from raftdjango.wire.status import MemberStatus, Status
 
 
@@ -86,7 +86,7 @@ class RaftStatus(Part):
 
 
 def member_facts(
-    status: CoreStatus, rows: Mapping[str, MemberRow], report: MemberFacts | None, age_ms: int
+    status: CoreStatus, rows: Mapping[str, MemberRow], report: MemberInfo | None, age_ms: int
 ) -> list[MemberStatus]:
     """Return one dictionary per member. `report` is the leader's last one, `age_ms` old."""
     reported = {fact.id: fact for fact in report.members} if report is not None else {}
@@ -128,7 +128,7 @@ def member_facts(
     return facts
 
 
-def _match_index(status: CoreStatus, fact: MemberFact | None, *, me: bool) -> int | None:
+def _match_index(status: CoreStatus, fact: MemberProgress | None, *, me: bool) -> int | None:
     if fact is not None:
         return fact.match_index
     return status.last_index if me else None

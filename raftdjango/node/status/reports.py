@@ -29,9 +29,9 @@ if TYPE_CHECKING:
     from raftdjango.node.guards.lost_writes import LostWrites
     from raftdjango.node.raft.state import GroupState
     from raftdjango.node.status.audit_trail.keeper import AuditTrailKeeper
-    from raftdjango.node.status.machine import MachineFacts
+    from raftdjango.node.status.machine import MachineInfo
     from raftdjango.wire.status import MemberStatus, Status
-    from raftdjango.write_lock.turns import Turns
+    from raftdjango.write_lock.fairness import LockFairness
 
 logger = logging.getLogger("raftdjango.node")
 
@@ -52,10 +52,10 @@ class MemberReports(Part):
     def __init__(
         self,
         state: GroupState,
-        machine: MachineFacts,
+        machine: MachineInfo,
         audit_trail: AuditTrailKeeper,
         lost_writes: LostWrites,
-        turns: Turns,
+        turns: LockFairness,
     ) -> None:
         self._state, self._peers = state, state.peers
         self._machine, self._lost_writes, self._turns = machine, lost_writes, turns

@@ -11,7 +11,7 @@ from raftdjango.node.tasks import every
 if TYPE_CHECKING:
     from raftdjango.node.context import Context
     from raftdjango.node.database.local import LocalDatabase
-    from raftdjango.write_lock.turns import Turns
+    from raftdjango.write_lock.fairness import LockFairness
 
 JUDGE_S = 1.0
 
@@ -19,7 +19,7 @@ JUDGE_S = 1.0
 class Slowness(Part):
     """Sets and ends the problem `SLOW_DISK`, on a member or a replica."""
 
-    def __init__(self, context: Context, database: LocalDatabase, turns: Turns) -> None:
+    def __init__(self, context: Context, database: LocalDatabase, turns: LockFairness) -> None:
         self._context, self._database, self._turns = context, database, turns
 
     async def run(self) -> None:

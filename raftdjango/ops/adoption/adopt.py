@@ -29,13 +29,13 @@ from raftdjango.fileio.space import shortage
 from raftdjango.node.database.uploads import space_problem
 from raftdjango.ops.backups.file_kinds import check_kind, unpack
 from raftdjango.ops.backups.plain_sqlite import (
-    DamagedCopy,
+    CorruptCopy,
     check_and_make_ordinary,
     rewrite_triggers,
 )
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore.database_mark import check_is_of, unmark
-from raftdjango.sql.integrity import describe, index_named_in, may_be_damage
+from raftdjango.sql.integrity import describe, index_named_in, may_be_corruption
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import objects
 from raftdjango.sql.virtual_tables import MODULES, shadow_tables, virtual_tables
@@ -62,7 +62,7 @@ def prepare_file(
 ) -> None:
     """Copy the database `source` to `path`, and make the copy replicable. `source` is only read.
 
-    Raise `CommandRefused`, with all obstacles at once, if the database cannot be replicated.
+    Raise `OperationAborted`, with all obstacles at once, if the database cannot be replicated.
     `is_open` says that this process has a connection to `source`.
     """
     lacking = partial(space_problem, path.parent, database_path(alias))
@@ -85,10 +85,10 @@ def _copy(
     source: Path, path: Path, lacking: Lacking, progress: Progress, *, is_open: bool = False
 ) -> None:
     def check_space(size: int, rest: int) -> None:
-        if why := lacking(size, rest):
-            raise CommandRefused(
+        if reason := lacking(size, rest):
+            raise OperationAborted(
                 gettext("There is not enough free space to prepare the file: %(why)s.")
-                % {"why": why}
+                % {"why": reason}
             )
 
     # Closing any descriptor of a file releases SQLite's locks on it.
@@ -115,8 +115,8 @@ def _copy(
 def _refusing(source: Path) -> Iterator[None]:
     try:
         yield
-    except DamagedCopy as damage:
-        raise CommandRefused(
+    except CorruptCopy as damage:
+        raise OperationAborted(
             gettext(
                 "%(path)s is damaged: %(wrong)s. Name another backup, or take a new one on a "
                 "machine whose database is intact: manage.py raftctl backup FILE."
@@ -125,12 +125,12 @@ def _refusing(source: Path) -> Iterator[None]:
             + _how_to_rebuild(f"{damage}")
         ) from damage
     except (sqlite3.Error, OSError, UnicodeDecodeError) as error:
-        raise CommandRefused(
+        raise OperationAborted(
             gettext(
                 "%(path)s cannot be read: %(error)s. If a program is writing to it, stop that "
                 "first. If the file is damaged, name another backup."
             )
-            % {"path": source, "error": describe(error) if may_be_damage(error) else error}
+            % {"path": source, "error": describe(error) if may_be_corruption(error) else error}
         ) from error
 
 
@@ -161,7 +161,7 @@ def _make_replicable(source: Path, copy: sqlite3.Connection, alias: str) -> None
             shown.append(
                 gettext("  ... and %(count)d more") % {"count": len(reasons) - REASONS_SHOWN_MAX}
             )
-        raise CommandRefused(
+        raise OperationAborted(
             gettext(
                 "%(path)s holds what cannot be replicated. Nothing was changed. Correct this in "
                 "the file, or in a copy of it, and run the command again:\n%(reasons)s"

@@ -30,16 +30,23 @@ from raftdjango.client import proposal_ids
 from raftdjango.client.local_database import not_adopted
 from raftdjango.conf import database_path, get_settings, group_of
 from raftdjango.data_dir import layout
-from raftdjango.data_dir.errors import StartRefused
+from raftdjango.data_dir.errors import StartupError
 from raftdjango.data_dir.lock import DataDirLock
-from raftdjango.entries import LEVEL, Command, FormCluster, RaiseLevel, Restore, encode_command
+from raftdjango.entries import (
+    FORMAT_VERSION,
+    Command,
+    FormCluster,
+    RaiseFormatVersion,
+    Restore,
+    encode_command,
+)
 from raftdjango.fileio.durable import replacing
 from raftdjango.fileio.modes import create_private, private
 from raftdjango.fileio.unix import IS_UNIX, NEEDS_UNIX
-from raftdjango.node.database.aside import is_lost
+from raftdjango.node.database.quarantine import is_lost
 from raftdjango.node.sole_member import check_logs
 from raftdjango.ops.adoption.adopt import prepare_file
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.repair.recover import start_new_cluster
 
 if TYPE_CHECKING:
@@ -78,19 +85,19 @@ def is_unadopted_own_file(alias: str, path: Path) -> bool:
 
 
 def adopt_in_place(alias: str, progress: Progress) -> Adopted:
-    """Adopt the alias' own file, or raise `CommandRefused` and leave its content as it is."""
+    """Adopt the alias' own file, or raise `OperationAborted` and leave its content as it is."""
     settings, group, database = get_settings(), group_of(alias), database_path(alias)
     if not IS_UNIX:
-        raise CommandRefused(f"This system is not supported: {NEEDS_UNIX}.")
+        raise OperationAborted(f"This system is not supported: {NEEDS_UNIX}.")
     if len(settings.nodes) > 1:
-        raise CommandRefused(not_adopted(database))  # All machines need the data.
+        raise OperationAborted(not_adopted(database))  # All machines need the data.
     with _refusing(database), ExitStack() as stack:
         lock = DataDirLock(settings.data_dir)
         lock.acquire()
         stack.callback(lock.release)
         lock.add_databases(settings.node_id, [database])
         if not needs_adopting(alias):
-            raise CommandRefused(gettext("Another command has just adopted the database."))
+            raise OperationAborted(gettext("Another command has just adopted the database."))
         check_logs(settings, [group])
         work = settings.data_dir / layout.ADOPT_WORK_FILE.format(group)
         shutil.rmtree(work, ignore_errors=True)
@@ -114,8 +121,8 @@ def adopt_in_place(alias: str, progress: Progress) -> Adopted:
 def _refusing(database: Path) -> Iterator[None]:
     try:
         yield
-    except (StartRefused, sqlite3.Error, EnvironmentFault, StorageError, OSError) as error:
-        raise CommandRefused(
+    except (StartupError, sqlite3.Error, EnvironmentFault, StorageError, OSError) as error:
+        raise OperationAborted(
             gettext("%(path)s was not adopted, and keeps its data: %(error)s.")
             % {"path": database, "error": f"{error}".rstrip(".")}
         ) from error
@@ -138,7 +145,7 @@ def make_cluster_database(path: Path, prepared: Path, live: sqlite3.Connection, 
     # `start_new_cluster` will put in the cluster's id and its member.
     bodies: list[Body] = [
         FormCluster(os.urandom(16), group, ()),
-        RaiseLevel(LEVEL),
+        RaiseFormatVersion(FORMAT_VERSION),
         Restore(bytes(32)),
     ]
     with closing(open_database(path)) as new:
@@ -153,7 +160,7 @@ def make_cluster_database(path: Path, prepared: Path, live: sqlite3.Connection, 
 
 def _lock_others_out(live: sqlite3.Connection, database: Path, version: int) -> None:
     """Lock the file until `live` is closed. Refuse if it is in use, or was written to meanwhile."""
-    in_use = CommandRefused(
+    in_use = OperationAborted(
         gettext(
             "Nothing was changed, since another program uses %(path)s. Stop it, and run the "
             "command again."

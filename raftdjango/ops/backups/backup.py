@@ -14,16 +14,16 @@ from raftdjango.applier import copy_database, editing_copy, open_snapshot, remov
 from raftdjango.client.local_database import local_state
 from raftdjango.conf import database_path, get_settings, group_of, replicated_aliases
 from raftdjango.consistency import linearizable
-from raftdjango.data_dir.damage_report import report_damage
+from raftdjango.data_dir.corruption_report import report_corruption
 from raftdjango.fileio.durable import replacing
 from raftdjango.fileio.modes import PRIVATE, pass_on_rights
 from raftdjango.fileio.progress import copying_and_checking, no_progress
 from raftdjango.fileio.space import shortage
-from raftdjango.ops.backups.plain_sqlite import DamagedCopy, check_and_make_ordinary, make_ordinary
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.backups.plain_sqlite import CorruptCopy, check_and_make_ordinary, make_ordinary
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.status import Unreachable, get_status
 from raftdjango.shards.databases import KEYS_ALIAS, KEYS_TABLE
-from raftdjango.sql.integrity import describe, may_be_damage
+from raftdjango.sql.integrity import describe, may_be_corruption
 from raftdjango.system_tables.schema import read_state
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ def back_up(database: Path, target: Path, progress: Progress) -> int:
     """Do what `write_backup()` does, and have the raftnode heal a database that is damaged."""
     try:
         return write_backup(database, target, progress)
-    except DamagedCopy as damage:
+    except CorruptCopy as damage:
         raise _refuse_damaged(database, str(damage)) from damage
 
 
@@ -52,7 +52,7 @@ def write_backup(
     `is_checked` says that the caller has had the database checked instead.
     """
     if not database.exists():
-        raise CommandRefused(
+        raise OperationAborted(
             gettext(
                 "There is no database yet: %(path)s. Start the raftnode of this machine first: "
                 "manage.py raftnode."
@@ -66,7 +66,7 @@ def write_backup(
     ):
         state = read_state(source)
         if state is None or not state.applied_index:
-            raise CommandRefused(
+            raise OperationAborted(
                 gettext(
                     "%(path)s has no data of a cluster yet. See whether this machine's "
                     "raftnode is ready: manage.py raftctl status."
@@ -83,14 +83,14 @@ def writing_backup(
 ) -> Iterator[Path]:
     """Yield the path for a copy of a node's database, of about `size` bytes, and make it `target`.
 
-    Raise `DamagedCopy` if the copy fails SQLite's check, and `CommandRefused` for all else.
+    Raise `CorruptCopy` if the copy fails SQLite's check, and `OperationAborted` for all else.
     With `checking=None` there is no check.
     """
     _check_target(target)
-    if why := shortage([target.parent], size + SPARE_BYTES, 1):
-        raise CommandRefused(
+    if reason := shortage([target.parent], size + SPARE_BYTES, 1):
+        raise OperationAborted(
             gettext("There is not enough free space for a backup: %(why)s. Choose another folder.")
-            % {"why": why}
+            % {"why": reason}
         )
     # Other machines may write the same backup to a shared folder just now.
     part = target.with_name(f"{target.name}.{get_settings().node_id}.part")
@@ -106,9 +106,9 @@ def writing_backup(
                     make_ordinary(copy)
             pass_on_rights(target, part)
     except (sqlite3.Error, OSError, UnicodeDecodeError) as error:
-        if may_be_damage(error):
-            raise DamagedCopy(describe(error)) from error
-        raise CommandRefused(
+        if may_be_corruption(error):
+            raise CorruptCopy(describe(error)) from error
+        raise OperationAborted(
             gettext("The backup could not be written: %(error)s. %(path)s is as it was.")
             % {"error": error, "path": target}
         ) from error
@@ -120,24 +120,24 @@ def check_not_diverged(alias: str, *, timeout_s: float) -> None:
     """Refuse a backup if the raftnode knows that its database is damaged or differs."""
     with suppress(Unreachable):  # A backup needs no running raftnode.
         status = get_status(alias, timeout_s=timeout_s)
-        if why := status.get("differs") or status.get("damage"):
-            raise CommandRefused(
+        if reason := status.get("differs") or status.get("damage"):
+            raise OperationAborted(
                 gettext(
                     "Make the backup on another machine, since this one's database may be wrong: "
                     "%(why)s."
                 )
-                % {"why": why}
+                % {"why": reason}
             )
 
 
 def _check_target(target: Path) -> None:
     """Refuse a path at which a backup cannot be written, or would do harm."""
     if target.is_dir():
-        raise CommandRefused(
+        raise OperationAborted(
             gettext("%(path)s is a folder. Name a file in it.") % {"path": target.absolute()}
         )
     if local_state(target) is not None:
-        raise CommandRefused(
+        raise OperationAborted(
             gettext(
                 "%(path)s is the database of a node, and a backup would take its place. Choose "
                 "another name."
@@ -147,7 +147,7 @@ def _check_target(target: Path) -> None:
     for end in ("-wal", "-journal"):
         # SQLite would apply the earlier database's pages to the backup.
         if (log := target.with_name(target.name + end)).exists() and log.stat().st_size:
-            raise CommandRefused(
+            raise OperationAborted(
                 gettext(
                     "%(log)s belongs to a database that is in use or was not closed, and would "
                     "damage a backup at %(path)s. Choose another name."
@@ -155,7 +155,7 @@ def _check_target(target: Path) -> None:
                 % {"log": log, "path": target}
             )
     if not target.parent.is_dir():
-        raise CommandRefused(
+        raise OperationAborted(
             gettext("The folder %(path)s does not exist. Make it first.") % {"path": target.parent}
         )
 
@@ -174,12 +174,12 @@ def backup_order() -> Iterator[str]:
         yield KEYS_ALIAS
 
 
-def _refuse_damaged(database: Path, damage: str) -> CommandRefused:
+def _refuse_damaged(database: Path, damage: str) -> OperationAborted:
     """Have the raftnode check the database, and return the error for the operator."""
     for alias in replicated_aliases():
         if database_path(alias) == database:
-            report_damage(get_settings().group_dir(group_of(alias)))
-    return CommandRefused(
+            report_corruption(get_settings().group_dir(group_of(alias)))
+    return OperationAborted(
         gettext(
             "This machine's database is damaged: %(wrong)s. Its raftnode has been told, and takes "
             "another member's copy if there is one. Make the backup on another machine, or when "

@@ -13,7 +13,7 @@ from typing import IO, TYPE_CHECKING, Any
 from django.utils.translation import gettext, gettext_lazy
 
 from raftdjango.fileio.transfer import CHUNK_BYTES
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -60,12 +60,12 @@ def check_kind(source: Path) -> bool:
         sample = content.read(SAMPLE_BYTES)
     if sample.startswith(HEADER):
         return content is not file
-    for pattern, why in OTHER_KINDS.items():
+    for pattern, reason in OTHER_KINDS.items():
         if re.match(pattern, sample, re.DOTALL):
-            raise CommandRefused(
-                gettext("%(path)s is no SQLite database: %(why)s") % {"path": source, "why": why}
+            raise OperationAborted(
+                gettext("%(path)s is no SQLite database: %(why)s") % {"path": source, "why": reason}
             )
-    raise CommandRefused(
+    raise OperationAborted(
         gettext(
             "%(path)s is no SQLite database, or it is encrypted. Name a file that manage.py "
             "raftctl backup has written, or the database file of a Django project."
@@ -95,7 +95,7 @@ def _content(source: Path) -> Iterator[tuple[IO[bytes], IO[bytes]]]:
             with opener(file) if opener else file as content:
                 yield content, file
     except (OSError, EOFError, zlib.error, lzma.LZMAError) as error:
-        raise CommandRefused(
+        raise OperationAborted(
             gettext("%(path)s cannot be read: %(error)s.")
             % {"path": source, "error": getattr(error, "strerror", None) or error}
         ) from error

@@ -14,7 +14,7 @@ from raftdjango.backends.sqlite3.capture.project_triggers import as_declared
 from raftdjango.ops.restore.database_mark import mark
 from raftdjango.sql.computed_indexes import reindex
 from raftdjango.sql.estimates import Estimate
-from raftdjango.sql.integrity import find_damage
+from raftdjango.sql.integrity import find_corruption
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import has_table, objects
 from raftdjango.system_tables.schema import KEY, STATE, TABLES, has_system_tables
@@ -27,17 +27,17 @@ if TYPE_CHECKING:
     from raftdjango.fileio.progress import Progress
 
 
-class DamagedCopy(Exception):
+class CorruptCopy(Exception):
     """A copy of a database is damaged. The message is SQLite's finding."""
 
 
 def check_and_make_ordinary(path: Path, progress: Progress) -> None:
-    """Make a copy ordinary and rebuild its stale indexes, or raise `DamagedCopy`."""
+    """Make a copy ordinary and rebuild its stale indexes, or raise `CorruptCopy`."""
     stale: set[str] = set()
     with editing_copy(path) as copy:
         with Estimate(copy, progress).counting():
-            if damage := find_damage(copy, on_stale=stale.add):
-                raise DamagedCopy(damage)
+            if damage := find_corruption(copy, on_stale=stale.add):
+                raise CorruptCopy(damage)
         # An index that cannot be rebuilt must not prevent a backup. Nodes warn about it.
         reindex(copy, stale)
         make_ordinary(copy)

@@ -12,11 +12,11 @@ from django.utils.translation import gettext
 
 from raftdjango.applier import Applier, EnvironmentFault, Gate, LogEntry, open_database
 from raftdjango.archive import ArchiveError
-from raftdjango.entries import decode_verdict
+from raftdjango.entries import decode_apply_result
 from raftdjango.fileio.progress import no_progress
 from raftdjango.ops.backups.backup import writing_backup
-from raftdjango.ops.backups.plain_sqlite import DamagedCopy
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.backups.plain_sqlite import CorruptCopy
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.text.times import format_time
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ BATCH_ENTRIES, BATCH_BYTES = 2000, 2 * 1024 * 1024
 """A batch ends with the entry that reaches one of these. All its entries are decoded at once."""
 
 
-class ReplayFailed(CommandRefused):
+class ReplayFailed(OperationAborted):
     """An entry cannot be applied here, or has another effect than it had on the cluster."""
 
 
@@ -80,18 +80,18 @@ class Replay:
         except EnvironmentFault as fault:
             self._compare(entries, [each.recorded for each in fault.applied])
             failed = entries[min(len(fault.applied), len(entries) - 1)]
-            why = gettext("cannot be applied on this machine: %(error)s") % {"error": fault}
-            raise _failure(failed, why) from fault
+            reason = gettext("cannot be applied on this machine: %(error)s") % {"error": fault}
+            raise _failure(failed, reason) from fault
         self._compare(entries, [each.recorded for each in results])
 
     def _compare(self, entries: Sequence[FeedEntry], verdicts: Sequence[bytes]) -> None:
         for entry, verdict in zip(entries, verdicts, strict=False):
             if not entry.has_effect_of(verdict):
-                why = gettext(
+                reason = gettext(
                     "ends differently than it did on the cluster (here: %(here)s; there: "
                     "%(there)s). Another program than Django may have written to a node's database."
                 ) % {"here": _describe(verdict), "there": _describe(entry.verdict)}
-                raise _failure(entry, why)
+                raise _failure(entry, reason)
 
 
 def replay_to(
@@ -119,7 +119,7 @@ def back_up_as_of(
     try:
         with writing_backup(target, 0) as part:
             return replay_to(timeline, index, part, on_fetched, on_applied)
-    except DamagedCopy as damage:
+    except CorruptCopy as damage:
         raise ReplayFailed(
             gettext(
                 "The database that the archive gives for log index %(index)s is damaged: "
@@ -158,11 +158,11 @@ def batches(entries: Iterable[FeedEntry], length: int) -> Iterator[list[FeedEntr
 def _describe(data: bytes) -> str:
     if not data:
         return gettext("not executed")
-    verdict = decode_verdict(data)
+    verdict = decode_apply_result(data)
     return f"{verdict.kind.name}, {verdict.message or f'row count {verdict.row_count}'}"
 
 
-def _failure(entry: FeedEntry, why: str) -> ReplayFailed:
+def _failure(entry: FeedEntry, reason: str) -> ReplayFailed:
     return ReplayFailed(
         gettext(
             "Entry %(index)s of the archive, of %(time)s, %(why)s The latest moment before it is: "
@@ -171,7 +171,7 @@ def _failure(entry: FeedEntry, why: str) -> ReplayFailed:
         % {
             "index": entry.index,
             "time": format_time(entry.time_ms),
-            "why": why,
+            "why": reason,
             "before": entry.index - 1,
         }
     )

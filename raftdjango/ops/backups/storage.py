@@ -19,16 +19,16 @@ from django.conf import settings
 from django.core.files.storage import FileSystemStorage
 from django.utils.translation import gettext
 
-from raftdjango.fileio.places import CHUNK_BYTES, PlaceError, get_storage, open_storage
+from raftdjango.fileio.locations import CHUNK_BYTES, LocationError, get_storage, open_storage
 from raftdjango.fileio.privacy import PUBLIC_STORAGES, way_to_privacy, why_public
 from raftdjango.fileio.progress import no_progress
 from raftdjango.fileio.transfer import digest_of
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from raftdjango.fileio.places import InStorage
+    from raftdjango.fileio.locations import StorageLocation
     from raftdjango.fileio.progress import Progress
 
 SEAL = slice(24, 28)
@@ -38,7 +38,7 @@ READS_MAX = 3
 """A download fails, or is a mix of two files, if another machine replaces the file meanwhile."""
 
 
-class NameTaken(CommandRefused):
+class NameTaken(OperationAborted):
     """The storage has another file of this name."""
 
     def __init__(self, name: str) -> None:
@@ -51,11 +51,11 @@ class NameTaken(CommandRefused):
         )
 
 
-def find_storage(alias: str) -> InStorage:
+def find_storage(alias: str) -> StorageLocation:
     """Return the storage of this alias. Refuse an unknown one, or one that visitors can see."""
     usable = ", ".join(sorted(set(settings.STORAGES) - set(PUBLIC_STORAGES))) or gettext("none yet")
     if alias in PUBLIC_STORAGES:
-        raise CommandRefused(
+        raise OperationAborted(
             gettext(
                 "The storage %(alias)s holds what visitors of the site can see, and a backup has "
                 "passwords and sessions. Give backups an alias of their own in STORAGES. There "
@@ -65,28 +65,28 @@ def find_storage(alias: str) -> InStorage:
         )
     try:
         return open_storage(alias)
-    except PlaceError as error:
-        raise CommandRefused(
+    except LocationError as error:
+        raise OperationAborted(
             gettext("%(error)s Aliases in STORAGES for backups: %(usable)s.")
             % {"error": f"{error.__cause__}".rstrip(".") + ".", "usable": usable}
         ) from error
 
 
-def find_private_storage(alias: str, name: str = "") -> InStorage:
+def find_private_storage(alias: str, name: str = "") -> StorageLocation:
     """Return the storage for a new backup. Also refuse one that would show or spoil it."""
     place, storage = find_storage(alias), get_storage(alias)
-    if why := why_public(storage, name):
-        raise CommandRefused(
+    if reason := why_public(storage, name):
+        raise OperationAborted(
             gettext(
                 "The storage %(alias)s %(why)s, and a backup has passwords and sessions. Give it a "
                 "private location of its own in its OPTIONS in STORAGES. %(advice)s"
             )
-            % {"alias": alias, "why": why, "advice": way_to_privacy(storage)}
+            % {"alias": alias, "why": reason, "advice": way_to_privacy(storage)}
         )
     # Google's and Azure's clients unpack such a file as they read it, and S3's if it may pack.
     unpacks = any(hasattr(storage, each) for each in ("blob_chunk_size", "azure_container"))
     if mimetypes.guess_type(name)[1] == "gzip" and (unpacks or getattr(storage, "gzip", False)):
-        raise CommandRefused(
+        raise OperationAborted(
             gettext(
                 "A backup is not compressed, and under the name %(name)s the storage could not "
                 "read it. Choose a name that ends with .sqlite3."
@@ -98,14 +98,14 @@ def find_private_storage(alias: str, name: str = "") -> InStorage:
 
 def check_private_path(path: Path) -> None:
     """Refuse a file of this machine that visitors can see."""
-    if why := why_public(folder := FileSystemStorage(path.absolute())):
-        raise CommandRefused(
+    if reason := why_public(directory := FileSystemStorage(path.absolute())):
+        raise OperationAborted(
             gettext("A backup has passwords and sessions, but this one %(why)s. %(advice)s")
-            % {"why": why, "advice": way_to_privacy(folder)}
+            % {"why": reason, "advice": way_to_privacy(directory)}
         )
 
 
-def check_name_unused(place: InStorage, name: str) -> None:
+def check_name_unused(place: StorageLocation, name: str) -> None:
     """Refuse a name that exists: some storages would choose another, and some would overwrite."""
     with _storage_errors_as_refusals(name):
         if place.exists(name):
@@ -136,7 +136,9 @@ def _header_of(path: Path) -> bytes:
         return file.read(SEAL.stop)
 
 
-def upload(place: InStorage, name: str, path: Path, on_sent: Progress, on_checked: Progress) -> str:
+def upload(
+    place: StorageLocation, name: str, path: Path, on_sent: Progress, on_checked: Progress
+) -> str:
     """Upload a file, read it back to check it, and return the name that the storage gave it.
 
     Raise `NameTaken` if another file has the name. An upload that is not whole is deleted.
@@ -148,15 +150,15 @@ def upload(place: InStorage, name: str, path: Path, on_sent: Progress, on_checke
                 saved = _send(place, draft, path, on_sent)
                 if not _read_back(place, saved, path, on_checked, is_shared=saved == name):
                     raise NameTaken(name)
-        except (PlaceError, FileExistsError):
-            with suppress(PlaceError):
+        except (LocationError, FileExistsError):
+            with suppress(LocationError):
                 if place.exists(name):  # Some storages refuse to overwrite.
                     raise NameTaken(name) from None
             raise
     return saved if draft == name else name
 
 
-def _send(place: InStorage, name: str, path: Path, progress: Progress) -> str:
+def _send(place: StorageLocation, name: str, path: Path, progress: Progress) -> str:
     try:
         with path.open("rb") as file:
             saved = place.save(name, file, progress)
@@ -166,14 +168,14 @@ def _send(place: InStorage, name: str, path: Path, progress: Progress) -> str:
                 _read_back(place, name, path, no_progress, is_shared=True)
         raise
     if saved != name and place.exists(name):  # The storage has avoided another machine's file.
-        with suppress(PlaceError):
+        with suppress(LocationError):
             place.delete(saved)
         raise NameTaken(name)
     return saved
 
 
 def _read_back(
-    place: InStorage, name: str, path: Path, progress: Progress, *, is_shared: bool
+    place: StorageLocation, name: str, path: Path, progress: Progress, *, is_shared: bool
 ) -> bool:
     """Return whether a stored file is that at `path`. If it is a damaged copy of that, delete it.
 
@@ -184,9 +186,9 @@ def _read_back(
         try:
             if place.read(name, header := _Header(), progress, size) == wanted:
                 return True
-        except PlaceError as error:
+        except LocationError as error:
             if reads == READS_MAX:  # It may be whole, and another machine may rely on it.
-                raise CommandRefused(
+                raise OperationAborted(
                     gettext(
                         "The backup was sent, but is not checked. %(error)s When the storage can "
                         "be read, run the command again with another name."
@@ -198,12 +200,12 @@ def _read_back(
                 return False
     try:
         place.delete(name)
-    except PlaceError as error:
-        raise CommandRefused(
+    except LocationError as error:
+        raise OperationAborted(
             gettext("The backup was damaged on its way. %(error)s Delete it, and try again.")
             % {"error": error}
         ) from error
-    raise CommandRefused(
+    raise OperationAborted(
         gettext("The backup was damaged on its way, and is deleted. Run the command again.")
     )
 
@@ -215,23 +217,23 @@ class _Header(io.BytesIO):
         return super().write(data[: SEAL.stop - self.tell()])
 
 
-def check_sealed(place: InStorage, name: str, subject: str, progress: Progress) -> int:
+def check_sealed(place: StorageLocation, name: str, subject: str, progress: Progress) -> int:
     """Return the size of a stored file. Raise `NameTaken` if it is no whole backup of `subject`."""
     for _ in range(READS_MAX):
-        with suppress(CommandRefused), downloaded(place, name, progress) as path:
+        with suppress(OperationAborted), downloaded(place, name, progress) as path:
             if _header_of(path)[SEAL] == _seal_of(path, subject):
                 return path.stat().st_size
     raise NameTaken(name)
 
 
 @contextmanager
-def downloaded(place: InStorage, name: str, progress: Progress) -> Iterator[Path]:
+def downloaded(place: StorageLocation, name: str, progress: Progress) -> Iterator[Path]:
     """Download a file into the temporary folder (`TMPDIR`), and delete it when the context ends."""
     size = 0
-    with suppress(PlaceError):  # S3's storage finds no size if the project has the file's key.
+    with suppress(LocationError):  # S3's storage finds no size if the project has the file's key.
         size = place.size(name)
-    with TemporaryDirectory(prefix="raftctl-") as folder:
-        path = Path(folder) / "file"
+    with TemporaryDirectory(prefix="raftctl-") as directory:
+        path = Path(directory) / "file"
         path.touch(0o600)
         with _storage_errors_as_refusals(name), path.open("wb") as file:
             place.read(name, file, progress, size)
@@ -240,14 +242,14 @@ def downloaded(place: InStorage, name: str, progress: Progress) -> Iterator[Path
 
 @contextmanager
 def _storage_errors_as_refusals(name: str) -> Iterator[None]:
-    """Turn any exception into `CommandRefused`, because storages have no common class of errors."""
+    """Turn any exception into `OperationAborted`, because storages have no common class of errors."""
     try:
         yield
-    except CommandRefused:
+    except OperationAborted:
         raise
     except Exception as error:
-        cause = error.__cause__ if isinstance(error, PlaceError) else error
-        raise CommandRefused(
+        cause = error.__cause__ if isinstance(error, LocationError) else error
+        raise OperationAborted(
             gettext("The storage failed with %(name)s: %(error)s. Nothing was changed.")
             % {"name": name, "error": f"{cause}".rstrip(".") or type(cause).__name__}
         ) from error

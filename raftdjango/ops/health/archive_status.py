@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from django.utils.translation import gettext
 
-from raftdjango.archive.dating import SKEW_MS
+from raftdjango.archive.time_index import SKEW_MS
 from raftdjango.archive.timeline import local_time
 
 if TYPE_CHECKING:

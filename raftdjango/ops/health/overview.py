@@ -15,7 +15,7 @@ from raftdjango.client.starter import starter_for
 from raftdjango.conf import get_settings, group_of, replicated_aliases
 from raftdjango.consistency import local
 from raftdjango.data_dir import layout
-from raftdjango.data_dir.errors import StartRefused
+from raftdjango.data_dir.errors import StartupError
 from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.entries import member_name
 from raftdjango.fileio.unix import IS_UNIX, may_be_alive
@@ -105,8 +105,8 @@ def get_overview(alias: str) -> Overview:
     if (answer := ask_other_members(alias, GetStatus())) is not None:
         return Overview(alias, answer, answer["node"], problem)
     has_others = _known_members(alias).keys() - {get_settings().node_id}
-    why = f"{problem} No other member answers." if has_others else problem
-    return Overview(alias, _without_node(alias, why, MemberState.DOWN), None, problem)
+    reason = f"{problem} No other member answers." if has_others else problem
+    return Overview(alias, _without_node(alias, reason, MemberState.DOWN), None, problem)
 
 
 def look_at(alias: str, *, timeout_s: float, asks_others: bool) -> Overview:
@@ -194,7 +194,7 @@ def _ask_member(
         raise OSError("this machine is no member")
     try:
         caller = Caller.of_machine(settings, group)
-    except StartRefused as error:
+    except StartupError as error:
         raise OSError(str(error)) from error
     with caller.member(name, address, timeout_s) as member:
         return member.ask(call)
@@ -217,7 +217,7 @@ def _known_members(alias: str) -> dict[str, str]:
     return dict(get_settings().nodes)
 
 
-def _without_node(alias: str, why: str, state: MemberState) -> Status:
+def _without_node(alias: str, reason: str, state: MemberState) -> Status:
     """Return the status of a cluster of which no member has answered, with all in this state."""
     unknown = dict.fromkeys(("role", "match_index", "lag", "last_contact_ms", "wanted", "voter"))
     members = [
@@ -228,7 +228,7 @@ def _without_node(alias: str, why: str, state: MemberState) -> Status:
         "node": get_settings().node_id,
         "members": members,
         "expected": {},
-        "health": down(why),
+        "health": down(reason),
         "leader": None,
         "last_backup": None,
         "last_comparison": None,

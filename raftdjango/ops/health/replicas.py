@@ -50,7 +50,7 @@ def describe_replicas(replicas: ReplicasStatus) -> str:
     return text % {"count": count, "behind": behind, "listed": listed}
 
 
-def describe_place(status: Status) -> str:
+def describe_location(status: Status) -> str:
     """Return where in the tree the replica is that gave this status, and how it is."""
     place = status["replica"]
     words = {**place, "node": status["node"], "path": " > ".join(place["path"])}

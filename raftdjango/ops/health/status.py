@@ -16,7 +16,7 @@ from raftdjango.data_dir.lock import why_it_ended
 from raftdjango.exceptions import ReplicationError
 from raftdjango.node.members.versions import mixed_releases
 from raftdjango.node.problems import Kind, Problem
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.replicas import replica_problem, with_cluster
 from raftdjango.ops.local_node import node_client
 
@@ -74,9 +74,11 @@ def _start_node(alias: str) -> None:
 def _why_unreachable(error: Exception) -> str:
     """Return a message that says why there is no status, and what to try next."""
     start = gettext("Start it with: %(command)s.") % {"command": START_COMMAND}
-    if why := why_it_ended(get_settings().data_dir):
-        text = gettext("The raftnode of this machine had to end: %(why)s") % {"why": why}
-        return text if START_COMMAND in why else f"{text} {start}"
+    if explanation := why_it_ended(get_settings().data_dir):
+        text = gettext("The raftnode of this machine had to end: %(explanation)s") % {
+            "explanation": explanation
+        }
+        return text if START_COMMAND in explanation else f"{text} {start}"
     reason, has_remedy = reason_of(error)
     text = gettext("The raftnode of this machine gives no status: %(reason)s.")
     text %= {"reason": reason.rstrip(".")}
@@ -114,19 +116,19 @@ def wait_until_open(alias: str, *, timeout_s: float) -> Status:
 def wait_for_leader(alias: str, *, timeout_s: float, level: int) -> Status:
     """Return the status once there is a leader and the cluster works at `level` or higher.
 
-    A new cluster takes a few seconds to raise its level. After `timeout_s`, raise `CommandRefused`.
+    A new cluster takes a few seconds to raise its level. After `timeout_s`, raise `OperationAborted`.
     """
     for _ in polling(timeout_s):
         status = get_status(alias, timeout_s=timeout_s, may_start=True)
         if status["leader"] is not None and status["level"] >= level:
             return status
     if status["cluster_id"] and not is_open(status):
-        raise CommandRefused(
+        raise OperationAborted(
             gettext("Nothing was changed, since this machine is not ready: %(reason)s.")
             % {"reason": status["not_ready_reason"]}
         )
     if status["leader"] is None and status["cluster_id"]:
-        raise CommandRefused(
+        raise OperationAborted(
             gettext(
                 "No leader is known, so most likely no majority of the members can be reached, "
                 "and nothing can be changed. See which ones have to be started: manage.py "
@@ -134,11 +136,11 @@ def wait_for_leader(alias: str, *, timeout_s: float, level: int) -> Status:
             )
         )
     if not status["cluster_id"]:
-        raise CommandRefused(
+        raise OperationAborted(
             gettext("Nothing was changed, since this machine is in no cluster yet: %(reason)s.")
             % {"reason": status["not_ready_reason"]}
         )
-    raise CommandRefused(
+    raise OperationAborted(
         gettext(
             "The members work at level %(level)d, and this command needs level %(needed)d. "
             "Install the newest release on all members, start them all, and try again after a "

@@ -73,9 +73,9 @@ class Change:
 class HistoryReader:
     """Reads one timeline, with scratch files in `folder`."""
 
-    def __init__(self, timeline: Timeline, folder: Path) -> None:
+    def __init__(self, timeline: Timeline, directory: Path) -> None:
         self._timeline = timeline
-        self._path = folder / "history.sqlite3"
+        self._path = directory / "history.sqlite3"
         self._machines = {machine_mark(name): name for name in get_settings().nodes}
         self._position = 0
         self.problems: list[str] = []

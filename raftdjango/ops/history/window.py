@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from django.utils.translation import gettext
 
-from raftdjango.archive.dating import Dating
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.archive.time_index import Dating
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore.local_cluster import lags
-from raftdjango.ops.restore.moments import other_timelines, present
 from raftdjango.ops.restore.resolver import Scope, TimelineResolver
+from raftdjango.ops.restore.restore_points import other_timelines, present
 from raftdjango.ops.text.times import format_time, parse_index, parse_time
 
 if TYPE_CHECKING:
@@ -67,7 +67,7 @@ def find_window(
     else:
         is_reversed = since_ms > until_ms
     if is_reversed:
-        raise CommandRefused(
+        raise OperationAborted(
             gettext("%(since)s is after %(until)s. Name the earlier time with --since.")
             % {"since": format_time(since_ms), "until": format_time(until_ms)}
         )

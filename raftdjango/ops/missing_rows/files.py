@@ -15,7 +15,7 @@ from django.db import Error, models
 from django.utils.translation import gettext
 
 from raftdjango.applier import open_database
-from raftdjango.ops.missing_rows.gone import COMING
+from raftdjango.ops.missing_rows.deleted_rows import COMING
 from raftdjango.ops.text.times import format_time
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import fold_case, has_table
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from raftdjango.ops.missing_rows.gone import GoneRows
+    from raftdjango.ops.missing_rows.deleted_rows import GoneRows
     from raftdjango.ops.missing_rows.plan import Plan
 
 NAMES_MAX = 20

@@ -16,7 +16,7 @@ from django.db.migrations.recorder import MigrationRecorder
 from django.utils.translation import gettext
 
 from raftdjango.conf import is_shard
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.missing_rows.migration_effects import Effect, ObservedDatabase, by_hand
 from raftdjango.shards.current import inside
 
@@ -74,9 +74,9 @@ def _applied_ms(connection: BaseDatabaseWrapper) -> dict[tuple[str, str], int]:
     return {key: int(row.applied.timestamp() * 1000) for key, row in rows.items()}
 
 
-def _refusal(why: str) -> CommandRefused:
-    return CommandRefused(
-        gettext("%(why)s. Nothing was changed. %(advice)s") % {"why": why, "advice": by_hand()}
+def _refusal(reason: str) -> OperationAborted:
+    return OperationAborted(
+        gettext("%(why)s. Nothing was changed. %(advice)s") % {"why": reason, "advice": by_hand()}
     )
 
 

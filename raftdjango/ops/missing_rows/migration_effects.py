@@ -19,8 +19,8 @@ from django.db.backends.sqlite3.schema import DatabaseSchemaEditor
 from django.db.migrations.operations import fields, models
 from django.utils.translation import gettext
 
-from raftdjango.ops.errors import CommandRefused
-from raftdjango.ops.missing_rows.gone import ordinary_tables
+from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.missing_rows.deleted_rows import ordinary_tables
 from raftdjango.ops.text.times import format_time
 from raftdjango.sql.schema import fold_case
 
@@ -144,22 +144,22 @@ def _with_another_key(old: ProjectState, new: ProjectState) -> Iterator[str]:
 
 
 def check_effects(effects: Sequence[Effect], plan: Plan, *, is_trusted: bool) -> None:
-    """Raise `CommandRefused` unless the plan's rows are what the migrations would have made."""
+    """Raise `OperationAborted` unless the plan's rows are what the migrations would have made."""
     sources, parents = plan.sources(), plan.parents()
     for effect in reversed(effects):
         # Code that reads these rows and adds others elsewhere may have moved them there.
         moved = effect.rekeyed if effect.used & sources else set()
         if tables := effect.rekeyed & (sources | parents) or moved:
-            why = gettext(
+            reason = gettext(
                 "The migration %(name)s adds or deletes rows in %(tables)s, or changes their keys. "
                 "So the earlier rows cannot be matched with today's, and some might come back "
                 "twice or not at all."
             )
             names = {"name": effect.migration, "tables": ", ".join(sorted(tables))}
-            raise _refusal(why % names, effect, by_hand())
+            raise _refusal(reason % names, effect, by_hand())
     unknown = [each for each in effects if each.used or each.is_opaque]
     if unknown and not is_trusted:
-        why = gettext(
+        reason = gettext(
             "These migrations have code of their own, which may do something else to the earlier "
             "database than it did on the cluster: %(names)s."
         )
@@ -168,7 +168,7 @@ def check_effects(effects: Sequence[Effect], plan: Plan, *, is_trusted: bool) ->
             "to other rows, add --trust-migrations."
         )
         raise _refusal(
-            why % {"names": ", ".join(each.migration for each in unknown)},
+            reason % {"names": ", ".join(each.migration for each in unknown)},
             unknown[-1],
             otherwise % {"tables": ", ".join(sorted(sources))},
         )
@@ -182,8 +182,8 @@ def by_hand() -> str:
     )
 
 
-def _refusal(why: str, last: Effect, otherwise: str) -> CommandRefused:
-    return CommandRefused(
+def _refusal(reason: str, last: Effect, otherwise: str) -> OperationAborted:
+    return OperationAborted(
         gettext(
             "%(why)s Nothing was changed.\n"
             "  * If the rows were deleted after %(name)s, which ran at %(time)s: Choose a moment "
@@ -191,7 +191,7 @@ def _refusal(why: str, last: Effect, otherwise: str) -> CommandRefused:
             "  * Otherwise: %(otherwise)s"
         )
         % {
-            "why": why,
+            "why": reason,
             "name": last.migration,
             "time": format_time(last.applied_ms),
             "otherwise": otherwise,

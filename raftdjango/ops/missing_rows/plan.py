@@ -16,8 +16,8 @@ from django.utils.translation import gettext
 from raftdjango.applier.key_leases import highest_key, next_key
 from raftdjango.applier.schema_cache import SchemaCache
 from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION
-from raftdjango.ops.errors import CommandRefused
-from raftdjango.ops.missing_rows.gone import (
+from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.missing_rows.deleted_rows import (
     CHOSEN,
     COMING,
     LEFT_OUT,
@@ -131,7 +131,7 @@ class Plan:
     def _find_table(self, name: str) -> str:
         table = fold_case(table_name(name))
         if table not in self.gone.now:
-            raise CommandRefused(
+            raise OperationAborted(
                 gettext(
                     "%(name)s is neither a model nor an ordinary table of the cluster's database. "
                     "Write it like auth.User or auth_user, and add --database if it is in another "
@@ -141,12 +141,12 @@ class Plan:
                 % {"name": name}
             )
         if table not in self.gone.old:
-            raise CommandRefused(
+            raise OperationAborted(
                 gettext("The table %(name)s did not exist then. Choose a later moment.")
                 % {"name": self.gone.now[table].name}
             )
         if not self.gone.now[table].key:
-            raise CommandRefused(
+            raise OperationAborted(
                 gettext("The table %(name)s has no primary key, so its rows cannot be matched.")
                 % {"name": self.gone.now[table].name}
             )
@@ -197,7 +197,7 @@ class Plan:
     def _refuse_renamed_columns(self, table: str) -> None:
         added, removed = self._changed_columns(table)
         if added and removed:
-            raise CommandRefused(
+            raise OperationAborted(
                 gettext(
                     "The table %(table)s has lost the columns %(removed)s and gained %(added)s, "
                     "and no migration says how. Nothing was changed. Write the earlier database to "
@@ -311,8 +311,8 @@ class Plan:
             where = self._in_copy_sql(table, self._lacks_parent_sql(link))
             if link.kind is Kind.PAIR:
                 return self._leave_out_pairs(table, where)
-            why = gettext("%(row)s: its row in %(parent)s is missing")
-            if self._leave_out_because(table, where, why, parent):
+            reason = gettext("%(row)s: its row in %(parent)s is missing")
+            if self._leave_out_because(table, where, reason, parent):
                 return True
         if not (self._is_renumbered and self.gone.now[link.parent].has_automatic_key):
             return False
@@ -322,11 +322,11 @@ class Plan:
             f" JOIN main.{quote(link.parent)} AS n ON {self.gone.same_key(link.parent, 'n', 'o')}"
             f" WHERE {link.join_sql('g', 'o')} AND {_differ_sql(columns)})"
         )
-        why = gettext(
+        reason = gettext(
             "%(row)s: its key in %(parent)s may belong to another row now, since the database's "
             "keys have begun anew"
         )
-        return self._leave_out_because(table, where, why, parent)
+        return self._leave_out_because(table, where, reason, parent)
 
     def _examples(self, table: str, where: str) -> list[tuple[int, str]]:
         """Return the number and the name of the first rows that meet a condition."""
@@ -337,10 +337,10 @@ class Plan:
         )
         return [(number, f"{definition.name} {key}") for number, key in rows]
 
-    def _leave_out_because(self, table: str, where: str, why: str, parent: str) -> bool:
+    def _leave_out_because(self, table: str, where: str, reason: str, parent: str) -> bool:
         rows = self._examples(table, where)
         return self._leave_out(
-            table, where, [why % {"row": row, "parent": parent} for _, row in rows]
+            table, where, [reason % {"row": row, "parent": parent} for _, row in rows]
         )
 
     def _leave_out(self, table: str, where: str, examples: list[str]) -> bool:

@@ -11,7 +11,7 @@ from django.utils.translation import gettext
 from raftdjango.applier import copy_database, editing_copy, open_snapshot
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.ops.adoption.adopt import copy_file
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.missing_rows.files import file_notes
 from raftdjango.ops.missing_rows.migrating import migrate_file
 from raftdjango.ops.missing_rows.migration_effects import check_effects
@@ -34,7 +34,7 @@ def planned(
     live: BaseDatabaseWrapper,
     source: Path,
     tables: Sequence[str],
-    folder: Path,
+    directory: Path,
     *,
     confirm_migrations: Callable[[list[str]], None],
     trust_migrations: bool,
@@ -45,7 +45,7 @@ def planned(
 
     `moment_ms` is the time of those rows, by default that at which `source` was written.
     """
-    old, now = folder / "old.sqlite3", folder / "now.sqlite3"
+    old, now = directory / "old.sqlite3", directory / "now.sqlite3"
     copy_file(source, old, progress)
     check_is_of(live.alias, old)
     check_is_of_shard(live.alias, old)
@@ -64,7 +64,7 @@ def planned(
             )
             yield plan
     except (sqlite3.Error, OSError) as error:
-        raise CommandRefused(
+        raise OperationAborted(
             gettext("The work on the copies in %(folder)s has failed: %(error)s.")
-            % {"folder": folder, "error": error}
+            % {"folder": directory, "error": error}
         ) from error

@@ -14,8 +14,15 @@ from django.utils.translation import gettext
 
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.exceptions import CommitUncertain
-from raftdjango.ops.errors import CommandRefused
-from raftdjango.ops.missing_rows.gone import ABOVE, COMING, NUMBER, WRITTEN, Step, column_list
+from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.missing_rows.deleted_rows import (
+    ABOVE,
+    COMING,
+    NUMBER,
+    WRITTEN,
+    Step,
+    column_list,
+)
 from raftdjango.ops.missing_rows.links import FILE_LINK, Kind
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.raw_text import RawText, read_any_text
@@ -79,7 +86,7 @@ class RowWriter:
         """What is committed so far."""
 
     def write(self, progress: Callable[[int, int], None]) -> Written:
-        """Commit all rows, or raise `CommandRefused` with what has been committed."""
+        """Commit all rows, or raise `OperationAborted` with what has been committed."""
         bytes_max = replication_of(connections[self._alias]).client.transaction_bytes_max
         try:
             for batch in self._batches(min(bytes_max // 2, BATCH_BYTES_MAX)):
@@ -92,9 +99,9 @@ class RowWriter:
                 text = gettext("Only %(done)s of %(total)s rows are back: %(error)s.")
             else:
                 text = gettext("Nothing was changed, since the rows were refused: %(error)s.")
-            why = str(error).rstrip(".") or gettext("the command was interrupted")
-            raise CommandRefused(
-                text % {"done": f"{self.done.rows:,}", "total": f"{self._total:,}", "error": why}
+            reason = str(error).rstrip(".") or gettext("the command was interrupted")
+            raise OperationAborted(
+                text % {"done": f"{self.done.rows:,}", "total": f"{self._total:,}", "error": reason}
                 + " "
                 + gettext(
                     "Run the command again. If it says that other rows are gone too, and they are "

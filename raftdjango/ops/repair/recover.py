@@ -27,19 +27,19 @@ from raftdjango.conf import database_path, get_settings, group_of, replicated_al
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.cluster_id import recovered_id
 from raftdjango.data_dir.database_lock import DatabaseTaken
-from raftdjango.data_dir.errors import StartRefused
+from raftdjango.data_dir.errors import StartupError
 from raftdjango.data_dir.identity import Identity, open_identity, with_cluster, write_identity
 from raftdjango.data_dir.lock import DataDirLock
 from raftdjango.entries import member_name
-from raftdjango.fileio.durable import sync_folder
+from raftdjango.fileio.durable import sync_directory
 from raftdjango.fileio.progress import Progress, no_progress
 from raftdjango.node.database.applier_runner import apply_log
-from raftdjango.node.database.damage import check_file
+from raftdjango.node.database.corruption import check_file
 from raftdjango.node.database.uploads import UploadedFiles
 from raftdjango.node.link.client import BAD_GATEWAY, UNREACHABLE, describe_failure, new_session
 from raftdjango.node.raft.stuck.decision import rejections_in
-from raftdjango.ops.errors import CommandRefused
-from raftdjango.sql.integrity import describe, may_be_damage
+from raftdjango.ops.errors import OperationAborted
+from raftdjango.sql.integrity import describe, may_be_corruption
 from raftdjango.system_tables.members import read_members
 from raftdjango.system_tables.schema import MEMBER, STATE, AppliedState, read_state
 
@@ -79,7 +79,7 @@ def read_surviving_state(alias: str, progress: Progress = no_progress) -> Surviv
     if log.exists():
         with closing(_open_log(log)) as store:
             if state.applied_index < store.first_index - 1:
-                raise CommandRefused(
+                raise OperationAborted(
                     gettext(
                         "The database %(path)s ends at entry %(applied)d, and the log begins at "
                         "entry %(first)d: the entries between them are gone. Run this command on "
@@ -116,7 +116,7 @@ def check_others_are_down(surviving: Sequence[SurvivingState]) -> None:
     for name, address in {item for each in surviving for item in each.others.items()}:
         if not _answers(name, address):
             continue
-        raise CommandRefused(
+        raise OperationAborted(
             gettext(
                 "Node %(name)s answers at %(address)s, so it is not gone. If a majority can be "
                 "started again, do that. If not, stop the raftnode of %(name)s for good; it can "
@@ -132,15 +132,15 @@ def _answers(name: str, address: str) -> bool:
         try:
             response = session.get(f"{address}/raft/v1/health/live", timeout=PROBE_TIMEOUT_S)
         except OSError as error:
-            code, why = describe_failure(error)
+            code, reason = describe_failure(error)
             if code == UNREACHABLE:
                 return False
-            raise CommandRefused(
+            raise OperationAborted(
                 gettext(
                     "Node %(name)s may not be gone, since something answers at %(address)s, but "
                     "%(why)s. Or stop what answers there."
                 )
-                % {"name": name, "address": address, "why": why}
+                % {"name": name, "address": address, "why": reason}
             ) from error
     # A proxy outlives its raftnode. The raftnode's own refusals are JSON.
     is_json = "json" in response.headers.get("Content-Type", "")
@@ -153,8 +153,8 @@ def node_stopped(why_not: str = "") -> Iterator[None]:
     lock = DataDirLock(get_settings().data_dir)
     try:
         lock.acquire()
-    except StartRefused as refusal:
-        raise CommandRefused(
+    except StartupError as refusal:
+        raise OperationAborted(
             why_not
             or gettext(
                 "Nothing was changed, since the raftnode of this machine is running (or another "
@@ -168,7 +168,7 @@ def node_stopped(why_not: str = "") -> Iterator[None]:
         try:
             lock.add_databases(get_settings().node_id, filter(os.path.exists, databases))
         except (DatabaseTaken, OSError) as refusal:
-            raise CommandRefused(f"{refusal}") from refusal
+            raise OperationAborted(f"{refusal}") from refusal
         yield
     finally:
         lock.release()
@@ -184,7 +184,7 @@ def recover(surviving: SurvivingState) -> Path | None:
         apply_whole_log(settings.group_dir(group), surviving.database)
         return start_new_cluster(settings, group, surviving.database)
     except (sqlite3.Error, EnvironmentFault, StorageError, OSError) as error:
-        raise CommandRefused(
+        raise OperationAborted(
             gettext(
                 "%(path)s could not be recovered: %(error)s. Nothing is lost; mend that and run "
                 "the command again."
@@ -207,13 +207,13 @@ def _read_database(
                 if damage := check_file(database, progress):
                     raise _damaged(database, damage)
     except (sqlite3.Error, UnicodeDecodeError, EnvironmentFault) as error:
-        if may_be_damage(error):
+        if may_be_corruption(error):
             raise _damaged(database, describe(error)) from error
-        raise CommandRefused(
+        raise OperationAborted(
             gettext("%(path)s cannot be read: %(error)s.") % {"path": database, "error": error}
         ) from error
     if state is None or not state.cluster_id:
-        raise CommandRefused(
+        raise OperationAborted(
             gettext(
                 "%(path)s is no database of a cluster. To begin a cluster with an ordinary file: "
                 "manage.py raftctl adopt FILE."
@@ -227,8 +227,8 @@ def _read_database(
     }
 
 
-def _damaged(database: Path, damage: str) -> CommandRefused:
-    return CommandRefused(
+def _damaged(database: Path, damage: str) -> OperationAborted:
+    return OperationAborted(
         gettext(
             "Nothing was changed, since %(path)s is damaged: %(damage)s. Run this command on "
             "another machine, or move this file away with its -wal and -shm, and put another "
@@ -239,22 +239,22 @@ def _damaged(database: Path, damage: str) -> CommandRefused:
     )
 
 
-def _open_log(folder: Path) -> WriteAheadLog:
+def _open_log(directory: Path) -> WriteAheadLog:
     try:
-        return WriteAheadLog.open(folder)
+        return WriteAheadLog.open(directory)
     except LogDamaged as error:
-        raise CommandRefused(
+        raise OperationAborted(
             gettext(
                 "The log in %(path)s is damaged: %(what)s. To go by the database alone, move that "
                 "folder away and run this command again. Entries that only this log has are then "
                 "lost."
             )
-            % {"path": folder, "what": error.what}
+            % {"path": directory, "what": error.what}
         ) from error
     except (StorageError, OSError) as error:
-        raise CommandRefused(
+        raise OperationAborted(
             gettext("The log in %(path)s cannot be used: %(error)s")
-            % {"path": folder, "error": error}
+            % {"path": directory, "error": error}
         ) from error
 
 
@@ -307,7 +307,7 @@ def start_new_cluster(settings: Settings, group: str, database: Path) -> Path | 
         old_dir = group_dir.with_name(old_name)
         group_dir.rename(old_dir)
     new_dir.rename(group_dir)
-    sync_folder(settings.data_dir)
+    sync_directory(settings.data_dir)
     return old_dir
 
 

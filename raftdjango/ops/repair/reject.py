@@ -12,7 +12,7 @@ from raftdjango.conf import get_settings, group_of, raftctl
 from raftdjango.node.link.calls import RejectEntry
 from raftdjango.node.link.remote import Caller
 from raftdjango.node.raft.stuck.rejection import PROMISE_MS, REPORT_VALID_S
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import note
 from raftdjango.ops.health.status import Unreachable, get_status, is_open, polling, wait_for_leader
 from raftdjango.wire.peer_pb2 import StuckEntry
@@ -35,7 +35,7 @@ _STUCK = {
 def find_stuck_entry(
     alias: str, index: int, lost: Sequence[str], *, timeout_s: float
 ) -> StuckEntryStatus:
-    """Return the status of the stuck entry, or raise `CommandRefused` if it cannot be rejected.
+    """Return the status of the stuck entry, or raise `OperationAborted` if it cannot be rejected.
 
     `index` is the entry that the operator means, or 0 for any.
     """
@@ -45,16 +45,16 @@ def find_stuck_entry(
         if entry and "silent" not in entry["members"].values():
             break
     if entry is None:
-        raise CommandRefused(
+        raise OperationAborted(
             "Nothing was changed: this machine is not stuck on any entry. See the others: "
             "manage.py raftctl status."
         )
     if index not in {0, entry["index"]}:
-        raise CommandRefused(
+        raise OperationAborted(
             f"Nothing was changed: this machine is stuck on entry {entry['index']}, not on {index}."
         )
-    if why := _why_not(alias, entry["members"], lost):
-        raise CommandRefused(f"Entry {entry['index']} cannot be rejected: {why}")
+    if reason := _why_not(alias, entry["members"], lost):
+        raise OperationAborted(f"Entry {entry['index']} cannot be rejected: {reason}")
     return entry
 
 
@@ -109,7 +109,7 @@ def reject(
         with Caller.of_machine(settings, group_of(alias)).member(settings.node_id) as node:
             node.ask(RejectEntry(StuckEntry(index=index, lost=lost, restarted=entry["restarted"])))
     except OSError as error:
-        raise CommandRefused(
+        raise OperationAborted(
             f"This machine's raftnode did not take the request: {error}."
         ) from error
     for _ in polling(DECISION_S):
@@ -120,8 +120,8 @@ def reject(
                 note(alias, "rejection", f"Entry {index:,} was rejected.", asked_by=asked_by)
                 return
             if status["applied_index"] >= index:
-                raise CommandRefused(f"Entry {index} was applied meanwhile, and is not rejected.")
-    raise CommandRefused(
+                raise OperationAborted(f"Entry {index} was applied meanwhile, and is not rejected.")
+    raise OperationAborted(
         f"The members have not agreed to reject entry {index}: one may have applied it meanwhile, "
         "or stopped answering. See where they are: manage.py raftctl status."
     )

@@ -14,7 +14,7 @@ from raftdjango.conf import get_settings, group_of
 from raftdjango.fileio.progress import no_progress
 from raftdjango.node.link.calls import Resync
 from raftdjango.node.link.remote import Caller
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import note
 from raftdjango.ops.health.overview import get_overview, status_of_member
 from raftdjango.ops.health.status import Unreachable, get_status
@@ -64,7 +64,7 @@ def resync(
         if copied:
             deadline = time.monotonic() + copy_timeout_s
         progress(*copied or (0, 0))
-    raise CommandRefused(
+    raise OperationAborted(
         gettext(
             "Node %(node)s is still copying the database: %(reason)s. See how it goes on: "
             "manage.py raftctl status."
@@ -80,7 +80,7 @@ def _address(alias: str, node: str, timeout_s: float) -> str:
         return ""
     addresses = {row["id"]: row["address"] for row in get_overview(alias).status["members"]}
     if node not in addresses:
-        raise CommandRefused(
+        raise OperationAborted(
             gettext("Node %(name)s is no member; members are: %(names)s.")
             % {"name": node, "names": ", ".join(sorted(addresses))}
         )
@@ -92,7 +92,7 @@ def _request(alias: str, node: str, address: str) -> None:
         with Caller.of_machine(get_settings(), group_of(alias)).member(node, address) as member:
             member.ask(Resync())
     except OSError as error:
-        raise CommandRefused(
+        raise OperationAborted(
             gettext("Node %(node)s cannot copy another member's database: %(error)s.")
             % {"node": node, "error": error}
         ) from error

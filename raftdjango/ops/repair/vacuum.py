@@ -15,10 +15,10 @@ from django.utils.translation import gettext
 
 from raftdjango.applier import open_database
 from raftdjango.conf import database_path, get_settings
-from raftdjango.data_dir.errors import StartRefused
+from raftdjango.data_dir.errors import StartupError
 from raftdjango.data_dir.lock import DataDirLock
 from raftdjango.fileio.space import shortage
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -37,12 +37,12 @@ class Vacuumed(NamedTuple):
 
 
 def vacuum(alias: str) -> Vacuumed:
-    """Rebuild the file of a database, or raise `CommandRefused` and leave it as it was."""
+    """Rebuild the file of a database, or raise `OperationAborted` and leave it as it was."""
     path, data_dir = database_path(alias), get_settings().data_dir
     if not path.exists():
-        raise CommandRefused(gettext("There is no database file %(path)s.") % {"path": path})
+        raise OperationAborted(gettext("There is no database file %(path)s.") % {"path": path})
     if not _keeps_rowids():
-        raise CommandRefused(
+        raise OperationAborted(
             gettext(
                 "Nothing was changed: the VACUUM of SQLite %(version)s numbers rows anew, so that "
                 "full-text indexes could name the wrong ones. Use another version of SQLite."
@@ -54,8 +54,8 @@ def vacuum(alias: str) -> Vacuumed:
     lock = DataDirLock(data_dir)
     try:
         lock.acquire()
-    except StartRefused as refusal:
-        raise CommandRefused(
+    except StartupError as refusal:
+        raise OperationAborted(
             gettext(
                 "Nothing was changed, since the raftnode of this machine is running. Stop it, run "
                 "this command again, and start it. Do that on one machine at a time."
@@ -66,8 +66,8 @@ def vacuum(alias: str) -> Vacuumed:
         keep_temporary_files_in(data_dir)
         with closing(open_database(path, timeout_s=READERS_S)) as connection:
             return _rebuild(connection, [data_dir, path.resolve().parent])
-    except (sqlite3.Error, OSError, StartRefused) as error:
-        raise CommandRefused(
+    except (sqlite3.Error, OSError, StartupError) as error:
+        raise OperationAborted(
             gettext("%(path)s could not be rebuilt, and has its rows as before: %(error)s.")
             % {"path": path, "error": f"{error}".rstrip(".")}
         ) from error
@@ -75,13 +75,13 @@ def vacuum(alias: str) -> Vacuumed:
         lock.release()
 
 
-def _rebuild(connection: sqlite3.Connection, folders: list[Path]) -> Vacuumed:
+def _rebuild(connection: sqlite3.Connection, directories: list[Path]) -> Vacuumed:
     before, free = _bytes(connection, "page_count"), _bytes(connection, "freelist_count")
     # SQLite writes the rows to a temporary file, and from there to its write-ahead log.
-    if why := shortage(folders, 2 * (before - free), 1):
-        raise CommandRefused(
+    if reason := shortage(directories, 2 * (before - free), 1):
+        raise OperationAborted(
             gettext("Nothing was changed. The command needs %(size)d MiB, and %(why)s.")
-            % {"size": (2 * (before - free) >> 20) + 1, "why": why}
+            % {"size": (2 * (before - free) >> 20) + 1, "why": reason}
         )
     connection.execute("PRAGMA synchronous = FULL")
     connection.execute("VACUUM")

@@ -10,7 +10,7 @@ import time
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.conf import get_settings, group_of
-from raftdjango.entries import RESTORE_LEVEL, Compare
+from raftdjango.entries import RESTORE_FORMAT_VERSION, Compare
 from raftdjango.fileio.progress import no_progress
 from raftdjango.node.database.comparing import POLL_S, Patience, diverging_tables
 from raftdjango.node.link.calls import GetDigests
@@ -41,7 +41,7 @@ class MemberComparison(NamedTuple):
 
 def begin_verify(alias: str, *, timeout_s: float, asked_by: str = "") -> int:
     """Propose the entry at which all members compare their databases, and return its log index."""
-    wait_for_leader(alias, timeout_s=timeout_s, level=RESTORE_LEVEL)
+    wait_for_leader(alias, timeout_s=timeout_s, level=RESTORE_FORMAT_VERSION)
     if asked_by:
         note(alias, "request", "Asked to compare the databases.", asked_by=asked_by)
     return propose(alias, Compare())

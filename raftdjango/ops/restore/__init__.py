@@ -1,6 +1,6 @@
 """`raftctl restore`: replaces the cluster's data, or brings deleted rows back.
 
-A restore has three stages. The subcommand in `ops/verbs/restoring.py` runs them in this order,
+A restore has three stages. The subcommand in `ops/subcommands/restoring.py` runs them in this order,
 and asks for confirmation between the second and the third:
 
     request.py          what the operator asked for

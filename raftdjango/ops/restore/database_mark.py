@@ -19,7 +19,7 @@ from django.utils.translation import gettext
 from raftdjango.checks.storages import databases_of_storages
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import database_path, group_of, replicated_aliases
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.system_tables.schema import project_tables_and_views
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ def unmark(backup: sqlite3.Connection) -> None:
 
 
 def check_is_of(alias: str, path: Path) -> None:
-    """Raise `CommandRefused` if the file certainly came from another database of the project."""
+    """Raise `OperationAborted` if the file certainly came from another database of the project."""
     aliases = replicated_aliases()
     with closing(connect_read_only(path)) as backup:
         application_id = _application_id(backup)
@@ -55,7 +55,7 @@ def check_is_of(alias: str, path: Path) -> None:
         tables.discard("django_migrations")  # Every database may have it.
         origins = [name for name in aliases if tables & _possible_tables(name)]
     if origins and alias not in origins:
-        raise CommandRefused(
+        raise OperationAborted(
             gettext(
                 "Nothing was changed, since the file is no backup of %(alias)s, but of %(homes)s. "
                 "Add: --database %(home)s (with --all, name the file %(home)s.sqlite3 instead)"

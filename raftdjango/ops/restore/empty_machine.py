@@ -7,9 +7,9 @@ from django.utils.translation import gettext
 from raftdjango.client.local_database import has_project_tables, local_state
 from raftdjango.conf import database_path, get_settings, replicated_aliases
 from raftdjango.data_dir.identity import cluster_ids
-from raftdjango.data_dir.whereabouts import BEING_CLONED, why_copy
+from raftdjango.data_dir.known_addresses import BEING_CLONED, why_copy
 from raftdjango.ops import clone
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.status import Unreachable
 
 
@@ -28,7 +28,7 @@ def check_no_cluster_runs() -> None:
     """Raise `Unreachable` if the other machines have already formed a cluster."""
     try:
         clone.check_is_apart({}, is_first=True)
-    except CommandRefused as error:
+    except OperationAborted as error:
         raise Unreachable(
             gettext(
                 "Nothing was changed, since other machines of NODES have a cluster already. Start "

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, assert_never
 
 from raftdjango.client.local_database import local_state
 from raftdjango.ops import clone
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import note
 from raftdjango.ops.health.status import Unreachable
 from raftdjango.ops.missing_rows.writing import RowWriter
@@ -120,7 +120,7 @@ def _create_undo_point(alias: str, pending: PendingRestore, listener: RestoreLis
     copying = listener.step("Keeping a copy of it")
     try:
         return create_undo_point(alias, pending.size, pending.check, checking, copying)
-    except CommandRefused as error:
+    except OperationAborted as error:
         pending.check.close()
         listener.confirm_without_undo(error)
         return UndoPoint()

@@ -1,4 +1,4 @@
-"""The events that a restore reports while it runs. `ops/verbs/restore_text.py` prints them.
+"""The events that a restore reports while it runs. `ops/subcommands/restore_text.py` prints them.
 
 A restore can take minutes and can fail halfway, so the operator is told about each step when it
 happens rather than at the end.
@@ -12,11 +12,11 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from raftdjango.fileio.progress import Progress
-    from raftdjango.ops.errors import CommandRefused
+    from raftdjango.ops.errors import OperationAborted
     from raftdjango.ops.missing_rows.plan import Plan as RowPlan
     from raftdjango.ops.missing_rows.writing import Written
-    from raftdjango.ops.restore.moments import RestorePoint
     from raftdjango.ops.restore.preview import DatabasePreview
+    from raftdjango.ops.restore.restore_points import RestorePoint
     from raftdjango.ops.restore.undo import ArchiveUndo
 
 
@@ -61,7 +61,7 @@ class RestoreListener(SourceListener, Protocol):
 
     # Execution
 
-    def confirm_without_undo(self, reason: CommandRefused) -> None:
+    def confirm_without_undo(self, reason: OperationAborted) -> None:
         """Ask whether to continue although the restore cannot be undone."""
 
     def database_replaced(self, preview: DatabasePreview, index: int, failures: list[str]) -> None:

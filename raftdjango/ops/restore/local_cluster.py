@@ -23,9 +23,9 @@ from raftdjango.client.local_database import has_project_tables, local_state
 from raftdjango.conf import database_path, get_settings, group_of
 from raftdjango.data_dir.cluster_id import ORIGIN_BYTES, recoveries
 from raftdjango.exceptions import ReplicationError
-from raftdjango.fileio.places import open_place
+from raftdjango.fileio.locations import open_location
 from raftdjango.fileio.unix import IS_UNIX
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.status import Unreachable, get_status, polling, wait_until_open
 from raftdjango.ops.local_node import node_client
 
@@ -58,7 +58,7 @@ def cluster_state(alias: str) -> AppliedState | None:
 def writes_to(archive: Archive) -> bool:
     """Return whether `archive` is the one that the `ARCHIVE` setting names."""
     location = get_settings().archive
-    return bool(location) and open_place(location).label == archive.place.label
+    return bool(location) and open_location(location).label == archive.place.label
 
 
 def archive_status(alias: str) -> ArchiveStatus | None:
@@ -83,7 +83,7 @@ def own_timeline(
     2. the highest-numbered timeline that contains this machine's last applied entry, or else
     3. the only timeline that ends before that entry.
 
-    If none of these exists, raise `CommandRefused`. Pass `timelines` if they are already listed.
+    If none of these exists, raise `OperationAborted`. Pass `timelines` if they are already listed.
     """
     state = local_state(database_path(alias))
     if state is None or not state.cluster_id:
@@ -105,7 +105,7 @@ def own_timeline(
     behind = [branch for branch in branches if _ends_before(branch, index, cluster_ms)]
     if len(behind) == 1:
         return behind[0]
-    raise CommandRefused(
+    raise OperationAborted(
         gettext(
             "This cluster's history has forked, and only its raftnode knows which timeline is its "
             "own. Start that, or name one with --timeline: %(found)s."
@@ -214,7 +214,7 @@ def wait_for_all_archives(archives: Mapping[str, Archive], main_alias: str) -> b
 
 
 def check_entries_are_own(alias: str, timeline: Timeline, index: int) -> None:
-    """Raise `CommandRefused` if the cluster's timeline has foreign entries up to `index`.
+    """Raise `OperationAborted` if the cluster's timeline has foreign entries up to `index`.
 
     A cloned disk can append to the timeline, and the timeline keeps writes that the cluster has
     lost. The raftnodes then start a new timeline, but only once they have noticed. Without a
@@ -225,7 +225,7 @@ def check_entries_are_own(alias: str, timeline: Timeline, index: int) -> None:
         return
     with suppress(Unreachable):
         if _raftnode_is_listening(alias) and _has_foreign_entries(alias, timeline, index):
-            raise CommandRefused(
+            raise OperationAborted(
                 gettext(
                     "The archive's timeline %(name)s has entries that are not this cluster's. "
                     "Either a copy of its disks has written there, or it has lost writes, as when "

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from django.utils.translation import gettext
 
 from raftdjango.client.local_database import connect_read_only
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.system_tables.schema import project_tables_and_views
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ def nightly_files(directory: Path, group: str) -> list[Path]:
 def newest_file(directory: Path, group: str) -> Path | None:
     """Return a group's newest backup, or None if it has none.
 
-    Raise `CommandRefused` if that backup comes from a cluster that started empty after an earlier
+    Raise `OperationAborted` if that backup comes from a cluster that started empty after an earlier
     backup was made, because restoring it would silently drop the earlier data.
     """
     if not (files := nightly_files(directory, group)):
@@ -33,7 +33,7 @@ def newest_file(directory: Path, group: str) -> Path | None:
     for earlier in reversed(files[:-1]):
         with suppress(sqlite3.Error, UnicodeDecodeError):  # The chosen file is checked later.
             if _began_after(newest, earlier):
-                raise CommandRefused(
+                raise OperationAborted(
                     gettext(
                         "Nothing was changed. %(newest)s is of a site that began without the data "
                         "of %(earlier)s. To bring those back, move the files of all later runs out "

@@ -20,11 +20,11 @@ from typing import TYPE_CHECKING, NamedTuple
 from django.utils.translation import gettext
 
 from raftdjango.applier import remove_database
-from raftdjango.backends.sqlite3.verdicts import raise_verdict
+from raftdjango.backends.sqlite3.apply_errors import raise_apply_error
 from raftdjango.client import proposal_ids
 from raftdjango.conf import database_path, get_settings, group_of
 from raftdjango.data_dir import layout
-from raftdjango.entries import RESTORE_LEVEL, Command, Restore, encode_command
+from raftdjango.entries import RESTORE_FORMAT_VERSION, Command, Restore, encode_command
 from raftdjango.exceptions import CommitUncertain
 from raftdjango.fileio.durable import sync_file
 from raftdjango.fileio.transfer import WINDOW, digest_of
@@ -32,7 +32,7 @@ from raftdjango.node.database.uploads import keep
 from raftdjango.node.link.calls import Upload
 from raftdjango.node.link.remote import Caller
 from raftdjango.ops.adoption.adopt import prepare_file
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import note
 from raftdjango.ops.health.status import get_status, wait_for_leader, wait_until_open
 from raftdjango.ops.local_node import node_client
@@ -78,10 +78,10 @@ class PendingRestore:
         """The integrity check of the current database, which the undo backup needs."""
 
     def prepare(self, source: Path, progress: Progress) -> None:
-        """Make a replicable copy of `source`, or raise `CommandRefused` with all obstacles."""
-        wait_for_leader(self._alias, timeout_s=self._timeout_s, level=RESTORE_LEVEL)
+        """Make a replicable copy of `source`, or raise `OperationAborted` with all obstacles."""
+        wait_for_leader(self._alias, timeout_s=self._timeout_s, level=RESTORE_FORMAT_VERSION)
         if source.exists() and source.samefile(database_path(self._alias)):
-            raise CommandRefused(
+            raise OperationAborted(
                 gettext(
                     "%(path)s is this machine's database of the cluster already. Name another file."
                 )
@@ -113,7 +113,7 @@ class PendingRestore:
         voters = sum(member.voter for member in members)
         failures = [f"{name}: {error}" for name, error in errors.items()]
         if 2 * (voters - voters_without_file) <= voters:
-            raise CommandRefused(
+            raise OperationAborted(
                 gettext(
                     "Nothing was changed, since too few members have received the file. Mend "
                     "this, and run the command again:\n%(troubles)s"
@@ -132,7 +132,7 @@ class PendingRestore:
         proposal_id = proposal_ids.next()
         # The operator may have taken a day to answer, and no node could apply it without the file.
         if (now_ms := client.cluster_time_ms()) >= self._until_ms:
-            raise CommandRefused(
+            raise OperationAborted(
                 gettext(
                     "Nothing was changed, since the members keep the file only for a day. Run the "
                     "command again."
@@ -143,14 +143,14 @@ class PendingRestore:
         try:
             outcome = client.propose(proposal_id, command, timeout_s=APPLY_TIMEOUT_S, patient=True)
         except CommitUncertain as uncertain:
-            raise CommandRefused(
+            raise OperationAborted(
                 gettext(
                     "It is not known yet whether the file replaces the database: %(error)s See "
                     "whether this machine still applies it: manage.py raftctl status."
                 )
                 % {"error": uncertain}
             ) from uncertain
-        raise_verdict(outcome)
+        raise_apply_error(outcome)
         note(self._alias, "restore", f"The database was restored at entry {outcome.log_index:,}.")
         return int(outcome.log_index)
 
@@ -172,7 +172,7 @@ def begin_restore(alias: str, *, timeout_s: float) -> Iterator[PendingRestore]:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
-            raise CommandRefused(
+            raise OperationAborted(
                 gettext(
                     "Another raftctl restore or adopt runs on this machine. Wait for it to end."
                 )

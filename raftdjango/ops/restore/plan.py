@@ -23,10 +23,10 @@ from django.db import connections
 from raftdjango.archive import ArchiveError
 from raftdjango.client.local_database import has_project_tables
 from raftdjango.conf import database_path, get_settings, replicated_aliases
-from raftdjango.entries import RESTORE_LEVEL
+from raftdjango.entries import RESTORE_FORMAT_VERSION
 from raftdjango.exceptions import ReplicationError
 from raftdjango.ops import clone
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.status import Unreachable, get_status, wait_for_leader
 from raftdjango.ops.missing_rows.files import databases_of_files
 from raftdjango.ops.missing_rows.scratch import planned
@@ -140,12 +140,12 @@ def naming_database(alias: str, restored: Sequence[str] = ()) -> Iterator[None]:
     """Make an error of `restore --all` name its database, and the databases restored so far."""
     try:
         yield
-    except (CommandRefused, ArchiveError, ReplicationError) as error:
+    except (OperationAborted, ArchiveError, ReplicationError) as error:
         if restored:
             progress = f"Only these are restored: {', '.join(restored)}."
         else:
             progress = "No other was restored."
-        raise CommandRefused(f"Database {alias}: {error}\n{progress}") from error
+        raise OperationAborted(f"Database {alias}: {error}\n{progress}") from error
 
 
 def _plan_one_database(
@@ -197,11 +197,11 @@ def _plan_all_databases(
 
 def _wait_for_cluster(request: RestoreRequest) -> None:
     try:
-        wait_for_leader(request.alias, timeout_s=request.timeout_s, level=RESTORE_LEVEL)
-    except CommandRefused as error:
+        wait_for_leader(request.alias, timeout_s=request.timeout_s, level=RESTORE_FORMAT_VERSION)
+    except OperationAborted as error:
         if not empty_machine.is_empty_machine():
             raise
-        raise CommandRefused(
+        raise OperationAborted(
             f"{error} Start the other raftnodes, and run the command again. If it has told "
             "them to wait for this machine, stop this one's raftnode first."
         ) from error
@@ -258,7 +258,7 @@ def _plan_missing_rows(
     )
     listener.rows_previewed(alias, rows)
     if rows.conflicts and not request.skip_conflicts:
-        raise CommandRefused(
+        raise OperationAborted(
             f"Nothing was changed. {describe_conflicts(rows)}\nChange or delete what is in their "
             "way, or add --skip-conflicts to bring back the others."
         )

@@ -11,7 +11,7 @@ from django.utils.translation import gettext
 from raftdjango.applier import open_database
 from raftdjango.applier.digests import user_tables
 from raftdjango.conf import raftctl
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.text.escaping import plain
 from raftdjango.sql.integrity import describe
 from raftdjango.sql.quoting import quote
@@ -61,18 +61,18 @@ def describe_conflicts(rows: RowPlan) -> str:
 
 
 def preview(database: Path, new: Path) -> list[TableChange]:
-    """Return `table_changes()` for this machine's database, or raise `CommandRefused`."""
+    """Return `table_changes()` for this machine's database, or raise `OperationAborted`."""
     with reading(database):
         return table_changes(database, new)
 
 
 @contextmanager
 def reading(database: Path) -> Iterator[None]:
-    """Turn an error from reading this machine's database into a `CommandRefused` with advice."""
+    """Turn an error from reading this machine's database into a `OperationAborted` with advice."""
     try:
         yield
     except (sqlite3.Error, UnicodeDecodeError) as error:
-        raise CommandRefused(
+        raise OperationAborted(
             gettext(
                 "Nothing was changed, since this machine's database cannot be read: %(error)s. Run "
                 "the command on another machine, or have this one check and heal its database: "

@@ -16,7 +16,7 @@ from raftdjango.conf import group_of, replicated_aliases
 from raftdjango.fileio.progress import no_progress
 from raftdjango.ops.adoption.adopt import prepare_file
 from raftdjango.ops.backups.replay import Replay, back_up_as_of, damage_met, replay_to
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore.local_cluster import own_timeline, wait_for_archive
 
 if TYPE_CHECKING:
@@ -24,19 +24,19 @@ if TYPE_CHECKING:
 
 
 def rehearse_all() -> dict[str, int]:
-    """Rehearse each replicated database, and then raise `CommandRefused` if any has failed."""
+    """Rehearse each replicated database, and then raise `OperationAborted` if any has failed."""
     indexes = {}
     failures = []
     for alias in replicated_aliases():
         try:
             indexes[alias] = rehearse(alias, open_archive(group_of(alias)))
-        except (ArchiveError, CommandRefused) as error:
+        except (ArchiveError, OperationAborted) as error:
             failures.append(
                 gettext("The rehearsal for the database %(alias)s has failed: %(error)s")
                 % {"alias": alias, "error": error}
             )
     if failures:
-        raise CommandRefused("\n".join(failures))
+        raise OperationAborted("\n".join(failures))
     return indexes
 
 
@@ -44,11 +44,11 @@ def rehearse(alias: str, archive: Archive) -> int:
     """Run the local steps of `restore --as-of now`, and return the log index that was reached.
 
     Also replay the entries between the last two base backups, and compare the result with the
-    later backup. Raise `CommandRefused` or `ArchiveError` if anything is wrong.
+    later backup. Raise `OperationAborted` or `ArchiveError` if anything is wrong.
     """
     timeline = own_timeline(alias, archive)
     if timeline is None or not wait_for_archive(alias, timeline):
-        raise CommandRefused(
+        raise OperationAborted(
             gettext(
                 "The archive lacks entries that this machine has applied. See why: manage.py "
                 "raftctl status."
@@ -63,7 +63,7 @@ def rehearse(alias: str, archive: Archive) -> int:
         remove_database(directory / "prepared")
         _check_entries_lead_to(timeline, base, directory / "replayed")
     if damage := damage_met(timeline):
-        raise CommandRefused(" ".join(damage))
+        raise OperationAborted(" ".join(damage))
     return index
 
 
@@ -80,7 +80,7 @@ def _check_entries_lead_to(timeline: Timeline, base: int, path: Path) -> None:
     timeline.fetch_base(base, path)
     copied = _digests(path)
     if differing := sorted({name for name, _ in replayed.items() ^ copied.items()}):
-        raise CommandRefused(
+        raise OperationAborted(
             gettext(
                 "The archive's entries up to %(index)s give other rows than its base copy has, in "
                 "%(tables)s. Another program than Django may have written to a node's database. "

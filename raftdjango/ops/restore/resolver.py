@@ -107,7 +107,7 @@ from django.utils.translation import gettext
 from raftdjango.archive import ArchiveError
 from raftdjango.archive.reader import Choice, described, has_writes, is_blank
 from raftdjango.conf import replicated_aliases
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore import local_cluster
 from raftdjango.ops.restore.sites import Site, SiteCatalog
 
@@ -200,7 +200,7 @@ def _choose_site(catalog: SiteCatalog, scope: Scope, name: str, time_ms: int | N
     if not candidates:  # S2
         if trusts_local:
             return local
-        raise CommandRefused(
+        raise OperationAborted(
             gettext(
                 "Nothing was changed, since the archive in %(place)s has no site with data. "
                 "Correct ARCHIVE, or name the right place with --archive."
@@ -266,7 +266,7 @@ def _check_continues_previous(chosen: Site, candidates: list[Site]) -> None:
     if position == 0 or chosen.continues(candidates[position - 1]):
         return
     old, new = _main_timelines([candidates[position - 1], chosen])
-    raise CommandRefused(
+    raise OperationAborted(
         gettext(
             "Nothing was changed. The site %(new)s began without the data of the site "
             "%(old)s, and has been written to. To bring the earlier one back, in place of "
@@ -280,7 +280,7 @@ def _timelines_of_other_site(catalog: SiteCatalog, site: Site, alias: str) -> Ch
     """Apply row D1."""
     if timelines := site.timelines[alias]:
         return Choice(timelines)
-    raise CommandRefused(
+    raise OperationAborted(
         gettext(
             "The archive does not tell which timeline of %(alias)s is that of the site "
             "%(site)s. It has: %(found)s. Take each database by itself, with --database and "
@@ -306,7 +306,7 @@ def _choose_for_database(alias: str, archive: Archive, name: str, *, site_has_da
         return Choice(local_cluster.with_ancestors(own, timelines), is_one_site=True)
 
     if has_data and local_cluster.cluster_state(alias) and local_cluster.writes_to(archive):  # D4
-        raise CommandRefused(
+        raise OperationAborted(
             gettext(
                 "The archive has nothing of this machine's cluster. See why: manage.py raftctl "
                 "status. It has %(others)s. To take another cluster's data, name it, as in: "

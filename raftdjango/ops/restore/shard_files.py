@@ -10,7 +10,7 @@ from django.utils.translation import gettext
 from raftdjango.applier import open_database
 from raftdjango.backends.sqlite3.shard_limits import automatic_keys
 from raftdjango.conf import database_path
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore.preview import table_changes
 from raftdjango.shards.databases import KEYS_ALIAS, KEYS_TABLE, all_shards
 from raftdjango.sql.schema import has_table
@@ -33,12 +33,12 @@ def check_is_of_shard(alias: str, new: Path) -> None:
         ).fetchall()
     home = next((shard for shard in shards if counter in automatic_keys(shard)), None)
     if home not in {None, alias}:
-        raise CommandRefused(
+        raise OperationAborted(
             gettext("Nothing was changed, since the file is of %(home)s. Add: --database %(home)s")
             % {"home": home}
         )
     if home is None and counter and alias in shards:
-        raise CommandRefused(
+        raise OperationAborted(
             gettext(
                 "Nothing was changed, since the file is no backup of %(alias)s. To bring other "
                 "rows into a shard, use manage.py loaddata."
@@ -50,7 +50,7 @@ def check_is_of_shard(alias: str, new: Path) -> None:
 def check_has_shards(new: Path) -> None:
     """Reject keys that map to a shard that is not configured. Added later, it would be empty."""
     if missing := sorted({alias for _, alias in _keys(new)}.difference(all_shards())):
-        raise CommandRefused(
+        raise OperationAborted(
             gettext(
                 "Nothing was changed, since the file has keys in %(lacking)s. Raise the count in "
                 "shard_databases(), and restart the raftnodes first."
@@ -65,7 +65,7 @@ def check_keys(new: Path) -> None:
     for change in table_changes(database_path(KEYS_ALIAS), new):
         keeps_all = change.removed == change.changed == 0
         if change.name == KEYS_TABLE and change.before and not keeps_all:
-            raise CommandRefused(
+            raise OperationAborted(
                 gettext(
                     "Nothing was changed. This would make the cluster forget in which shards some "
                     "keys have their rows. To take shards back, restore only them: a key without "

@@ -12,7 +12,7 @@ from raftdjango.archive import open_archive
 from raftdjango.conf import group_of
 from raftdjango.ops.backups.replay import back_up_as_of, damage_met
 from raftdjango.ops.backups.storage import downloaded, find_storage
-from raftdjango.ops.restore import moments
+from raftdjango.ops.restore import restore_points
 from raftdjango.ops.restore.nightly_files import newest_file
 from raftdjango.ops.restore.resolver import Scope, TimelineResolver
 
@@ -43,7 +43,7 @@ class SourceReader:
         """
         self._source = source
         self._covers_all = bool(all_aliases)
-        self._started_ms = moments.now_ms()
+        self._started_ms = restore_points.now_ms()
         self._resolver = self._create_resolver(scope)
         self._files: dict[str, str] = {}
         if source.file:
@@ -70,11 +70,13 @@ class SourceReader:
         with downloaded(find_storage(source.storage), name, progress) as path:
             yield SourceFile(path, name)
 
-    def replay(self, alias: str, path: Path, listener: SourceListener) -> moments.RestorePoint:
+    def replay(
+        self, alias: str, path: Path, listener: SourceListener
+    ) -> restore_points.RestorePoint:
         """Write the database as it was at `--as-of` to `path`."""
         assert self._source.as_of
         archive = open_archive(group_of(alias), self._source.archive)
-        point = moments.find_restore_point(
+        point = restore_points.find_restore_point(
             alias, archive, self._resolver, self._source.as_of, self._started_ms
         )
         if self._covers_all and self._resolver.is_secondary(alias):
@@ -90,7 +92,7 @@ class SourceReader:
     def _create_resolver(self, scope: Scope) -> TimelineResolver:
         source = self._source
         if source.as_of and scope is not Scope.DATABASE:
-            target = moments.parse_target(source.as_of, self._started_ms)
+            target = restore_points.parse_target(source.as_of, self._started_ms)
             if target.index is None:  # A log index belongs to one database, not to a site.
                 is_now = target.time_ms == self._started_ms
                 return TimelineResolver(

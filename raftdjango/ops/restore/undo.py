@@ -20,11 +20,11 @@ from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import database_path, get_settings, group_of
 from raftdjango.data_dir import layout
 from raftdjango.fileio.progress import no_progress
-from raftdjango.node.database.damage import check_file
+from raftdjango.node.database.corruption import check_file
 from raftdjango.node.database.uploads import space_problem
 from raftdjango.ops.backups.backup import write_backup
-from raftdjango.ops.backups.plain_sqlite import DamagedCopy
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.backups.plain_sqlite import CorruptCopy
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.parallel import start_threads
 from raftdjango.ops.restore.local_cluster import (
     check_entries_are_own,
@@ -80,17 +80,17 @@ class DatabaseCheck:
         return self._finding
 
     def wait(self, progress: Progress) -> None:
-        """Wait for the check, and raise `DamagedCopy` or `CommandRefused` unless it has passed."""
+        """Wait for the check, and raise `CorruptCopy` or `OperationAborted` unless it has passed."""
         self._progress = progress
         try:
             finding = self.begin().result()
         except (sqlite3.Error, OSError) as error:
-            raise CommandRefused(
+            raise OperationAborted(
                 gettext("This machine's database could not be checked: %(error)s.")
                 % {"error": error}
             ) from error
         if finding:
-            raise DamagedCopy(finding)
+            raise CorruptCopy(finding)
 
     def close(self) -> None:
         """Stop the check soon. Its read transaction makes SQLite's write-ahead log grow."""
@@ -107,7 +107,7 @@ class DatabaseCheck:
 
 def _complete_timeline(alias: str) -> Timeline | None:
     """Return the cluster's timeline, if it has all entries that this machine has applied."""
-    with suppress(ArchiveError, CommandRefused):
+    with suppress(ArchiveError, OperationAborted):
         timeline = own_timeline(alias, open_archive(group_of(alias)))
         if timeline is not None and wait_for_archive(alias, timeline):
             check_entries_are_own(alias, timeline, timeline.end.last)
@@ -118,7 +118,7 @@ def _complete_timeline(alias: str) -> Timeline | None:
 def create_undo_point(
     alias: str, restored_bytes: int, check: DatabaseCheck, checking: Progress, copying: Progress
 ) -> UndoPoint:
-    """Call this just before a restore. Raise `CommandRefused` if it could not be undone."""
+    """Call this just before a restore. Raise `OperationAborted` if it could not be undone."""
     database = database_path(alias)
     directory = get_settings().group_dir(group_of(alias))
     with closing(connect_read_only(database)) as connection:
@@ -127,16 +127,16 @@ def create_undo_point(
     if timeline := _complete_timeline(alias):
         return UndoPoint(timeline)
     if reason := space_problem(directory, database, restored_bytes, stored=database.stat().st_size):
-        raise CommandRefused(
+        raise OperationAborted(
             gettext("There is no room for a backup: %(reason)s.") % {"reason": reason}
         )
     try:
         check.wait(checking)
         file = directory / layout.UNDO_BACKUP.format(f"{datetime.now(UTC):%Y%m%dT%H%M%S%f}")
         index = write_backup(database, file, copying, is_checked=True)
-    except DamagedCopy as damage:
+    except CorruptCopy as damage:
         # Do not tell the raftnode: it would leave service, and could then not accept the restore.
-        raise CommandRefused(
+        raise OperationAborted(
             gettext("This machine's database is damaged: %(wrong)s.") % {"wrong": damage}
         ) from damage
     earlier = sorted(set(directory.glob(layout.UNDO_BACKUP.format("*"))) - {file}, reverse=True)

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
 from raftdjango.conf import NODE_ID_VARIABLE
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.systemd.quoting import assignment, command_line, whole_value, word
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ StartLimitIntervalSec=0
 [Service]
 Type=exec
 User={user}
-WorkingDirectory={folder}
+WorkingDirectory={directory}
 EnvironmentFile={env_file}
 ExecStart={command}
 SyslogIdentifier={name}-{service}
@@ -46,7 +46,7 @@ WantedBy=multi-user.target
 RAFTNODE_ORDER = """\
 Wants=network-online.target
 After=network-online.target
-RequiresMountsFor={folders}"""
+RequiresMountsFor={directories}"""
 WORKER_ORDER = """\
 # Not Requires=, because workers go on while the raftnode restarts.
 Wants={name}-raftnode.service
@@ -67,28 +67,28 @@ def installed_env_file(project: Project) -> str:
     return f"/etc/{project.name}.env"
 
 
-def write_files(project: Project, folder: Path) -> list[Path]:
+def write_files(project: Project, directory: Path) -> list[Path]:
     """Write all files or none, and return their paths. Refuse to replace a file."""
     texts = {f"{project.name}-{each}.service": _unit(project, each) for each in project.commands}
     texts |= {f"{node}.env": _env_file(project, node) for node in project.nodes}
-    if existing := [name for name in texts if os.path.lexists(folder / name)]:
-        raise CommandRefused(
-            f"Nothing was written, because {folder} already has {', '.join(existing)}. Name "
+    if existing := [name for name in texts if os.path.lexists(directory / name)]:
+        raise OperationAborted(
+            f"Nothing was written, because {directory} already has {', '.join(existing)}. Name "
             "another folder, or delete these files."
         )
     try:
-        folder.mkdir(parents=True, exist_ok=True)
+        directory.mkdir(parents=True, exist_ok=True)
         with ExitStack() as undo:
             for name, text in texts.items():
                 mode = 0o600 if name.endswith(".env") else 0o644
-                descriptor = os.open(folder / name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
-                undo.callback((folder / name).unlink)
+                descriptor = os.open(directory / name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+                undo.callback((directory / name).unlink)
                 with os.fdopen(descriptor, "w", encoding="utf-8") as file:
                     file.write(text)
             undo.pop_all()
     except OSError as error:
-        raise CommandRefused(f"Nothing was written to {folder}: {error}.") from None
-    return [folder / name for name in texts]
+        raise OperationAborted(f"Nothing was written to {directory}: {error}.") from None
+    return [directory / name for name in texts]
 
 
 def _env_file(project: Project, node: str) -> str:
@@ -99,8 +99,11 @@ def _env_file(project: Project, node: str) -> str:
 
 def _unit(project: Project, service: str) -> str:
     if service == "raftnode":
-        folders = " ".join(word(str(each)) for each in project.data_folders)
-        order, protection = RAFTNODE_ORDER.format(folders=folders), _raftnode_protection(project)
+        directories = " ".join(word(str(each)) for each in project.data_folders)
+        order, protection = (
+            RAFTNODE_ORDER.format(directories=directories),
+            _raftnode_protection(project),
+        )
     else:
         order, protection = WORKER_ORDER.format(name=project.name), _worker_protection(project)
     description, stop_s = SERVICES[service]
@@ -110,7 +113,7 @@ def _unit(project: Project, service: str) -> str:
         service=service,
         order=order,
         user=project.user,
-        folder=whole_value(str(project.folder)),
+        directory=whole_value(str(project.directory)),
         env_file=installed_env_file(project),
         command=command_line(project.commands[service]),
         stop_s=stop_s,
@@ -120,8 +123,10 @@ def _unit(project: Project, service: str) -> str:
 
 def _worker_protection(project: Project) -> str:
     # Only the project knows all places where its views and tasks write, so this spares /srv and /var.
-    folders = {*project.data_folders, *project.other_folders, *project.storage_folders}
-    writable = [word(f"-{each}") for each in sorted(folders) if f"{each}/".startswith(PROTECTED)]
+    directories = {*project.data_folders, *project.other_folders, *project.storage_folders}
+    writable = [
+        word(f"-{each}") for each in sorted(directories) if f"{each}/".startswith(PROTECTED)
+    ]
     return "ProtectSystem=full" + f"\nReadWritePaths={' '.join(writable)}" * bool(writable)
 
 
@@ -130,7 +135,7 @@ def _raftnode_protection(project: Project) -> str:
     writable = [*map(str, project.data_folders), *(f"-{each}" for each in project.other_folders)]
     lines = ["ProtectSystem=strict", f"ReadWritePaths={' '.join(map(word, writable))}"]
     python = project.commands["raftnode"][0]
-    needed = [python, project.folder, *project.data_folders, *project.other_folders]
+    needed = [python, project.directory, *project.data_folders, *project.other_folders]
     hidden = ("/tmp/", "/var/tmp/")  # noqa: S108
     if not any(f"{each}/".startswith(hidden) for each in needed):
         lines.append("PrivateTmp=yes")

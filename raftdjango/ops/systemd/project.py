@@ -20,10 +20,10 @@ from django.conf import ENVIRONMENT_VARIABLE, settings
 from raftdjango.checks.lenient_settings import LenientSettings, database_file
 from raftdjango.checks.validators import NAME_PATTERN
 from raftdjango.conf import NODE_ID_VARIABLE, database_path, replicated_aliases
+from raftdjango.fileio.locations import DirectoryLocation, LocationError, open_location
 from raftdjango.fileio.permissions import this_user
-from raftdjango.fileio.places import Folder, PlaceError, open_place
 from raftdjango.fileio.unix import IS_UNIX
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -39,7 +39,7 @@ class Project:
 
     name: str
     user: str
-    folder: Path
+    directory: Path
     nodes: list[str]
     data_folders: list[Path]
     """The folders that hold the replicated databases and `DATA_DIR`."""
@@ -60,16 +60,16 @@ def inspect_project(
 ) -> Project:
     """Describe the project of this process. The arguments are the command's options."""
     if not IS_UNIX:
-        raise CommandRefused("The units get this machine's paths, so run this on a server.")
+        raise OperationAborted("The units get this machine's paths, so run this on a server.")
     # This machine need not have its node id or the secret yet.
     raft = LenientSettings()
     script = Path(sys.argv[0]).absolute()
     has_script = script.suffix == ".py" and script.name != "__main__.py"
-    folder = script.parent if has_script else Path.cwd()
+    directory = script.parent if has_script else Path.cwd()
     project = Project(
-        name=_checked(name or folder.name, "--name"),
+        name=_checked(name or directory.name, "--name"),
         user=_checked(user or _default_user(), "--user"),
-        folder=folder,
+        directory=directory,
         nodes=_nodes(raft),
         data_folders=_data_folders(raft),
     )
@@ -91,7 +91,7 @@ def inspect_project(
 
 def _checked(name: str, option: str) -> str:
     if not re.fullmatch(r"\w[\w.-]{0,63}", name, re.ASCII):
-        raise CommandRefused(
+        raise OperationAborted(
             f"systemd cannot use the name {name!r}. Give {option} one of letters, digits, _, - and ."
         )
     return name
@@ -99,14 +99,14 @@ def _checked(name: str, option: str) -> str:
 
 def _default_user() -> str:
     if os.geteuid() == 0:
-        raise CommandRefused("The services should not run as root. Name their user with --user.")
+        raise OperationAborted("The services should not run as root. Name their user with --user.")
     return this_user()
 
 
 def _nodes(raft: LenientSettings) -> list[str]:
     is_valid = not raft.raw.get("NODES") or "NODES" in raft.valid
     if not is_valid or not all(NAME_PATTERN.fullmatch(str(node)) for node in raft.nodes):
-        raise CommandRefused("RAFTDJANGO['NODES'] is invalid: see manage.py check.")
+        raise OperationAborted("RAFTDJANGO['NODES'] is invalid: see manage.py check.")
     return [str(node) for node in raft.nodes]
 
 
@@ -114,10 +114,12 @@ def _data_folders(raft: LenientSettings) -> list[Path]:
     """Return the outermost folders, because the raftnode creates a `DATA_DIR` inside another."""
     data_dir = raft.data_dir()
     if data_dir is None or not all(map(database_file, replicated_aliases())):
-        raise CommandRefused("DATA_DIR or the NAME of a database is invalid: see manage.py check.")
-    folders = {database_path(alias).resolve().parent for alias in replicated_aliases()}
-    folders.add(data_dir.resolve())
-    return sorted(each for each in folders if folders.isdisjoint(each.parents))
+        raise OperationAborted(
+            "DATA_DIR or the NAME of a database is invalid: see manage.py check."
+        )
+    directories = {database_path(alias).resolve().parent for alias in replicated_aliases()}
+    directories.add(data_dir.resolve())
+    return sorted(each for each in directories if directories.isdisjoint(each.parents))
 
 
 def _other_folders(project: Project) -> Iterator[Path]:
@@ -128,20 +130,20 @@ def _other_folders(project: Project) -> Iterator[Path]:
             files.append(database_file(alias))
     for file in files:
         if file and not str(file).startswith(("/dev/", ":memory:", "file:")):
-            yield (project.folder / file).resolve().parent
+            yield (project.directory / file).resolve().parent
     for name in ("SQLITE_TMPDIR", "TMPDIR"):
         if temporary := project.environment.get(name):
-            yield (project.folder / temporary).resolve()
+            yield (project.directory / temporary).resolve()
 
 
 def _folders_of(places: Iterable[str | Path]) -> list[Path]:
     """Return the local folders among these paths and aliases in `STORAGES`."""
-    folders = set()
+    directories = set()
     for where in places:
-        with suppress(PlaceError):  # The checks report a storage that cannot be used.
-            if isinstance(place := open_place(where), Folder):
-                folders.add(place.root.resolve())
-    return sorted(folders)
+        with suppress(LocationError):  # The checks report a storage that cannot be used.
+            if isinstance(place := open_location(where), DirectoryLocation):
+                directories.add(place.root.resolve())
+    return sorted(directories)
 
 
 def _add_environment(project: Project, raft: LenientSettings, copied: Sequence[str]) -> None:
@@ -161,7 +163,7 @@ def _add_environment(project: Project, raft: LenientSettings, copied: Sequence[s
         )
     for name in (ENVIRONMENT_VARIABLE, *copied):
         if name not in os.environ:
-            raise CommandRefused(f"The variable {name} is not set, so it cannot be copied.")
+            raise OperationAborted(f"The variable {name} is not set, so it cannot be copied.")
         if name != NODE_ID_VARIABLE:
             project.environment[name] = os.environ[name]
 
@@ -187,18 +189,20 @@ def _parse_command(text: str) -> list[str]:
     try:
         program, *arguments = shlex.split(text)
     except ValueError:
-        raise CommandRefused(f"--web needs a command as a shell takes it, not {text!r}.") from None
+        raise OperationAborted(
+            f"--web needs a command as a shell takes it, not {text!r}."
+        ) from None
     path = os.pathsep.join([str(Path(sys.executable).parent), *os.get_exec_path()])
     if (found := shutil.which(program, path=path)) is None:
-        raise CommandRefused(f"--web names the program {program!r}, which is not installed.")
+        raise OperationAborted(f"--web names the program {program!r}, which is not installed.")
     return [str(Path(found).absolute()), *arguments]
 
 
 def _add_celery(project: Project, app: str) -> None:
     # Celery's guide for Django puts the app into celery.py of the project's package.
     package = project.environment[ENVIRONMENT_VARIABLE].partition(".")[0]
-    folders = getattr(sys.modules.get(package), "__path__", ())
-    if not app and any(Path(folder, "celery.py").exists() for folder in folders):
+    directories = getattr(sys.modules.get(package), "__path__", ())
+    if not app and any(Path(directory, "celery.py").exists() for directory in directories):
         app = package
     if not app:
         if "raftdjango.celery" in settings.INSTALLED_APPS:
@@ -222,7 +226,7 @@ def _has_our_scheduler(app: str) -> bool:
 
         scheduler = symbol_by_name(find_app(app).conf.beat_scheduler)
     except (ImportError, AttributeError, ValueError) as error:
-        raise CommandRefused(
+        raise OperationAborted(
             f"The Celery app {app!r} or its scheduler cannot be loaded: {error}. Name the app with "
             "--celery, as you do with celery -A."
         ) from None

@@ -13,8 +13,8 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError, available_timezones
 from django.conf import settings
 from django.utils.translation import gettext
 
-from raftdjango.ops.errors import CommandRefused
-from raftdjango.ops.text.written_times import Written, read_as_admin, read_time
+from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.text.time_formats import Written, read_as_admin, read_time
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -58,7 +58,7 @@ def parse_time(text: str, now_ms: int) -> int:
         time_ms = _parse(text, now_ms)
         shown = format_time(time_ms)
     except (ValueError, OverflowError, OSError, ZoneInfoNotFoundError) as error:
-        raise CommandRefused(
+        raise OperationAborted(
             gettext(
                 '"%(text)s" is not understood as a time. Write it like 14:02, 14:02:59, "yesterday '
                 '23:50", "2026-12-26 14:02", 2026-12-26T14:02+01:00 or "10 minutes ago", '
@@ -67,7 +67,7 @@ def parse_time(text: str, now_ms: int) -> int:
             % {"text": text}
         ) from error
     if time_ms > now_ms:
-        raise CommandRefused(
+        raise OperationAborted(
             gettext(
                 '"%(text)s" is %(time)s, which is yet to come: it is %(now)s now. Add the day or '
                 'the time zone that you mean, as in "yesterday 23:50" or "14:02 Europe/Berlin".'
@@ -127,7 +127,7 @@ def _parse(text: str, now_ms: int) -> int:
 def _only_one(text: str, found: list[list[datetime]], now_ms: int) -> int:
     """Return the moment on which all readings agree, or else refuse the text."""
     if not all(found):
-        raise CommandRefused(
+        raise OperationAborted(
             gettext(
                 'There was no "%(text)s": the clocks were put forward then. Name an earlier or a '
                 "later time."
@@ -157,7 +157,7 @@ def _only_one(text: str, found: list[list[datetime]], now_ms: int) -> int:
         )
     else:
         message = gettext('"%(text)s" may be %(first)s or %(others)s. Write the one that you mean.')
-    raise CommandRefused(
+    raise OperationAborted(
         message % {"text": text, "first": shown[0], "others": gettext(" or ").join(shown[1:])}
     )
 

@@ -31,10 +31,10 @@ from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.node.status.audit_trail.files import new_event
 from raftdjango.node.status.reports import unreported
 from raftdjango.node.status.summary import summarize
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.overview import Overview
-from raftdjango.ops.verbs import OPERATIONS
-from raftdjango.ops.verbs.operation import Outcome
+from raftdjango.ops.subcommands import OPERATIONS
+from raftdjango.ops.subcommands.operation import Outcome
 from raftdjango.wire.status import MemberState
 from tests.raftdjango.ops.databases import cluster_database, rows
 from tests.support.fake_status import LEADER_STATUS
@@ -250,7 +250,7 @@ class ActionTests(OperatorTestCase):
         typed = {"verb": "add", "node": "", "name": " n4 ", "url": "http://n4"}
         self.assertContains(self.post(**typed), 'name="name" value="n4"')
         assert not self.carry_out.called
-        self.carry_out.side_effect = CommandRefused("Not now.")
+        self.carry_out.side_effect = OperationAborted("Not now.")
         self.assertContains(self.post(**typed, sure="yes"), 'name="url" value="http://n4"')
         options = self.carry_out.call_args.args[0].options
         assert (options.node, options.url) == ("n4", "http://n4")
@@ -281,7 +281,7 @@ class ActionTests(OperatorTestCase):
         self.assertContains(self.client.get(PAGE), "It is done.")
 
     def test_a_refusal_is_shown_and_logged(self) -> None:
-        self.carry_out.side_effect = CommandRefused("Not now.")
+        self.carry_out.side_effect = OperationAborted("Not now.")
         self.assertContains(self.post(verb="transfer"), '<li class="error">Not now.</li>')
         self.logged.assert_called_once_with(
             self.user, "transfer", "default", "n2", "Not now.", has_failed=True
@@ -290,11 +290,11 @@ class ActionTests(OperatorTestCase):
     def test_a_backup_has_a_permission_of_its_own(self) -> None:
         assert self.post(verb="backup").status_code == 403
         self.allow("view_cluster", "backup_cluster")
-        noted = self.enterContext(mock.patch("raftdjango.ops.verbs.backups.note_backup"))
+        noted = self.enterContext(mock.patch("raftdjango.ops.subcommands.backups.note_backup"))
         database = cluster_database(Path(self.enterContext(TemporaryDirectory())) / "db")
-        with mock.patch("raftdjango.ops.verbs.backups.database_path", lambda alias: database):
+        with mock.patch("raftdjango.ops.subcommands.backups.database_path", lambda alias: database):
             answer = self.post(verb="backup")
-            with mock.patch("raftdjango.ops.verbs.backups.DOWNLOAD_BYTES_MAX", 1000):
+            with mock.patch("raftdjango.ops.subcommands.backups.DOWNLOAD_BYTES_MAX", 1000):
                 self.assertContains(self.post(verb="backup"), "raftctl backup FILE")
                 assert "verb=backup" not in self.page(status())
         assert 'filename="default-7.sqlite3"' in answer["Content-Disposition"]

@@ -8,7 +8,7 @@ import pytest
 import requests
 from django.contrib.auth.models import User
 
-from raftdjango.node.link.http.wrong_logins import WINDOW_S, WRONG_MAX, WrongLogins
+from raftdjango.node.link.http.failed_logins import WINDOW_S, WRONG_MAX, FailedLogins
 from tests.support.peers.callers import Caller, refusal, still_serves, with_node
 from tests.support.peers.nodes import Node
 from tests.support.waiting import TIMEOUT_S
@@ -33,7 +33,7 @@ def test_wrong_passwords_are_logged_and_then_no_longer_checked(
     monkeypatch.setattr("rest_framework.authentication.authenticate", authenticate)
 
     def scenario(n2: Node, n1: Caller) -> None:
-        n2.server.wrong_logins = WrongLogins(lambda: 0)
+        n2.server.wrong_logins = FailedLogins(lambda: 0)
         for _ in range(WRONG_MAX):
             assert get(n2, auth=("boss", "right")).status_code == 200
             assert refusal(get(n2, auth=("boss", "a guess"))) == (401, "authentication_failed")
@@ -55,7 +55,7 @@ def test_wrong_passwords_are_logged_and_then_no_longer_checked(
 
 def test_the_limit_is_for_one_address_and_ends() -> None:
     now = 100.0
-    logins = WrongLogins(lambda: now)
+    logins = FailedLogins(lambda: now)
     for _ in range(WRONG_MAX):
         assert not logins.wait_s("one")
         logins.add("one", "a wrong token")

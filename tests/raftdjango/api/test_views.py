@@ -14,13 +14,13 @@ import requests
 
 from raftdjango.api.authentication import StaffAuthentication
 from raftdjango.client.consistency_scopes import in_force
-from raftdjango.node.errors import StartRefused
+from raftdjango.node.errors import StartupError
 from raftdjango.node.link.batches import encode_batch
 from raftdjango.node.link.calls import Upload
 from raftdjango.node.link.http.server import HttpServer, bind
 from raftdjango.node.link.signing import PeerIdentity
 from raftdjango.node.link.transport import messages_path
-from raftdjango.wire.peer_pb2 import Batch, CopyPart
+from raftdjango.wire.peer_pb2 import Batch, CallEnvelope
 from tests.support.peers.callers import (
     HEARTBEAT,
     PATH,
@@ -96,7 +96,7 @@ class TestMessages:
 
     def test_a_copy_is_for_signed_members_alone(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
-            body, path = Batch(copy=CopyPart()).SerializeToString(), COPY_PATH
+            body, path = Batch(copy=CallEnvelope()).SerializeToString(), COPY_PATH
             for signature, code in [("", "unsigned"), (n1.sign(body), "bad_signature")]:
                 headers = {"Content-Type": PROTOBUF, "Authorization": signature}
                 response = requests.post(
@@ -110,14 +110,14 @@ class TestMessages:
         """A raftnode rarely collects garbage, so no reference cycle may hold the pieces."""
         size, path = 1 << 20, COPY_PATH
 
-        async def answer(call: Upload, caller: PeerIdentity) -> CopyPart:
-            return CopyPart(data=bytes(size))
+        async def answer(call: Upload, caller: PeerIdentity) -> CallEnvelope:
+            return CallEnvelope(data=bytes(size))
 
         def scenario(n2: Node, n1: Caller) -> None:
             n2.group.handlers[Upload] = answer
 
             def exchange() -> None:
-                body = Batch(copy=CopyPart(until_ms=1, data=bytes(size))).SerializeToString()
+                body = Batch(copy=CallEnvelope(until_ms=1, data=bytes(size))).SerializeToString()
                 headers = {"Content-Type": PROTOBUF, "Authorization": n1.sign(body, path)}
                 response = requests.post(
                     n2.url + path, data=body, headers=headers, timeout=TIMEOUT_S
@@ -198,18 +198,18 @@ class TestBinding:
         with socket.create_server(("127.0.0.1", 0)) as taken:
             port = taken.getsockname()[1]
             node = make_node("n1", listen=f"127.0.0.1:{port}")
-            with pytest.raises(StartRefused, match=f"127.0.0.1:{port}: the port is in use"):
+            with pytest.raises(StartupError, match=f"127.0.0.1:{port}: the port is in use"):
                 asyncio.run(HttpServer(node.settings, node).start())
 
     def test_without_a_secret_only_loopback(self) -> None:
-        with pytest.raises(StartRefused, match="SECRET"):
+        with pytest.raises(StartupError, match="SECRET"):
             bind("0.0.0.0", 0, secret="")
         for host in ("127.0.0.1", "localhost"):
             bind(host, 0, secret="").close()
         bind("0.0.0.0", 0, secret="x").close()
 
     def test_an_address_of_another_machine(self) -> None:
-        with pytest.raises(StartRefused, match="LISTEN"):
+        with pytest.raises(StartupError, match="LISTEN"):
             bind("192.0.2.1", 7001, secret="x")
 
     def test_a_privileged_port(self, monkeypatch: Any) -> None:
@@ -217,7 +217,7 @@ class TestBinding:
             raise PermissionError(errno.EACCES, "Permission denied")
 
         monkeypatch.setattr(socket.socket, "bind", refuse)
-        with pytest.raises(StartRefused, match="1023"):
+        with pytest.raises(StartupError, match="1023"):
             bind("127.0.0.1", 1, secret="x")
 
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftdjango.applier import Applied, Applier, LogEntry, open_database
 from raftdjango.entries import (
+    ApplyResult,
     Body,
     Command,
     Delete,
@@ -19,7 +20,6 @@ from raftdjango.entries import (
     Table,
     Update,
     ValidatedRead,
-    Verdict,
     WriteSet,
     encode_command,
     row_digest,
@@ -68,14 +68,14 @@ class Replica:
         proposal_id = proposal_id or b"%024d" % self.proposals
         return encode_command(Command(proposal_id, expires_at_ms, body))
 
-    def apply(self, *operations: Operation, **options: Any) -> Verdict:
+    def apply(self, *operations: Operation, **options: Any) -> ApplyResult:
         """One entry with these operations; its verdict."""
         return self.submit(self.command(*operations, **options))
 
-    def do(self, body: Body) -> Verdict:
+    def do(self, body: Body) -> ApplyResult:
         return self.submit(self.wrap(body))
 
-    def submit(self, command: bytes | None) -> Verdict:
+    def submit(self, command: bytes | None) -> ApplyResult:
         (applied,) = self.batch([command])
         return applied.verdict  # type: ignore[return-value]
 

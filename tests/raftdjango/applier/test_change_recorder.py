@@ -14,6 +14,7 @@ import pytest
 from raftdjango.applier import Applier, open_database
 from raftdjango.applier.outcomes import PRUNE_EVERY
 from raftdjango.entries import (
+    ApplyResultKind,
     BlindDelete,
     BlindInsert,
     BlindUpdate,
@@ -26,7 +27,6 @@ from raftdjango.entries import (
     Stage,
     Subscribe,
     Table,
-    VerdictKind,
     decode_command,
     encode_command,
 )
@@ -96,7 +96,7 @@ def test_an_update_that_changes_no_value_is_no_change(node: Replica) -> None:
 def test_staged_rows_are_changes_once_they_are_inserted(node: Replica) -> None:
     node.do(Stage(0, ((7, "x", 0), (8, "y", 0))))
     assert changes(node) == []
-    assert node.apply(InsertStaged(ITEM, 0, 2)).kind is VerdictKind.APPLIED
+    assert node.apply(InsertStaged(ITEM, 0, 2)).kind is ApplyResultKind.APPLIED
     assert changes(node) == [("insert", 7), ("insert", 8)]
 
 
@@ -131,7 +131,7 @@ def test_what_cannot_have_triggers_stops_no_node(replica: MakeReplica) -> None:
         node.do(Subscribe(table, "task"))
     node.do(Subscribe("item", "task", (("item", "no", "part"), ("item", "id", "item"))))
     verdict = node.apply(sql("INSERT INTO f VALUES ('x')"), node.insert(ITEM, 1, "a", 0))
-    assert verdict.kind is VerdictKind.APPLIED
+    assert verdict.kind is ApplyResultKind.APPLIED
     assert node.select("SELECT table_name FROM raftdjango_event") == [("item",)]
 
 
@@ -148,7 +148,7 @@ def test_a_row_that_a_rejected_entry_leaves_is_no_change_of_the_next_one(
     node.do(Subscribe("item", "task"))
     # The driver cannot decode what is returned, but SQLite has inserted the row by then.
     verdict = node.apply(BlindInsert(ITEM, (0, 2), (1, 0), returning=(1,)))
-    assert (verdict.kind, changes(node)) == (VerdictKind.OPERATIONAL_ERROR, [("insert", 1)])
+    assert (verdict.kind, changes(node)) == (ApplyResultKind.OPERATIONAL_ERROR, [("insert", 1)])
     node.apply(node.insert(ITEM, 2, "b", 0))
     assert changes(node) == [("insert", 2)]
 
@@ -193,7 +193,7 @@ def test_a_table_that_is_remade_gives_a_reset_and_stays_subscribed(node: Replica
 
 def test_columns_can_come_and_go_and_an_index_is_no_change(node: Replica) -> None:
     for statement in ("ALTER TABLE item DROP COLUMN n", "ALTER TABLE item ADD COLUMN m"):
-        assert node.apply(sql(statement)).kind is VerdictKind.APPLIED
+        assert node.apply(sql(statement)).kind is ApplyResultKind.APPLIED
         assert changes(node) == [("reset",)]
     node.apply(sql("CREATE INDEX i ON item (m)"), sql("UPDATE item SET m = 1 WHERE id = 2"))
     assert changes(node) == [("update", 2)]
@@ -218,7 +218,7 @@ def test_a_parent_that_is_named_late_gives_one_reset(node: Replica) -> None:
 
 def test_dropping_a_table_cascades(node: Replica) -> None:
     node.apply(sql("INSERT INTO part VALUES (1, 'top')"))
-    assert node.apply(sql("DROP TABLE item")).kind is VerdictKind.APPLIED
+    assert node.apply(sql("DROP TABLE item")).kind is ApplyResultKind.APPLIED
     assert (changes(node), changes(node, "part")) == ([("reset",)], [("delete", 1, "top")])
 
 

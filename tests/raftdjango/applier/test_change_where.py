@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.entries import ChangeWhere, Table, Verdict, VerdictKind
+from raftdjango.entries import ApplyResult, ApplyResultKind, ChangeWhere, Table
 from tests.raftdjango.applier.replica import sql
 
 PARENT = Table("parent", ("id", "size"), (0,))
@@ -13,7 +13,7 @@ SCHEMA = (
     "CREATE TABLE parent (id integer PRIMARY KEY, size integer CHECK (size > 0))",
     "CREATE TABLE child (id integer PRIMARY KEY, parent integer REFERENCES parent, note text)",
 )
-ONE_BY_ONE = Verdict(VerdictKind.CONFLICT, "parent", message="one by one")
+ONE_BY_ONE = ApplyResult(ApplyResultKind.CONFLICT, "parent", message="one by one")
 
 
 @pytest.fixture
@@ -26,11 +26,11 @@ def node(replica):
 
 def test_all_rows_that_meet_the_condition_are_changed(node):
     change = ChangeWhere(PARENT, (1,), "SET size = size + ? WHERE size > ?", (10, 1))
-    assert node.apply(change) == Verdict(VerdictKind.APPLIED, row_count=2)
+    assert node.apply(change) == ApplyResult(ApplyResultKind.APPLIED, row_count=2)
     assert node.select("SELECT size FROM parent") == [(1,), (12,), (13,)]
     assert node.apply(ChangeWhere(CHILD, (), "WHERE note = ?", ("x",))).row_count == 2
     assert node.apply(ChangeWhere(PARENT, (), "", ())).row_count == 3
-    assert node.apply(ChangeWhere(PARENT, (), "", ())) == Verdict(VerdictKind.APPLIED)
+    assert node.apply(ChangeWhere(PARENT, (), "", ())) == ApplyResult(ApplyResultKind.APPLIED)
 
 
 def test_no_error_tells_which_row_met_it_first(node):
@@ -43,7 +43,7 @@ def test_foreign_keys_hold(node):
     referred = (ChangeWhere(PARENT, (), "WHERE size < ?", (3,)), "child")
     for change, table in (reference, referred):
         verdict = node.apply(change)
-        assert (verdict.kind, verdict.table) == (VerdictKind.INTEGRITY_ERROR, table)
+        assert (verdict.kind, verdict.table) == (ApplyResultKind.INTEGRITY_ERROR, table)
     assert node.apply(ChangeWhere(CHILD, (1,), "SET parent = ?", (2,))).row_count == 2
     assert node.apply(ChangeWhere(PARENT, (), "WHERE size <> ?", (2,))).row_count == 2
     assert node.select("SELECT parent FROM child") == [(2,), (2,)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from unittest import mock
 
 from raftdjango.applier import checkpoints, engine
-from raftdjango.entries import MigrationLock, VerdictKind
+from raftdjango.entries import ApplyResultKind, MigrationLock
 from tests.raftdjango.applier.replica import NEVER_MS, Replica, sql
 
 SIZE = 6_000_000
@@ -19,7 +19,7 @@ def test_each_of_several_migrations_has_the_log_to_itself(tmp_path, monkeypatch)
     for _ in range(3):
         node.do(MigrationLock(b"me", NEVER_MS))
         verdict = node.apply(sql("INSERT INTO t (v) VALUES (zeroblob(?))", SIZE), fence=b"me")
-        assert verdict.kind is VerdictKind.APPLIED
+        assert verdict.kind is ApplyResultKind.APPLIED
     node.applier.finish_checkpoint()
     assert start.call_count == 3
     assert (tmp_path / "db-wal").stat().st_size < 1.5 * SIZE

@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 
 from raftdjango.entries import (
+    ApplyResult,
+    ApplyResultKind,
     Barrier,
     BindIncarnation,
     BlindInsert,
@@ -13,8 +15,6 @@ from raftdjango.entries import (
     KeyLease,
     MigrationLock,
     Table,
-    Verdict,
-    VerdictKind,
 )
 from raftdjango.system_tables.schema import read_state
 from tests.raftdjango.applier.replica import sql
@@ -22,7 +22,7 @@ from tests.raftdjango.applier.replica import sql
 AUTO = "CREATE TABLE auto (id integer PRIMARY KEY AUTOINCREMENT, v)"
 PLAIN = "CREATE TABLE Plain (id INTEGER PRIMARY KEY, v)"
 A, P = Table("auto", ("id", "v"), (0,)), Table("Plain", ("id", "v"), (0,))
-APPLIED = Verdict(VerdictKind.APPLIED)
+APPLIED = ApplyResult(ApplyResultKind.APPLIED)
 
 
 def test_a_barrier_changes_nothing_but_the_place(replica):
@@ -67,8 +67,8 @@ def test_a_lease_that_cannot_be(replica, table, count, message):
         "CREATE TABLE pairs (a integer, b integer, PRIMARY KEY (a, b))",
         "CREATE TABLE flat (id integer PRIMARY KEY) WITHOUT ROWID",
     )
-    assert node.do(KeyLease(table, count)) == Verdict(
-        VerdictKind.OPERATIONAL_ERROR, table=table, message=message
+    assert node.do(KeyLease(table, count)) == ApplyResult(
+        ApplyResultKind.OPERATIONAL_ERROR, table=table, message=message
     )
 
 
@@ -123,8 +123,8 @@ def test_an_incarnation_is_bound_once(replica):
     node.do(FormCluster(b"one", "default", (("n1", "u1"),)))
     assert node.do(BindIncarnation("n1", b"x")) == APPLIED
     assert node.do(BindIncarnation("n1", b"x")) == APPLIED
-    assert node.do(BindIncarnation("n1", b"y")) == Verdict(
-        VerdictKind.CONFLICT, table="raftdjango_member", key=("n1",), message="bound"
+    assert node.do(BindIncarnation("n1", b"y")) == ApplyResult(
+        ApplyResultKind.CONFLICT, table="raftdjango_member", key=("n1",), message="bound"
     )
     assert node.do(BindIncarnation("n9", b"z")) == APPLIED
     assert node.select("SELECT * FROM raftdjango_member") == [("n1", "u1", b"x"), ("n9", "", b"z")]
@@ -175,7 +175,7 @@ def test_what_is_fenced_is_void_without_the_lock(replica, kind):
     def do():
         return node.apply(*FENCED[kind](), fence=b"me")
 
-    refused = Verdict(VerdictKind.CONFLICT, message="fence")
+    refused = ApplyResult(ApplyResultKind.CONFLICT, message="fence")
     before = node.select("SELECT sql FROM sqlite_master")
     assert do() == refused, "the lock is free"
     node.do(MigrationLock(b"you", node.time_ms))
@@ -186,7 +186,7 @@ def test_what_is_fenced_is_void_without_the_lock(replica, kind):
     assert node.select("SELECT * FROM plain UNION SELECT * FROM auto") == []
     node.do(MigrationLock(b"me", node.time_ms))
     node.time_ms += 5000
-    assert do().kind is VerdictKind.APPLIED, "its time is over, but no other process took it"
+    assert do().kind is ApplyResultKind.APPLIED, "its time is over, but no other process took it"
 
 
 def test_the_fence_comes_before_whatever_else_may_be_wrong(replica):
@@ -194,4 +194,4 @@ def test_the_fence_comes_before_whatever_else_may_be_wrong(replica):
     node = replica(PLAIN)
     node.apply(Insert(P, (1, "a")))
     lost = node.apply(Insert(P, (1, "a")), fence=b"me", schema_version=0)
-    assert lost == Verdict(VerdictKind.CONFLICT, message="fence")
+    assert lost == ApplyResult(ApplyResultKind.CONFLICT, message="fence")

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from raftdjango.applier import Applier, LogEntry
 from raftdjango.applier.digests import tables_digest, user_tables
 from raftdjango.entries import (
+    ApplyResultKind,
     Barrier,
     BindIncarnation,
     BlindDelete,
@@ -27,7 +28,6 @@ from raftdjango.entries import (
     Table,
     Update,
     ValidatedRead,
-    VerdictKind,
     WriteSet,
     encode_command,
     row_digest,
@@ -265,8 +265,8 @@ def test_a_refused_entry_leaves_the_others_of_its_batch(replica):
     good = [node.command(Insert(P, (n, f"n{n}"))) for n in (10, 11, 12, 13, 14)]
     mixed = [entry for pair in zip(good, bad, strict=False) for entry in pair] + good[-1:]
     kinds = [applied.verdict.kind for applied in node.batch(mixed)]
-    assert kinds[::2] == [VerdictKind.APPLIED] * 5
-    assert VerdictKind.APPLIED not in kinds[1::2]
+    assert kinds[::2] == [ApplyResultKind.APPLIED] * 5
+    assert ApplyResultKind.APPLIED not in kinds[1::2]
     assert node.select("SELECT id FROM p ORDER BY id") == [(10,), (11,), (12,), (13,), (14,)]
 
 
@@ -292,18 +292,18 @@ def test_a_proposal_that_comes_twice_is_applied_once(replica):
     assert third.rows == ((1, "a"),)
     assert node.select("SELECT count(*) FROM p") == [(1,)]
     refused = node.command(BlindInsert(P, (1,), ("a",)))
-    assert node.submit(refused).kind == VerdictKind.INTEGRITY_ERROR
+    assert node.submit(refused).kind == ApplyResultKind.INTEGRITY_ERROR
     node.apply(BlindDelete(P, ((1,),)))
-    assert node.submit(refused).kind == VerdictKind.INTEGRITY_ERROR, "a verdict is final"
+    assert node.submit(refused).kind == ApplyResultKind.INTEGRITY_ERROR, "a verdict is final"
 
 
 def test_an_expired_proposal_writes_nothing_and_is_not_remembered(replica):
     node = replica(*SCHEMA)
     write_set = WriteSet(node.applier.state.schema_version, (BlindInsert(P, (1,), ("a",)),))
     late = node.wrap(write_set, expires_at_ms=node.time_ms - 1)
-    assert node.submit(late).kind == VerdictKind.EXPIRED
+    assert node.submit(late).kind == ApplyResultKind.EXPIRED
     assert node.select("SELECT * FROM p") == []
     in_time = node.wrap(write_set, expires_at_ms=node.time_ms)
-    assert node.submit(in_time).kind == VerdictKind.APPLIED
-    assert node.submit(in_time).kind == VerdictKind.APPLIED, "expired now, but it was applied"
+    assert node.submit(in_time).kind == ApplyResultKind.APPLIED
+    assert node.submit(in_time).kind == ApplyResultKind.APPLIED, "expired now, but it was applied"
     assert len(node.select("SELECT * FROM raftdjango_outcome")) == 2, "schema and one insert"

@@ -12,6 +12,8 @@ import pytest
 
 from raftdjango.applier import Applier, EnvironmentFault
 from raftdjango.entries import (
+    ApplyResult,
+    ApplyResultKind,
     BlindDelete,
     BlindInsert,
     BlindUpdate,
@@ -24,8 +26,6 @@ from raftdjango.entries import (
     Table,
     Update,
     ValidatedRead,
-    Verdict,
-    VerdictKind,
     row_digest,
 )
 from raftdjango.sql.schema import fold_case
@@ -44,7 +44,7 @@ SCHEMA = (
 P = Table("p", ("id", "name"), (0,))
 CHILD = Table("Child", ("id", "p"), (0,))
 OTHER = Table("other", ("id", "n"), (0,))
-APPLIED = VerdictKind.APPLIED
+APPLIED = ApplyResultKind.APPLIED
 
 
 @pytest.fixture
@@ -62,12 +62,12 @@ def now(node: Replica) -> int:
     return node.applier.state.applied_index
 
 
-def commit(node: Replica, reads: Reads, *operations: Operation, **options: Any) -> Verdict:
+def commit(node: Replica, reads: Reads, *operations: Operation, **options: Any) -> ApplyResult:
     return node.apply(*(operations or (Insert(OTHER, (now(node), 0)),)), reads=reads, **options)
 
 
-def conflict(table: str) -> Verdict:
-    return Verdict(VerdictKind.CONFLICT, table=table, message="read")
+def conflict(table: str) -> ApplyResult:
+    return ApplyResult(ApplyResultKind.CONFLICT, table=table, message="read")
 
 
 # The table of last changes ----------------------------------------------------------------------
@@ -156,7 +156,7 @@ def test_a_refused_change_in_the_same_batch_does_not(node):
     refused = node.command(Insert(P, (3, "c")), Insert(P, (4, "c")))
     late = node.command(Insert(OTHER, (1, 1)), reads=reads)
     kinds = [each.verdict.kind for each in node.batch([refused, late])]
-    assert kinds == [VerdictKind.CONSTRAINT_CONFLICT, APPLIED]
+    assert kinds == [ApplyResultKind.CONSTRAINT_CONFLICT, APPLIED]
 
 
 def test_the_schema_it_was_read_under(node):
@@ -176,7 +176,7 @@ def names(node: Replica) -> Query:
     return node.query("SELECT name FROM p WHERE name < ?", ("c",), ("p",))
 
 
-def check(node: Replica, since: int, *queries: Query) -> Verdict:
+def check(node: Replica, since: int, *queries: Query) -> ApplyResult:
     return commit(node, Reads(since, (), queries))
 
 

@@ -19,7 +19,7 @@ from raftdjango.applier import (
     open_database,
 )
 from raftdjango.client.local_database import local_outcome, local_state, not_adopted
-from raftdjango.entries import LEVEL, Insert, Table, VerdictKind, WriteSet
+from raftdjango.entries import FORMAT_VERSION, ApplyResultKind, Insert, Table, WriteSet
 from raftdjango.system_tables.schema import project_tables_and_views, read_state
 from raftdjango.testing.applier import VerificationFailed, expected_digest, verify_digest
 from tests.raftdjango.applier.replica import Replica, sql
@@ -42,7 +42,7 @@ def test_a_full_disk_is_the_environments_fault(replica, tmp_path):
     assert node.applier.state.applied_index == 2
     node.connection.execute("PRAGMA max_page_count = 100000")
     (applied,) = node.applier.apply_batch(entries[1:])
-    assert applied.verdict.kind is VerdictKind.APPLIED, "the same entry, once there is space"
+    assert applied.verdict.kind is ApplyResultKind.APPLIED, "the same entry, once there is space"
 
 
 def test_what_was_committed_before_the_fault_is_told(replica, tmp_path):
@@ -92,7 +92,7 @@ def test_a_lock_held_by_another_process_is_waited_for(replica, tmp_path):
     with pytest.raises(Locked, match="write lock"):
         node.applier.apply_batch(entries)
     other.execute("ROLLBACK")
-    assert node.applier.apply_batch(entries)[0].verdict.kind == VerdictKind.APPLIED
+    assert node.applier.apply_batch(entries)[0].verdict.kind == ApplyResultKind.APPLIED
     other.close()
 
 
@@ -126,10 +126,14 @@ def test_a_higher_level_stops_an_applier_but_no_worker(tmp_path):
     path = tmp_path / "db.sqlite3"
     with closing(open_database(path)) as connection:
         Applier(connection).prepare()
-        connection.execute("INSERT INTO raftdjango_lock VALUES ('level', x'', ?)", (LEVEL + 1,))
-        with pytest.raises(EnvironmentFault, match=rf"level {LEVEL + 1}.*Upgrade this node"):
+        connection.execute(
+            "INSERT INTO raftdjango_lock VALUES ('level', x'', ?)", (FORMAT_VERSION + 1,)
+        )
+        with pytest.raises(
+            EnvironmentFault, match=rf"level {FORMAT_VERSION + 1}.*Upgrade this node"
+        ):
             Applier(connection).prepare()
-    assert local_state(path).level == LEVEL + 1
+    assert local_state(path).level == FORMAT_VERSION + 1
     assert local_outcome(path, b"unknown") == (None, local_state(path))
     assert not_adopted(path) == ""
 
@@ -161,7 +165,7 @@ def test_verify_mode_finds_a_lost_change(replica):
         node.submit(lost)
     assert node.select("SELECT * FROM t") == []
     whole = node.command(*write_set.operations, expected_digest=expected)
-    assert node.submit(whole).kind == VerdictKind.APPLIED
+    assert node.submit(whole).kind == ApplyResultKind.APPLIED
 
 
 def test_the_connection_for_reading_cannot_write(tmp_path):

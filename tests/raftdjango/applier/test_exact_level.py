@@ -6,8 +6,15 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.entries import Insert, InsertStaged, RaiseLevel, Stage, Table, VerdictKind
-from raftdjango.entries.commands import EXACT_LEVEL
+from raftdjango.entries import (
+    ApplyResultKind,
+    Insert,
+    InsertStaged,
+    RaiseFormatVersion,
+    Stage,
+    Table,
+)
+from raftdjango.entries.commands import EXACT_FORMAT_VERSION
 from tests.raftdjango.applier.test_key_leases import create
 
 ITEM = Table("item", ("id", "body"), (0,))
@@ -25,7 +32,7 @@ def make(replica, exact):
         node = replica(*schema)
         # What the applier has cached at a lower level must not stay.
         node.applier._machine.schema.outgoing("item")
-        node.do(RaiseLevel(EXACT_LEVEL if exact else EXACT_LEVEL - 1))
+        node.do(RaiseFormatVersion(EXACT_FORMAT_VERSION if exact else EXACT_FORMAT_VERSION - 1))
         return node
 
     return made
@@ -35,7 +42,9 @@ def test_a_foreign_key_of_a_column_with_a_capital_beyond_ascii(make, exact):
     node = make(SCHEMA, 'CREATE TABLE child (id INTEGER PRIMARY KEY, "Ära" REFERENCES item (id))')
     node.apply(Insert(ITEM, (1, "a")), Insert(Table("child", ("id", "Ära"), (0,)), (1, 1)))
     verdict = node.apply(node.delete(ITEM, 1))
-    assert verdict.kind is (VerdictKind.CONSTRAINT_CONFLICT if exact else VerdictKind.APPLIED)
+    assert verdict.kind is (
+        ApplyResultKind.CONSTRAINT_CONFLICT if exact else ApplyResultKind.APPLIED
+    )
 
 
 def test_tables_whose_names_differ_in_such_a_letter(make, exact):
@@ -65,10 +74,12 @@ def test_a_row_that_a_trigger_ignores_is_a_conflict(make, exact, change):
         "update": [node.update(ITEM, 1, body="b")],
         "delete": [node.delete(ITEM, 1)],
     }[change]
-    assert node.apply(*operations).kind is (VerdictKind.CONFLICT if exact else VerdictKind.APPLIED)
+    assert node.apply(*operations).kind is (
+        ApplyResultKind.CONFLICT if exact else ApplyResultKind.APPLIED
+    )
     assert node.select("SELECT count(*) FROM found") == [(0 if exact else 1,)]
     let_pass = InsertStaged(ITEM, 2, 1), Insert(ITEM, (5, "e")), Insert(ITEM, (6, "f"))
-    assert node.apply(*let_pass).kind is VerdictKind.APPLIED
+    assert node.apply(*let_pass).kind is ApplyResultKind.APPLIED
 
 
 def test_a_trigger_may_replace_rows_of_a_full_text_table(make, exact):
@@ -89,4 +100,4 @@ def test_a_trigger_may_replace_rows_of_a_full_text_table(make, exact):
 def test_a_tables_own_conflict_clause_stays_overridden(make):
     node = make(SCHEMA.replace("TEXT", "TEXT UNIQUE ON CONFLICT REPLACE"))
     node.apply(Insert(ITEM, (1, "a")))
-    assert node.apply(Insert(ITEM, (2, "a"))).kind is VerdictKind.CONSTRAINT_CONFLICT
+    assert node.apply(Insert(ITEM, (2, "a"))).kind is ApplyResultKind.CONSTRAINT_CONFLICT

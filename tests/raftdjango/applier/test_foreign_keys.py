@@ -9,13 +9,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftdjango.entries import (
+    ApplyResult,
+    ApplyResultKind,
     BlindDelete,
     BlindInsert,
     BlindUpdate,
     Insert,
     Table,
-    Verdict,
-    VerdictKind,
 )
 from tests.raftdjango.applier.replica import Replica, sql
 
@@ -34,7 +34,7 @@ SCHEMA = (
 PARENT = Table("Parent", ("id", "code", "a", "b"), (0,))
 CHILD = Table("child", ("id", "parent_id", "code", "a", "b", "boss"), (0,))
 VIOLATED = "FOREIGN KEY constraint failed"
-APPLIED = Verdict(VerdictKind.APPLIED)
+APPLIED = ApplyResult(ApplyResultKind.APPLIED)
 
 
 @pytest.fixture
@@ -70,8 +70,8 @@ def test_a_row_whose_parents_are_there(node, row):
     ids=["primary key", "unique column", "composite", "itself"],
 )
 def test_a_row_whose_parent_is_not_there(node, row):
-    captured = Verdict(VerdictKind.CONSTRAINT_CONFLICT, table="child", message=VIOLATED)
-    blind = Verdict(VerdictKind.INTEGRITY_ERROR, table="child", message=VIOLATED)
+    captured = ApplyResult(ApplyResultKind.CONSTRAINT_CONFLICT, table="child", message=VIOLATED)
+    blind = ApplyResult(ApplyResultKind.INTEGRITY_ERROR, table="child", message=VIOLATED)
     assert node.apply(Insert(CHILD, row)) == captured
     columns = tuple(n for n, value in enumerate(row) if value is not None)
     values = tuple(value for value in row if value is not None)
@@ -88,11 +88,11 @@ def test_order_within_an_entry_does_not_matter(node):
 def test_a_parent_that_is_referred_to_stays(node):
     node.apply(Insert(CHILD, (1, 1, "one", 1, 1, None)))
     captured = node.delete(PARENT, 1)
-    assert node.apply(captured).kind == VerdictKind.CONSTRAINT_CONFLICT
-    assert node.apply(BlindDelete(PARENT, ((1,),))).kind == VerdictKind.INTEGRITY_ERROR
+    assert node.apply(captured).kind == ApplyResultKind.CONSTRAINT_CONFLICT
+    assert node.apply(BlindDelete(PARENT, ((1,),))).kind == ApplyResultKind.INTEGRITY_ERROR
     for changes in (((0, 9),), ((1, "other"),), ((2, 7),)):
         verdict = node.apply(BlindUpdate(PARENT, ((1,),), changes))
-        assert verdict.kind == VerdictKind.INTEGRITY_ERROR, changes
+        assert verdict.kind == ApplyResultKind.INTEGRITY_ERROR, changes
     assert node.apply(BlindUpdate(PARENT, ((1,),), ((1, "oNe"),))).row_count == 1, "same to nocase"
     assert node.apply(BlindDelete(PARENT, ((2,),))).row_count == 1
 
@@ -101,7 +101,7 @@ def test_a_child_inserted_meanwhile_is_found(node):
     """The transaction deleted a parent that had no children when it read."""
     deletion = node.delete(PARENT, 1)
     assert node.apply(Insert(CHILD, (1, 1, None, None, None, None))) == APPLIED
-    assert node.apply(deletion).kind == VerdictKind.CONSTRAINT_CONFLICT
+    assert node.apply(deletion).kind == ApplyResultKind.CONSTRAINT_CONFLICT
 
 
 def test_an_update_checks_only_what_it_changes(node):
@@ -109,13 +109,15 @@ def test_an_update_checks_only_what_it_changes(node):
     orphan = Insert(CHILD, (1, 77, None, None, None, None))
     assert node.apply(orphan, foreign_keys_off=True) == APPLIED
     assert node.apply(BlindUpdate(CHILD, ((1,),), ((3, 1),))).row_count == 1
-    assert node.apply(BlindUpdate(CHILD, ((1,),), ((1, 78),))).kind == VerdictKind.INTEGRITY_ERROR
+    assert (
+        node.apply(BlindUpdate(CHILD, ((1,),), ((1, 78),))).kind == ApplyResultKind.INTEGRITY_ERROR
+    )
     assert node.apply(BlindUpdate(CHILD, ((1,),), ((1, 1),))).row_count == 1
 
 
 def test_with_foreign_keys_off_nothing_is_checked(node):
     assert node.apply(node.delete(PARENT, 1), foreign_keys_off=True) == APPLIED
-    assert node.apply(Insert(CHILD, (1, 1, None, None, None, None))).kind != VerdictKind.APPLIED
+    assert node.apply(Insert(CHILD, (1, 1, None, None, None, None))).kind != ApplyResultKind.APPLIED
 
 
 def test_generated_columns_take_part(replica):
@@ -126,11 +128,13 @@ def test_generated_columns_take_part(replica):
     parent, child = Table("p", ("id", "half"), (0,)), Table("c", ("id", "n"), (0,))
     node.apply(Insert(parent, (1, 3)))
     assert node.apply(Insert(child, (1, 5))) == APPLIED
-    assert node.apply(Insert(child, (2, 6))).kind == VerdictKind.CONSTRAINT_CONFLICT
-    assert node.apply(BlindInsert(child, (1,), (6,))).kind == VerdictKind.INTEGRITY_ERROR
-    assert node.apply(node.update(child, 1, n=4)).kind == VerdictKind.CONSTRAINT_CONFLICT
-    assert node.apply(BlindUpdate(parent, ((1,),), ((1, 4),))).kind == VerdictKind.INTEGRITY_ERROR
-    assert node.apply(node.delete(parent, 1)).kind == VerdictKind.CONSTRAINT_CONFLICT
+    assert node.apply(Insert(child, (2, 6))).kind == ApplyResultKind.CONSTRAINT_CONFLICT
+    assert node.apply(BlindInsert(child, (1,), (6,))).kind == ApplyResultKind.INTEGRITY_ERROR
+    assert node.apply(node.update(child, 1, n=4)).kind == ApplyResultKind.CONSTRAINT_CONFLICT
+    assert (
+        node.apply(BlindUpdate(parent, ((1,),), ((1, 4),))).kind == ApplyResultKind.INTEGRITY_ERROR
+    )
+    assert node.apply(node.delete(parent, 1)).kind == ApplyResultKind.CONSTRAINT_CONFLICT
     assert node.apply(node.update(child, 1, n=5), node.update(parent, 1, half=3)) == APPLIED
 
 
@@ -148,7 +152,7 @@ def test_a_broken_foreign_key_is_told_in_sqlites_words(replica, schema, message)
         f"CREATE TABLE broken (id PRIMARY KEY {schema})",
     )
     verdict = node.apply(BlindInsert(Table("broken", ("id",), (0,)), (0,), (1,)))
-    assert (verdict.kind, verdict.message) == (VerdictKind.OPERATIONAL_ERROR, message)
+    assert (verdict.kind, verdict.message) == (ApplyResultKind.OPERATIONAL_ERROR, message)
     node.connection.execute("PRAGMA foreign_keys = ON")
     with pytest.raises(sqlite3.OperationalError, match=message.replace("(", r"\(")):
         node.connection.execute("INSERT INTO broken VALUES (1)")
@@ -158,9 +162,9 @@ def test_what_is_known_of_foreign_keys_follows_the_schema(node):
     assert node.apply(Insert(CHILD, (1, 1, None, None, None, None))) == APPLIED
     node.apply(sql("CREATE TABLE late (id integer PRIMARY KEY, r int REFERENCES parent (id))"))
     late = Table("late", ("id", "r"), (0,))
-    assert node.apply(Insert(late, (1, 9))).kind == VerdictKind.CONSTRAINT_CONFLICT
+    assert node.apply(Insert(late, (1, 9))).kind == ApplyResultKind.CONSTRAINT_CONFLICT
     assert node.apply(Insert(late, (1, 2))) == APPLIED
-    assert node.apply(BlindDelete(PARENT, ((2,),))).kind == VerdictKind.INTEGRITY_ERROR
+    assert node.apply(BlindDelete(PARENT, ((2,),))).kind == ApplyResultKind.INTEGRITY_ERROR
     node.apply(sql("DROP TABLE late"))
     assert node.apply(BlindDelete(PARENT, ((2,),))).row_count == 1
 
@@ -247,10 +251,10 @@ def test_the_look_ups_agree_with_sqlites_own_check_at_commit(transactions):
                 oracle.execute(str(step[0]), step[1:])
             try:
                 oracle.execute("COMMIT")
-                expected = VerdictKind.APPLIED
+                expected = ApplyResultKind.APPLIED
             except sqlite3.IntegrityError:
                 oracle.execute("ROLLBACK")
-                expected = VerdictKind.CONSTRAINT_CONFLICT
+                expected = ApplyResultKind.CONSTRAINT_CONFLICT
             if operations:
                 assert node.apply(*operations).kind == expected, transaction  # type: ignore[arg-type]
             for table in (PARENT, CHILD):
@@ -314,10 +318,10 @@ def test_actions_do_what_sqlites_own_do(actions, blind):
             try:
                 count = oracle.execute(text, parameters).rowcount
             except sqlite3.IntegrityError:
-                assert node.apply(operation).kind == VerdictKind.INTEGRITY_ERROR, step
+                assert node.apply(operation).kind == ApplyResultKind.INTEGRITY_ERROR, step
             else:
                 verdict = node.apply(operation)
-                assert (verdict.kind, verdict.row_count) == (VerdictKind.APPLIED, count), step
+                assert (verdict.kind, verdict.row_count) == (ApplyResultKind.APPLIED, count), step
             for name in "abc":
                 query = f"SELECT * FROM {name} ORDER BY id"
                 assert node.select(query) == oracle.execute(query).fetchall(), step
@@ -349,10 +353,10 @@ def test_restrict_does_not_wait_for_the_rest_of_the_rows(replica, on_delete, key
     verdict = node.apply(BlindDelete(table, tuple((key,) for key in keys)))
     try:
         oracle.execute(f"DELETE FROM a WHERE id IN ({', '.join(map(str, keys))})")
-        assert verdict.kind == VerdictKind.APPLIED
+        assert verdict.kind == ApplyResultKind.APPLIED
     except sqlite3.IntegrityError as error:
-        assert (verdict.kind, verdict.message) == (VerdictKind.INTEGRITY_ERROR, str(error))
-    assert (verdict.kind == VerdictKind.INTEGRITY_ERROR) is refused
+        assert (verdict.kind, verdict.message) == (ApplyResultKind.INTEGRITY_ERROR, str(error))
+    assert (verdict.kind == ApplyResultKind.INTEGRITY_ERROR) is refused
     assert node.select("SELECT * FROM a") == oracle.execute("SELECT * FROM a").fetchall()
     oracle.close()
 
@@ -391,6 +395,6 @@ def test_a_generated_foreign_key_that_fails_is_a_verdict(replica, value, action,
         f"ALTER TABLE down ADD p AS (json_extract(j, '$.p')) REFERENCES up (id) {action}",
     )
     verdict = node.apply(BlindDelete(Table("up", ("id",), (0,)), ((1,),)))
-    assert verdict.kind is VerdictKind.OPERATIONAL_ERROR
+    assert verdict.kind is ApplyResultKind.OPERATIONAL_ERROR
     assert message in verdict.message
     assert node.select("SELECT * FROM up") == [(1,)]

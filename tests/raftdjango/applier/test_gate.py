@@ -9,7 +9,15 @@ import pytest
 
 from raftdjango.applier import Applier, EnvironmentFault, Gate, Halted
 from raftdjango.applier.errors import is_of_the_entry
-from raftdjango.entries import LEVEL, BlindInsert, Insert, RaiseLevel, Restore, Table, VerdictKind
+from raftdjango.entries import (
+    FORMAT_VERSION,
+    ApplyResultKind,
+    BlindInsert,
+    Insert,
+    RaiseFormatVersion,
+    Restore,
+    Table,
+)
 from tests.raftdjango.applier.replica import sql
 from tests.support.waiting import wait_until
 
@@ -34,7 +42,7 @@ def test_a_rejected_entry_changes_nothing_and_keeps_its_verdict(replica, way):
     commands = inserts(node, 1, 2, 3)
     applied = getattr(node.applier, way)(node.entries(commands))
     assert [each.verdict.message for each in applied] == ["", "no", ""]
-    assert node.submit(commands[1]).kind is VerdictKind.OPERATIONAL_ERROR, "sent again"
+    assert node.submit(commands[1]).kind is ApplyResultKind.OPERATIONAL_ERROR, "sent again"
     assert keys(node) == [0, 1, 3]
 
 
@@ -124,8 +132,10 @@ def test_what_only_this_build_of_sqlite_may_lack_is_no_verdict(replica, statemen
     node = replica(SCHEMA)
     if limit is not None:
         node.connection.setlimit(limit, 8)
-    assert node.apply(sql(statement)).kind is VerdictKind.OPERATIONAL_ERROR, "as earlier releases"
-    node.do(RaiseLevel(LEVEL))
+    assert node.apply(sql(statement)).kind is ApplyResultKind.OPERATIONAL_ERROR, (
+        "as earlier releases"
+    )
+    node.do(RaiseFormatVersion(FORMAT_VERSION))
     with pytest.raises(EnvironmentFault) as caught:
         node.apply(sql(statement))
     assert is_of_the_entry(caught.value)

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from raftdjango.applier import Applier
 from raftdjango.entries import (
+    ApplyResultKind,
     BlindDelete,
     BlindInsert,
     BlindUpdate,
@@ -19,7 +20,6 @@ from raftdjango.entries import (
     KeyLease,
     Table,
     ValidatedRead,
-    VerdictKind,
     row_digest,
 )
 from tests.raftdjango.applier.replica import Replica, sql
@@ -67,10 +67,10 @@ def test_of_two_that_chose_the_same_keys_one_is_a_conflict(
     node = replica(AUTO, PLAIN)
     first = lease(node, table.name) + 10 if leased else 1
     one, other = (chosen(node, table, first, first + 1) for _ in range(2))
-    assert node.submit(one).kind is VerdictKind.APPLIED
+    assert node.submit(one).kind is ApplyResultKind.APPLIED
     node.apply(node.delete(table, first), node.delete(table, first + 1))
     verdict = node.submit(other)
-    assert (verdict.kind, verdict.table) == (VerdictKind.CONFLICT, table.name)
+    assert (verdict.kind, verdict.table) == (ApplyResultKind.CONFLICT, table.name)
     assert lease(node, table.name) == first + 2
 
 
@@ -86,10 +86,10 @@ def test_keys_that_were_chosen_lie_below_what_is_leased_later(replica: Make) -> 
 def test_a_conflict_raises_nothing(replica: Make) -> None:
     node = replica(AUTO)
     twice = node.command(keys_chosen("auto", 500), Insert(A, (500, "x")), Insert(A, (500, "y")))
-    assert node.submit(twice).kind is VerdictKind.CONSTRAINT_CONFLICT
+    assert node.submit(twice).kind is ApplyResultKind.CONSTRAINT_CONFLICT
     assert lease(node) == 1
     stale = node.command(keys_chosen("auto", 5), Insert(A, (600, "x")))
-    assert node.submit(stale).kind is VerdictKind.CONFLICT
+    assert node.submit(stale).kind is ApplyResultKind.CONFLICT
     assert lease(node) == 11
 
 
@@ -100,7 +100,7 @@ def test_leases_and_rows_below_are_no_conflict(replica: Make, table: Table) -> N
     command = chosen(node, table, 21, 22)
     assert lease(node, table.name, 20) == 1
     node.apply(Insert(table, (20, "of a lease")))
-    assert node.submit(command).kind is VerdictKind.APPLIED
+    assert node.submit(command).kind is ApplyResultKind.APPLIED
 
 
 def test_a_row_above_is_a_conflict(replica: Make) -> None:
@@ -108,7 +108,7 @@ def test_a_row_above_is_a_conflict(replica: Make) -> None:
     command = chosen(node, A, 21)
     node.apply(Insert(A, (30, "a chosen key")))
     node.apply(node.delete(A, 30))
-    assert node.submit(command).kind is VerdictKind.CONFLICT
+    assert node.submit(command).kind is ApplyResultKind.CONFLICT
 
 
 def test_behind_statements_leases_are_void(replica: Make) -> None:
@@ -119,14 +119,14 @@ def test_behind_statements_leases_are_void(replica: Make) -> None:
         node.command(keys_chosen("auto", 1), Insert(A, (1, name)), index) for name in ("x", "y")
     ]
     lease(node)
-    assert node.submit(commands[0]).kind is VerdictKind.APPLIED
+    assert node.submit(commands[0]).kind is ApplyResultKind.APPLIED
     assert lease(node) == 11
 
 
 def test_of_a_table_that_is_made_along_with_them(replica: Make) -> None:
     node = replica()
     command = node.command(keys_chosen("auto", 1), sql(AUTO), Insert(A, (1, "x")))
-    assert node.submit(command).kind is VerdictKind.APPLIED
+    assert node.submit(command).kind is ApplyResultKind.APPLIED
     assert lease(node) == 2
 
 
@@ -142,7 +142,7 @@ def test_the_allocators_row_itself_cannot_be_read(replica: Make, key: tuple[obje
 def test_the_largest_key_of_all(replica: Make) -> None:
     node = replica(AUTO, PLAIN)
     for table in TABLES.values():
-        assert node.submit(chosen(node, table, 2**63 - 1)).kind is VerdictKind.APPLIED
+        assert node.submit(chosen(node, table, 2**63 - 1)).kind is ApplyResultKind.APPLIED
         assert node.do(KeyLease(table.name, 1)).message == f"table {table.name} has no keys left"
 
 
@@ -238,7 +238,7 @@ def create(node: Replica, table: Table, *names: object) -> list[object]:
     """Rows that come without keys; those they were given."""
     rows = [BlindInsert(table, (1,), (name,), (0,), without_key=True) for name in names]
     verdict = node.apply(*rows)
-    assert verdict.kind is VerdictKind.APPLIED, verdict
+    assert verdict.kind is ApplyResultKind.APPLIED, verdict
     return [key for (key,) in verdict.rows]
 
 
@@ -280,7 +280,7 @@ def test_a_row_that_fails_uses_up_no_key(replica: Make) -> None:
     node = replica("CREATE TABLE auto (id integer PRIMARY KEY AUTOINCREMENT, v UNIQUE)")
     assert create(node, A, "a") == [1]
     verdict = node.apply(BlindInsert(A, (1,), ("a",), (0,), without_key=True))
-    assert verdict.kind is VerdictKind.INTEGRITY_ERROR
+    assert verdict.kind is ApplyResultKind.INTEGRITY_ERROR
     assert create(node, A, "b") == [2]
 
 
@@ -355,7 +355,7 @@ def test_where_no_key_can_be_given(replica: Make) -> None:
     node.apply(Insert(A, (2**63 - 1, "the last one")))
     for table in (A, Table("named", A.columns, A.key), Table("none", A.columns, A.key)):
         verdict = node.apply(BlindInsert(table, (1,), ("x",), without_key=True))
-        assert verdict.kind is VerdictKind.OPERATIONAL_ERROR
+        assert verdict.kind is ApplyResultKind.OPERATIONAL_ERROR
 
 
 def test_after_a_reset_they_begin_anew(replica: Make) -> None:
@@ -411,7 +411,7 @@ def test_a_rejected_insert_keeps_its_key_only_if_it_is_the_whole_entry(replica):
     node = replica("CREATE TABLE u (id integer PRIMARY KEY, v UNIQUE)")
     insert = BlindInsert(Table("u", ("id", "v"), (0,)), (1,), ("a",), without_key=True)
     node.apply(insert)
-    assert node.apply(insert, insert).kind is VerdictKind.INTEGRITY_ERROR
+    assert node.apply(insert, insert).kind is ApplyResultKind.INTEGRITY_ERROR
     assert node.select("SELECT next_key FROM raftdjango_key") == [(2,)]
-    assert node.apply(insert).kind is VerdictKind.INTEGRITY_ERROR
+    assert node.apply(insert).kind is ApplyResultKind.INTEGRITY_ERROR
     assert node.select("SELECT next_key FROM raftdjango_key") == [(3,)]

@@ -5,7 +5,15 @@ from __future__ import annotations
 import pytest
 
 from raftdjango.applier import foreign_key_checks, operations
-from raftdjango.entries import LEVEL, Insert, RaiseLevel, Table, VerdictKind, codec, packed
+from raftdjango.entries import (
+    FORMAT_VERSION,
+    ApplyResultKind,
+    Insert,
+    RaiseFormatVersion,
+    Table,
+    codec,
+    packed,
+)
 
 PARENT, CHILD = Table("parent", ("id",), (0,)), Table("child", ("id", "parent"), (0,))
 PARENTS = [Insert(PARENT, (n,)) for n in range(100)]
@@ -23,7 +31,7 @@ def node(replica, monkeypatch):
         "CREATE TABLE child (id integer PRIMARY KEY,"
         " parent int REFERENCES parent DEFERRABLE INITIALLY DEFERRED)",
     )
-    made.do(RaiseLevel(LEVEL))
+    made.do(RaiseFormatVersion(FORMAT_VERSION))
     return made
 
 
@@ -40,22 +48,22 @@ def checked(monkeypatch):
 @pytest.mark.parametrize("foreign_keys_off", [False, True])
 def test_few_keys_await_their_check(node, foreign_keys_off):
     verdict = node.apply(*PARENTS, *CHILDREN[:95], foreign_keys_off=foreign_keys_off)
-    assert verdict.kind is VerdictKind.APPLIED
+    assert verdict.kind is ApplyResultKind.APPLIED
     assert node.select("SELECT count(*) FROM child") == [(95,)]
     assert sum(map(len, node.applier._machine._executor._checks.pending.values())) < 10
 
 
 def test_parents_may_come_last_and_are_not_looked_for_over_and_over(node, checked):
-    assert node.apply(*CHILDREN, *PARENTS).kind is VerdictKind.APPLIED
+    assert node.apply(*CHILDREN, *PARENTS).kind is ApplyResultKind.APPLIED
     assert 100 < len(checked) < 300
 
 
 def test_an_early_violation_is_remembered(node):
-    assert node.apply(*PARENTS[1:], *CHILDREN).kind is VerdictKind.CONSTRAINT_CONFLICT
+    assert node.apply(*PARENTS[1:], *CHILDREN).kind is ApplyResultKind.CONSTRAINT_CONFLICT
     assert node.select("SELECT count(*) FROM parent") == [(0,)]
 
 
 def test_a_parent_that_goes_after_its_check_is_missed(node):
     node.apply(*PARENTS)
     verdict = node.apply(*CHILDREN, node.delete(PARENT, 0))
-    assert (verdict.kind, verdict.table) == (VerdictKind.CONSTRAINT_CONFLICT, "child")
+    assert (verdict.kind, verdict.table) == (ApplyResultKind.CONSTRAINT_CONFLICT, "child")

@@ -9,13 +9,13 @@ from django.db.backends.sqlite3._functions import register
 
 from raftdjango.applier import LogEntry
 from raftdjango.entries import (
+    ApplyResult,
+    ApplyResultKind,
     BlindDelete,
     BlindInsert,
     Insert,
     Table,
     Update,
-    Verdict,
-    VerdictKind,
     row_digest,
 )
 from raftdjango.sql.pinning import Pinning
@@ -30,7 +30,7 @@ SCHEMA = (
 )
 P, C = Table("p", ("id", "at", "price", "ok", "k"), (0,)), Table("c", ("id", "p"), (0,))
 ROW = (1, "2026-01-01 10:00:00", 1.5, 1, "k")
-APPLIED = Verdict(VerdictKind.APPLIED)
+APPLIED = ApplyResult(ApplyResultKind.APPLIED)
 
 
 class Nested(Replica):
@@ -97,11 +97,11 @@ def test_the_transaction_stays_the_tests_own(node):
 
 
 def test_foreign_keys_are_checked_though_no_commit_comes(node):
-    assert node.apply(Insert(C, (1, 9))) == Verdict(
-        VerdictKind.CONSTRAINT_CONFLICT, table="c", message="FOREIGN KEY constraint failed"
+    assert node.apply(Insert(C, (1, 9))) == ApplyResult(
+        ApplyResultKind.CONSTRAINT_CONFLICT, table="c", message="FOREIGN KEY constraint failed"
     )
     node.apply(Insert(P, ROW), Insert(C, (1, 1)))
-    assert node.apply(BlindDelete(P, ((1,),))).kind == VerdictKind.INTEGRITY_ERROR
+    assert node.apply(BlindDelete(P, ((1,),))).kind == ApplyResultKind.INTEGRITY_ERROR
     assert node.select("PRAGMA foreign_keys")[0][0] == 1
     node.connection.execute("COMMIT")
 
@@ -135,7 +135,7 @@ def test_a_schema_that_is_rolled_back_is_forgotten(node):
     node.connection.execute("SAVEPOINT test")
     node.apply(sql("CREATE TABLE late (id integer PRIMARY KEY, p REFERENCES p (id))"))
     late = Table("late", ("id", "p"), (0,))
-    assert node.apply(Insert(late, (1, 9))).kind == VerdictKind.CONSTRAINT_CONFLICT
+    assert node.apply(Insert(late, (1, 9))).kind == ApplyResultKind.CONSTRAINT_CONFLICT
     node.connection.execute("ROLLBACK TO test")
     node.apply(sql("CREATE TABLE late (id integer PRIMARY KEY, p)"))
     assert node.apply(Insert(late, (1, 9))) == APPLIED
@@ -147,7 +147,7 @@ def test_a_foreign_key_made_by_the_entry_itself_counts(node):
         "CREATE TABLE late (id integer PRIMARY KEY, p REFERENCES p DEFERRABLE INITIALLY DEFERRED)"
     )
     verdict = node.apply(Insert(P, ROW), sql(table), Insert(late, (1, 9)))
-    assert verdict.kind == VerdictKind.CONSTRAINT_CONFLICT
+    assert verdict.kind == ApplyResultKind.CONSTRAINT_CONFLICT
     assert node.apply(Insert(P, ROW), sql(table), Insert(late, (1, 1))) == APPLIED
 
 

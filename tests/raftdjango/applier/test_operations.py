@@ -7,21 +7,21 @@ import math
 import pytest
 
 from raftdjango.entries import (
+    ApplyResult,
+    ApplyResultKind,
     BlindDelete,
     BlindInsert,
     BlindUpdate,
     Insert,
     Table,
     Update,
-    Verdict,
-    VerdictKind,
     row_digest,
 )
 from tests.raftdjango.applier.replica import sql
 
 THING = Table("thing", ("id", "name", "value"), (0,))
 SCHEMA = "CREATE TABLE thing (id integer PRIMARY KEY AUTOINCREMENT, name text UNIQUE, value)"
-APPLIED = Verdict(VerdictKind.APPLIED)
+APPLIED = ApplyResult(ApplyResultKind.APPLIED)
 
 
 @pytest.fixture
@@ -72,8 +72,8 @@ def test_an_update_of_a_row_that_changed_meanwhile_is_a_conflict(node):
     node.apply(node.insert(THING, 1, "a", 1), node.insert(THING, 2, "b", 2))
     mine = [node.insert(THING, 3, "c", 3), node.update(THING, 1, value=10)]
     node.apply(node.update(THING, 1, value=11))
-    assert node.apply(*mine) == Verdict(
-        VerdictKind.CONFLICT, table="thing", key=(1,), message="changed"
+    assert node.apply(*mine) == ApplyResult(
+        ApplyResultKind.CONFLICT, table="thing", key=(1,), message="changed"
     )
     assert node.select("SELECT id, value FROM thing") == [(1, 11), (2, 2)]
 
@@ -82,15 +82,15 @@ def test_a_delete_of_a_row_that_changed_meanwhile_is_a_conflict(node):
     node.apply(node.insert(THING, 1, "a", 1))
     mine = node.delete(THING, 1)
     node.apply(node.update(THING, 1, name="b"))
-    assert node.apply(mine).kind == VerdictKind.CONFLICT
+    assert node.apply(mine).kind == ApplyResultKind.CONFLICT
 
 
 def test_a_row_that_is_gone_is_a_conflict(node):
     node.apply(node.insert(THING, 1, "a", 1))
     mine = node.update(THING, 1, value=2)
     node.apply(node.delete(THING, 1))
-    assert node.apply(mine) == Verdict(
-        VerdictKind.CONFLICT, table="thing", key=(1,), message="gone"
+    assert node.apply(mine) == ApplyResult(
+        ApplyResultKind.CONFLICT, table="thing", key=(1,), message="gone"
     )
 
 
@@ -98,7 +98,7 @@ def test_a_change_of_storage_class_alone_is_a_change(node):
     node.apply(node.insert(THING, 1, "a", 1))
     mine = node.update(THING, 1, value=2)
     node.apply(node.update(THING, 1, value=1.0))
-    assert node.apply(mine).kind == VerdictKind.CONFLICT
+    assert node.apply(mine).kind == ApplyResultKind.CONFLICT
 
 
 def test_an_update_without_changes_is_a_read_that_must_hold(node):
@@ -106,7 +106,7 @@ def test_an_update_without_changes_is_a_read_that_must_hold(node):
     mine = node.update(THING, 1)
     assert node.apply(mine) == APPLIED
     node.apply(node.update(THING, 1, value=2))
-    assert node.apply(mine).kind == VerdictKind.CONFLICT
+    assert node.apply(mine).kind == ApplyResultKind.CONFLICT
 
 
 def test_a_validated_read_must_hold(node):
@@ -114,11 +114,11 @@ def test_a_validated_read_must_hold(node):
     read, absent = node.read(THING, 1), node.read(THING, 2)
     assert node.apply(read, absent) == APPLIED
     node.apply(node.insert(THING, 2, "b", 1))
-    assert node.apply(absent) == Verdict(
-        VerdictKind.CONFLICT, table="thing", key=(2,), message="present"
+    assert node.apply(absent) == ApplyResult(
+        ApplyResultKind.CONFLICT, table="thing", key=(2,), message="present"
     )
     node.apply(node.delete(THING, 1))
-    assert node.apply(read).kind == VerdictKind.CONFLICT
+    assert node.apply(read).kind == ApplyResultKind.CONFLICT
 
 
 def test_rows_are_certified_step_by_step(node):
@@ -129,7 +129,7 @@ def test_rows_are_certified_step_by_step(node):
     assert node.apply(first, second) == APPLIED
     wrong = Update(THING, (1,), row_digest((1, "a", 3)), ((2, 4),))
     also_wrong = Update(THING, (1,), row_digest((1, "a", 3)), ((2, 5),))
-    assert node.apply(wrong, also_wrong).kind == VerdictKind.CONFLICT
+    assert node.apply(wrong, also_wrong).kind == ApplyResultKind.CONFLICT
     assert node.row(THING, 1) == (1, "a", 3)
 
 
@@ -147,7 +147,7 @@ def test_unique_values_can_be_swapped_by_way_of_a_third(node):
 def test_a_constraint_that_held_locally_is_a_constraint_conflict(node):
     node.apply(node.insert(THING, 1, "a", 1))
     verdict = node.apply(node.insert(THING, 2, "b", 1), node.insert(THING, 3, "a", 1))
-    assert verdict.kind == VerdictKind.CONSTRAINT_CONFLICT
+    assert verdict.kind == ApplyResultKind.CONSTRAINT_CONFLICT
     assert verdict.message == "UNIQUE constraint failed: thing.name"
     assert node.select("SELECT id FROM thing") == [(1,)], "an entry is all or nothing"
 
@@ -155,7 +155,7 @@ def test_a_constraint_that_held_locally_is_a_constraint_conflict(node):
 def test_a_constraint_met_by_a_blind_operation_is_the_users_integrity_error(node):
     node.apply(node.insert(THING, 1, "a", 1), node.insert(THING, 2, "b", 1))
     message = "UNIQUE constraint failed: thing.name"
-    error = Verdict(VerdictKind.INTEGRITY_ERROR, table="thing", message=message)
+    error = ApplyResult(ApplyResultKind.INTEGRITY_ERROR, table="thing", message=message)
     assert node.apply(BlindInsert(THING, (0, 1), (3, "a"))) == error
     assert node.apply(BlindUpdate(THING, ((2,),), ((1, "a"),))) == error
 
@@ -163,7 +163,7 @@ def test_a_constraint_met_by_a_blind_operation_is_the_users_integrity_error(node
 def test_a_blind_update_of_several_rows_is_all_or_nothing(node):
     node.apply(node.insert(THING, 1, "a", 1), node.insert(THING, 2, "b", 1))
     verdict = node.apply(BlindUpdate(THING, ((1,), (2,)), ((1, "same"),)))
-    assert verdict.kind == VerdictKind.INTEGRITY_ERROR
+    assert verdict.kind == ApplyResultKind.INTEGRITY_ERROR
     assert node.row(THING, 1) == (1, "a", 1)
 
 
@@ -194,7 +194,7 @@ def test_blind_operations_tell_how_many_rows_they_changed(node):
 def test_another_row_count_than_user_code_was_told_is_a_conflict(node, operation):
     node.apply(node.insert(THING, 1, "a", 1))
     verdict = node.apply(operation)
-    assert (verdict.kind, verdict.message) == (VerdictKind.CONFLICT, "rows")
+    assert (verdict.kind, verdict.message) == (ApplyResultKind.CONFLICT, "rows")
     assert node.select("SELECT * FROM thing") == [(1, "a", 1)]
 
 
@@ -245,7 +245,7 @@ def test_a_key_that_several_rows_share_is_refused(replica):
     node.apply(node.insert(odd, None, 1), node.insert(odd, None, 2))
     for operation in (node.update(odd, None, b=3), node.delete(odd, None)):
         verdict = node.apply(operation)
-        assert verdict.kind == VerdictKind.OPERATIONAL_ERROR
+        assert verdict.kind == ApplyResultKind.OPERATIONAL_ERROR
         assert verdict.message == "the key is not unique in table odd"
     assert node.select("SELECT b FROM odd ORDER BY b") == [(1,), (2,)]
 
@@ -291,7 +291,7 @@ def test_sqlite_is_not_asked_for_a_key_behind_the_highest(replica, declared):
     last = Table("last", ("id", "v"), (0,))
     node.apply(node.insert(last, 2**63 - 1, 0))
     verdict = node.apply(BlindInsert(last, (1,), (0,), (0,)))
-    assert verdict.kind == VerdictKind.OPERATIONAL_ERROR
+    assert verdict.kind == ApplyResultKind.OPERATIONAL_ERROR
     assert verdict.message == "table last has no keys left"
 
 
@@ -299,21 +299,21 @@ def test_a_default_that_asks_the_machine_is_refused(replica):
     """The compiler leaves such columns to the general path; here it must not diverge."""
     node = replica("CREATE TABLE log (id integer PRIMARY KEY, at text DEFAULT CURRENT_TIMESTAMP)")
     log = Table("log", ("id", "at"), (0,))
-    assert node.apply(BlindInsert(log, (0,), (1,))).kind == VerdictKind.OPERATIONAL_ERROR
+    assert node.apply(BlindInsert(log, (0,), (1,))).kind == ApplyResultKind.OPERATIONAL_ERROR
     assert node.select("SELECT * FROM log") == []
 
 
 @pytest.mark.parametrize("name", ["raftdjango_state", "RAFTDJANGO_outcome"])
 def test_rows_of_the_products_own_tables_cannot_be_written(node, name):
     verdict = node.apply(BlindInsert(Table(name, ("id",), (0,)), (0,), (2,)))
-    assert verdict.kind == VerdictKind.OPERATIONAL_ERROR
+    assert verdict.kind == ApplyResultKind.OPERATIONAL_ERROR
     assert verdict.message == f"table {name} may not be modified"
 
 
 def test_a_missing_table_or_column_is_the_same_error_everywhere(node):
     missing = Table("missing", ("id",), (0,))
-    assert node.apply(node.insert(missing, 1)) == Verdict(
-        VerdictKind.OPERATIONAL_ERROR, table="missing", message="no such table: main.missing"
+    assert node.apply(node.insert(missing, 1)) == ApplyResult(
+        ApplyResultKind.OPERATIONAL_ERROR, table="missing", message="no such table: main.missing"
     )
     wrong = Table("thing", ("id", "nope"), (0,))
     assert node.apply(BlindUpdate(wrong, ((1,),), ((1, 0),))).message == "no such column: nope"
@@ -325,7 +325,7 @@ def test_a_schema_that_changed_since_the_capture_is_a_conflict(node):
     blind = node.command(BlindInsert(THING, (0,), (2,)))
     node.apply(sql("CREATE TABLE other (x)"))
     assert node.applier.state.schema_version > before
-    conflict = Verdict(VerdictKind.CONFLICT, message="schema")
+    conflict = ApplyResult(ApplyResultKind.CONFLICT, message="schema")
     assert node.submit(captured) == conflict
     assert node.submit(blind) == conflict
 
@@ -336,5 +336,5 @@ def test_many_rows_in_one_entry(node):
     assert node.select("SELECT count(*), sum(value) FROM thing") == [(3000, 4501500)]
     again = node.insert(THING, 5000, "n3", 0)
     more = [node.insert(THING, n, f"n{n}", n) for n in range(4000, 4010)]
-    assert node.apply(*more, again).kind == VerdictKind.CONSTRAINT_CONFLICT
+    assert node.apply(*more, again).kind == ApplyResultKind.CONSTRAINT_CONFLICT
     assert node.select("SELECT count(*) FROM thing") == [(3000,)]

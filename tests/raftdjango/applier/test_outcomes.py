@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from raftdjango.applier.outcomes import PRUNE_EVERY
-from raftdjango.entries import Barrier, Verdict, VerdictKind, WriteSet
+from raftdjango.entries import ApplyResult, ApplyResultKind, Barrier, WriteSet
 from raftdjango.system_tables.schema import OUTCOME_GRACE_MS, stored_outcome
 
-APPLIED = Verdict(VerdictKind.APPLIED)
+APPLIED = ApplyResult(ApplyResultKind.APPLIED)
 
 
 def test_outcomes_are_pruned_at_fixed_indexes(replica):
@@ -28,7 +28,7 @@ def test_a_duplicate_after_pruning_is_expired(replica):
     assert node.submit(command) == APPLIED
     node.time_ms += OUTCOME_GRACE_MS
     node.batch([None] * PRUNE_EVERY)
-    assert node.submit(command).kind == VerdictKind.EXPIRED
+    assert node.submit(command).kind == ApplyResultKind.EXPIRED
     assert stored_outcome(node.connection, b"old") is None, "nothing that contradicts the first"
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftdjango.entries import BlindUpdate, Table, VerdictKind
+from raftdjango.entries import ApplyResultKind, BlindUpdate, Table
 from tests.raftdjango.applier.replica import sql
 
 T = Table("t", ("id", "parent", "v"), (0,))
@@ -14,5 +14,5 @@ def test_a_table_can_be_dropped_after_such_a_row_was_met(replica):
         "CREATE TABLE other (id integer PRIMARY KEY)",
         "INSERT INTO t VALUES (1, NULL, CAST(x'ff' AS TEXT))",
     )
-    assert node.apply(BlindUpdate(T, ((1,),), ((1, 1),))).kind is VerdictKind.OPERATIONAL_ERROR
-    assert node.apply(sql("DROP TABLE other")).kind is VerdictKind.APPLIED
+    assert node.apply(BlindUpdate(T, ((1,),), ((1, 1),))).kind is ApplyResultKind.OPERATIONAL_ERROR
+    assert node.apply(sql("DROP TABLE other")).kind is ApplyResultKind.APPLIED

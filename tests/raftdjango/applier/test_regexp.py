@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from raftdjango.applier import regexp as module
 from raftdjango.applier.regexp import regexp
-from raftdjango.entries import Insert, Table, VerdictKind
+from raftdjango.entries import ApplyResultKind, Insert, Table
 from tests.support.waiting import wait_until
 
 WORDS = r"^(\w+\s?)*$"
@@ -81,6 +81,6 @@ def test_the_applier_thread_checks_such_a_constraint_in_the_child(replica, monke
     monkeypatch.setattr(module._child, "search", lambda *asked: searched.append(asked))
     node = replica(f"CREATE TABLE t (id integer PRIMARY KEY, v CHECK (v REGEXP '{WORDS}'))")
     table = Table("t", ("id", "v"), (0,))
-    assert node.apply(Insert(table, (1, "no!"))).kind is VerdictKind.CONSTRAINT_CONFLICT
+    assert node.apply(Insert(table, (1, "no!"))).kind is ApplyResultKind.CONSTRAINT_CONFLICT
     assert searched == [(WORDS, "no!")]
     assert node.applier.apply_at_once(node.entries([node.command(Insert(table, (2, "a")))])) is None

@@ -11,7 +11,7 @@ import pytest
 
 from raftdjango.applier import Applier, EnvironmentFault, Locked, open_database, restoring
 from raftdjango.applier.restoring import FileMissing, copy_into
-from raftdjango.entries import Barrier, BlindInsert, KeyLease, Restore, Table, VerdictKind
+from raftdjango.entries import ApplyResultKind, Barrier, BlindInsert, KeyLease, Restore, Table
 from raftdjango.sql.schema import database_path
 from tests.raftdjango.applier.replica import Replica, sql
 from tests.raftdjango.ops.databases import rows, stock_database
@@ -39,7 +39,7 @@ def test_the_database_holds_what_the_file_does(replica: Replica) -> None:
     with closing(open_database(database_path(replica.connection), for_applier=False)) as reader:
         reader.execute("BEGIN")
         before = reader.execute("SELECT name FROM shop_item").fetchall()
-        assert replica.do(ENTRY).kind is VerdictKind.APPLIED
+        assert replica.do(ENTRY).kind is ApplyResultKind.APPLIED
         assert reader.execute("SELECT name FROM shop_item").fetchall() == before
         reader.execute("COMMIT")
         assert reader.execute("SELECT name FROM shop_item").fetchall() == [("pen",), ("ink",)]
@@ -64,24 +64,24 @@ def test_keys_go_on_above_all_that_were_used_or_set_aside(replica: Replica, tmp_
 def test_blocks_under_way_conflict(replica: Replica) -> None:
     under_way = replica.command(replica.update(ITEM, 1, name="mine"))
     replica.do(ENTRY)
-    assert replica.submit(under_way).kind is VerdictKind.CONFLICT
+    assert replica.submit(under_way).kind is ApplyResultKind.CONFLICT
 
 
 def test_a_second_time_it_is_known_and_too_late_it_does_nothing(replica: Replica) -> None:
     late = replica.wrap(ENTRY, expires_at_ms=1)
-    assert replica.submit(late).kind is VerdictKind.EXPIRED
+    assert replica.submit(late).kind is ApplyResultKind.EXPIRED
     command = replica.wrap(ENTRY)
     replica.submit(command)
     replica.apply(sql("DELETE FROM shop_code"))
     replica.applier.find_file = lambda digest: pytest.fail("It is applied once.")
-    assert replica.submit(command).kind is VerdictKind.APPLIED
+    assert replica.submit(command).kind is ApplyResultKind.APPLIED
     assert not replica.select("SELECT * FROM shop_code")
 
 
 def test_entries_before_and_behind_it_share_a_batch(replica: Replica) -> None:
     before = replica.command(replica.insert(ITEM, 101, "lost"))
     done = replica.batch([before, replica.wrap(ENTRY), replica.wrap(Barrier())])
-    assert [each.verdict.kind for each in done] == [VerdictKind.APPLIED] * 3
+    assert [each.verdict.kind for each in done] == [ApplyResultKind.APPLIED] * 3
     assert replica.select("SELECT id FROM shop_item") == [(1,), (2,)]
 
 
@@ -133,7 +133,7 @@ def test_a_worker_with_the_write_lock_is_waited_for(
     monkeypatch.setattr(replica.applier._lock, "timeout_s", 30)
     timer = threading.Timer(0.2, worker.execute, ["ROLLBACK"])
     timer.start()
-    assert replica.submit(command).kind is VerdictKind.APPLIED
+    assert replica.submit(command).kind is ApplyResultKind.APPLIED
     timer.join()
     worker.close()
 
@@ -142,7 +142,7 @@ def test_a_file_with_pages_of_another_size(replica: Replica, tmp_path: Path) -> 
     with closing(sqlite3.connect(tmp_path / "file")) as file:
         file.execute("PRAGMA page_size = 1024")
         file.execute("VACUUM")
-    assert replica.do(ENTRY).kind is VerdictKind.APPLIED
+    assert replica.do(ENTRY).kind is ApplyResultKind.APPLIED
     assert replica.select("SELECT id FROM shop_item") == [(1,), (2,)]
 
 
@@ -191,6 +191,6 @@ def test_indexes_that_other_software_has_computed_are_rebuilt(
     with closing(sqlite3.connect(tmp_path / "file")) as file:
         file.create_function("upper", 1, lambda text: "other", deterministic=True)
         file.execute("CREATE INDEX by_name ON shop_item (upper(name))")
-    assert replica.do(ENTRY).kind is VerdictKind.APPLIED
+    assert replica.do(ENTRY).kind is ApplyResultKind.APPLIED
     assert replica.select("SELECT name FROM shop_item WHERE upper(name) = 'PEN'") == [("pen",)]
     assert replica.select("PRAGMA integrity_check") == [("ok",)]

@@ -11,6 +11,7 @@ from raftdjango.applier import Applier, EnvironmentFault, LogEntry, checkpoints,
 from raftdjango.applier.outcomes import PRUNE_EVERY
 from raftdjango.applier.small_batches import ROW_BYTES_MAX, ROWS_MAX
 from raftdjango.entries import (
+    ApplyResultKind,
     Barrier,
     BlindDelete,
     BlindInsert,
@@ -18,7 +19,6 @@ from raftdjango.entries import (
     Insert,
     KeyLease,
     Table,
-    VerdictKind,
 )
 from tests.raftdjango.applier.replica import Replica, sql
 
@@ -113,7 +113,9 @@ def test_few_rows_are_light_and_many_are_not(operation):
         rest = node.command(operation(keys[1:]))
         two = node.command(operation(keys[:1]), Insert(P, (2, "b", None)))
         assert node.applier.apply_at_once(node.entries([rest, two])) is None
-        assert [each.verdict.kind for each in node.batch([rest, two])] == [VerdictKind.APPLIED] * 2
+        assert [each.verdict.kind for each in node.batch([rest, two])] == [
+            ApplyResultKind.APPLIED
+        ] * 2
 
 
 TOUCHED = {
@@ -144,7 +146,9 @@ def test_a_long_row_is_left_alone_and_all_before_it_undone(name):
         assert node.applier.state == state
         assert not node.connection.in_transaction
         done = node.applier.apply_batch(entries)
-        assert [each.verdict.kind for each in done] == [VerdictKind.APPLIED] * 2, "never a verdict"
+        assert [each.verdict.kind for each in done] == [ApplyResultKind.APPLIED] * 2, (
+            "never a verdict"
+        )
         short = node.entries([node.command(Insert(P, (8, "b", "n")))])
         assert node.applier.apply_at_once(short) is not None, "the schema is still known"
 
@@ -183,7 +187,7 @@ def test_a_lock_held_by_another_process_is_not_waited_for(tmp_path):
         assert node.dump() == before
         other.execute("ROLLBACK")
         (applied,) = node.applier.apply_at_once(entries)  # type: ignore[misc]
-        assert applied.verdict.kind is VerdictKind.APPLIED
+        assert applied.verdict.kind is ApplyResultKind.APPLIED
         assert node.row(P, 2) == (2, "b", None)
 
 
@@ -225,7 +229,7 @@ def test_a_constraint_with_printf_has_the_same_verdict_either_way(replica):
     node.apply(Insert(table, (1, "a")))
     entries = node.entries([node.command(Insert(table, (2, "x" * 25_000)))])
     (applied,) = node.applier.apply_at_once(entries)
-    assert applied.verdict.kind is VerdictKind.CONSTRAINT_CONFLICT
+    assert applied.verdict.kind is ApplyResultKind.CONSTRAINT_CONFLICT
 
 
 def test_a_row_that_cannot_be_read_is_deleted_either_way(replica):
@@ -238,7 +242,7 @@ def test_a_row_that_cannot_be_read_is_deleted_either_way(replica):
     node.apply(Insert(table, (2, "a")))
     entries = node.entries([node.command(BlindDelete(table, ((1,),)))])
     (applied,) = node.applier.apply_at_once(entries) or node.applier.apply_batch(entries)
-    assert applied.verdict.kind is VerdictKind.APPLIED
+    assert applied.verdict.kind is ApplyResultKind.APPLIED
 
 
 def test_only_the_thread_truncates_the_wal(tmp_path, monkeypatch):

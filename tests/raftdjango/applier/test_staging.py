@@ -14,6 +14,7 @@ from raftdjango.applier import checkpoints, staging
 from raftdjango.applier.digests import compared_tables
 from raftdjango.applier.outcomes import PRUNE_EVERY
 from raftdjango.entries import (
+    ApplyResultKind,
     BlindInsert,
     Command,
     Insert,
@@ -23,7 +24,6 @@ from raftdjango.entries import (
     Stage,
     Table,
     Unstage,
-    VerdictKind,
     WriteSet,
     decode_command,
     encode_command,
@@ -79,19 +79,19 @@ def test_no_checkpoint_outlasts_applying_a_log(tmp_path):
 
 def test_without_one_of_its_rows_a_transaction_writes_none():
     node, inserts = Replica(SCHEMA), (InsertStaged(T, 0, 1), InsertStaged(T, 1, 2))
-    assert node.apply(*inserts).kind is VerdictKind.CONFLICT
-    assert node.do(Unstage(0, 1)).kind is VerdictKind.APPLIED
+    assert node.apply(*inserts).kind is ApplyResultKind.CONFLICT
+    assert node.do(Unstage(0, 1)).kind is ApplyResultKind.APPLIED
     node.do(Stage(0, ROWS))
     node.do(Unstage(2, 1))
     assert staged(node) == [0, 1]
-    assert node.apply(*inserts).kind is VerdictKind.CONFLICT
+    assert node.apply(*inserts).kind is ApplyResultKind.CONFLICT
     assert not node.select("SELECT * FROM t")
 
 
 def test_a_piece_overwrites_no_other():
     node = Replica(SCHEMA)
     node.do(Stage(2, ROWS))
-    assert node.do(Stage(0, ROWS)).kind is VerdictKind.CONFLICT
+    assert node.do(Stage(0, ROWS)).kind is ApplyResultKind.CONFLICT
     assert staged(node) == [2, 3, 4]
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.entries import BlindInsert, Insert, Pins, Table, Verdict, VerdictKind
+from raftdjango.entries import ApplyResult, ApplyResultKind, BlindInsert, Insert, Pins, Table
 from tests.raftdjango.applier.replica import PINS, sql
 
 T = Table("t", ("id", "v"), (0,))
@@ -30,7 +30,7 @@ def test_two_nodes_compute_the_same(replica):
     first, second = replica(), replica()
     for node in (first, second):
         for text in statements:
-            assert node.apply(sql(text)).kind == VerdictKind.APPLIED, text
+            assert node.apply(sql(text)).kind == ApplyResultKind.APPLIED, text
     assert first.dump() == second.dump()
     assert first.select("SELECT a, b FROM t LIMIT 1") == [
         ("2026-02-03 04:05:06", "2026-02-04 04:05:06")
@@ -44,7 +44,7 @@ def test_two_nodes_come_to_the_same_statistics(replica):
         node.apply(sql("CREATE INDEX i ON t (v)"))
         node.apply(*(Insert(T, (n, n % 3)) for n in range(30)))
         for text in ("ANALYZE", "REINDEX"):
-            assert node.apply(sql(text)).kind == VerdictKind.APPLIED, text
+            assert node.apply(sql(text)).kind == ApplyResultKind.APPLIED, text
     stat = "SELECT * FROM sqlite_stat1 ORDER BY tbl, idx"
     assert ("t", "i", "30 10") in first.select(stat)
     assert first.select(stat) == second.select(stat)
@@ -70,14 +70,14 @@ def test_a_rebuild_of_a_table_that_changed_meanwhile_is_refused(node):
     node.apply(sql("INSERT INTO t (v) VALUES ('a')"))
     assert node.apply(*rebuilt, schema_version=before).message == "schema"
     assert node.select("SELECT v, later FROM t") == [("a", 7)]
-    assert node.apply(*rebuilt).kind == VerdictKind.APPLIED
+    assert node.apply(*rebuilt).kind == ApplyResultKind.APPLIED
 
 
 def test_one_statement_alone_is_for_any_schema(node):
     before = node.applier.state.schema_version
     node.apply(sql("ALTER TABLE t ADD COLUMN later"))
     assert node.apply(sql("CREATE INDEX i ON t (v)"), schema_version=before).kind == (
-        VerdictKind.APPLIED
+        ApplyResultKind.APPLIED
     )
 
 
@@ -89,7 +89,7 @@ def test_rows_and_statements_in_one_entry_stay_in_order(node):
         sql("ALTER TABLE t RENAME TO u"),
         Insert(Table("u", ("id", "v", "w"), (0,)), (2, "b", 7)),
     )
-    assert verdict.kind == VerdictKind.APPLIED
+    assert verdict.kind == ApplyResultKind.APPLIED
     assert node.select("SELECT * FROM u ORDER BY id") == [(1, "a6", 6), (2, "b", 7)]
 
 
@@ -156,19 +156,19 @@ def test_an_error_that_every_node_meets_is_a_verdict(node, text, parameters, kin
 def test_a_statement_cannot_leave_its_entry(node, text):
     before = node.dump()
     verdict = node.apply(Insert(T, (1, 0)), sql(text))
-    assert verdict.kind == VerdictKind.OPERATIONAL_ERROR
+    assert verdict.kind == ApplyResultKind.OPERATIONAL_ERROR
     after = node.dump()
     assert {k: v for k, v in after.items() if "state" not in k and "outcome" not in k} == {
         k: v for k, v in before.items() if "state" not in k and "outcome" not in k
     }
     assert node.applier.state.applied_index == 2
-    assert node.apply(Insert(T, (1, 0))).kind == VerdictKind.APPLIED
+    assert node.apply(Insert(T, (1, 0))).kind == ApplyResultKind.APPLIED
 
 
 def test_local_time_is_refused(node):
     for text in ("datetime('now', 'localtime')", "strftime('%s', 'now', 'UTC')"):
         verdict = node.apply(sql(f"INSERT INTO t (v) VALUES ({text})"))
-        assert verdict.kind == VerdictKind.OPERATIONAL_ERROR
+        assert verdict.kind == ApplyResultKind.OPERATIONAL_ERROR
 
 
 def test_a_statement_that_rolls_everything_back_is_recorded_none_the_less(node):
@@ -177,7 +177,7 @@ def test_a_statement_that_rolls_everything_back_is_recorded_none_the_less(node):
         sql("DELETE FROM t"), sql("INSERT OR ROLLBACK INTO t VALUES (1, 1), (1, 1)")
     )
     verdict = node.submit(command)
-    assert verdict.kind == VerdictKind.INTEGRITY_ERROR
+    assert verdict.kind == ApplyResultKind.INTEGRITY_ERROR
     assert node.submit(command) == verdict
     assert node.select("SELECT * FROM t") == [(1, 0)]
 
@@ -185,17 +185,17 @@ def test_a_statement_that_rolls_everything_back_is_recorded_none_the_less(node):
 def test_a_foreign_key_that_statements_leave_to_the_commit(replica):
     node = replica(SCHEMA, "CREATE TABLE c (r int REFERENCES t (id) DEFERRABLE INITIALLY DEFERRED)")
     broken = node.command(Insert(T, (1, 0)), sql("INSERT INTO c VALUES (9)"))
-    expected = Verdict(VerdictKind.INTEGRITY_ERROR, message="FOREIGN KEY constraint failed")
+    expected = ApplyResult(ApplyResultKind.INTEGRITY_ERROR, message="FOREIGN KEY constraint failed")
     assert node.submit(broken) == expected
     assert node.submit(broken) == expected
     assert node.select("SELECT count(*) FROM t, c") == [(0,)]
     assert node.apply(sql("INSERT INTO c VALUES (9)"), foreign_keys_off=True).row_count == 1
-    assert node.apply(Insert(T, (2, 0))).kind == VerdictKind.APPLIED
+    assert node.apply(Insert(T, (2, 0))).kind == ApplyResultKind.APPLIED
 
 
 def test_django_functions_are_there(node):
     text = "INSERT INTO t (v) VALUES (MD5('x') || django_date_trunc('month', '2026-05-06', NULL, NULL))"
-    assert node.apply(sql(text)).kind == VerdictKind.APPLIED
+    assert node.apply(sql(text)).kind == ApplyResultKind.APPLIED
     assert node.select("SELECT v FROM t") == [("9dd4e461268c8034f5c8564e155c67a62026-05-01",)]
 
 

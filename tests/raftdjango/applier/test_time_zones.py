@@ -8,7 +8,7 @@ from zoneinfo import ZoneInfoNotFoundError
 import pytest
 
 from raftdjango.applier import EnvironmentFault
-from raftdjango.entries import Insert, Table, VerdictKind
+from raftdjango.entries import ApplyResultKind, Insert, Table
 
 EVENT = Table("event", ("id", "at"), (0,))
 SCHEMA = (
@@ -27,10 +27,10 @@ def test_the_entry_is_applied_once_the_zone_can_be_read(replica, error):
             with pytest.raises(EnvironmentFault, match=r"time zone.*Berlin"):
                 apply(entries)
     (applied,) = node.applier.apply_batch(entries)
-    assert applied.verdict.kind is VerdictKind.APPLIED
+    assert applied.verdict.kind is ApplyResultKind.APPLIED
     assert node.select("SELECT id FROM event ORDER BY id") == [(1,), (2,)]
 
 
 def test_a_value_that_is_no_time_is_still_a_verdict(replica):
     verdict = replica(*SCHEMA).apply(Insert(EVENT, (1, "2026-01-01")))
-    assert verdict.kind is VerdictKind.OPERATIONAL_ERROR
+    assert verdict.kind is ApplyResultKind.OPERATIONAL_ERROR

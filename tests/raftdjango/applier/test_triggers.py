@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from raftdjango.applier import EnvironmentFault
 from raftdjango.applier.digests import tables_digest, user_tables
 from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION, MEET_CONDITION
-from raftdjango.entries import BlindDelete, BlindUpdate, Insert, Table, VerdictKind
+from raftdjango.entries import ApplyResultKind, BlindDelete, BlindUpdate, Insert, Table
 from tests.raftdjango.applier.replica import Replica
 
 ITEM = Table("item", ("id", "body"), (0,))
@@ -66,7 +66,7 @@ def test_a_worker_has_them_fire(replica):
 
 def test_a_check_that_no_longer_holds(replica):
     verdict = replica(*SCHEMA).apply(Insert(ITEM, (1, "no")))
-    assert (verdict.kind, verdict.message) == (VerdictKind.CONSTRAINT_CONFLICT, "never")
+    assert (verdict.kind, verdict.message) == (ApplyResultKind.CONSTRAINT_CONFLICT, "never")
 
 
 def test_rows_with_triggers_are_left_to_the_applier_thread(replica):
@@ -86,7 +86,7 @@ class TestIndexThatLacksRows:
         node = replica(*self.BEFORE, *INDEX)
         changes = [BlindUpdate(ITEM, ((key,),), ((1, "x"),)) for key in (1, 2)]
         applied = node.batch([node.command(Insert(ITEM, (3, "g"))), *map(node.command, changes)])
-        assert [each.verdict.kind for each in applied] == [VerdictKind.APPLIED] * 3
+        assert [each.verdict.kind for each in applied] == [ApplyResultKind.APPLIED] * 3
         assert [row[:3] for row in indexed(node)] == [
             ("g", 3, "body"),
             ("x", 1, "body"),
@@ -99,7 +99,7 @@ class TestIndexThatLacksRows:
         changes = [BlindUpdate(ITEM, ((1,),), ((1, "a x y"),))]
         changes += [BlindDelete(ITEM, ((key,),)) for key in (1, 2)]
         applied = node.batch(list(map(node.command, changes)))
-        assert [each.verdict.kind for each in applied] == [VerdictKind.APPLIED] * 3
+        assert [each.verdict.kind for each in applied] == [ApplyResultKind.APPLIED] * 3
         assert indexed(node) == []
 
     def test_stops_the_node_where_nothing_tells_what_was_indexed(self, replica):

@@ -11,23 +11,23 @@ from dataclasses import replace
 import pytest
 from django.core.files.storage import InMemoryStorage
 
-from raftdjango.archive import ArchiveError, MomentMissing, open_archive, pieces
+from raftdjango.archive import ArchiveError, MomentMissing, files, open_archive
 from raftdjango.archive.reader import Choice
 from raftdjango.archive.writing import write_segment
 from raftdjango.entries import Barrier, Command, Restore
-from raftdjango.fileio.places import InStorage
+from raftdjango.fileio.locations import StorageLocation
 from tests.support.archive.writing import START_MS, ArchivedDatabase
 
 
 @pytest.fixture
-def folder(tmp_path):
+def directory(tmp_path):
     return tmp_path / "archive"
 
 
 @pytest.fixture
-def source(folder, tmp_path):
+def source(directory, tmp_path):
     """Entry N is N - 2 seconds after the start. Segments end at 5, 8 and 11; the base is at 2."""
-    with closing(ArchivedDatabase(folder, tmp_path / "db")) as source:
+    with closing(ArchivedDatabase(directory, tmp_path / "db")) as source:
         for _ in range(3):
             add(source, 3)
         source.timeline.refresh()
@@ -54,8 +54,8 @@ def flip_a_bit(path):
     path.write_bytes(data)
 
 
-def test_a_time_gives_the_last_entry_up_to_it(source, folder):
-    archive = open_archive("default", folder)
+def test_a_time_gives_the_last_entry_up_to_it(source, directory):
+    archive = open_archive("default", directory)
     times = [0, 0.999, 1, 3, 3.5, 4, 9, 1000]
     assert [any_of(archive).at_time(at(each)).index for each in times] == [2, 2, 3, 5, 5, 6, 11, 11]
     assert any_of(archive).at_index(7).time_ms == at(5)
@@ -75,14 +75,14 @@ def test_entries_come_back_as_they_were_written(source):
     assert [each.is_applied for each in read] == [False, True, False, False, False]
 
 
-def test_only_the_owner_can_read_the_files(source, folder):
-    assert {stat.S_IMODE(path.stat().st_mode) for path in folder.rglob("*")} == {0o600, 0o700}
+def test_only_the_owner_can_read_the_files(source, directory):
+    assert {stat.S_IMODE(path.stat().st_mode) for path in directory.rglob("*")} == {0o600, 0o700}
 
 
 @pytest.mark.parametrize("harm", ["flipped", "cut", "deleted", "deleted after the listing"])
-def test_a_harmed_segment_is_named_with_the_latest_moment(source, folder, harm):
+def test_a_harmed_segment_is_named_with_the_latest_moment(source, directory, harm):
     timeline, piece = source.timeline, source.timeline.segments[1]
-    path = folder / piece.name
+    path = directory / piece.name
     if harm == "flipped":
         flip_a_bit(path)
     elif harm == "cut":
@@ -102,15 +102,15 @@ def test_a_harmed_segment_is_named_with_the_latest_moment(source, folder, harm):
     assert any_of(source.archive).at_time(at(9)).index == 11
 
 
-def test_a_damaged_base_gives_way_to_an_older_one(source, folder, tmp_path):
+def test_a_damaged_base_gives_way_to_an_older_one(source, directory, tmp_path):
     newer, path = source.base(), tmp_path / "fetched"
     assert source.archive.timelines()[0].fetch_base(11, path) == 11
-    flip_a_bit(folder / newer.name)
+    flip_a_bit(directory / newer.name)
     (timeline,) = source.archive.timelines()
     assert timeline.fetch_base(11, path) == 2
     with closing(sqlite3.connect(path)) as base:
         assert base.execute("SELECT applied_index FROM raftdjango_state").fetchall() == [(2,)]
-    flip_a_bit(folder / (older := timeline.bases[0]).name)
+    flip_a_bit(directory / (older := timeline.bases[0]).name)
     with pytest.raises(MomentMissing, match=f"{older.name} is damaged.* No earlier moment"):
         timeline.fetch_base(11, path)
 
@@ -129,14 +129,14 @@ def test_a_restore_is_reached_only_by_its_own_base(source, tmp_path):
     assert [[base.last for base in timeline.bases_for(each)] for each in (11, 14)] == [[2], [12]]
 
 
-def test_segments_may_overlap_and_be_merged_under_a_reader(source, folder):
+def test_segments_may_overlap_and_be_merged_under_a_reader(source, directory):
     timeline = source.timeline
     entries = list(timeline.entries(1, 11))
     reading = timeline.entries(1, 11)
     first = next(reading)
     for part in (entries[:7], entries[3:9], entries[8:]):
-        write_segment(timeline, part, after_ms=-1, machine="n.2", folder=pieces.MERGED)
-    shutil.rmtree(folder / timeline.path / pieces.RECENT)
+        write_segment(timeline, part, after_ms=-1, machine="n.2", directory=files.MERGED)
+    shutil.rmtree(directory / timeline.path / files.RECENT)
     assert [first, *reading] == entries
     assert Choice([timeline]).at_time(at(6)).index == 8
 
@@ -157,9 +157,9 @@ def test_clocks_that_differ_a_little_give_the_earlier_entry(source):
     assert moment.index == 10
 
 
-def test_the_time_chooses_among_clusters_unless_they_ran_at_once(source, folder, tmp_path):
+def test_the_time_chooses_among_clusters_unless_they_ran_at_once(source, directory, tmp_path):
     archive = source.archive
-    later = ArchivedDatabase(folder, tmp_path / "later", cluster_id=b"\xaa", time_ms=at(60))
+    later = ArchivedDatabase(directory, tmp_path / "later", cluster_id=b"\xaa", time_ms=at(60))
     later.close()
     found = [any_of(archive).at_time(at(each)).timeline.cluster_id for each in (5, 59, 60)]
     assert found == [source.timeline.cluster_id] * 2 + [b"\xaa"]
@@ -173,7 +173,7 @@ def test_the_time_chooses_among_clusters_unless_they_ran_at_once(source, folder,
 
 def test_a_storage_may_add_to_a_name_but_not_replace_it(tmp_path):
     storage = InMemoryStorage()
-    with closing(ArchivedDatabase(InStorage("memory", storage), tmp_path / "db")) as source:
+    with closing(ArchivedDatabase(StorageLocation("memory", storage), tmp_path / "db")) as source:
         source.base()
         first, second = source.archive.timelines()[0].bases
         assert first.name != second.name
@@ -193,7 +193,7 @@ def test_an_empty_or_missing_folder_is_told_apart(tmp_path):
 
 def test_a_newer_format_asks_for_an_upgrade(source, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr(pieces, "FORMAT", 2)
+        patch.setattr(files, "FORMAT", 2)
         add(source, 1)
     with pytest.raises(ArchiveError, match="Upgrade this machine"):
         any_of(source.archive).at_index(12)

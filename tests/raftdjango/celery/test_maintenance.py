@@ -9,7 +9,7 @@ import pytest
 
 from raftdjango.celery import tasks
 from raftdjango.celery.tasks import back_up
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 
 
 def test_a_node_that_differs_makes_no_backup_and_deletes_none(tmp_path, transactional_db):
@@ -19,7 +19,7 @@ def test_a_node_that_differs_makes_no_backup_and_deletes_none(tmp_path, transact
         patch(
             "raftdjango.ops.backups.backup.get_status", return_value={"differs": "in shop_order"}
         ),
-        pytest.raises(CommandRefused, match=r"on another machine.*in shop_order"),
+        pytest.raises(OperationAborted, match=r"on another machine.*in shop_order"),
     ):
         back_up(str(tmp_path), keep=1)
     assert list(tmp_path.iterdir()) == [old]

@@ -8,7 +8,7 @@ from unittest.mock import patch
 import pytest
 from django.db import connections
 
-from raftdjango.backends.sqlite3.fresh_reads import Freshness
+from raftdjango.backends.sqlite3.consistent_reads import Freshness
 from raftdjango.celery.wait_for_sender import HEADER, wait_for_applied_indexes
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.transaction.waiting import applied_index

@@ -21,9 +21,9 @@ from raftdjango.conf import Settings
 from raftdjango.data_dir.lock import DataDirLock
 from raftdjango.entries import Command, WriteSet, encode_command
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
-from raftdjango.wire import worker_pb2
+from raftdjango.wire import application_pb2
+from raftdjango.wire.application_pb2 import LockRequest
 from raftdjango.wire.commit_token import CommitToken
-from raftdjango.wire.worker_pb2 import LockRequest
 
 TIMEOUT_S = 10 * GRACE_S
 
@@ -170,7 +170,7 @@ class Vanishing:
 
     is_ours = is_open = True
 
-    def ask(self, request: worker_pb2.Request, deadline: float) -> worker_pb2.Answer:
+    def ask(self, request: application_pb2.Request, deadline: float) -> application_pb2.Answer:
         raise ConnectionLost("gone")
 
     def close(self) -> None:

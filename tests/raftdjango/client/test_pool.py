@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftdjango.client import pool, proposal_ids
-from raftdjango.entries import LEVEL, VerdictKind
+from raftdjango.entries import FORMAT_VERSION, ApplyResultKind
 from raftdjango.exceptions import ClusterUnavailable
 from tests.support.node.nodes import NODE_TIMEOUT_S, command, insert, lock, make_table
 from tests.support.waiting import wait_until
@@ -43,12 +43,12 @@ def test_the_next_client_goes_on_with_connection_level_and_time(node):
     stream, time_ms = first._stream, first.cluster_time_ms()
     first.close()
     second = node.client(pooled=True)
-    assert second.level() == LEVEL
+    assert second.level() == FORMAT_VERSION
     assert second.cluster_time_ms() >= time_ms
     outcome = second.propose(
         *command(insert(version, 1, "a"), client=second), timeout_s=NODE_TIMEOUT_S
     )
-    assert (outcome.verdict.kind, second._stream) == (VerdictKind.APPLIED, stream)
+    assert (outcome.verdict.kind, second._stream) == (ApplyResultKind.APPLIED, stream)
     first.refresh(timeout_s=NODE_TIMEOUT_S)
     assert first._stream is not stream, "two clients never share one"
     first.close()
@@ -74,7 +74,7 @@ def test_the_connection_to_a_node_that_has_ended_leaves_no_doubt(node):
 def test_a_client_of_another_file_is_still_refused(node):
     left(node)
     with pytest.raises(ClusterUnavailable, match="uses database file"):
-        node.client(pooled=True, database=node.folder / "other.db").refresh(
+        node.client(pooled=True, database=node.directory / "other.db").refresh(
             timeout_s=NODE_TIMEOUT_S
         )
 

@@ -12,11 +12,11 @@ import pytest
 from raftcore.messages import AppendEntries
 from raftdjango.client import pool
 from raftdjango.client.socket import SocketClient, UnknownOutcome
-from raftdjango.entries import Barrier, VerdictKind, decode_command
+from raftdjango.entries import ApplyResultKind, Barrier, decode_command
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
+from raftdjango.node.app_socket import frames
 from raftdjango.node.raft import group_commit
-from raftdjango.node.workers import frames
-from raftdjango.wire import worker_pb2
+from raftdjango.wire import application_pb2
 from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, command, insert
 from tests.support.waiting import wait_until
 
@@ -44,7 +44,7 @@ def test_a_client_outlives_its_node(cluster):
     asking = cluster.begin(client.propose, *proposal, timeout_s=NODE_TIMEOUT_S)
     cluster.pass_time(0.5)
     cluster.start("n1")
-    assert asking.result().verdict.kind is VerdictKind.APPLIED
+    assert asking.result().verdict.kind is ApplyResultKind.APPLIED
     assert cluster.rows("n1") == [(1, "waited")]
 
 
@@ -88,8 +88,9 @@ def test_a_successor_that_refuses_the_greeting_does_not_end_the_doubt(cluster):
 
 def test_doubt_is_told_without_what_only_one_node_knows(cluster):
     """A node that has taken the proposal is gone, and its successor says that it wrote nothing."""
-    refusal = worker_pb2.Refusal(
-        reason=worker_pb2.Refusal.UNAVAILABLE, message="Nothing was written: no leader is known."
+    refusal = application_pb2.Refusal(
+        reason=application_pb2.Refusal.UNAVAILABLE,
+        message="Nothing was written: no leader is known.",
     )
     with pytest.raises(UnknownOutcome, match=r"^no leader is known\.$"):
         cluster.client("n1")._handle_refusal(refusal, maybe_taken=True)
@@ -115,7 +116,9 @@ def test_a_stopping_node_takes_nothing_and_its_successor_does(cluster):
     proposal = command(insert(cluster.version, 1, "later"), client=client)
     cluster.stop("n1")
     cluster.start("n1")
-    assert client.propose(*proposal, timeout_s=NODE_TIMEOUT_S).verdict.kind is VerdictKind.APPLIED
+    assert (
+        client.propose(*proposal, timeout_s=NODE_TIMEOUT_S).verdict.kind is ApplyResultKind.APPLIED
+    )
 
 
 def test_a_stopping_node_leaves_no_doubt_about_what_waits_for_a_batch(cluster, monkeypatch):
@@ -137,7 +140,7 @@ def test_a_proposal_that_the_node_fails_to_check_is_sent_again(cluster):
     client = cluster.client("n1")
     proposal = command(insert(cluster.version, 1, "once"), client=client)
     with mock.patch.object(frames, "_find_fault", side_effect=[MemoryError, ""]):
-        assert client.propose(*proposal, timeout_s=5).verdict.kind is VerdictKind.APPLIED
+        assert client.propose(*proposal, timeout_s=5).verdict.kind is ApplyResultKind.APPLIED
     assert cluster.rows("n1") == [(1, "once")]
 
 

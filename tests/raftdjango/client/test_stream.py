@@ -13,13 +13,13 @@ from unittest import mock
 import pytest
 
 from raftdjango.client.stream import TIMEOUT_STEP_S, ConnectionLost, Stream
-from raftdjango.wire import worker_pb2
+from raftdjango.wire import application_pb2
 
 NODE_TIMEOUT_S = 20.0
 
 
 def frame(sequence: int, text: str = "") -> bytes:
-    answer = worker_pb2.Answer(sequence=sequence)
+    answer = application_pb2.Answer(sequence=sequence)
     answer.status.json = text
     data = answer.SerializeToString()
     return len(data).to_bytes(4, "big") + data
@@ -41,7 +41,7 @@ class Node:
         with worker, suppress(ConnectionError):  # A worker whose time is up does not wait.
             while header := worker.recv(4, socket.MSG_WAITALL):
                 data = worker.recv(int.from_bytes(header, "big"), socket.MSG_WAITALL)
-                for piece in self.answers(worker_pb2.Request.FromString(data).sequence):
+                for piece in self.answers(application_pb2.Request.FromString(data).sequence):
                     worker.sendall(piece)
 
     def close(self) -> None:
@@ -64,7 +64,7 @@ def stream(node: Node, tmp_path: Path) -> Iterator[Stream]:
 
 
 def ask(stream: Stream, wait_s: float = NODE_TIMEOUT_S) -> str:
-    answer = stream.ask(worker_pb2.Request(), time.monotonic() + wait_s)
+    answer = stream.ask(application_pb2.Request(), time.monotonic() + wait_s)
     return answer.status.json
 
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.node.errors import StartRefused
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.node.errors import StartupError
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.repair import recover, vacuum
 from tests.support.node.nodes import GROUP, make_table, write
 from tests.support.simulated_nodes.cluster import Cluster
@@ -27,10 +27,10 @@ def test_the_second_is_refused_and_starts_with_a_file_of_its_own(is_link):
         else:
             cluster["n2"].databases["files"] = shared
         cluster.start("n1")
-        with pytest.raises(StartRefused, match=USING) as refused:
+        with pytest.raises(StartupError, match=USING) as refused:
             cluster.start("n2")
         assert f"{shared}" in f"{refused.value}"
-        assert list(cluster["n2"].folder.iterdir()) == [own] * is_link
+        assert list(cluster["n2"].directory.iterdir()) == [own] * is_link
 
         own.unlink(missing_ok=True)
         cluster["n2"].databases["files"] = own
@@ -69,14 +69,14 @@ def cluster():
 def test_a_replica_is_not_told_to_move_the_file_away(cluster):
     replica = cluster.add_replica("r1", "n2", start=False)
     replica.databases[GROUP] = cluster.database("n1")
-    with pytest.raises(StartRefused, match=USING):
+    with pytest.raises(StartupError, match=USING):
         cluster.start("r1")
     replica.databases[GROUP] = replica.database
     cluster.start("r1").await_ready("r1")
 
     cluster.stop("n3")
     cluster["n3"].databases[GROUP] = replica.database
-    with pytest.raises(StartRefused, match="r1 is using this file"):
+    with pytest.raises(StartupError, match="r1 is using this file"):
         cluster.start("n3")
     cluster["n3"].databases[GROUP] = cluster["n3"].database
     cluster.start("n3")
@@ -88,7 +88,7 @@ def test_the_file_that_healing_makes_is_taken_too(cluster):
     wait_until(lambda: "was deleted" in cluster.log_of("n1"), "n1 to miss its file")
     cluster.await_ready("n1")
     cluster["n3"].databases[GROUP] = cluster.database("n1")
-    with pytest.raises(StartRefused, match=USING):
+    with pytest.raises(StartupError, match=USING):
         cluster.start("n3")
     # It gets its rows again, as a member does that has so far shared a file.
     cluster["n3"].databases[GROUP] = cluster["n3"].database
@@ -106,7 +106,7 @@ def recover_alone():
 def test_commands_leave_the_file_of_another_node_alone(cluster, command):
     cluster.stop("n3")
     cluster["n3"].databases[GROUP] = cluster.database("n1")
-    with pytest.raises(CommandRefused, match=USING):
+    with pytest.raises(OperationAborted, match=USING):
         run_command(cluster["n3"], command)
     cluster["n3"].databases[GROUP] = cluster["n3"].database
     cluster.start("n3")
@@ -115,5 +115,5 @@ def test_commands_leave_the_file_of_another_node_alone(cluster, command):
 def test_a_node_that_has_ended_keeps_nobody_out(cluster):
     cluster.kill("n1")
     cluster.start("n1").stop("n1")
-    assert not list(cluster["n1"].folder.glob(".*"))
+    assert not list(cluster["n1"].directory.glob(".*"))
     cluster.start("n1")

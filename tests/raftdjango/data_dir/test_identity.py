@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftdjango.data_dir import identity
-from raftdjango.data_dir.errors import StartRefused
+from raftdjango.data_dir.errors import StartupError
 from raftdjango.data_dir.identity import open_identity, with_cluster, write_identity
 
 CLUSTER = b"c" * 16
@@ -42,20 +42,20 @@ def test_only_the_owner_may_look_in(tmp_path):
 )
 def test_a_folder_of_another_node_is_refused(tmp_path, asked, words):
     open_identity(tmp_path, group="g", node_id="n1")
-    with pytest.raises(StartRefused, match=words):
+    with pytest.raises(StartupError, match=words):
         open_identity(tmp_path, **asked)
 
 
 @pytest.mark.parametrize("content", ["", "{", "[]", '{"format": 1}', '{"format": 1, "group": 2}'])
 def test_a_damaged_identity_is_refused(tmp_path, content):
     (tmp_path / "identity.json").write_text(content)
-    with pytest.raises(StartRefused, match="cannot be read"):
+    with pytest.raises(StartupError, match="cannot be read"):
         open_identity(tmp_path, group="g", node_id="n1")
 
 
 def test_an_identity_of_a_later_release_is_refused(tmp_path):
     (tmp_path / "identity.json").write_text('{"format": 2}')
-    with pytest.raises(StartRefused, match="format 2; this release knows 1"):
+    with pytest.raises(StartupError, match="format 2; this release knows 1"):
         open_identity(tmp_path, group="g", node_id="n1")
 
 
@@ -63,7 +63,7 @@ def test_a_log_without_an_identity_is_refused(tmp_path):
     """A new incarnation over an old log could vote twice."""
     (tmp_path / "log").mkdir()
     (tmp_path / "log" / "segment").touch()
-    with pytest.raises(StartRefused, match="missing beside a log"):
+    with pytest.raises(StartupError, match="missing beside a log"):
         open_identity(tmp_path, group="g", node_id="n1")
 
 
@@ -80,6 +80,6 @@ def test_an_identity_that_is_found_is_made_durable(tmp_path, monkeypatch):
     """Who wrote it may have been killed before the folder was synced: a power cut would take it."""
     open_identity(tmp_path / "g", group="g", node_id="n1")
     synced: list[Path] = []
-    monkeypatch.setattr(identity, "sync_folder", synced.append)
+    monkeypatch.setattr(identity, "sync_directory", synced.append)
     open_identity(tmp_path / "g", group="g", node_id="n1")
     assert synced == [tmp_path / "g", tmp_path]

@@ -31,7 +31,7 @@ def literal_names(source):
         else:
             continue
         is_data_dir = re.search(
-            r"data_dir|group_dir|(context|state)\.folder", ast.unparse(directory)
+            r"data_dir|group_dir|(context|state)\.directory", ast.unparse(directory)
         )
         if is_data_dir and isinstance(name, ast.Constant) and name.value != "*":
             yield name.value
@@ -44,7 +44,7 @@ def literal_names(source):
     [
         ('group_dir / "new"', ["new"]),
         ("settings.data_dir / FILE", ["FILE"]),
-        ('context.folder.glob("*.new")', ["*.new"]),
+        ('context.directory.glob("*.new")', ["*.new"]),
         ("group_dir / layout.IDENTITY", []),
     ],
 )

@@ -10,7 +10,9 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from raftdjango.entries import (
-    WHERE_LEVEL,
+    WHERE_FORMAT_VERSION,
+    ApplyResult,
+    ApplyResultKind,
     Barrier,
     BindIncarnation,
     BlindDelete,
@@ -31,13 +33,11 @@ from raftdjango.entries import (
     Table,
     Update,
     ValidatedRead,
-    Verdict,
-    VerdictKind,
     WriteSet,
+    decode_apply_result,
     decode_command,
-    decode_verdict,
+    encode_apply_result,
     encode_command,
-    encode_verdict,
     pack_row,
 )
 from raftdjango.entries import entry_pb2 as pb
@@ -153,8 +153,8 @@ bodies = st.one_of(
 )
 commands = st.builds(Command, st.binary(min_size=1, max_size=64), st.integers(0, 2**63 - 1), bodies)
 verdicts = st.builds(
-    Verdict,
-    st.sampled_from(VerdictKind),
+    ApplyResult,
+    st.sampled_from(ApplyResultKind),
     table=st.text(max_size=9),
     key=rows(2) | st.just(()),
     message=st.text(max_size=9),
@@ -180,23 +180,23 @@ def test_rows_changed_alike_come_back_one_by_one(command):
         if isinstance(command.body, WriteSet):
             operations = tuple(each for each in command.body.operations for _ in range(3))
             command = replace(command, body=replace(command.body, operations=operations))
-        data = encode_command(command, level=WHERE_LEVEL)
+        data = encode_command(command, level=WHERE_FORMAT_VERSION)
     assert repr(decode_command(data)) == repr(command)
 
 
 @given(verdicts)
 def test_verdicts_come_back_as_they_were(verdict):
-    assert repr(decode_verdict(encode_verdict(verdict))) == repr(verdict)
+    assert repr(decode_apply_result(encode_apply_result(verdict))) == repr(verdict)
 
 
 @pytest.mark.parametrize("value", [1, 2**63 - 1, None, *("x" * size for size in range(122, 128))])
 @pytest.mark.parametrize("rows", [1, 2])
 def test_the_verdict_on_a_create_has_the_bytes_that_protobuf_gives(value, rows):
     """Nodes of other releases store them, too, and databases have to be equal."""
-    verdict = Verdict(VerdictKind.APPLIED, row_count=1, rows=((value,),) * rows)
-    data = pb.Verdict(kind=1, row_count=1, rows=[pack_row((value,))] * rows).SerializeToString()
-    assert encode_verdict(verdict) == data
-    assert decode_verdict(data) == verdict
+    verdict = ApplyResult(ApplyResultKind.APPLIED, row_count=1, rows=((value,),) * rows)
+    data = pb.ApplyResult(kind=1, row_count=1, rows=[pack_row((value,))] * rows).SerializeToString()
+    assert encode_apply_result(verdict) == data
+    assert decode_apply_result(data) == verdict
 
 
 def test_known_fields_in_another_order_are_no_unknown_ones():
@@ -210,7 +210,7 @@ def test_known_fields_in_another_order_are_no_unknown_ones():
 @given(st.binary(max_size=300))
 @example(b"")
 def test_arbitrary_bytes_are_a_command_or_malformed(data):
-    for decode in (decode_command, decode_verdict):
+    for decode in (decode_command, decode_apply_result):
         with contextlib.suppress(MalformedCommand):
             decode(data)
 

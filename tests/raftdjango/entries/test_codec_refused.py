@@ -12,8 +12,8 @@ from raftdjango.entries import (
     Table,
     WriteSet,
     codec,
+    decode_apply_result,
     decode_command,
-    decode_verdict,
     encode_command,
 )
 from raftdjango.entries import entry_pb2 as pb
@@ -154,7 +154,7 @@ def test_a_field_of_a_newer_version_is_refused_and_not_skipped(large, monkeypatc
     with pytest.raises(MalformedCommand, match="one of its parts"):
         decode_command(command)
     with pytest.raises(MalformedCommand, match="field 99"):
-        decode_verdict(_unknown_field(pb.Verdict(kind=1)))
+        decode_apply_result(_unknown_field(pb.ApplyResult(kind=1)))
 
 
 def test_a_body_of_a_newer_version_is_refused():
@@ -164,7 +164,7 @@ def test_a_body_of_a_newer_version_is_refused():
 
 def test_a_verdict_of_a_newer_version_is_refused():
     with pytest.raises(MalformedCommand, match="kind 55 is unknown"):
-        decode_verdict(pb.Verdict(kind=55).SerializeToString())
+        decode_apply_result(pb.ApplyResult(kind=55).SerializeToString())
 
 
 def insert_of(text: str) -> bytes:

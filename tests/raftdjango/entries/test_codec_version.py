@@ -7,6 +7,8 @@ import math
 from pathlib import Path
 
 from raftdjango.entries import (
+    ApplyResult,
+    ApplyResultKind,
     Barrier,
     BindIncarnation,
     BlindDelete,
@@ -25,13 +27,11 @@ from raftdjango.entries import (
     Table,
     Update,
     ValidatedRead,
-    Verdict,
-    VerdictKind,
     WriteSet,
+    decode_apply_result,
     decode_command,
-    decode_verdict,
+    encode_apply_result,
     encode_command,
-    encode_verdict,
 )
 from raftdjango.entries.rows import row_digest
 
@@ -40,7 +40,7 @@ FIXTURE = Path(__file__).with_name("version_1.json")
 PINS = Pins(b"seed", "2026-02-03 04:05:06.789")
 T = Table("t", ("a", "b"), (0,))
 PAIR = Table('pair "x"', ("b", "a", "v"), (1, 0))
-SAMPLES: dict[str, Command | Verdict] = {
+SAMPLES: dict[str, Command | ApplyResult] = {
     "insert": Command(b"p" * 24, 5000, WriteSet(7, (Insert(T, (1, "ü")), Insert(T, (2, None))))),
     "values": Command(
         b"p", 0, WriteSet(0, (BlindInsert(PAIR, (0, 1, 2), (-(2**63), math.inf, b"\0")),))
@@ -96,15 +96,15 @@ SAMPLES: dict[str, Command | Verdict] = {
     "lock": Command(b"p", 1, MigrationLock(b"me", 500, True)),
     "renewed": Command(b"p", 1, MigrationLock(b"me", 500, renew=True)),
     "fenced": Command(b"p", 1, WriteSet(7, (Insert(T, (1, "a")),), fence=b"me")),
-    "applied": Verdict(VerdictKind.APPLIED),
-    "verdict": Verdict(
-        VerdictKind.CONFLICT, "t", (1, "k"), "changed", 3, ((1, "a"), (None, b"b")), 100, True
+    "applied": ApplyResult(ApplyResultKind.APPLIED),
+    "verdict": ApplyResult(
+        ApplyResultKind.CONFLICT, "t", (1, "k"), "changed", 3, ((1, "a"), (None, b"b")), 100, True
     ),
 }
 
 
-def _encode(sample: Command | Verdict) -> str:
-    data = encode_command(sample) if isinstance(sample, Command) else encode_verdict(sample)
+def _encode(sample: Command | ApplyResult) -> str:
+    data = encode_command(sample) if isinstance(sample, Command) else encode_apply_result(sample)
     return data.hex()
 
 
@@ -113,7 +113,7 @@ def test_the_format_is_that_of_version_1():
     stored = json.loads(FIXTURE.read_text())
     assert {name: _encode(sample) for name, sample in SAMPLES.items()} == stored
     for name, sample in SAMPLES.items():
-        decode = decode_command if isinstance(sample, Command) else decode_verdict
+        decode = decode_command if isinstance(sample, Command) else decode_apply_result
         assert repr(decode(bytes.fromhex(stored[name]))) == repr(sample)
 
 

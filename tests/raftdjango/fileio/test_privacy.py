@@ -12,7 +12,7 @@ from storages.backends.s3 import S3Storage
 
 from raftdjango.checks import check_archive
 from raftdjango.ops.backups.storage import find_private_storage, find_storage
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from tests.raftdjango.ops.restore.test_as_of import raftctl
 
 pytestmark = pytest.mark.filterwarnings(
@@ -44,7 +44,7 @@ def ftp(path: str) -> Config:
     return {"BACKEND": "storages.backends.ftp.FTPStorage", "OPTIONS": {"location": location}}
 
 
-def folder(path: Path, **options: Any) -> Config:
+def directory(path: Path, **options: Any) -> Config:
     backend = "django.core.files.storage.FileSystemStorage"
     return {"BACKEND": backend, "OPTIONS": {"location": path} | options}
 
@@ -72,7 +72,7 @@ def verdict(settings: Any, new: Config, **others: Config) -> str:
     errors = [each for each in check_archive() if each.is_serious()]
     try:
         find_private_storage("new", "a.sqlite3")
-    except CommandRefused as refusal:
+    except OperationAborted as refusal:
         (error,) = errors
         assert error.id == "raftdjango.E018"
         assert str(refusal).endswith(error.hint)
@@ -162,7 +162,7 @@ def test_a_place_beside_public_files_is_accepted(
 def test_a_name_does_not_lead_to_public_files(settings: Any, tmp_path: Path) -> None:
     """The archive has a folder for each database, here for "default"."""
     settings.MEDIA_ROOT, settings.RAFTDJANGO = tmp_path / "default", {"ARCHIVE": "new"}
-    for new in (s3(), folder(tmp_path)):
+    for new in (s3(), directory(tmp_path)):
         settings.STORAGES = settings.STORAGES | {"default": s3(location="default"), "new": new}
         assert find_private_storage("new", "backups/a")
         with pytest.raises(CommandError, match="private location"):
@@ -172,11 +172,11 @@ def test_a_name_does_not_lead_to_public_files(settings: Any, tmp_path: Path) -> 
 
 def test_other_folders_that_visitors_see(settings: Any, tmp_path: Path) -> None:
     settings.WHITENOISE_ROOT = tmp_path / "root"
-    uploads = folder(tmp_path / "uploads", base_url="/uploads/")
+    uploads = directory(tmp_path / "uploads", base_url="/uploads/")
     static = Path(apps.get_app_config("raftdjango").path, "static")
     for public in (tmp_path / "root", tmp_path / "uploads", static):
-        assert "outside those" in verdict(settings, folder(public / "a"), uploads=uploads)
-    assert not verdict(settings, folder(tmp_path / "a"))
+        assert "outside those" in verdict(settings, directory(public / "a"), uploads=uploads)
+    assert not verdict(settings, directory(tmp_path / "a"))
 
 
 @pytest.mark.parametrize("more", [[], ["--all"]])

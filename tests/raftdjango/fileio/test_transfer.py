@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 
 from raftdjango.fileio import durable, transfer
-from raftdjango.fileio.transfer import DamagedOnItsWay, IncomingFile, digest_of
+from raftdjango.fileio.transfer import CorruptedInTransit, IncomingFile, digest_of
 
 DATA = b"0123456789"
 DIGEST = hashlib.sha256(DATA).digest()
@@ -54,14 +54,14 @@ def test_what_it_goes_on_with_has_to_match_the_digest_too(file, monkeypatch):
     monkeypatch.setattr(transfer, "UNSYNCED_BYTES", 2)
     file.path.write_bytes(b"0X234")
     file = IncomingFile(file.path, len(DATA), DIGEST, goes_on=True)
-    with pytest.raises(DamagedOnItsWay):
+    with pytest.raises(CorruptedInTransit):
         file.add(DATA[3:])
 
 
 @pytest.mark.parametrize("last", [b"X", b"9 and more"])
 def test_a_file_with_another_digest_is_not_complete(file, last):
     file.add(DATA[:9])
-    with pytest.raises(DamagedOnItsWay):
+    with pytest.raises(CorruptedInTransit):
         file.add(last)
     assert not file.is_complete
 

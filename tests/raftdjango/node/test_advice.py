@@ -20,16 +20,16 @@ import pytest
 from django.db import OperationalError
 
 from raftdjango.applier import EnvironmentFault
-from raftdjango.data_dir.damage_report import report_damage
+from raftdjango.data_dir.corruption_report import report_corruption
 from raftdjango.entries import Compare, Restore
-from raftdjango.node.database import damage
+from raftdjango.node.database import corruption
 from raftdjango.node.database.uploads import UploadedFiles
-from raftdjango.node.errors import StartRefused
+from raftdjango.node.errors import StartupError
 from raftdjango.node.link.client import UNKNOWN_GROUP
 from raftdjango.node.problems import Kind, Severity
 from raftdjango.node.raft import log_writer
 from raftdjango.ops.repair.resync import resync
-from tests.raftdjango.node.guards.test_copied_disks import copy_of
+from tests.raftdjango.node.guards.test_cloned_disks import copy_of
 from tests.raftdjango.node.guards.test_lost_writes import lose_writes, take_kept_rows
 from tests.raftdjango.node.link.http.test_tls import issue
 from tests.raftdjango.node.members.test_bootstrap import run_alone, set_nodes
@@ -128,9 +128,9 @@ def the_database_is_deleted_while_no_copy_can_come(cluster, patch):
 @case(Kind.MAY_BE_DAMAGED)
 def a_worker_has_reported_damage_before_a_start(cluster, patch):
     cluster.kill("n2")
-    report_damage(cluster.settings("n2").group_dir(GROUP))
+    report_corruption(cluster.settings("n2").group_dir(GROUP))
     ends = Event()
-    patch.setattr(damage, "find_damage", lambda *_, **__: ends.wait() and "")
+    patch.setattr(corruption, "find_corruption", lambda *_, **__: ends.wait() and "")
     cluster.start("n2")
     yield "n2", READ_THE_LOG
     ends.set()
@@ -319,7 +319,7 @@ def an_entry_never_ends(cluster, patch):
 
 @case(Kind.COPIED)
 def a_copy_of_a_disk_is_started(cluster, patch):
-    with pytest.raises(StartRefused):
+    with pytest.raises(StartupError):
         cluster.start(copy_of(cluster, "n2"))
     yield "n2", "manage.py raftctl clone"
 

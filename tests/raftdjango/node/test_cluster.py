@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftcore.protocol import batching
-from raftdjango.entries import VerdictKind, decode_command
+from raftdjango.entries import ApplyResultKind, decode_command
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionTooLarge
 from raftdjango.wire.commit_token import CommitToken
 from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, Writer, command, insert, member, write
@@ -63,7 +63,7 @@ def test_a_write_begun_on_a_cut_leader_ends_once_it_is_back(cluster):
     cluster.leader(*rest)
     write(cluster, cluster.client(rest[0]), 2)
     cluster.network.mend()
-    assert asking.result().verdict.kind is VerdictKind.APPLIED
+    assert asking.result().verdict.kind is ApplyResultKind.APPLIED
     cluster.settle()
     assert [key for key, _ in cluster.rows(cut)] == [1, 2]
 
@@ -131,7 +131,7 @@ def test_a_proposal_repeated_under_its_id_is_written_once(cluster):
         cluster.client(name).propose(*proposal, timeout_s=NODE_TIMEOUT_S)
         for name in ("n1", "n2", "n3", "n1")
     ]
-    assert {outcome.verdict.kind for outcome in outcomes} == {VerdictKind.APPLIED}
+    assert {outcome.verdict.kind for outcome in outcomes} == {ApplyResultKind.APPLIED}
     cluster.settle()
     assert [cluster.rows(name) for name in cluster.names] == [[(1, "once")]] * 3
 
@@ -218,7 +218,7 @@ def test_a_follower_shows_what_the_leader_knows_of_all(cluster):
 def test_facts_are_told_by_the_leader_alone_and_seldom(cluster):
     cluster.network.sent.clear()
     cluster.pass_time(10)
-    assert 18 <= cluster.network.sent["MemberFacts"] <= 22, "once a second, to two others"
+    assert 18 <= cluster.network.sent["MemberInfo"] <= 22, "once a second, to two others"
 
 
 def test_an_idle_group_works_less_but_reports_and_fails_over(cluster):

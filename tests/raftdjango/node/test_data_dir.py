@@ -12,7 +12,7 @@ from raftcore.storage import MemoryLog
 from raftcore.types import Entry, EntryKind
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.identity import Identity
-from raftdjango.node.errors import StartRefused
+from raftdjango.node.errors import StartupError
 from raftdjango.node.startup_checks import check_file, check_socket_path, check_state
 from raftdjango.system_tables.schema import AppliedState
 
@@ -21,7 +21,7 @@ CLUSTER = b"c" * 16
 
 def test_a_path_too_long_for_a_socket_names_the_setting(tmp_path):
     check_socket_path(Path("/") / ("x" * (layout.SOCKET_PATH_BYTES_MAX - 1)))
-    with pytest.raises(StartRefused, match="DATA_DIR"):
+    with pytest.raises(StartupError, match="DATA_DIR"):
         check_socket_path(Path("/") / ("x" * layout.SOCKET_PATH_BYTES_MAX))
 
 
@@ -30,7 +30,7 @@ def test_a_file_with_foreign_tables_is_refused_and_unchanged(tmp_path):
     with closing(sqlite3.connect(path)) as connection:
         connection.execute("CREATE TABLE precious (id INTEGER PRIMARY KEY)")
     before = path.read_bytes()
-    with pytest.raises(StartRefused, match=r"precious.*raftctl adopt"):
+    with pytest.raises(StartupError, match=r"precious.*raftctl adopt"):
         check_file(path)
     assert path.read_bytes() == before
     assert list(tmp_path.iterdir()) == [path]
@@ -40,13 +40,13 @@ def test_a_missing_or_empty_file_is_fine_and_a_missing_folder_is_not(tmp_path):
     check_file(tmp_path / "new.db")
     (tmp_path / "empty.db").touch()
     check_file(tmp_path / "empty.db")
-    with pytest.raises(StartRefused, match="folder"):
+    with pytest.raises(StartupError, match="folder"):
         check_file(tmp_path / "nowhere" / "new.db")
 
 
 def test_a_file_that_is_no_database_is_refused(tmp_path):
     (tmp_path / "text.db").write_text("This is no database, but long enough to be looked at." * 20)
-    with pytest.raises(StartRefused, match="cannot be read"):
+    with pytest.raises(StartupError, match="cannot be read"):
         check_file(tmp_path / "text.db")
 
 
@@ -80,7 +80,7 @@ IDENTITY = Identity("g", "n1", b"i" * 16, CLUSTER)
     ],
 )
 def test_a_database_that_does_not_fit_is_refused(tmp_path, found, log, words):
-    with pytest.raises(StartRefused, match=words):
+    with pytest.raises(StartupError, match=words):
         check_state(tmp_path / "db", found, IDENTITY, log, tmp_path)
 
 

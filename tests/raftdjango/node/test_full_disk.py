@@ -34,7 +34,9 @@ def test_it_goes_on_by_itself_and_loses_nothing(cluster, what):
     with pytest.raises(CommitUncertain, match="the disk is full") as uncertain:
         own.propose(*doubtful, timeout_s=NODE_TIMEOUT_S)
     with notes.through(others[0]).steadily():
-        says = f"the disk is full; it goes on by itself once 144 MiB are free in {cluster.folder}"
+        says = (
+            f"the disk is full; it goes on by itself once 144 MiB are free in {cluster.directory}"
+        )
         with pytest.raises(ClusterUnavailable, match=f"Nothing was written: on node {name} {says}"):
             write(cluster, own, 1001)
         status = cluster.status(name)
@@ -100,7 +102,7 @@ def test_little_room_is_told_once(cluster):
 
 def test_a_small_disk_is_nearly_full_below_a_tenth(monkeypatch, tmp_path):
     disk = SimpleNamespace(total=10_000 * MIB, free=1001 * MIB)
-    monkeypatch.setattr(free_space.shutil, "disk_usage", lambda folder: disk)
+    monkeypatch.setattr(free_space.shutil, "disk_usage", lambda directory: disk)
     assert not free_space.shortage([tmp_path])
     disk.free = 999 * MIB
     assert "999 MiB are free" in free_space.shortage([tmp_path])

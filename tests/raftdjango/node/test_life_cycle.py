@@ -21,7 +21,7 @@ from tests.support.node.nodes import write
 from tests.support.node.notes import log_folder
 from tests.support.node.replicas import add_chain, copies
 from tests.support.simulated_nodes.clockwork import Event
-from tests.support.simulated_nodes.worker_socket import SimulatedWorkerSocket
+from tests.support.simulated_nodes.worker_socket import SimulatedAppSocket
 from tests.support.waiting import wait_until
 
 
@@ -133,7 +133,7 @@ def test_a_member_is_not_opened_without_its_worker_socket(monkeypatch):
 
     with formed(2) as cluster:
         with monkeypatch.context() as patch:
-            patch.setattr(SimulatedWorkerSocket, "start", fail)
+            patch.setattr(SimulatedAppSocket, "start", fail)
             resync(cluster, "n2")
             await_log(cluster, "n2", "the disk is full")
         cluster.await_ready("n2")

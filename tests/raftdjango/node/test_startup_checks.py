@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 
-from raftdjango.node.errors import StartRefused
+from raftdjango.node.errors import StartupError
 from tests.support.node.notes import form_with_notes
 from tests.support.simulated_nodes.cluster import Cluster
 
@@ -17,7 +17,7 @@ def notes():
         notes = form_with_notes(cluster)
         notes.write(3)
         cluster.stop("n1")
-        shutil.copy(cluster.database("n1"), cluster.folder / "backup")
+        shutil.copy(cluster.database("n1"), cluster.directory / "backup")
         cluster.start()
         notes.write(3)
         cluster.stop("n1")
@@ -27,8 +27,8 @@ def notes():
 def test_it_is_refused_with_all_ways_on(notes):
     cluster = notes.cluster
     cluster.lose_database("n1")
-    shutil.copy(cluster.folder / "backup", cluster.database("n1"))
-    with pytest.raises(StartRefused, match=r"older copy.*raftctl restore FILE") as refused:
+    shutil.copy(cluster.directory / "backup", cluster.database("n1"))
+    with pytest.raises(StartupError, match=r"older copy.*raftctl restore FILE") as refused:
         cluster.start()
     marker = str(refused.value).rpartition("remove ")[2].removesuffix(".")
     # Without the file the log makes it anew, whatever was noted.
@@ -36,8 +36,8 @@ def test_it_is_refused_with_all_ways_on(notes):
     cluster.start()
     notes.assert_everywhere()
     cluster.stop("n1")
-    shutil.copy(cluster.folder / "backup", cluster.database("n1"))
-    (cluster.folder / marker).unlink()
+    shutil.copy(cluster.directory / "backup", cluster.database("n1"))
+    (cluster.directory / marker).unlink()
     cluster.start()
     notes.assert_everywhere()
 

@@ -45,10 +45,12 @@ def contents_of(path: Path) -> dict[str, list[Any]]:
 class Shop(ArchivedDatabase):
     """Begins at 9:00, and remembers its rows as of each write."""
 
-    def __init__(self, folder: Path, **options: Any) -> None:
-        folder.mkdir(exist_ok=True)
-        self.folder = folder / "archive"
-        super().__init__(self.folder, folder / "source", **{"time_ms": at("09:00"), **options})
+    def __init__(self, directory: Path, **options: Any) -> None:
+        directory.mkdir(exist_ok=True)
+        self.directory = directory / "archive"
+        super().__init__(
+            self.directory, directory / "source", **{"time_ms": at("09:00"), **options}
+        )
         self.states: dict[int, dict[str, list[Any]]] = {}
         self.write(*map(sql, SCHEMA))
 
@@ -71,7 +73,7 @@ class Shop(ArchivedDatabase):
 
     def restore(self, *script: str) -> int:
         """Replace the database by one that these statements make."""
-        path = self.folder.with_name("restored")
+        path = self.directory.with_name("restored")
         with closing(sqlite3.connect(path)) as connection:
             connection.executescript(";".join(script))
         self.applier.find_file = lambda digest: path

@@ -13,13 +13,13 @@ from unittest import mock
 import pytest
 
 from raftdjango.data_dir.cluster_id import ORIGIN_BYTES
-from raftdjango.node.database.aside import is_lost
-from raftdjango.node.errors import StartRefused
+from raftdjango.node.database.quarantine import is_lost
+from raftdjango.node.errors import StartupError
 from raftdjango.ops import clone
 from raftdjango.ops.adoption import adopt
-from raftdjango.ops.errors import CommandRefused, WrongUsage
-from raftdjango.ops.verbs.cloning import Clone
-from raftdjango.ops.verbs.operation import Dialog
+from raftdjango.ops.errors import OperationAborted, UsageError
+from raftdjango.ops.subcommands.cloning import Clone
+from raftdjango.ops.subcommands.operation import Dialog
 from tests.support.harness import damage
 from tests.support.node.nodes import GROUP, make_table, write
 from tests.support.node.notes import log_folder
@@ -111,7 +111,7 @@ def assert_apart(cluster, staging, copied: list[int], production: list[int]) -> 
 
 
 def files_of(machine) -> dict:
-    files = (each for each in machine.folder.rglob("*") if each.is_file())
+    files = (each for each in machine.directory.rglob("*") if each.is_file())
     ignored = ("lock", "claim", "-shm", "-wal")
     found = {each: each.read_bytes() for each in files if not each.name.endswith(ignored)}
     # Opening a log makes an empty segment.
@@ -141,7 +141,7 @@ def test_if_another_machine_has_the_only_copy_it_is_named(cluster):
     for name in ("s1", "s3"):
         cluster.add(name, node_id=name.replace("s", "n"), nodes=NODES)
     run_clone(cluster, "s2")
-    with pytest.raises(CommandRefused, match="raftctl clone --first ID"):
+    with pytest.raises(OperationAborted, match="raftctl clone --first ID"):
         run_clone(cluster, "s1")
     for name in STAGING:
         run_clone(cluster, name, first="n2")
@@ -173,7 +173,7 @@ def test_locks_and_tasks_stay_behind_and_a_new_database_begins_empty(cluster):
                 f"CREATE TABLE {table} (id integer PRIMARY KEY); INSERT INTO {table} VALUES (1)"
             )
     machine.databases["ledger"].unlink()
-    with pytest.raises(CommandRefused, match=r"ledger\.sqlite3 is missing, damaged"):
+    with pytest.raises(OperationAborted, match=r"ledger\.sqlite3 is missing, damaged"):
         run_clone(cluster, "s1")
     shutil.rmtree(machine.settings.group_dir("ledger"))
     run_clone(cluster, "s1")
@@ -196,15 +196,17 @@ def test_interrupted_anywhere_it_starts_no_old_group_and_the_next_run_finishes(c
         places = [machine.settings.group_dir(each) for each in GROUPS]
         state = (*map(Path.exists, places), *map(is_lost, machine.databases.values()))
         if marker.exists() and state not in images:
-            images[state] = shutil.copytree(machine.folder, cluster.folder / f"image{len(images)}")
+            images[state] = shutil.copytree(
+                machine.directory, cluster.directory / f"image{len(images)}"
+            )
 
     with mock.patch.object(machine, "before_io", keep_image):
         run_clone(cluster, name)
     assert len(images) > 3
     for image in images.values():
-        shutil.rmtree(machine.folder)
-        image.rename(machine.folder)
-        with pytest.raises(StartRefused, match="raftctl clone was interrupted"):
+        shutil.rmtree(machine.directory)
+        image.rename(machine.directory)
+        with pytest.raises(StartupError, match="raftctl clone was interrupted"):
             cluster.start(name)
         run_clone(cluster, name)
         assert not marker.exists()
@@ -218,12 +220,12 @@ def test_interrupted_anywhere_it_starts_no_old_group_and_the_next_run_finishes(c
 def test_on_a_machine_of_production_it_changes_nothing(cluster):
     def assert_refused(words: str, nodes: dict[str, str], dialog=None) -> None:
         machine.settings = replace(settings, nodes=nodes)
-        with pytest.raises(CommandRefused, match=words):
+        with pytest.raises(OperationAborted, match=words):
             run_clone(cluster, "n1", dialog)
         assert files_of(machine) == before
 
     machine, settings = cluster["n1"], cluster.settings("n1")
-    with pytest.raises(CommandRefused, match="raftnode of this machine is running"):
+    with pytest.raises(OperationAborted, match="raftnode of this machine is running"):
         run_clone(cluster, "n1")
     cluster.stop("n1")
     before = files_of(machine)
@@ -232,7 +234,7 @@ def test_on_a_machine_of_production_it_changes_nothing(cluster):
     assert_refused(r"\.sqlite3: http://n1\. ", {"n1": "http://n1"})
     cluster.network.machines["http://alias"] = cluster["n2"]
     assert_refused("n2 runs at http://alias", NODES | {"n2": "http://alias"})
-    declining = mock.Mock(confirm=mock.Mock(side_effect=CommandRefused("declined")))
+    declining = mock.Mock(confirm=mock.Mock(side_effect=OperationAborted("declined")))
     assert_refused("declined", NODES, declining)
 
 
@@ -245,7 +247,7 @@ def test_what_it_sets_aside_can_be_put_back(cluster):
     for group, database in machine.databases.items():
         shutil.rmtree(settings.group_dir(group))
         (min(settings.data_dir.glob("_before-clone-*")) / group).rename(settings.group_dir(group))
-        min(machine.folder.glob(f"{database.name}.before-clone-*-1")).rename(database)
+        min(machine.directory.glob(f"{database.name}.before-clone-*-1")).rename(database)
     machine.settings = settings
     cluster.start("n1").await_ready("n1")
     assert_notes(cluster, PRODUCTION, [1])
@@ -256,7 +258,7 @@ def test_a_damaged_copy_and_wrong_usage_change_nothing(cluster):
     machine = copy_disk(cluster, "n1", "s1")
     damage.overwrite_page(machine.databases["ledger"], 3)
     before = files_of(machine)
-    with pytest.raises(CommandRefused, match="damaged"):
+    with pytest.raises(OperationAborted, match="damaged"):
         run_clone(cluster, "s1")
     for options in (
         {"database": GROUP},
@@ -265,7 +267,7 @@ def test_a_damaged_copy_and_wrong_usage_change_nothing(cluster):
         {"as_of": "51"},
         {"archive": "folder"},
     ):
-        with pytest.raises(WrongUsage):
+        with pytest.raises(UsageError):
             run_clone(cluster, "s1", **options)
     assert files_of(machine) == before
 

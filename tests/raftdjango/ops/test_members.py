@@ -12,7 +12,7 @@ from django.core.management import CommandError, call_command
 
 from raftdjango.entries import ChangeMember, HandOver, MemberRole
 from raftdjango.node.problems import Kind
-from raftdjango.ops.verbs import members
+from raftdjango.ops.subcommands import members
 from tests.support.fake_status import (
     CLOSED_STATUS,
     LEADER_STATUS,

@@ -9,12 +9,12 @@ from unittest import mock
 import pytest
 
 from raftdjango.conf import database_path
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.overview import Overview
 from raftdjango.ops.restore import preview
-from raftdjango.ops.verbs import backups
-from raftdjango.ops.verbs.operation import Dialog
-from raftdjango.ops.verbs.restoring import Restore
+from raftdjango.ops.subcommands import backups
+from raftdjango.ops.subcommands.operation import Dialog
+from raftdjango.ops.subcommands.restoring import Restore
 from tests.raftdjango.admin.test_cluster_page import status
 from tests.raftdjango.management.commands.test_raftctl import raftctl
 
@@ -25,7 +25,7 @@ def test_a_download() -> None:
     fakes = {"check_not_diverged": mock.DEFAULT, "_is_too_large_to_download": lambda alias: True}
     with (
         mock.patch.multiple(backups, **fakes),
-        pytest.raises(CommandRefused, match=r"raftctl backup FILE --database other\.$"),
+        pytest.raises(OperationAborted, match=r"raftctl backup FILE --database other\.$"),
     ):
         backups.Backup("other", Dialog(), timeout=1).run_in_admin()
 
@@ -39,6 +39,6 @@ def test_the_migrations_of_an_adopted_file() -> None:
 def test_a_database_that_cannot_be_read() -> None:
     with (
         mock.patch.object(preview, "table_changes", side_effect=sqlite3.DatabaseError),
-        pytest.raises(CommandRefused, match=r"raftctl verify --database other\.$"),
+        pytest.raises(OperationAborted, match=r"raftctl verify --database other\.$"),
     ):
         preview.preview(database_path("other"), Path("a.sqlite3"))

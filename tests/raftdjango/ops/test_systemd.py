@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from django.core.management import CommandError, call_command
 
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.systemd import project, quoting
 
 ODD = """a b%h $HOME ${HOME} "c" 'd' \\n `e` ; é#"""
@@ -46,16 +46,16 @@ def write(out: Path, settings: Any, monkeypatch: pytest.MonkeyPatch) -> Write:
     return write
 
 
-def celery_app(folder: Path, name: str, scheduler: str, monkeypatch: pytest.MonkeyPatch) -> str:
+def celery_app(directory: Path, name: str, scheduler: str, monkeypatch: pytest.MonkeyPatch) -> str:
     text = f"import celery\napp = celery.Celery(set_as_current=False, fixups=[])\napp.conf.beat_scheduler = {scheduler}"
-    (folder / f"{name}.py").write_text(text)
-    monkeypatch.syspath_prepend(folder)
+    (directory / f"{name}.py").write_text(text)
+    monkeypatch.syspath_prepend(directory)
     return name
 
 
-def as_systemd_reads(folder: Path) -> str:
+def as_systemd_reads(directory: Path) -> str:
     """Return systemd's account of the units in a folder, about which it must have no complaint."""
-    command = ["systemd-analyze", "verify", *map(str, folder.glob("*.service"))]
+    command = ["systemd-analyze", "verify", *map(str, directory.glob("*.service"))]
     done = subprocess.run(command, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     assert "mysite" not in done.stderr
@@ -238,5 +238,5 @@ def test_a_node_id_is_no_path(write: Write, out: Path, settings: Any) -> None:
     ],
 )
 def test_what_systemd_cannot_read_is_refused(quote: Any, arguments: list[Any]) -> None:
-    with pytest.raises(CommandRefused):
+    with pytest.raises(OperationAborted):
         quote(*arguments)

@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 
 from raftdjango.sql.computed_indexes import computed_indexes, reindex
-from raftdjango.sql.integrity import find_damage
+from raftdjango.sql.integrity import find_corruption
 
 
 @pytest.mark.parametrize(
@@ -32,7 +32,7 @@ def test_a_function_changes_its_result(schema, expected):
         connection.create_function("f", 1, str.lower, deterministic=True)
         assert computed_indexes(connection) == expected
         stale = set()
-        assert find_damage(connection, on_stale=stale.add) == ""
+        assert find_corruption(connection, on_stale=stale.add) == ""
         assert sorted(stale) == expected
         assert reindex(connection, [*expected, "dropped_meanwhile"]) == {}
         assert connection.execute("PRAGMA integrity_check").fetchall() == [("ok",)]

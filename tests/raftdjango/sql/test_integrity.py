@@ -7,7 +7,7 @@ from contextlib import closing
 
 import pytest
 
-from raftdjango.sql.integrity import find_damage
+from raftdjango.sql.integrity import find_corruption
 
 SCHEMA = """
 CREATE TABLE t (a ANY, b ANY) STRICT; CREATE INDEX i ON t (a);
@@ -25,7 +25,7 @@ def finding(path, schema, *changes):
         connection.executescript(f"BEGIN; {schema} COMMIT; PRAGMA writable_schema = ON;")
         connection.executemany("UPDATE sqlite_master SET sql = replace(sql, ?, ?)", changes)
     with closing(sqlite3.connect(path)) as connection:
-        return find_damage(connection)
+        return find_corruption(connection)
 
 
 @pytest.mark.parametrize(

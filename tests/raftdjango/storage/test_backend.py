@@ -42,17 +42,17 @@ def an_hour_passes(monkeypatch):
     monkeypatch.setattr(tables, "now", lambda: later)
 
 
-def tree(storage, folder=""):
+def tree(storage, directory=""):
     """Return all files with their contents. A folder on a disk may be empty."""
-    folders, files = storage.listdir(folder)
+    directories, files = storage.listdir(directory)
     found = {}
     for name in files:
-        with storage.open(folder + name) as file:
-            found[folder + name] = file.read()
-        assert storage.size(folder + name) == len(found[folder + name])
-    assert len(set(folders)) == len(folders)
-    for name in folders:
-        found |= tree(storage, f"{folder}{name}/")
+        with storage.open(directory + name) as file:
+            found[directory + name] = file.read()
+        assert storage.size(directory + name) == len(found[directory + name])
+    assert len(set(directories)) == len(directories)
+    for name in directories:
+        found |= tree(storage, f"{directory}{name}/")
     return found
 
 
@@ -60,8 +60,8 @@ def tree(storage, folder=""):
 @given(st.lists(st.tuples(st.sampled_from(["save", "delete", "ab", "r+b"]), NAMES, DATA)))
 def test_it_has_the_files_that_a_disk_has(storage, monkeypatch, steps):
     monkeypatch.setattr(tables, "LIST_ROWS", 2)
-    with tempfile.TemporaryDirectory() as folder, transaction.atomic("other"):
-        disk = FileSystemStorage(folder, allow_overwrite=True)
+    with tempfile.TemporaryDirectory() as directory, transaction.atomic("other"):
+        disk = FileSystemStorage(directory, allow_overwrite=True)
         ours = ReplicatedStorage(database="other", allow_overwrite=True)
         for verb, name, data in steps:
             if verb == "ab":  # A disk appends only in a folder that exists.
@@ -77,7 +77,7 @@ def test_it_has_the_files_that_a_disk_has(storage, monkeypatch, steps):
                             file.write(data)
             for empty in ("a/b", "a", "ä"):  # Only a disk has empty folders.
                 with suppress(OSError):
-                    Path(folder, empty).rmdir()
+                    Path(directory, empty).rmdir()
         assert tree(ours) == tree(disk)
         transaction.set_rollback(True, "other")
 

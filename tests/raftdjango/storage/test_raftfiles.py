@@ -18,12 +18,12 @@ def raftfiles(*arguments, stderr=None):
 
 @pytest.fixture
 def media(tmp_path, settings, storage):
-    settings.MEDIA_ROOT = folder = tmp_path / "media"
+    settings.MEDIA_ROOT = directory = tmp_path / "media"
     for name, data in FILES.items():
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_bytes(data)
-        os.utime(folder / name, (1e9, 1e9))
-    return folder
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_bytes(data)
+        os.utime(directory / name, (1e9, 1e9))
+    return directory
 
 
 def test_in_and_out(media, tmp_path):

@@ -103,10 +103,10 @@ def test_what_is_no_file_is_not_found(get, name):
         get(name)
 
 
-@pytest.mark.parametrize("folder", ["./dir/", "dir\\", "dir//", "public/../dir/"])
-def test_a_file_has_one_url_so_that_rules_for_its_folder_hold(get, folder):
+@pytest.mark.parametrize("directory", ["./dir/", "dir\\", "dir//", "public/../dir/"])
+def test_a_file_has_one_url_so_that_rules_for_its_folder_hold(get, directory):
     with pytest.raises(Http404):
-        get(f"{folder}film.mp4")
+        get(f"{directory}film.mp4")
 
 
 @pytest.mark.parametrize("wrapped", [False, True])

@@ -91,12 +91,12 @@ class TestTestDatabase(TransactionTestCase):
         assert DatabaseWrapper(settings, "default").creation._get_test_db_name() == "/tmp/mine.db"
 
     def test_folders_of_killed_runs_are_removed(self) -> None:
-        folder = Path(connection.settings_dict["NAME"]).parent
-        abandoned = folder.with_name(f"{creation._PREFIX}-999999999")
+        directory = Path(connection.settings_dict["NAME"]).parent
+        abandoned = directory.with_name(f"{creation._PREFIX}-999999999")
         abandoned.mkdir()
-        creation._remove_abandoned(folder.parent)
+        creation._remove_abandoned(directory.parent)
         assert not abandoned.exists()
-        assert folder.exists()
+        assert directory.exists()
 
     def test_no_other_file_is_ever_written_without_its_cluster(self) -> None:
         path = Path(connection.settings_dict["NAME"]).with_name("production.db")

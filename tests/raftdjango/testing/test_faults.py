@@ -13,7 +13,7 @@ from django.test import TestCase, TransactionTestCase
 
 from raftdjango.backends.sqlite3.replication import substitutes
 from raftdjango.client import Outcome
-from raftdjango.entries import Command, Verdict, VerdictKind, WriteSet
+from raftdjango.entries import ApplyResult, ApplyResultKind, Command, WriteSet
 from raftdjango.exceptions import (
     ClusterUnavailable,
     CommitUncertain,
@@ -318,7 +318,7 @@ def test_inject_works_in_test_databases_only(db: None) -> None:
 
 def test_an_uncertain_write_that_lost_was_not_made(db: None) -> None:
     injection = Injection(uncertain, 1, applied=True)
-    lost = Outcome(Verdict(VerdictKind.CONFLICT), log_index=2)
+    lost = Outcome(ApplyResult(ApplyResultKind.CONFLICT), log_index=2)
     command = Command(b"of an unknown proposal..", 10**15, WriteSet(1, ()))
     with pytest.raises(CommitUncertain) as caught:
         injection.meet("default", command, lambda: 1, lambda: lost)

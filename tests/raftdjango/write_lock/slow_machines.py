@@ -17,10 +17,10 @@ COMMIT_TIMEOUT_S = 10
 
 def slow_log(cluster, name: str, seconds: float, group: str = GROUP) -> None:
     """Have each sync of a machine's log take this long. Call `keep_logs_off_the_loop` first."""
-    disk, folder = cluster[name].disk, cluster.settings(name).group_dir(group)
+    disk, directory = cluster[name].disk, cluster.settings(name).group_dir(group)
 
     def sync(file) -> None:
-        if Path(file.name).is_relative_to(folder):
+        if Path(file.name).is_relative_to(directory):
             cluster.pass_time(seconds)
         type(disk).sync(disk, file)
 
@@ -72,7 +72,7 @@ class Traffic:
         take = asking(token, hold_limit_ms=32_000, stall_timeout_ms=1000 * COMMIT_TIMEOUT_S)
         while not (state := client.lock(take, timeout_s=COMMIT_TIMEOUT_S)).granted:
             if not state.waiting or cluster.now - began >= WAIT_S:
-                raise ClusterUnavailable(state.why)
+                raise ClusterUnavailable(state.reason)
         waited_s = cluster.now - began
         body = WriteSet(cluster.version, (BlindDelete(NOTES, ((1,),)),))
         command = Command(token, client.cluster_time_ms() + 2000 * COMMIT_TIMEOUT_S, body)

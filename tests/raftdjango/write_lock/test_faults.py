@@ -10,7 +10,7 @@ import pytest
 from raftcore.messages import AppendEntries, ReadIndex
 from raftdjango.entries import Wanted
 from raftdjango.node.link.interface import Forward
-from raftdjango.wire.peer_pb2 import ForwardAnswer, LockMessage
+from raftdjango.wire.peer_pb2 import ForwardResponse, LockMessage
 from raftdjango.write_lock.leader import GATHER_S, SILENCE_S
 from raftdjango.write_lock.node import REPEAT_S
 from tests.raftdjango.write_lock.faults import (
@@ -289,7 +289,7 @@ def do_something(cluster, rng, token, home):
 
 @pytest.mark.parametrize("seed", range(20))
 def test_after_any_disorder_all_are_served_and_nothing_is_left(cluster, workers, seed):
-    rng, kinds = random.Random(seed), (LockMessage, Forward, ForwardAnswer)
+    rng, kinds = random.Random(seed), (LockMessage, Forward, ForwardResponse)
     late = hold_back(cluster, lambda sender, to, item: type(item) in kinds and rng.random() < 0.2)
     homes = [(b"%d" % number, workers[rng.choice(cluster.names)]) for number in range(6)]
     for _ in range(300):

@@ -13,7 +13,7 @@ from raftdjango.entries import Barrier, HandOver, KeyLease
 from raftdjango.node.limits import DRAIN_S, TRANSFER_S
 from raftdjango.node.link.interface import Forward
 from raftdjango.node.raft.proposals import forwarded as forwards
-from raftdjango.wire.peer_pb2 import ForwardAnswer, LockMessage
+from raftdjango.wire.peer_pb2 import ForwardResponse, LockMessage
 from raftdjango.write_lock import leader, node
 from raftdjango.write_lock.leader import HOLD_BACK_S, SILENCE_S
 from raftdjango.write_lock.node import APPLIER_WAIT_S, REPEAT_S
@@ -104,7 +104,7 @@ def test_a_write_that_was_sent_back_is_not_made_but_may_be_under_the_lock(
 
 def test_a_write_that_another_leader_may_have_is_not_sent_back(cluster, n2, n3):
     n2.take(b"t")
-    cluster.network.lose(lambda sender, to, item: type(item) is ForwardAnswer)
+    cluster.network.lose(lambda sender, to, item: type(item) is ForwardResponse)
     n3.write(b"w")
     cluster.pass_time(HOLD_BACK_S + REPEAT_S)
     elect(cluster, "n2")
@@ -123,7 +123,7 @@ def test_the_holder_is_told_when_others_wait_and_they_are_told_for_whom(cluster,
     cluster.pass_time(1)
     assert n2.keep(b"first").wanted
     told = r"process 7 \(gunicorn\) on n2 has had the write lock for 2\.\d s"
-    assert re.search(told, n3.why[b"second"])
+    assert re.search(told, n3.reason[b"second"])
     n3.end(b"second")
     cluster.pass_time(1)
     assert not n2.keep(b"first").wanted
@@ -223,7 +223,7 @@ def test_a_node_that_could_not_use_the_lock_does_not_ask(cluster, n1, n2, monkey
     n2.take(b"t")
     cluster.pass_time(1)
     assert locks(cluster)["granted"] == 0
-    assert ("lock is held by" if why == "is held up" else "has not caught up") in n2.why[b"t"]
+    assert ("lock is held by" if why == "is held up" else "has not caught up") in n2.reason[b"t"]
     n2.apply_again()
     cluster.pass_time(0.1)
     assert n2.has(b"t")
@@ -234,9 +234,9 @@ def test_without_a_leader_a_worker_is_told_so_and_a_reader_at_once(cluster, n2):
     wait_until(lambda: cluster.status("n2")["leader"] is None, "the loss of the leader")
     n2.take(b"writer", stall_timeout_ms=1000)
     cluster.pass_time(1.1)
-    assert n2.answered[b"writer"].why == node.NO_LEADER
+    assert n2.answered[b"writer"].reason == node.NO_LEADER
     n2.take(b"reader", stall_timeout_ms=1000, optional=True)
-    assert n2.answered[b"reader"].why == node.NO_LEADER
+    assert n2.answered[b"reader"].reason == node.NO_LEADER
     cluster.network.mend()
     cluster.settle()
     assert (is_idle(cluster), locks(cluster)["granted"]) == (True, 0)
@@ -327,10 +327,10 @@ def test_the_number_of_transactions_is_bounded(cluster, n2, n3, monkeypatch):
 def test_what_is_held_back_is_bounded(cluster, n2, n3, monkeypatch, limit):
     monkeypatch.setattr(forwards, limit, 1)
     n2.take(b"holder")
-    said = overhear(cluster, ForwardAnswer)
+    said = overhear(cluster, ForwardResponse)
     n3.write(b"one")
     n3.write(b"two")
-    assert {(each.proposal_id, each.result) for each in said} == {(b"two", ForwardAnswer.BUSY)}
+    assert {(each.proposal_id, each.result) for each in said} == {(b"two", ForwardResponse.BUSY)}
     n2.end(b"holder")
     cluster.pass_time(0.2)
     assert applied(cluster) == [b"one", b"two"]

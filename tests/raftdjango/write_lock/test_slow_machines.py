@@ -8,7 +8,7 @@ import pytest
 
 from raftdjango.exceptions import CommitUncertain
 from raftdjango.node.problems import Kind
-from raftdjango.write_lock.turns import KEPT_S, RECOVERY_S
+from raftdjango.write_lock.fairness import KEPT_S, RECOVERY_S
 from tests.raftdjango.write_lock.faults import elect
 from tests.raftdjango.write_lock.slow_machines import (
     COMMIT_TIMEOUT_S,

@@ -5,8 +5,8 @@ from __future__ import annotations
 from contextlib import closing
 
 from raftdjango.client import LockedOut
-from raftdjango.entries import BlindDelete, Command, VerdictKind, WriteSet, encode_command
-from raftdjango.wire.worker_pb2 import LockState
+from raftdjango.entries import ApplyResultKind, BlindDelete, Command, WriteSet, encode_command
+from raftdjango.wire.application_pb2 import LockState
 from tests.support.node.nodes import NOTES, asking
 from tests.support.simulated_nodes.clockwork import Event
 
@@ -23,7 +23,7 @@ class Workers:
         self.cluster, self.name = cluster, name
         self.answered: dict[bytes, LockState] = {}
         """The last answer to each transaction, unless that said to go on waiting."""
-        self.why: dict[bytes, str] = {}
+        self.reason: dict[bytes, str] = {}
         """The reason for waiting that each transaction last received."""
         self.ends: dict[bytes, int | str] = {}
         """The log index of each write that has returned, or `SENT_BACK`."""
@@ -40,7 +40,7 @@ class Workers:
         def take(client) -> None:
             request = asking(token, *keys, **options)
             while (state := client.lock(request, timeout_s=timeout_s)).waiting:
-                self.why[token] = state.why
+                self.reason[token] = state.reason
             self.answered[token] = state
 
         self.answered.pop(token, None)
@@ -89,7 +89,7 @@ class Workers:
             except LockedOut:
                 self.ends[token] = SENT_BACK
             else:
-                assert outcome.verdict.kind is VerdictKind.APPLIED, outcome
+                assert outcome.verdict.kind is ApplyResultKind.APPLIED, outcome
                 self.ends[token] = outcome.log_index
 
         self.ends.pop(token, None)

@@ -20,26 +20,26 @@ PORTS = ("master", "volume", "filer", "s3")
 class S3Server(Server):
     """It keeps its files when it is killed and started again."""
 
-    def __init__(self, folder: Path) -> None:
-        folder.mkdir()
+    def __init__(self, directory: Path) -> None:
+        directory.mkdir()
         os.environ.update(ENVIRONMENT)
         identity = {
             "name": KEY,
             "credentials": [{"accessKey": KEY, "secretKey": SECRET}],
             "actions": ["Admin", "Read", "Write", "List"],
         }
-        (config := folder / "s3.json").write_text(json.dumps({"identities": [identity]}))
+        (config := directory / "s3.json").write_text(json.dumps({"identities": [identity]}))
         names = [f"{part}.port{kind}" for part in PORTS for kind in ("", ".grpc")]
         ports = dict(zip(names, free_ports(len(names)), strict=True))
         command = [
-            *("weed", "server", "-s3", f"-dir={folder}", f"-s3.config={config}"),
+            *("weed", "server", "-s3", f"-dir={directory}", f"-s3.config={config}"),
             *("-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false"),
             *("-master.peers=none", "-master.volumeSizeLimitMB=256", "-volume.max=32"),
             "-s3.port.iceberg=0",
-            *(f"-{part}.localSocket={folder / part}.sock" for part in ("filer", "s3")),
+            *(f"-{part}.localSocket={directory / part}.sock" for part in ("filer", "s3")),
             *(f"-{name}={port}" for name, port in ports.items()),
         ]
-        super().__init__(command, port=ports["s3.port"], log=folder / "weed.log", cwd=folder)
+        super().__init__(command, port=ports["s3.port"], log=directory / "weed.log", cwd=directory)
         self._ports = list(ports.values())
 
     def signal(self, number: int) -> None:

@@ -20,5 +20,5 @@ class SlowListing(InMemoryStorage):
         return name
 
     def listdir(self, path):
-        folders, files = super().listdir(path)
-        return folders, [name for name in files if f"{path}/{name}" not in self._new]
+        directories, files = super().listdir(path)
+        return directories, [name for name in files if f"{path}/{name}" not in self._new]

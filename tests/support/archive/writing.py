@@ -10,12 +10,19 @@ from dataclasses import replace
 from pathlib import Path
 
 from raftdjango.applier import Applier, Gate, LogEntry, open_database
-from raftdjango.archive import Archive, Piece, Timeline, pieces
+from raftdjango.archive import Archive, ArchiveFile, Timeline, files
 from raftdjango.archive.writing import in_segments, write_base, write_segment
-from raftdjango.entries import Barrier, Body, Command, FormCluster, RaiseLevel, encode_command
-from raftdjango.entries.commands import LEVEL
+from raftdjango.entries import (
+    Barrier,
+    Body,
+    Command,
+    FormCluster,
+    RaiseFormatVersion,
+    encode_command,
+)
+from raftdjango.entries.commands import FORMAT_VERSION
 from raftdjango.entries.feed import FeedEntry
-from raftdjango.fileio.places import Folder, Place
+from raftdjango.fileio.locations import DirectoryLocation, Location
 
 CLUSTER_ID = bytes(range(16))
 START_MS = 1_800_000_000_000
@@ -36,16 +43,16 @@ class ArchivedDatabase:
 
     def __init__(
         self,
-        place: Path | Place,
+        place: Path | Location,
         database: Path,
         *,
         group: str = "default",
         cluster_id: bytes = CLUSTER_ID,
         time_ms: int = START_MS,
     ) -> None:
-        if not isinstance(place, Place):
+        if not isinstance(place, Location):
             place.mkdir(exist_ok=True)
-            place = Folder(place)
+            place = DirectoryLocation(place)
         self.archive = Archive(place, group)
         self.timeline: Timeline = self.archive.timeline(f"{cluster_id.hex()}-1")
         self.connection = open_database(database)
@@ -60,7 +67,11 @@ class ArchivedDatabase:
         self.holds_time = False
         """Whether the times stand still while that clock is behind them. 0.3 let them run back."""
         nodes = (("n1", "http://127.0.0.1:7001"),)
-        self.apply(FormCluster(cluster_id, group, nodes), RaiseLevel(LEVEL), time_ms=time_ms)
+        self.apply(
+            FormCluster(cluster_id, group, nodes),
+            RaiseFormatVersion(FORMAT_VERSION),
+            time_ms=time_ms,
+        )
         self.base()
 
     def apply(
@@ -87,23 +98,27 @@ class ArchivedDatabase:
             self._pending.append(self.last)
         return self.last
 
-    def flush(self, folder: str = pieces.RECENT) -> list[Piece]:
+    def flush(self, directory: str = files.RECENT) -> list[ArchiveFile]:
         """Write the entries since the last call as one segment, or more if they need it."""
         written = []
         for segment in in_segments(self._pending):
             written.append(
                 write_segment(
-                    self.timeline, segment, after_ms=self._after_ms, machine="n1", folder=folder
+                    self.timeline,
+                    segment,
+                    after_ms=self._after_ms,
+                    machine="n1",
+                    directory=directory,
                 )
             )
             self._after_ms = segment[-1].cluster_ms
         self._pending = []
         return written
 
-    def base(self) -> Piece:
+    def base(self) -> ArchiveFile:
         """Write the database as it is now as a base."""
-        with tempfile.TemporaryDirectory() as folder:  # Old SQLite has no serialize().
-            with closing(sqlite3.connect(file := Path(folder, "base"))) as copy:
+        with tempfile.TemporaryDirectory() as directory:  # Old SQLite has no serialize().
+            with closing(sqlite3.connect(file := Path(directory, "base"))) as copy:
                 copy.execute("PRAGMA synchronous = OFF")
                 self.connection.backup(copy)
             data = io.BytesIO(file.read_bytes())

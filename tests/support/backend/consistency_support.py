@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from django.db import connection
 
-from raftdjango.backends.sqlite3 import fresh_reads, proposer
+from raftdjango.backends.sqlite3 import consistent_reads, proposer
 from raftdjango.client import consistency_scopes
 from raftdjango.exceptions import ClusterUnavailable
 from tests.support.backend.helpers import elsewhere
@@ -68,9 +68,9 @@ class Node:
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
-    for module in (fresh_reads, proposer, consistency_scopes):
+    for module in (consistent_reads, proposer, consistency_scopes):
         monkeypatch.setattr(module, "time", clock)
-    monkeypatch.setattr(fresh_reads, "_proven", {})
+    monkeypatch.setattr(consistent_reads, "_proven", {})
     return clock
 
 

@@ -28,7 +28,7 @@ from django.db import OperationalError
 
 from raftdjango.client.socket import SocketClient
 from raftdjango.conf import Settings
-from raftdjango.entries import LEVEL
+from raftdjango.entries import FORMAT_VERSION
 from tests.support.harness.databases import Replicas, dump
 from tests.support.harness.forked import ROOT, Process, run_module
 from tests.support.harness.ports import free_ports
@@ -55,7 +55,7 @@ class Cluster:
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         size: int = 3,
         *,
         django_settings: str = "tests.support.project.settings",
@@ -64,7 +64,7 @@ class Cluster:
     ) -> None:
         # The client that asks for a node's status reads this process' Django settings.
         os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.settings")
-        self.folder = folder
+        self.directory = directory
         self.names = [f"n{n + 1}" for n in range(size)]
         self.urls = {
             name: f"http://127.0.0.1:{port}"
@@ -96,7 +96,7 @@ class Cluster:
         self._processes: list[Process] = []
         self._clients: dict[tuple[str, str], SocketClient] = {}
         for name in self.names:
-            (folder / name).mkdir(parents=True)
+            (directory / name).mkdir(parents=True)
 
     def __enter__(self) -> Self:
         return self
@@ -117,14 +117,14 @@ class Cluster:
     # Files and settings of a node
 
     def database(self, name: str) -> Path:
-        return self.folder / name / self.files[0]
+        return self.directory / name / self.files[0]
 
     def data_dir(self, name: str) -> Path:
-        return self.folder / name / "raft"
+        return self.directory / name / "raft"
 
     def log_of(self, name: str) -> str:
         """Return all that a node's raftnode has printed, before and after restarts."""
-        return (self.folder / name / "raftnode.log").read_text()
+        return (self.directory / name / "raftnode.log").read_text()
 
     def environment(self, name: str) -> dict[str, str]:
         """Return the environment variables for any process of a node."""
@@ -156,7 +156,7 @@ class Cluster:
 
     def lose_database(self, name: str) -> None:
         """Delete the default database of a node that is down, and leave its log."""
-        for path in (self.folder / name).glob(f"{self.files[0]}*"):
+        for path in (self.directory / name).glob(f"{self.files[0]}*"):
             path.unlink()
 
     def lose_disk(self, name: str) -> None:
@@ -182,7 +182,7 @@ class Cluster:
 
     def add_replica(self, name: str, follow: str, *, start: bool = True) -> None:
         """Add a machine that follows a member or a replica, and start it without waiting."""
-        (self.folder / name).mkdir()
+        (self.directory / name).mkdir()
         self.replicas[name] = url = f"http://127.0.0.1:{free_ports(1)[0]}"
         self.nodes_setting[name], self.roots[name] = self.urls, ROOT
         self.replica_options[name] = ["--follow", (self.urls | self.replicas)[follow], "--url", url]
@@ -250,7 +250,7 @@ class Cluster:
 
     def worker(self, name: str, **variables: str) -> Worker:
         """Start a worker on a node, with these further environment variables."""
-        log = self.folder / name / "worker.log"
+        log = self.directory / name / "worker.log"
         worker = Worker(self.environment(name) | variables, log, self.roots[name])
         self.workers.append(worker)
         return worker
@@ -270,7 +270,7 @@ class Cluster:
         preexec_fn: Callable[[], object] | None = None,
     ) -> Process:
         """Start `python -m command` on a node; its output goes to `log` in the node's folder."""
-        with (self.folder / name / log).open("ab") as file:
+        with (self.directory / name / log).open("ab") as file:
             process = self._run(name, command, stdout=file, stderr=file, preexec_fn=preexec_fn)
         self._processes = [*(each for each in self._processes if each.poll() is None), process]
         return process
@@ -321,7 +321,7 @@ class Cluster:
             data_dir=self.data_dir(name),
             commit_timeout_s=STATUS_TIMEOUT_S,
         )
-        database = self.folder / name / self.databases[alias]
+        database = self.directory / name / self.databases[alias]
         # Another alias is not among the `DATABASES` of this process.
         with _naming_group, mock.patch("raftdjango.client.socket.group_of", return_value=alias):
             return SocketClient(alias, settings=settings, database=database)
@@ -351,7 +351,10 @@ class Cluster:
 
     def await_level(self, name: str) -> None:
         """Wait until a node has the newest level, to which a new cluster rises by itself."""
-        wait_until(lambda: self.status(name).get("level") == LEVEL, f"{name} to have level {LEVEL}")
+        wait_until(
+            lambda: self.status(name).get("level") == FORMAT_VERSION,
+            f"{name} to have level {FORMAT_VERSION}",
+        )
 
     def leader(self, *names: str) -> str:
         """Wait until these nodes agree that one of them leads, and return its name."""
@@ -393,7 +396,7 @@ class Cluster:
         and while nodes are down or have no leader.
         """
         for file in self.files:
-            paths = [self.folder / name / file for name in names or self.names]
+            paths = [self.directory / name / file for name in names or self.names]
             with closing(Replicas(paths)) as replicas:
                 replicas.compare()
 

@@ -7,7 +7,7 @@ from contextlib import closing
 from pathlib import Path
 
 from raftcore.storage.segment import FRAME_OVERHEAD_BYTES, HEADER_BYTES, decode_header, read_frame
-from raftdjango.node.raft.marks import read_marks
+from raftdjango.node.raft.watermarks import read_marks
 
 PAGE_BYTES = 4096
 WAL_HEADER_BYTES, FRAME_HEADER_BYTES = 32, 24

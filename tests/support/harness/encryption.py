@@ -52,7 +52,7 @@ CADDY = """{
 """
 FRAMES = {"nginx": NGINX, "haproxy": "%s", "caddy": CADDY}
 ARGUMENTS = {
-    "nginx": "-e stderr -p {folder} -c {folder}/config",
+    "nginx": "-e stderr -p {directory} -c {directory}/config",
     "haproxy": "-db -f config",
     "caddy": "run --adapter caddyfile --config config",
 }
@@ -83,10 +83,10 @@ def tls_settings(cluster: Cluster, name: str, *, proxied: bool = False) -> dict[
 def make_certificates(cluster: Cluster) -> Path:
     """Run the manual's command for the cluster's `NODES`, and return the folder."""
     (line,) = re.findall(r"^ +python manage\.py (raftcerts .*)$", section(), re.MULTILINE)
-    command, folder = shlex.split(line)
-    made = cluster.manage("n1", command, str(cluster.folder / folder))
+    command, directory = shlex.split(line)
+    made = cluster.manage("n1", command, str(cluster.directory / directory))
     assert made.returncode == 0, made.stdout + made.stderr
-    return cluster.folder / folder
+    return cluster.directory / directory
 
 
 @contextmanager
@@ -107,20 +107,20 @@ def encrypted(
 
 
 def _proxy(cluster: Cluster, name: str, proxy: str, edit: Callable[[str], str]) -> Server:
-    folder = cluster.folder / name / proxy
-    folder.mkdir()
+    directory = cluster.directory / name / proxy
+    directory.mkdir()
     (block,) = [each for each in blocks() if each.startswith(f"# /etc/{proxy}/")]
     block = _localized(edit(block).replace("n1", name), cluster, name, as_n1=True)
-    (folder / "config").write_text(FRAMES[proxy] % block)
+    (directory / "config").write_text(FRAMES[proxy] % block)
     program, port = find(proxy), urlsplit(cluster.urls[name]).port
     assert program, f"there is no {proxy} here"
     assert port
     return Server(
-        [program, *(each.format(folder=folder) for each in ARGUMENTS[proxy].split())],
+        [program, *(each.format(directory=directory) for each in ARGUMENTS[proxy].split())],
         port=port,
-        log=folder / "log",
-        environment={"HOME": str(folder)},
-        cwd=folder,
+        log=directory / "log",
+        environment={"HOME": str(directory)},
+        cwd=directory,
     )
 
 
@@ -130,4 +130,4 @@ def _localized(text: str, cluster: Cluster, name: str, *, as_n1: bool = False) -
         text = text.replace(f"10.0.0.{number}:7001", urlsplit(cluster.urls[each]).netloc)
     text = text.replace("10.0.0.1", "127.0.0.1")
     text = text.replace("127.0.0.1:7101", cluster.listen.get(name, ""))
-    return text.replace("/etc/mysite/tls", str(cluster.folder / "tls"))
+    return text.replace("/etc/mysite/tls", str(cluster.directory / "tls"))

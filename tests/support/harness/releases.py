@@ -21,12 +21,12 @@ MOVED_MODULES = {
 """Today's names of the test project's modules, and their names up to release 0.4."""
 
 
-def unpack(release: str, folder: Path) -> Path:
+def unpack(release: str, directory: Path) -> Path:
     """Unpack the sources of a release into `folder`, and return the folder for `Cluster.roots`.
 
     A test that calls this has the marker `needs("git")`.
     """
-    commit, archive = COMMITS[release], folder / "sources.tar"
+    commit, archive = COMMITS[release], directory / "sources.tar"
     made = subprocess.run(
         ["git", "archive", "-o", str(archive), commit], cwd=ROOT, capture_output=True, check=False
     )
@@ -35,15 +35,15 @@ def unpack(release: str, folder: Path) -> Path:
             f"This test runs release {release}, and git cannot give its commit {commit}: "
             f"{made.stderr.decode().strip()}. In a shallow clone, run: git fetch --unshallow"
         )
-    extract(archive, folder)
-    if not (folder / "tests/support").exists():
-        _add_todays_module_names(folder)
+    extract(archive, directory)
+    if not (directory / "tests/support").exists():
+        _add_todays_module_names(directory)
     if release in UNNUMBERED:
         # These read their version from the package's metadata, and would otherwise find today's.
-        metadata = folder / "raftdjango-0.1.0.dist-info/METADATA"
+        metadata = directory / "raftdjango-0.1.0.dist-info/METADATA"
         metadata.parent.mkdir()
         metadata.write_text("Metadata-Version: 2.1\nName: raftdjango\nVersion: 0.1.0\n")
-    return folder
+    return directory
 
 
 def _add_todays_module_names(root: Path) -> None:

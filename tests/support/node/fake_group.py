@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from raftdjango.applier import Applied
-from raftdjango.entries import Verdict, VerdictKind
+from raftdjango.entries import ApplyResult, ApplyResultKind
 from raftdjango.node.database.applier_runner import AppliedBatch
 from raftdjango.node.problems import Problems
 from raftdjango.node.raft.proposals.pending import Proposals
@@ -70,7 +70,7 @@ class FakeGroup:
 
     def apply(self, ids: Iterable[bytes | None], term: int | None = None) -> None:
         """The applier met these, from the next index on."""
-        verdict = Verdict(VerdictKind.APPLIED)
+        verdict = ApplyResult(ApplyResultKind.APPLIED)
         applied = []
         for proposal_id in ids:
             self.applied_index += 1

@@ -5,10 +5,10 @@ from __future__ import annotations
 from contextlib import contextmanager
 from unittest import mock
 
-from raftdjango.entries import ChangeMember, HandOver, MemberRole, VerdictKind
+from raftdjango.entries import ApplyResultKind, ChangeMember, HandOver, MemberRole
 from raftdjango.node.link.remote import Caller
-from raftdjango.ops.verbs import BY_VERB, members
-from raftdjango.ops.verbs.operation import Dialog
+from raftdjango.ops.subcommands import SUBCOMMANDS, members
+from raftdjango.ops.subcommands.operation import Dialog
 from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, command, make_table, member
 from tests.support.simulated_nodes.cluster import Cluster
 from tests.support.simulated_nodes.commands import run_command
@@ -28,7 +28,7 @@ def change(cluster, name, body):
     """Have an entry applied, by way of one node."""
     client = cluster.client(name)
     outcome = client.propose(*command(body, client=client), timeout_s=NODE_TIMEOUT_S)
-    assert outcome.verdict.kind is VerdictKind.APPLIED, outcome
+    assert outcome.verdict.kind is ApplyResultKind.APPLIED, outcome
 
 
 def member_id(cluster, name):
@@ -80,7 +80,7 @@ def transfer(cluster, name):
 
 def raftctl(cluster, name, verb, **options):
     """Run a verb of `raftctl` on a machine, and agree to its questions."""
-    operation = BY_VERB[verb](GROUP, Dialog(), timeout=NODE_TIMEOUT_S, **options)
+    operation = SUBCOMMANDS[verb](GROUP, Dialog(), timeout=NODE_TIMEOUT_S, **options)
     # A simulated machine has no Django connection to propose through.
     with mock.patch.object(members, "propose", lambda alias, body: change(cluster, name, body)):
         run_command(cluster[name], operation.run)

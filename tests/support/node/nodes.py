@@ -7,18 +7,18 @@ from typing import Any
 from raftdjango.client import proposal_ids
 from raftdjango.client.socket import SocketClient
 from raftdjango.entries import (
+    ApplyResultKind,
     BlindInsert,
     Command,
     LockedRow,
     Pins,
     Statement,
     Table,
-    VerdictKind,
     WriteSet,
     encode_command,
 )
 from raftdjango.entries.locked_rows import encode_locked_rows
-from raftdjango.wire import worker_pb2
+from raftdjango.wire import application_pb2
 from raftdjango.write_lock.node import REPEAT_S
 from tests.support.waiting import TIMEOUT_S
 
@@ -46,12 +46,12 @@ def run_sql(client: SocketClient, *statements: str) -> int:
     for sql in statements:
         write_set = WriteSet(0, (Statement(sql, (), pins),))
         outcome = client.propose(*command(write_set, client=client), timeout_s=NODE_TIMEOUT_S)
-        assert outcome.verdict.kind is VerdictKind.APPLIED, outcome
+        assert outcome.verdict.kind is ApplyResultKind.APPLIED, outcome
         version = outcome.log_index
     return version
 
 
-def asking(token: bytes, *keys: int, **options: Any) -> worker_pb2.LockRequest:
+def asking(token: bytes, *keys: int, **options: Any) -> application_pb2.LockRequest:
     """A worker's request for these notes, or without keys for the write lock."""
     if keys:
         usual: dict[str, Any] = {
@@ -63,16 +63,18 @@ def asking(token: bytes, *keys: int, **options: Any) -> worker_pb2.LockRequest:
             "stall_timeout_ms": int(1000 * NODE_TIMEOUT_S),
             "holder": "a test",
         }
-    return worker_pb2.LockRequest(proposal_id=token, **usual | options)
+    return application_pb2.LockRequest(proposal_id=token, **usual | options)
 
 
-def lock(client: SocketClient, token: bytes, *keys: int, **options: Any) -> worker_pb2.LockState:
+def lock(
+    client: SocketClient, token: bytes, *keys: int, **options: Any
+) -> application_pb2.LockState:
     """Ask for notes or for the write lock, and stand in the queue until there is an answer."""
     take = asking(token, *keys, **options)
     for _ in range(int(TIMEOUT_S / REPEAT_S)):  # No clock is read, since it may be a virtual one.
         if not (state := client.lock(take, timeout_s=NODE_TIMEOUT_S)).waiting:
             return state
-    raise AssertionError(state.why)
+    raise AssertionError(state.reason)
 
 
 def insert(schema_version: int, key: int, text: str) -> WriteSet:
@@ -84,7 +86,7 @@ def write(cluster, client: SocketClient, key: int, *, timeout_s: float = NODE_TI
     """Insert the note with this key, and return the outcome."""
     proposal = command(insert(cluster.version, key, f"note {key}"), client=client)
     outcome = client.propose(*proposal, timeout_s=timeout_s)
-    assert outcome.verdict.kind is VerdictKind.APPLIED, outcome
+    assert outcome.verdict.kind is ApplyResultKind.APPLIED, outcome
     return outcome
 
 

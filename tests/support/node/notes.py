@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import contextmanager
 
-from raftdjango.entries import VerdictKind
+from raftdjango.entries import ApplyResultKind
 from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, command, insert, make_table
 from tests.support.waiting import wait_until
 
@@ -34,7 +34,7 @@ class Notes:
         note = insert(self.cluster.version, key, f"{key} ".ljust(size, "x"))
         self.proposals.append(command(note, client=self.client, expires_in_ms=600_000))
         outcome = self.client.propose(*self.proposals[-1], timeout_s=NODE_TIMEOUT_S)
-        assert outcome.verdict.kind is VerdictKind.APPLIED, outcome
+        assert outcome.verdict.kind is ApplyResultKind.APPLIED, outcome
         self.written = key
 
     @contextmanager

@@ -13,7 +13,7 @@ from typing import Any, Self
 
 from raftdjango.client.socket import SocketClient
 from raftdjango.conf import Settings
-from raftdjango.entries import LEVEL
+from raftdjango.entries import FORMAT_VERSION
 from raftdjango.node.member import RaftNode
 from tests.support.harness import free_ports
 from tests.support.node.nodes import GROUP
@@ -24,13 +24,13 @@ class OneNode:
     """The raftnode `n1`, which is ready within a `with` block. A patch of a module reaches it."""
 
     def __init__(self, **settings: Any) -> None:
-        self.folder = Path(tempfile.mkdtemp(prefix="rn"))  # A socket's path must be short.
-        self.database = self.folder / "n1" / "db.sqlite3"
+        self.directory = Path(tempfile.mkdtemp(prefix="rn"))  # A socket's path must be short.
+        self.database = self.directory / "n1" / "db.sqlite3"
         self.database.parent.mkdir()
         scheme = "https" if "cert_file" in settings else "http"
         nodes = {"n1": f"{scheme}://127.0.0.1:{free_ports(1)[0]}"}
         self.settings = Settings(
-            node_id="n1", nodes=nodes, data_dir=self.folder / "raft", **settings
+            node_id="n1", nodes=nodes, data_dir=self.directory / "raft", **settings
         )
         self.socket_path = self.settings.socket_path(GROUP)
         self._node: RaftNode | None = None
@@ -50,7 +50,7 @@ class OneNode:
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join(TIMEOUT_S)
         self._loop.close()
-        shutil.rmtree(self.folder)
+        shutil.rmtree(self.directory)
 
     def start(self, **more_databases: Path) -> None:
         """Start the raftnode, and wait until it has made its own first entries."""
@@ -61,7 +61,9 @@ class OneNode:
             self._node = node
 
         asyncio.run_coroutine_threadsafe(start(), self._loop).result(TIMEOUT_S)
-        wait_until(lambda: (s := self.status())["ready"] and s["level"] == LEVEL, "the raftnode")
+        wait_until(
+            lambda: (s := self.status())["ready"] and s["level"] == FORMAT_VERSION, "the raftnode"
+        )
 
     def kill(self) -> None:
         """Have the raftnode close its files and sockets without finishing anything."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import contextmanager
 
-from raftdjango.entries import VerdictKind
+from raftdjango.entries import ApplyResultKind
 from raftdjango.node.raft import compaction
 from tests.support.node.nodes import NODE_TIMEOUT_S, command, insert
 from tests.support.simulated_nodes.clockwork import Event
@@ -48,7 +48,9 @@ def not_applying(cluster, name: str):
 def write_long_note(cluster, name: str, key: int, size: int = SEGMENT_BYTES) -> None:
     client = cluster.client(name)
     proposal = command(insert(cluster.version, key, "x" * size), client=client)
-    assert client.propose(*proposal, timeout_s=NODE_TIMEOUT_S).verdict.kind is VerdictKind.APPLIED
+    assert (
+        client.propose(*proposal, timeout_s=NODE_TIMEOUT_S).verdict.kind is ApplyResultKind.APPLIED
+    )
 
 
 def compact(cluster, monkeypatch, *names: str, beyond: int) -> None:

@@ -19,16 +19,18 @@ from raftdjango.wire.peer_pb2 import History
 from tests.support.node.nodes import GROUP
 
 
-def member_state(name="n1", members=("n1", "n2"), *, folder=Path("/nowhere"), log=None, **settings):
+def member_state(
+    name="n1", members=("n1", "n2"), *, directory=Path("/nowhere"), log=None, **settings
+):
     """Return the state of a member that has just been opened. Its core and transport are mocks."""
-    usual = {"nodes": {each: f"http://{each}" for each in members}, "data_dir": folder}
+    usual = {"nodes": {each: f"http://{each}" for each in members}, "data_dir": directory}
     process = Process(Settings(node_id=name, **usual | settings))
     roster = Roster(GROUP, name, process.settings.nodes, b"1")
     roster.set_members(MemberRow(each, f"http://{each}", b"1") for each in members)
     opened = SimpleNamespace(
         identity=SimpleNamespace(group=GROUP),
         node_id=name,
-        database=folder / "db",
+        database=directory / "db",
         core=mock.MagicMock(RaftCore, commit_index=0),
         roster=roster,
         applier=SimpleNamespace(state=AppliedState()),

@@ -197,7 +197,7 @@ class Accidents(Cluster):
     def keys_on(self, name: str) -> set[int]:
         """Return the notes in a machine's database, and in those that its raftnode has kept."""
         keys = set()
-        for path in self[name].folder.glob("db.sqlite3*"):
+        for path in self[name].directory.glob("db.sqlite3*"):
             if not path.name.endswith(("-wal", "-shm")):
                 uri = f"{path.as_uri()}?mode=ro"
                 with suppress(sqlite3.Error), closing(sqlite3.connect(uri, uri=True)) as file:

@@ -32,7 +32,7 @@ from django.db import OperationalError
 
 from raftdjango.client.socket import SocketClient
 from raftdjango.conf import Settings
-from raftdjango.entries import LEVEL
+from raftdjango.entries import FORMAT_VERSION
 from tests.support.harness.databases import Replicas
 from tests.support.simulated_nodes.clockwork import PROCESS, Call, Loop, sleep
 from tests.support.simulated_nodes.machine import GROUP, Machine, descriptors_in
@@ -73,8 +73,8 @@ class Cluster:
 
     def __enter__(self) -> Self:
         with ExitStack() as stack:
-            self.folder = Path(tempfile.mkdtemp(prefix="sim", dir="/dev/shm"))
-            self.closed_file = os.open(self.folder / "closed", os.O_RDWR | os.O_CREAT)
+            self.directory = Path(tempfile.mkdtemp(prefix="sim", dir="/dev/shm"))
+            self.closed_file = os.open(self.directory / "closed", os.O_RDWR | os.O_CREAT)
             stack.callback(self._remove_files)
             stack.enter_context(installed(self.rng_of("modules")))
             stack.enter_context(self._logs)
@@ -91,18 +91,18 @@ class Cluster:
 
     def _remove_files(self) -> None:
         """Close what the killed processes have left open, and delete the machines' folders."""
-        left = set(descriptors_in(self.folder))
+        left = set(descriptors_in(self.directory))
         for file in [each for each in gc.get_objects() if type(each) is io.FileIO]:
             if not file.closed and file.fileno() in left:
                 file.close()
-        for descriptor in descriptors_in(self.folder):
+        for descriptor in descriptors_in(self.directory):
             if (
                 os.path.sameopenfile(descriptor, self.closed_file)
                 and descriptor != self.closed_file
             ):
                 os.close(descriptor)
         os.close(self.closed_file)
-        shutil.rmtree(self.folder)
+        shutil.rmtree(self.directory)
 
     def rng_of(self, what: str) -> random.Random:
         return random.Random(f"{what} {self.seed}")
@@ -146,7 +146,7 @@ class Cluster:
         """Add a machine at `http://NAME`, without starting it. Its `NODES` has all machines."""
         node_id = node_id or name
         nodes = nodes or self.urls | {node_id: f"http://{name}"}
-        given = {"node_id": node_id, "nodes": nodes, "data_dir": self.folder / name / "raft"}
+        given = {"node_id": node_id, "nodes": nodes, "data_dir": self.directory / name / "raft"}
         machine = Machine(self, name, Settings(**given | self._settings | settings))
         machine.joins = joins
         self._machines[name] = machine
@@ -180,7 +180,7 @@ class Cluster:
 
     def lose_database(self, name: str) -> None:
         """Delete the default database of a machine, and leave its log."""
-        for path in self[name].folder.glob(f"{self.database(name).name}*"):
+        for path in self[name].directory.glob(f"{self.database(name).name}*"):
             path.unlink()
 
     def lose_disk(self, name: str) -> None:
@@ -190,7 +190,7 @@ class Cluster:
     # Starting and ending raftnodes
 
     def start(self, *names: str, wait: bool = True) -> Self:
-        """Start raftnodes and wait until they answer, or raise the `StartRefused` of one."""
+        """Start raftnodes and wait until they answer, or raise the `StartupError` of one."""
         machines = [self[name] for name in names or self._machines]
         for machine in machines:
             machine.start()
@@ -204,7 +204,10 @@ class Cluster:
         """Start all machines, and wait until they are a settled cluster of the newest level."""
         self.start()
         for group in self.groups:
-            wait_until(lambda g=group: self.status(self.names[0], g)["level"] == LEVEL, "the level")
+            wait_until(
+                lambda g=group: self.status(self.names[0], g)["level"] == FORMAT_VERSION,
+                "the level",
+            )
         self.settle()
         return self
 

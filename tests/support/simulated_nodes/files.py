@@ -6,7 +6,7 @@ import sqlite3
 from contextlib import closing, suppress
 from pathlib import Path
 
-from raftdjango.entries import LEVEL, Restore
+from raftdjango.entries import FORMAT_VERSION, Restore
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.node.database.uploads import UploadedFiles
 from raftdjango.ops.backups.plain_sqlite import make_ordinary
@@ -19,7 +19,7 @@ BY_HAND = "a program wrote to a database"
 
 def restore(world, machine) -> None:
     """Every node makes a file the content of its database; one may have been away when the file came."""
-    if not machine.serves or machine.status()["level"] < LEVEL:
+    if not machine.serves or machine.status()["level"] < FORMAT_VERSION:
         return
     names = [each.name for each in world.machines] if len(world.machines) > 2 else []
     lacking = world.rng.choice(["", *names]).encode()
@@ -35,7 +35,7 @@ def found(given: UploadedFiles, digest: bytes) -> Path | None:
     """In place of `UploadedFiles.find`: what the database holds now, so that no promise is touched."""
     if digest.split(b" ")[0] == PROCESS.get().name.encode():
         return None
-    path = given._folder / digest.hex()
+    path = given._directory / digest.hex()
     path.parent.mkdir(exist_ok=True)
     path.unlink(missing_ok=True)
     with (

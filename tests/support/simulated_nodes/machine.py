@@ -18,7 +18,7 @@ from pathlib import Path
 from raftdjango.conf import Settings
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.database_lock import lock_path
-from raftdjango.node.errors import StartRefused
+from raftdjango.node.errors import StartupError
 from raftdjango.node.member import RaftNode
 from raftdjango.node.replica.node import ReplicaNode
 from raftdjango.wire.peer_pb2 import Join
@@ -33,12 +33,12 @@ CHECKPOINT_INFO = 96
 """Where SQLite's shared memory says how many frames are in the database file."""
 
 
-def descriptors_in(folder: Path, end: str = "") -> Iterator[int]:
+def descriptors_in(directory: Path, end: str = "") -> Iterator[int]:
     """Yield the real process' descriptors of the files in a folder whose names have this end."""
     for link in list(Path("/proc/self/fd").iterdir()):
         with suppress(FileNotFoundError):  # That of the listing itself is closed by now.
             name = os.readlink(link)  # noqa: PTH115
-            if name.startswith(f"{folder}/") and name.endswith(end):
+            if name.startswith(f"{directory}/") and name.endswith(end):
                 yield int(link.name)
 
 
@@ -78,10 +78,10 @@ class Machine:
         self.cluster = cluster
         self.name = name
         self.rng = cluster.rng_of(f"machine {name}")
-        self.folder: Path = cluster.folder / name
-        self.folder.mkdir()
+        self.directory: Path = cluster.directory / name
+        self.directory.mkdir()
         self.databases = {
-            group: self.folder / f"{'db' if group == GROUP else group}.sqlite3"
+            group: self.directory / f"{'db' if group == GROUP else group}.sqlite3"
             for group in cluster.groups
         }
         self.database = self.databases[GROUP]
@@ -112,7 +112,7 @@ class Machine:
         """Whether its latest raftnode has opened its files and begun to serve."""
         self.is_announced = False
         """Whether that raftnode has said that it is ready."""
-        self.refusal: StartRefused | None = None
+        self.refusal: StartupError | None = None
         self.failure = ""
         """Why that raftnode has ended by itself."""
         self.power_cuts = 0
@@ -147,22 +147,22 @@ class Machine:
 
     def wipe(self) -> None:
         """A new disk, with nothing on it."""
-        shutil.rmtree(self.folder)
-        self.folder.mkdir()
+        shutil.rmtree(self.directory)
+        self.directory.mkdir()
         self.disk = Disk(self, self.rng)
         self._synced.clear()
 
     def take_image(self) -> Path:
         """Return a snapshot of the disk as it is now, also while the raftnode runs."""
-        image = Path(tempfile.mkdtemp(prefix="image", dir=self.cluster.folder))
+        image = Path(tempfile.mkdtemp(prefix="image", dir=self.cluster.directory))
         ignore = shutil.ignore_patterns("*-shm")
-        return shutil.copytree(self.folder, image, ignore=ignore, dirs_exist_ok=True)
+        return shutil.copytree(self.directory, image, ignore=ignore, dirs_exist_ok=True)
 
     def put_image(self, image: Path) -> None:
         """Give a machine that is down the disk of a snapshot, and boot it."""
         self.wipe()
         self.power_cuts += 2  # Another boot. The parity decides what the next power cut loses.
-        shutil.copytree(image, self.folder, dirs_exist_ok=True)
+        shutil.copytree(image, self.directory, dirs_exist_ok=True)
 
     def move(self, url: str) -> None:
         """Give the machine another address, also in its own `NODES`."""
@@ -212,7 +212,7 @@ class Machine:
             self.node.tasks.start(self._announce())
             await self.node.run()
             self.failure = self.node.failure
-        except StartRefused as refusal:
+        except StartupError as refusal:
             self.refusal, self.failure = refusal, f"{refusal}"
         except Exception:
             the_loop().error = Violation(f"{self.name} crashes: {traceback.format_exc()}")

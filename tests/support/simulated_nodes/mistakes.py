@@ -69,7 +69,7 @@ MISTAKES = (
     ),
     Mistake(
         "a cluster of one serves before it has met the others",
-        NODE + "guards/other_clusters.py",
+        NODE + "guards/split_brain.py",
         "is_alone = bool(state.cluster_id) and state.is_alone",
         "is_alone = False",
     ),
@@ -81,7 +81,7 @@ MISTAKES = (
     ),
     Mistake(
         "a log that has lost its end passes for a torn write",
-        NODE + "raft/marks.py",
+        NODE + "raft/watermarks.py",
         "    if position < (noted",
         "    if False and (noted",
     ),
@@ -94,7 +94,7 @@ MISTAKES = (
     Mistake(
         "a repeated proposal is applied again",
         "raftdjango/applier/outcomes.py",
-        "return None if row is None else decode_verdict(row[0])",
+        "return None if row is None else decode_apply_result(row[0])",
         "return None",
     ),
     Mistake(
@@ -106,7 +106,7 @@ MISTAKES = (
     Mistake(
         "a node that differs takes no copy",
         NODE + "members/majority.py",
-        "        self._state.take_copy(why)\n",
+        "        self._state.take_copy(reason)\n",
         "",
     ),
     Mistake(
@@ -177,15 +177,15 @@ def edited(mistake: Mistake) -> str:
 def noticed(mistake: Mistake, first: int, seeds: int) -> str:
     """How the first of these seeds that notices the mistake fails; empty: none does."""
     with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
+        directory = Path(name)
         for package in PACKAGES:
             caches = shutil.ignore_patterns("__pycache__")
-            shutil.copytree(ROOT / package, folder / package, ignore=caches)
-        (folder / mistake.file).write_text(edited(mistake))
+            shutil.copytree(ROOT / package, directory / package, ignore=caches)
+        (directory / mistake.file).write_text(edited(mistake))
         done = subprocess.run(
             [sys.executable, "-c", _RUN, str(first), str(first + seeds)],
-            cwd=folder,
-            env=os.environ | {"PYTHONPATH": str(folder)},
+            cwd=directory,
+            env=os.environ | {"PYTHONPATH": str(directory)},
             check=False,
             capture_output=True,
             text=True,

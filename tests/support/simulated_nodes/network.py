@@ -13,13 +13,13 @@ from types import SimpleNamespace
 import requests
 
 from raftdjango.api.authentication import find_group
-from raftdjango.api.errors import RequestRefused
+from raftdjango.api.errors import RequestRejected
 from raftdjango.node.link.batches import Assembly, cut, decode_batch, encode_batch
 from raftdjango.node.link.calls import Declined
 from raftdjango.node.link.client import UNREACHABLE, CallFailed, Reply
 from raftdjango.node.link.http.server import REQUEST_KEY
 from raftdjango.node.link.lanes import is_control
-from raftdjango.node.link.roster import PeerRefused
+from raftdjango.node.link.roster import PeerRejected
 from raftdjango.wire.peer_pb2 import Batch
 from tests.support.simulated_nodes.clockwork import PROCESS, Event, sleep, the_loop
 
@@ -172,7 +172,7 @@ class SimulatedLink:
                 self.owner.refused(answer.sender, answer)
         else:
             self.peer.note_response("stream")
-            with contextlib.suppress(PeerRefused):
+            with contextlib.suppress(PeerRejected):
                 self.owner.admit(answer)
 
     def cut_off(self) -> None:
@@ -228,7 +228,7 @@ class Request:
                 assembly = Assembly(2 * len(self._batch))
                 *_, items = (assembly.add(Batch.FromString(each).fragment) for each in cut(items))
             transport.deliver(self._identity, items)
-        except PeerRefused as error:
+        except PeerRejected as error:
             index, terms = served.state.applied_index, served.state.history.SerializeToString()
             answer = CallFailed(error.code, error.detail, answer, index, terms)
         if not self._network.loses(receiver.name, self._sender.name):
@@ -272,7 +272,7 @@ class BlockingCalls:
             """As the view does."""
             try:
                 return await state.transport.answer(state.handlers, route[1:], identity, call)
-            except (PeerRefused, Declined) as refusal:
+            except (PeerRejected, Declined) as refusal:
                 index = state.applied_index
                 return CallFailed(refusal.code, str(refusal), state.transport.identity, index)
             finally:
@@ -306,5 +306,5 @@ def why_not_at(url: str, process: str, ca_file: str) -> str:
 def _refuse_unless_served(node, name: str) -> None:
     try:
         find_group(SimpleNamespace(META={REQUEST_KEY: SimpleNamespace(node=node)}), name)
-    except RequestRefused as refusal:
+    except RequestRejected as refusal:
         raise CallFailed(refusal.detail.code, str(refusal.detail)) from refusal

@@ -11,7 +11,7 @@ import math
 from collections import Counter
 
 from raftdjango.node.replica.tree.choice import Choice, Facts
-from raftdjango.node.replica.tree.places import ANSWER_S
+from raftdjango.node.replica.tree.slots import ANSWER_S
 from raftdjango.wire.tree_pb2 import Answer
 from tests.support.simulated_nodes.clockwork import Violation
 from tests.support.simulated_nodes.machine import Machine

@@ -6,7 +6,7 @@ import random
 from contextlib import suppress
 
 from raftdjango.applier.state_machine import StateMachine
-from raftdjango.entries import Pins, Statement, VerdictKind, WriteSet
+from raftdjango.entries import ApplyResultKind, Pins, Statement, WriteSet
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from tests.support.simulated_nodes.clockwork import PROCESS, Thread, Violation, sleep
 from tests.support.simulated_nodes.transactions import PATIENCE_S
@@ -57,7 +57,7 @@ def without_faults(world) -> None:
         thread.start()
     worker = Worker(world, world.machines[-1], 0)
     verdict = worker.propose(WriteSet(0, (SLOW,))).verdict
-    if verdict.kind is not VerdictKind.APPLIED:
+    if verdict.kind is not ApplyResultKind.APPLIED:
         raise Violation(f"a slow entry came to {verdict}")
     worker.client.close()
     is_done = True

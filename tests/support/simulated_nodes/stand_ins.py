@@ -25,14 +25,14 @@ from raftdjango.client import socket as client_socket
 from raftdjango.node import life_cycle, process
 from raftdjango.node.link import remote, transport
 from raftdjango.node.members import join_requests
-from raftdjango.node.raft import marks, opening
+from raftdjango.node.raft import opening, watermarks
 from raftdjango.node.replica import uplink
 from tests.support import waiting
 from tests.support.simulated_nodes import clockwork
 from tests.support.simulated_nodes.clockwork import PROCESS, the_loop
 from tests.support.simulated_nodes.network import BlockingCalls, SimulatedLink, why_not_at
 from tests.support.simulated_nodes.streams import open_stream
-from tests.support.simulated_nodes.worker_socket import SimulatedStream, SimulatedWorkerSocket
+from tests.support.simulated_nodes.worker_socket import SimulatedAppSocket, SimulatedStream
 
 EPOCH_S = 1_700_000_000.0
 SEGMENT_BYTES = 64 * 1024
@@ -107,9 +107,9 @@ def _modules(rng: random.Random) -> dict[str, ModuleType]:
         running.connections.append(connection)
         return connection
 
-    def disk_usage(folder):
+    def disk_usage(directory):
         if (running := PROCESS.get()) is None:
-            return shutil.disk_usage(folder)
+            return shutil.disk_usage(directory)
         return SimpleNamespace(total=DISK_BYTES, free=running.machine.free_bytes)
 
     return {
@@ -133,10 +133,10 @@ def _modules(rng: random.Random) -> dict[str, ModuleType]:
     }
 
 
-def _open_log(folder, **options):
+def _open_log(directory, **options):
     disk = PROCESS.get().machine.disk
     return WriteAheadLog.open(
-        folder, segment_bytes=SEGMENT_BYTES, disk=disk, prepare_ahead=False, **options
+        directory, segment_bytes=SEGMENT_BYTES, disk=disk, prepare_ahead=False, **options
     )
 
 
@@ -181,7 +181,7 @@ def installed(rng: random.Random):
     # Otherwise a run would depend on the seeds that its process has run before.
     put(proposal_ids, "_pid", -1)
     put(proposal_ids, "_counter", 0)
-    put(life_cycle, "WorkerSocket", SimulatedWorkerSocket)
+    put(life_cycle, "AppSocketServer", SimulatedAppSocket)
     put(process, "HttpServer", NoHttpServer)
     put(uplink, "open_stream", open_stream)
     put(client_socket, "group_of", lambda alias: alias)  # `DATABASES` need not have each group.
@@ -192,7 +192,7 @@ def installed(rng: random.Random):
     put(opening, "WriteAheadLog", SimpleNamespace(open=_open_log))
     put(Applier, "apply_batch", _apply_batch)
     put(Applier, "apply_at_once", _apply_at_once)
-    put(marks, "boot_id", lambda: b"%36d" % PROCESS.get().machine.power_cuts)
+    put(watermarks, "boot_id", lambda: b"%36d" % PROCESS.get().machine.power_cuts)
     try:
         yield
     finally:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 
 from raftdjango.applier import statements
-from raftdjango.entries import Pins, Statement, VerdictKind, WriteSet
+from raftdjango.entries import ApplyResultKind, Pins, Statement, WriteSet
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.wire.peer_pb2 import StuckEntry
 from tests.support.simulated_nodes.clockwork import PROCESS, Thread, sleep
@@ -64,7 +64,9 @@ def _propose(world, machine, key: int, kind: str) -> None:
     except ClusterUnavailable:
         promises.refused.add(text)
     else:
-        (promises.written if verdict.kind is VerdictKind.APPLIED else promises.refused).add(text)
+        (promises.written if verdict.kind is ApplyResultKind.APPLIED else promises.refused).add(
+            text
+        )
     worker.client.close()
 
 

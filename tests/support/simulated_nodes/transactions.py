@@ -11,19 +11,19 @@ from contextlib import closing
 from raftdjango.client import LockedOut, proposal_ids
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.entries import (
+    ApplyResultKind,
     BlindInsert,
     BlindUpdate,
     LockedRow,
     Reads,
     Table,
-    VerdictKind,
     Wanted,
     WriteSet,
 )
 from raftdjango.entries.locked_rows import encode_locked_rows
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.system_tables.schema import STATE
-from raftdjango.wire.worker_pb2 import LockRequest
+from raftdjango.wire.application_pb2 import LockRequest
 from tests.support.simulated_nodes.clockwork import Violation, sleep
 
 NOTES = Table("note", ("id", "text"), (0,))
@@ -97,7 +97,7 @@ class Transaction:
         while (state := self._client.lock(take, timeout_s=PATIENCE_S)).waiting:
             pass
         if not state.granted:
-            raise ClusterUnavailable(state.why)
+            raise ClusterUnavailable(state.reason)
         with closing(connect_read_only(machine.database)) as connection:
             snapshot = connection.execute(SNAPSHOT).fetchone()
         if cuts != machine.power_cuts or snapshot[2] is None:
@@ -144,7 +144,7 @@ class Transaction:
             promises.may_count += counts
             world.on_failed_write(self._machine, doubt)
             return True
-        if outcome.verdict.kind is VerdictKind.APPLIED:
+        if outcome.verdict.kind is ApplyResultKind.APPLIED:
             promises.refused.discard(text)
             promises.written.add(text)
             promises.counted += counts

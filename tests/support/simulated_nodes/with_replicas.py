@@ -23,7 +23,7 @@ django.setup()
 # ruff: noqa: E402
 from raftdjango.node.link.batches import encode_batch
 from raftdjango.node.replica.tree.branches import LISTED_MAX
-from raftdjango.node.replica.tree.places import PLACES
+from raftdjango.node.replica.tree.slots import PLACES
 from raftdjango.wire.peer_pb2 import MemberReport
 from tests.support.simulated_nodes import network
 from tests.support.simulated_nodes.__main__ import tell

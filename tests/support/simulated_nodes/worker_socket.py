@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from raftdjango.client.stream import ConnectionLost
-from raftdjango.node.workers.frames import parse_frame
-from raftdjango.wire import worker_pb2
+from raftdjango.node.app_socket.frames import parse_frame
+from raftdjango.wire import application_pb2
 from tests.support.simulated_nodes.clockwork import PROCESS, Event, the_loop
 
 
-class SimulatedWorkerSocket:
-    """In place of `WorkerSocket`: a group's sessions."""
+class SimulatedAppSocket:
+    """In place of `AppSocketServer`: a group's sessions."""
 
     def __init__(self, path, *, command_bytes_max, session) -> None:
         self._path = path
@@ -58,7 +58,7 @@ class SimulatedStream:
             raise ConnectionLost("no raftnode") from FileNotFoundError(str(path))
         self._channel = channel
         self._sequence = 0
-        self._answers: dict[int, worker_pb2.Answer] = {}
+        self._answers: dict[int, application_pb2.Answer] = {}
         self._news = Event()
         self._closed = False
         self._session = channel._process.run(channel.open_session, self)
@@ -101,14 +101,16 @@ class SimulatedStream:
 
     def answer(self, answer) -> None:
         # By its bytes: what the node changes later must not change here.
-        self._answers[answer.sequence] = worker_pb2.Answer.FromString(answer.SerializeToString())
+        self._answers[answer.sequence] = application_pb2.Answer.FromString(
+            answer.SerializeToString()
+        )
         self._news.set()
 
     def refuse(self, sequence: int, reason, message: str) -> None:
-        answer = worker_pb2.Answer(sequence=sequence)
+        answer = application_pb2.Answer(sequence=sequence)
         answer.refusal.reason = reason
         answer.refusal.message = message
         self.answer(answer)
 
     def malformed(self, sequence: int, message: str) -> None:
-        self.refuse(sequence, worker_pb2.Refusal.MALFORMED, message)
+        self.refuse(sequence, application_pb2.Refusal.MALFORMED, message)

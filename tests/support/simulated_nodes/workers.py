@@ -8,21 +8,21 @@ from contextlib import closing, suppress
 from raftdjango.client import LockedOut, proposal_ids
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.client.socket import SocketClient
-from raftdjango.data_dir.damage_report import report_damage
+from raftdjango.data_dir.corruption_report import report_corruption
 from raftdjango.entries import (
+    ApplyResultKind,
     BlindInsert,
     Command,
     InsertStaged,
     Stage,
     Update,
-    VerdictKind,
     WriteSet,
     encode_command,
     row_digest,
 )
-from raftdjango.entries.commands import STAGED_LEVEL
+from raftdjango.entries.commands import STAGED_FORMAT_VERSION
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
-from raftdjango.sql.integrity import may_be_damage
+from raftdjango.sql.integrity import may_be_corruption
 from tests.support.simulated_nodes.clockwork import Violation, sleep
 from tests.support.simulated_nodes.transactions import COUNTERS, NOTES, PATIENCE_S, Transaction
 
@@ -77,10 +77,10 @@ class Worker:
             # Its machine has a new disk, and no database yet.
             self._world.coverage["a worker found no database"] += 1
         except sqlite3.DatabaseError as error:
-            if not (self._world.is_damaged and may_be_damage(error)):
+            if not (self._world.is_damaged and may_be_corruption(error)):
                 raise
             self._world.coverage["a worker met damage"] += 1
-            report_damage(self._machine.settings.group_dir("default"))
+            report_corruption(self._machine.settings.group_dir("default"))
 
     def write_blindly(self) -> None:
         """Insert a row, unless the write is sent back."""
@@ -113,7 +113,7 @@ class Worker:
         promises.refused.add(text)
         version, insert = promises.version, BlindInsert(NOTES, (0, 1), (key, text))
         may_stage &= self._world.seed % 5 in {1, 4}
-        if may_stage and key % 3 == 0 and self.client.level() >= STAGED_LEVEL:
+        if may_stage and key % 3 == 0 and self.client.level() >= STAGED_FORMAT_VERSION:
             try:
                 self.propose(Stage(key, ((key, text),)))
             except CommitUncertain:
@@ -131,9 +131,9 @@ class Worker:
             return
         if write_set.schema_version != promises.version:
             self._world.coverage["the schema changed meanwhile"] += 1
-            if outcome.verdict.kind is VerdictKind.CONFLICT:
+            if outcome.verdict.kind is ApplyResultKind.CONFLICT:
                 return
-        if outcome.verdict.kind is not VerdictKind.APPLIED:
+        if outcome.verdict.kind is not ApplyResultKind.APPLIED:
             raise Violation(f"an insert of a new key came to {outcome.verdict}")
         promises.refused.discard(text)
         promises.written.add(text)
@@ -166,7 +166,7 @@ class Worker:
             promises.may_count -= 1
             raise
         promises.may_count -= 1
-        if outcome.verdict.kind is VerdictKind.APPLIED:
+        if outcome.verdict.kind is ApplyResultKind.APPLIED:
             promises.counted += 1
         else:
             self._world.coverage["a conflict"] += 1

@@ -13,13 +13,13 @@ from raftdjango.applier.digests import tables_digest
 from raftdjango.applier.state_machine import StateMachine
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.entries import (
-    LEVEL,
+    FORMAT_VERSION,
+    ApplyResultKind,
     BlindInsert,
     ChangeMember,
     MemberRole,
     Pins,
     Statement,
-    VerdictKind,
     WriteSet,
 )
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
@@ -213,7 +213,7 @@ class World(Cluster):
             except ClusterUnavailable:
                 sleep(0.1)
                 continue
-            if outcome.verdict.kind is not VerdictKind.APPLIED:
+            if outcome.verdict.kind is not ApplyResultKind.APPLIED:
                 raise Violation(f"{outcome.verdict}")
             if isinstance(write_set.operations[0], Statement):
                 self.promises.version = outcome.log_index
@@ -330,7 +330,7 @@ class World(Cluster):
         names = sorted(row["id"] for row in status["members"])
         wanted = {(row["voter"], row["wanted"]) for row in status["members"]}
         return (
-            status["level"] == LEVEL
+            status["level"] == FORMAT_VERSION
             and names == sorted(machine.name for machine in self.machines)
             and wanted == {(True, "voter")}
         )

@@ -30,7 +30,7 @@ import django
 from raftdjango.archive import Archive, Timeline
 from raftdjango.archive.reader import Choice
 from raftdjango.entries import entry_pb2
-from raftdjango.fileio.places import Folder, InStorage
+from raftdjango.fileio.locations import DirectoryLocation, StorageLocation
 from tests.support.archive.s3 import S3Server
 from tests.support.harness import applied_index, dump
 from tests.support.waiting import wait_until
@@ -52,11 +52,11 @@ class Sighting(NamedTuple):
 
 
 class ArchivingCluster(WorkloadCluster):
-    def __init__(self, folder: Path, server: S3Server | None) -> None:
-        super().__init__(folder)
+    def __init__(self, directory: Path, server: S3Server | None) -> None:
+        super().__init__(directory)
         self.server = server
         self.django_settings = "tests.system.archive.settings"
-        self.settings["ARCHIVE"] = "archive" if server else str(folder / "archive")
+        self.settings["ARCHIVE"] = "archive" if server else str(directory / "archive")
 
     def environment(self, name: str) -> dict[str, str]:
         s3 = {"ARCHIVE_S3": json.dumps(self.server.options)} if self.server else {}
@@ -79,11 +79,11 @@ def kill_writer(cluster: ArchivingCluster, rng: random.Random) -> str:
 
 def lose_storage(cluster: ArchivingCluster, rng: random.Random) -> str:
     """The storage is away while writes go on and a node is killed."""
-    folder = cluster.folder / "archive"
+    directory = cluster.directory / "archive"
     if cluster.server:
         cluster.server.kill()
     else:
-        folder.rename(folder.with_name("away"))
+        directory.rename(directory.with_name("away"))
     nemesis.progress(cluster, *cluster.names)
     cluster.kill(victim := rng.choice(cluster.names))
     cluster.start(victim)
@@ -92,7 +92,7 @@ def lose_storage(cluster: ArchivingCluster, rng: random.Random) -> str:
     if cluster.server:
         cluster.server.start()
     else:
-        folder.with_name("away").rename(folder)
+        directory.with_name("away").rename(directory)
     return f"writes went on, and {victim} was killed"
 
 
@@ -155,7 +155,7 @@ def witnessed(cluster: WorkloadCluster, rng: random.Random) -> Iterator[list[Sig
 
 
 def prove(
-    folder: Path,
+    directory: Path,
     *,
     workloads: Sequence[str],
     faults: Sequence[str],
@@ -167,15 +167,19 @@ def prove(
     """Run the proof, and return lines that tell of it. Raise if anything is wrong."""
     rng = random.Random(seed)
     with ExitStack() as stack:
-        server = stack.enter_context(closing(S3Server(folder / "s3"))) if has_s3 else None
+        server = stack.enter_context(closing(S3Server(directory / "s3"))) if has_s3 else None
         if server:
             server.launch()
             server.make_bucket()
         else:
-            (folder / "archive").mkdir()
-        place = InStorage("S3", server.storage()) if server else Folder(folder / "archive")
+            (directory / "archive").mkdir()
+        place = (
+            StorageLocation("S3", server.storage())
+            if server
+            else DirectoryLocation(directory / "archive")
+        )
         archive = Archive(place, "default")
-        cluster = stack.enter_context(ArchivingCluster(folder, server))
+        cluster = stack.enter_context(ArchivingCluster(directory, server))
         stack.enter_context(mock.patch.dict(nemesis.FAULTS, OWN_FAULTS))
         cluster.begin(workloads, 1, seed, seconds)
         faulting = nemesis.Nemesis(cluster, tuple(faults), seed)
@@ -196,7 +200,7 @@ def prove(
         chosen = rng.sample(kept, min(moments, len(kept)))
         worker = cluster.worker("n1", ARCHIVE_SCRIPTS="tests.system.archive.scripts")
         for each in chosen:
-            timeline, file = timelines[each.cluster_id], folder / "as-of.sqlite3"
+            timeline, file = timelines[each.cluster_id], directory / "as-of.sqlite3"
             options = "--as-of", str(each.index), "--timeline", timeline.name
             worker.call("raftctl", "backup", str(file), *options)
             wrong = {name for name, _ in digests(dump(file)).items() ^ each.digests.items()}
@@ -271,11 +275,11 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=random.randrange(1_000_000))
     parser.add_argument("--folder", dest="has_s3", action="store_false", help="in place of S3")
     options = parser.parse_args()
-    folder = Path(tempfile.mkdtemp(prefix="archive-"))
-    sys.stdout.write(f"seed {options.seed}, in {folder}\n")
+    directory = Path(tempfile.mkdtemp(prefix="archive-"))
+    sys.stdout.write(f"seed {options.seed}, in {directory}\n")
     sys.stdout.flush()
-    sys.stdout.writelines(f"{line}\n" for line in prove(folder, **vars(options)))
-    shutil.rmtree(folder)
+    sys.stdout.writelines(f"{line}\n" for line in prove(directory, **vars(options)))
+    shutil.rmtree(directory)
 
 
 if __name__ == "__main__":

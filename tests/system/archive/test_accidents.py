@@ -38,11 +38,11 @@ def restart(cluster):
 
 
 def set_clock(cluster, name, ahead_s):
-    wrong_clock.set_clock(cluster.folder / name, ahead_s)
+    wrong_clock.set_clock(cluster.directory / name, ahead_s)
 
 
-def check_times(cluster, name, folder, began_ms):
-    timeline = archived(cluster, name, folder)
+def check_times(cluster, name, directory, began_ms):
+    timeline = archived(cluster, name, directory)
     times = [each.time_ms for each in timeline.entries(1, timeline.end.last)]
     assert times == sorted(times)
     assert began_ms - 60_000 < times[0] <= times[-1] < time.time_ns() // 10**6 + 60_000
@@ -50,12 +50,12 @@ def check_times(cluster, name, folder, began_ms):
 
 @carries_out(Kind.ARCHIVE_HAS_THE_SITE, Kind.ARCHIVE_IS_SHARED)
 def test_a_second_site_and_an_empty_cluster_are_problems_whose_advice_works(tmp_path):
-    (folder := tmp_path / "archive").mkdir()
-    settings = {"size": 1, "COMMIT_TIMEOUT_S": 30, "ARCHIVE": str(folder)}
+    (directory := tmp_path / "archive").mkdir()
+    settings = {"size": 1, "COMMIT_TIMEOUT_S": 30, "ARCHIVE": str(directory)}
     with Cluster(tmp_path / "a", **settings) as site, Cluster(tmp_path / "b", **settings) as new:
         site.start_and_migrate()
         site.worker("n1").call("create_item", "real")
-        own = archived(site, "n1", folder)
+        own = archived(site, "n1", directory)
 
         new.start()
         advice = await_problem(Kind.ARCHIVE_HAS_THE_SITE, lambda: new.status("n1"))
@@ -65,7 +65,7 @@ def test_a_second_site_and_an_empty_cluster_are_problems_whose_advice_works(tmp_
 
         def writes_later():
             new.worker("n1").call("create_item", f"staging {time.monotonic()}")
-            return archived(new, "n1", folder).end.latest_ms > own.bases[0].latest_ms + 2000
+            return archived(new, "n1", directory).end.latest_ms > own.bases[0].latest_ms + 2000
 
         wait_until(writes_later, "a write of the second site")
         site.raftctl("n1", "restore", "--as-of", "latest", "--yes")
@@ -76,7 +76,7 @@ def test_a_second_site_and_an_empty_cluster_are_problems_whose_advice_works(tmp_
         new.settings["ARCHIVE"] = str(elsewhere.parent)
         new.dismiss_workers()
         assert new.stop("n1") == 0
-        shutil.move(folder / re.search(r"in (default/\S+)\. ", advice)[1], elsewhere)
+        shutil.move(directory / re.search(r"in (default/\S+)\. ", advice)[1], elsewhere)
         new.start()
         restart(site)
         for each in (site, new):
@@ -87,36 +87,39 @@ def test_a_second_site_and_an_empty_cluster_are_problems_whose_advice_works(tmp_
 
 @pytest.mark.slow
 def test_an_idle_site_leaves_the_timeline_that_a_copy_of_it_has_continued(tmp_path):
-    (folder := tmp_path / "archive").mkdir()
-    with Cluster(tmp_path, 1, COMMIT_TIMEOUT_S=30, ARCHIVE=str(folder)) as cluster:
+    (directory := tmp_path / "archive").mkdir()
+    with Cluster(tmp_path, 1, COMMIT_TIMEOUT_S=30, ARCHIVE=str(directory)) as cluster:
         cluster.start_and_migrate()
-        archived(cluster, "n1", folder)
-        timeline = archived(cluster, "n1", folder)  # This has the entry of the base too.
+        archived(cluster, "n1", directory)
+        timeline = archived(cluster, "n1", directory)  # This has the entry of the base too.
         (last,) = timeline.entries(timeline.end.last, timeline.end.last)
         foreign = replace(last, index=last.index + 1, cluster_ms=last.cluster_ms + 1)
         write_segment(timeline, [foreign], after_ms=last.cluster_ms, machine="n1")
-        wait_until(lambda: list(folder.glob("default/*-2/bases/*.base")), "a fork")
+        wait_until(lambda: list(directory.glob("default/*-2/bases/*.base")), "a fork")
         told = cluster.raftctl("n1", "backup", str(tmp_path / "then"), "--as-of", "latest")
         assert f"This is {timeline.cluster_id.hex()}-2" in told
         assert not problem(cluster, "")
 
 
 def test_a_lone_clock_that_is_wrong_for_seconds_moves_no_time(tmp_path):
-    (folder := tmp_path / "archive").mkdir()
-    began_ms, settings = time.time_ns() // 10**6, {"COMMIT_TIMEOUT_S": 30, "ARCHIVE": str(folder)}
+    (directory := tmp_path / "archive").mkdir()
+    began_ms, settings = (
+        time.time_ns() // 10**6,
+        {"COMMIT_TIMEOUT_S": 30, "ARCHIVE": str(directory)},
+    )
     with Cluster(tmp_path, 1, django_settings=WRONG_CLOCK, **settings) as cluster:
         cluster.start_and_migrate()
         worker, moments = cluster.worker("n1"), []
-        archived(cluster, "n1", folder)
+        archived(cluster, "n1", directory)
         for ahead_s in (-HOURS_S, HOURS_S):
             set_clock(cluster, "n1", ahead_s)
             worker.call("create_item", str(ahead_s))
-            archived(cluster, "n1", folder)
+            archived(cluster, "n1", directory)
             moments.append(datetime.now(UTC).isoformat())
             status = cluster.manage("n1", "raftctl", "status", "--timeout=60").stdout
             assert f"clock, which is off by {ahead_s:+} s" in status
         set_clock(cluster, "n1", 0)
-        check_times(cluster, "n1", folder, began_ms)
+        check_times(cluster, "n1", directory, began_ms)
         cluster.raftctl("n1", "backup", str(tmp_path / "then"), "--as-of", moments[0])
         assert rows(tmp_path / "then", "SELECT name FROM project_item") == [(str(-HOURS_S),)]
         cluster.assert_quiet_logs()

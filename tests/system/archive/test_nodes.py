@@ -20,12 +20,12 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.cluster
 
 
-def archived(cluster, name, folder, first=None):
+def archived(cluster, name, directory, first=None):
     """Wait until the archive leads to a node's present state, and return its timeline."""
     index = applied_index(cluster.database(name))
 
     def reaching():
-        timelines = open_archive("default", folder).timelines()
+        timelines = open_archive("default", directory).timelines()
         spans = timelines[-1].spans() if timelines else []
         is_whole = spans and spans[-1].last >= index and spans[-1].first <= (first or index + 9)
         return is_whole and timelines[-1]
@@ -40,7 +40,7 @@ def items_in_base(timeline, index, path):
 
 
 def test_a_missing_folder_loses_no_entry_and_a_node_that_differs_writes_no_base(tmp_path):
-    (folder := tmp_path / "archive").mkdir()
+    (directory := tmp_path / "archive").mkdir()
     with Cluster(tmp_path, COMMIT_TIMEOUT_S=30) as cluster:
         mounts = {name: tmp_path / name / "mount" for name in cluster.names}
         cluster.own_settings = {name: {"ARCHIVE": str(path)} for name, path in mounts.items()}
@@ -58,12 +58,12 @@ def test_a_missing_folder_loses_no_entry_and_a_node_that_differs_writes_no_base(
             assert file.execute("UPDATE project_item SET name = 'wrong'").rowcount == 1
         cluster.start(wrong)
         cluster.await_ready(wrong)
-        mounts.pop(wrong).symlink_to(folder)
+        mounts.pop(wrong).symlink_to(directory)
         wait_until(lambda: cluster.await_status(wrong)["differs"], "the comparison for its base")
         for path in mounts.values():
-            path.symlink_to(folder)
+            path.symlink_to(directory)
         right = cluster.leader()
-        timeline = archived(cluster, right, folder)
+        timeline = archived(cluster, right, directory)
         for each in timeline.bases:
             assert items_in_base(timeline, each.last, tmp_path / "base") == {"without a folder"}
         last = timeline.segments[-1].last
@@ -76,17 +76,17 @@ def test_a_missing_folder_loses_no_entry_and_a_node_that_differs_writes_no_base(
 
 
 def test_one_node_archives_a_restore_its_last_write_and_a_disk_that_was_put_back(tmp_path):
-    (folder := tmp_path / "archive").mkdir()
-    with Cluster(tmp_path, size=1, COMMIT_TIMEOUT_S=30, ARCHIVE=str(folder)) as cluster:
+    (directory := tmp_path / "archive").mkdir()
+    with Cluster(tmp_path, size=1, COMMIT_TIMEOUT_S=30, ARCHIVE=str(directory)) as cluster:
         cluster.start_and_migrate()
         worker = cluster.worker("n1")
         worker.call("create_item", "kept")
-        first = archived(cluster, "n1", folder).bases[0].last
+        first = archived(cluster, "n1", directory).bases[0].last
         cluster.raftctl("n1", "backup", str(backup := tmp_path / "backup"))
         worker.call("create_item", "undone")
         cluster.raftctl("n1", "restore", str(backup), "--yes")
         worker.call("create_item", "after the restore")
-        timeline = archived(cluster, "n1", folder, first)
+        timeline = archived(cluster, "n1", directory, first)
         (restore,) = [each.last for each in timeline.segments if each.kind == "restore"]
         assert items_in_base(timeline, restore, tmp_path / "base") == {"kept"}
         wait_until(lambda: not [*cluster.data_dir("n1").glob("default/archive/*")], "no file")
@@ -98,12 +98,12 @@ def test_one_node_archives_a_restore_its_last_write_and_a_disk_that_was_put_back
         cluster.worker("n1").call("tour", "lost")
         cluster.dismiss_workers()
         assert cluster.stop("n1") == 0
-        end = archived(cluster, "n1", folder, first).latest().index
+        end = archived(cluster, "n1", directory, first).latest().index
         shutil.rmtree(tmp_path / "n1")
         (tmp_path / "image").rename(tmp_path / "n1")
         cluster.start()
         cluster.worker("n1").call("create_item", "in another history")
-        archive = open_archive("default", folder)
+        archive = open_archive("default", directory)
         wait_until(
             lambda: len([*filter(None, (t.bases for t in archive.timelines()))]) == 2, "a fork"
         )
@@ -113,9 +113,9 @@ def test_one_node_archives_a_restore_its_last_write_and_a_disk_that_was_put_back
 
 
 def test_a_node_drops_its_verdicts_with_its_database_and_keeps_none_without_an_archive(tmp_path):
-    (folder := tmp_path / "archive").mkdir()
+    (directory := tmp_path / "archive").mkdir()
     with Cluster(tmp_path, size=2, COMMIT_TIMEOUT_S=30) as cluster:
-        cluster.own_settings = {name: {"ARCHIVE": str(folder)} for name in cluster.names}
+        cluster.own_settings = {name: {"ARCHIVE": str(directory)} for name in cluster.names}
         cluster.start_and_migrate()
         cluster.assert_equal()
         assert cluster.stop("n2") == 0
@@ -140,11 +140,11 @@ def test_a_node_drops_its_verdicts_with_its_database_and_keeps_none_without_an_a
 @pytest.mark.slow
 @carries_out(Kind.ARCHIVE)
 def test_a_long_outage_is_a_problem_and_the_log_is_kept_for_it(tmp_path):
-    (folder := tmp_path / "archive").mkdir()
-    with Cluster(tmp_path, COMMIT_TIMEOUT_S=30, ARCHIVE=str(folder)) as cluster:
+    (directory := tmp_path / "archive").mkdir()
+    with Cluster(tmp_path, COMMIT_TIMEOUT_S=30, ARCHIVE=str(directory)) as cluster:
         cluster.start_and_migrate()
-        first = archived(cluster, "n2", folder).bases[0].last
-        folder.rename(tmp_path / "away")
+        first = archived(cluster, "n2", directory).bases[0].last
+        directory.rename(tmp_path / "away")
         cluster.worker("n2").call("large_blocks", ["a", "b", "c"], 150, 100_000)
         # A new machine lacks the entries, and is the first to step in.
         cluster.kill("n1")
@@ -161,10 +161,10 @@ def test_a_long_outage_is_a_problem_and_the_log_is_kept_for_it(tmp_path):
         )
         assert not cluster.await_status("n2")["log_compacted"]
         cluster.signal(signal.SIGSTOP, "n2", "n3")
-        (tmp_path / "away").rename(folder)
+        (tmp_path / "away").rename(directory)
         wait_until(lambda: "has a gap there" in cluster.log_of("n1"), "n1 to go on")
         cluster.signal(signal.SIGCONT, "n2", "n3")
-        archived(cluster, "n2", folder, first)
+        archived(cluster, "n2", directory, first)
         wait_until(lambda: cluster.await_status("n2")["log_compacted"], "a compaction")
         await_health(status)
         cluster.assert_quiet_logs()
@@ -173,15 +173,15 @@ def test_a_long_outage_is_a_problem_and_the_log_is_kept_for_it(tmp_path):
 @pytest.mark.slow
 def test_machines_with_folders_of_their_own_each_keep_a_whole_archive_and_prune_it(tmp_path):
     with Cluster(tmp_path, COMMIT_TIMEOUT_S=30, ARCHIVE_DAYS=10 / 86400) as cluster:
-        folders = {name: tmp_path / name / "archive" for name in cluster.names}
-        for name, folder in folders.items():
-            folder.mkdir()
-            cluster.own_settings[name] = {"ARCHIVE": str(folder)}
+        directories = {name: tmp_path / name / "archive" for name in cluster.names}
+        for name, directory in directories.items():
+            directory.mkdir()
+            cluster.own_settings[name] = {"ARCHIVE": str(directory)}
         cluster.start_and_migrate()
         worker, names = cluster.worker("n1"), map(str, itertools.count())
-        for name, folder in folders.items():
-            first = archived(cluster, name, folder).bases[0].last
-            while (timeline := archived(cluster, name, folder)).bases[0].last == first:
+        for name, directory in directories.items():
+            first = archived(cluster, name, directory).bases[0].last
+            while (timeline := archived(cluster, name, directory)).bases[0].last == first:
                 worker.call("create_item", next(names))
             assert len(timeline.spans()) == 1
             assert {each.machine for each in timeline.segments} == {name}

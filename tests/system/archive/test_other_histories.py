@@ -20,49 +20,49 @@ pytestmark = pytest.mark.cluster
 def copy_disk(cluster, name, target):
     cluster.signal(signal.SIGSTOP, name)
     ignore = shutil.ignore_patterns("*.sock", "*.log")
-    shutil.copytree(cluster.folder / name, target, ignore=ignore, dirs_exist_ok=True)
+    shutil.copytree(cluster.directory / name, target, ignore=ignore, dirs_exist_ok=True)
     cluster.signal(signal.SIGCONT, name)
 
 
 def items(cluster, name, *options):
     """Return the items of the archive's latest moment, or the refusal."""
-    file = cluster.folder / "then"
+    file = cluster.directory / "then"
     done = cluster.manage(name, "raftctl", "backup", str(file), "--as-of=latest", *options)
     if done.returncode:
         return done.stderr
     return {item for (item,) in rows(file, "SELECT name FROM project_item")}
 
 
-def await_new_timeline(cluster, name, folder):
+def await_new_timeline(cluster, name, directory):
     def is_whole():
         index = cluster.await_status(name)["applied_index"]
         return any(
             each.number > 1 and each.bases_for(index)
-            for each in open_archive("default", folder).timelines()
+            for each in open_archive("default", directory).timelines()
         )
 
     wait_until(is_whole, "a new timeline")
 
 
 def test_an_idle_site_does_not_take_what_a_copy_has_added_to_its_timeline(tmp_path):
-    (folder := tmp_path / "archive").mkdir()
-    settings = {"size": 1, "COMMIT_TIMEOUT_S": 30, "ARCHIVE": str(folder)}
+    (directory := tmp_path / "archive").mkdir()
+    settings = {"size": 1, "COMMIT_TIMEOUT_S": 30, "ARCHIVE": str(directory)}
     with Cluster(tmp_path / "a", **settings) as site, Cluster(tmp_path / "b", **settings) as copy:
         site.start_and_migrate()
         site.worker("n1").call("create_item", "real")
-        first = archived(site, "n1", folder).name
+        first = archived(site, "n1", directory).name
         assert site.stop("n1") == 0  # The copy begins while the site is out of its reach.
-        copy_disk(site, "n1", copy.folder / "n1")
+        copy_disk(site, "n1", copy.directory / "n1")
         copy.start()
         copy.worker("n1").call("create_item", "staging")
-        assert archived(copy, "n1", folder).name == first
+        assert archived(copy, "n1", directory).name == first
         assert copy.stop("n1") == 0
         site.start()
 
         site.leader()
         done = site.manage("n1", "raftctl", "restore", "--as-of=latest", "--yes", "--timeout=60")
         assert site.worker("n1").call("items") == {"real": 0}, done.stdout
-        await_new_timeline(site, "n1", folder)
+        await_new_timeline(site, "n1", directory)
         assert items(site, "n1") == {"real"}
         assert items(site, "n1", "--timeline", first) == {"real", "staging"}
         site.assert_quiet_logs()
@@ -70,18 +70,18 @@ def test_an_idle_site_does_not_take_what_a_copy_has_added_to_its_timeline(tmp_pa
 
 @pytest.mark.slow
 def test_writes_that_the_cluster_has_lost_are_taken_only_by_name_and_unmixed(tmp_path):
-    (folder := tmp_path / "archive").mkdir()
-    with Cluster(tmp_path, COMMIT_TIMEOUT_S=30, ARCHIVE=str(folder)) as cluster:
+    (directory := tmp_path / "archive").mkdir()
+    with Cluster(tmp_path, COMMIT_TIMEOUT_S=30, ARCHIVE=str(directory)) as cluster:
         cluster.start_and_migrate()
         cluster.worker("n1").call("create_item", "early")
-        archived(cluster, "n1", folder)
+        archived(cluster, "n1", directory)
         cluster.kill("n3")
         copy_disk(cluster, "n2", tmp_path / "image")
         lost = {f"lost {number}" for number in range(10)}
         worker = cluster.worker("n1")
         for item in lost:
             worker.call("create_item", item)
-        first = archived(cluster, "n1", folder).name
+        first = archived(cluster, "n1", directory).name
         cluster.kill("n1", "n2")
         cluster.lose_disk("n2")
         shutil.copytree(tmp_path / "image", tmp_path / "n2", dirs_exist_ok=True)
@@ -90,7 +90,7 @@ def test_writes_that_the_cluster_has_lost_are_taken_only_by_name_and_unmixed(tmp
 
         found = items(cluster, "n2")
         assert found == {"early", "new"} or re.search(r"timeline|base copy", str(found)), found
-        await_new_timeline(cluster, "n2", folder)
+        await_new_timeline(cluster, "n2", directory)
         cluster.start("n1")
         wait_until(lambda: "has lost" in str(cluster.status("n1").get("not_ready_reason")), "n1")
         assert items(cluster, "n2") == {"early", "new"}

@@ -14,13 +14,13 @@ pytestmark = pytest.mark.cluster
 
 
 def test_a_writer_that_starts_with_a_wrong_clock_is_outvoted(tmp_path):
-    (folder := tmp_path / "archive").mkdir()
+    (directory := tmp_path / "archive").mkdir()
     began_ms = time.time_ns() // 10**6
     with Cluster(tmp_path, django_settings=WRONG_CLOCK, COMMIT_TIMEOUT_S=30) as cluster:
-        cluster.own_settings["n2"] = {"ARCHIVE": str(folder)}
+        cluster.own_settings["n2"] = {"ARCHIVE": str(directory)}
         set_clock(cluster, "n2", HOURS_S)
         cluster.start_and_migrate()
         wait_until(lambda: cluster.await_status("n2")["archive"]["clock_ahead_s"] > 60, "the vote")
         cluster.worker("n2").call("create_item", "written")
-        check_times(cluster, "n2", folder, began_ms)
+        check_times(cluster, "n2", directory, began_ms)
         cluster.assert_quiet_logs()

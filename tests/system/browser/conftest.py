@@ -27,14 +27,14 @@ START_TIMEOUT_S = 400
 class Demo:
     """The folder and the ports of a demo, which may be running or stopped."""
 
-    folder: Path
+    directory: Path
     layout: Layout
 
     def command(self, *arguments: str, node_id: str = "n1") -> str:
         """Run a `manage.py` command as a node's operator would, and return what it printed."""
         environment = {
             **os.environ,
-            "DEMO_FOLDER": str(self.folder),
+            "DEMO_FOLDER": str(self.directory),
             "RAFTDJANGO_NODE_ID": node_id,
             "DJANGO_SETTINGS_MODULE": "demo_site.settings",
         }

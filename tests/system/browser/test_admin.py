@@ -274,7 +274,7 @@ def test_a_differing_copy_is_mended_from_another_machine(
 
 def test_a_full_disk(sites: Sites, open_page: Open, look: Look) -> None:
     full, here = sites.followers()
-    page, marker = open_page(here), sites.folder / full / MARKER
+    page, marker = open_page(here), sites.directory / full / MARKER
     marker.touch()
     try:
         sites.worker(here).call("create_item", "what does not fit")

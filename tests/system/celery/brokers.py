@@ -37,12 +37,12 @@ class Itself:
 class Redis(Broker):
     """A Redis that has every message on disk before it acknowledges it."""
 
-    def __init__(self, folder: Path) -> None:
-        folder.mkdir()
+    def __init__(self, directory: Path) -> None:
+        directory.mkdir()
         (port,) = free_ports(1)
         command = [find("redis-server"), "--port", str(port), "--bind", "127.0.0.1"]
         command += ["--save", "", "--appendonly", "yes", "--appendfsync", "always"]
-        super().__init__(command, port=port, log=folder / "log", cwd=folder)
+        super().__init__(command, port=port, log=directory / "log", cwd=directory)
         self.settings = {
             "CELERY_BROKER_URL": f"redis://127.0.0.1:{port}/0",
             # A killed worker's tasks come back after so many seconds, not after an hour.
@@ -57,17 +57,17 @@ class Redis(Broker):
 class RabbitMQ(Broker):
     """A RabbitMQ with its own Erlang name server; one that it started itself would outlive it."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         program = find("rabbitmq-server")
-        folder.mkdir()
-        (folder / "plugins").write_text("[].")
+        directory.mkdir()
+        (directory / "plugins").write_text("[].")
         port, names_port, peer_port, control_port = free_ports(4)
         # Erlang would listen on all addresses, and its idle threads would spin.
         erlang = (
             "-kernel inet_dist_use_interface {127,0,0,1} +sbwt none +sbwtdcpu none +sbwtdio none"
         )
         environment = os.environ | {
-            "HOME": str(folder),
+            "HOME": str(directory),
             "ERL_EPMD_PORT": str(names_port),
             "RABBITMQ_NODENAME": f"test{port}@localhost",
             "RABBITMQ_NODE_IP_ADDRESS": "127.0.0.1",
@@ -77,14 +77,14 @@ class RabbitMQ(Broker):
             "RABBITMQ_CTL_ERL_ARGS": erlang,
             "RABBITMQ_CTL_DIST_PORT_MIN": str(control_port),
             "RABBITMQ_CTL_DIST_PORT_MAX": str(control_port),
-            "RABBITMQ_MNESIA_BASE": str(folder / "data"),
-            "RABBITMQ_LOG_BASE": str(folder),
-            "RABBITMQ_PID_FILE": str(folder / "pid"),
-            "RABBITMQ_ENABLED_PLUGINS_FILE": str(folder / "plugins"),
+            "RABBITMQ_MNESIA_BASE": str(directory / "data"),
+            "RABBITMQ_LOG_BASE": str(directory),
+            "RABBITMQ_PID_FILE": str(directory / "pid"),
+            "RABBITMQ_ENABLED_PLUGINS_FILE": str(directory / "plugins"),
             "RABBITMQ_CONF_ENV_FILE": "/dev/null",
         }
-        log = folder / "log"
-        super().__init__([program], port=port, log=log, environment=environment, cwd=folder)
+        log = directory / "log"
+        super().__init__([program], port=port, log=log, environment=environment, cwd=directory)
         self.settings = {"CELERY_BROKER_URL": f"amqp://guest:guest@127.0.0.1:{port}//"}
         epmd = ["epmd", "-port", str(names_port), "-address", "127.0.0.1"]
         self._names = Server(epmd, port=names_port, log=log)

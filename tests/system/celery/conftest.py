@@ -15,10 +15,10 @@ from tests.system.celery.machines import Machines
 @pytest.fixture(scope="module")
 def machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
     """Three machines with beat and worker. A module's tests share them, since they start slowly."""
-    folder = tmp_path_factory.mktemp("machines")
+    directory = tmp_path_factory.mktemp("machines")
     with (
-        closing(Redis(folder / "redis")) as broker,
-        Machines(folder, broker, COMMIT_TIMEOUT_S=30, **STEADY) as machines,
+        closing(Redis(directory / "redis")) as broker,
+        Machines(directory, broker, COMMIT_TIMEOUT_S=30, **STEADY) as machines,
     ):
         broker.start()
         machines.start_and_migrate()

@@ -15,11 +15,11 @@ from tests.system.celery.brokers import Broker, Itself
 class Machines(Cluster):
     """A cluster whose machines can each run a Celery beat and a Celery worker."""
 
-    def __init__(self, folder: Path, broker: Broker | Itself, **options: Any) -> None:
-        self.notes_file = folder / "notes"
+    def __init__(self, directory: Path, broker: Broker | Itself, **options: Any) -> None:
+        self.notes_file = directory / "notes"
         self.broker = broker
         """The broker of the processes that start from now on."""
-        super().__init__(folder, django_settings="tests.support.shop.settings", **options)
+        super().__init__(directory, django_settings="tests.support.shop.settings", **options)
         self.fast: dict[str, Any] = {}
         """The beginning and the speed of the clock in `tests.support.shop.fast`."""
         self.processes: dict[tuple[str, str], Process] = {}

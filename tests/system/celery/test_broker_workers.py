@@ -29,13 +29,13 @@ def start_worker(site: Machines, name: str) -> None:
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
-    folder = tmp_path_factory.mktemp("broker")
-    with Machines(folder, Itself(), COMMIT_TIMEOUT_S=30, **STEADY) as site:
+    directory = tmp_path_factory.mktemp("broker")
+    with Machines(directory, Itself(), COMMIT_TIMEOUT_S=30, **STEADY) as site:
         site.start()
         site.leader()
         for name in POOLS:  # They wait for their tables.
             start_worker(site, name)
-        log = folder / "n1" / "worker.log"
+        log = directory / "n1" / "worker.log"
         wait_until(lambda: "cannot write to its broker" in log.read_text(), "a worker that waits")
         assert site.manage("n1", "migrate", "--run-syncdb", "--skip-checks").returncode == 0
         site.settle()
@@ -45,7 +45,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
         yield site
         site.assert_equal()
         for name in POOLS:
-            log = (folder / name / "worker.log").read_text()
+            log = (directory / name / "worker.log").read_text()
             assert "CRITICAL" not in log
             assert "raftdjango/celery/broker" not in log, "the broker has logged a traceback"
 
@@ -103,7 +103,7 @@ def test_a_worker_that_ends_acknowledges_the_task_that_its_process_has_just_got(
     worker = site.spawn("n1", command.split(), log="own.log")
 
     def await_log(text: str) -> None:
-        wait_until(lambda: text in (site.folder / "n1" / "own.log").read_text(), text)
+        wait_until(lambda: text in (site.directory / "n1" / "own.log").read_text(), text)
 
     site.call("n1", "delay", "tell_pid", [], {"queue": "own"})
     await_empty_queues(site)
@@ -162,6 +162,6 @@ def test_celerys_command_line_knows_the_broker(
     only = ["--destination=celery@n3"] if "ping" in command else []
     log = f"{command[0]}.log"
     process = site.spawn("n2", ["celery", "-A", "tests.support.shop", *command, *only], log=log)
-    code, output = process.wait(120), (site.folder / "n2" / log).read_text()
+    code, output = process.wait(120), (site.directory / "n2" / log).read_text()
     assert code == 0, output
     assert says in output

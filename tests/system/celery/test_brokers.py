@@ -18,10 +18,10 @@ pytestmark = pytest.mark.cluster
 @pytest.fixture(scope="module")
 def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
     """One machine with a beat and a worker."""
-    folder = tmp_path_factory.mktemp("machine")
+    directory = tmp_path_factory.mktemp("machine")
     with (
-        closing(RabbitMQ(folder / "rabbitmq")) as broker,
-        Machines(folder, broker, size=1, COMMIT_TIMEOUT_S=30) as machine,
+        closing(RabbitMQ(directory / "rabbitmq")) as broker,
+        Machines(directory, broker, size=1, COMMIT_TIMEOUT_S=30) as machine,
     ):
         broker.launch()
         machine.start_and_migrate()
@@ -32,7 +32,7 @@ def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
 
 
 def wait_for_log(machine: Machines, text: str) -> None:
-    log = machine.folder / "n1" / "beat.log"
+    log = machine.directory / "n1" / "beat.log"
     wait_until(lambda: text in log.read_text(), f"{text!r} in the scheduler's log")
 
 

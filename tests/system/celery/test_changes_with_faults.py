@@ -76,9 +76,9 @@ def copy_while_the_broker_is_down(machines: Machines) -> None:
     machines.broker.start()
 
 
-def count_changes(folder: Path, broker: Broker, faults: Iterable[Fault]) -> None:
-    stop, last = folder / "stop", folder / "last"
-    with closing(broker), Machines(folder, broker, COMMIT_TIMEOUT_S=30) as machines:
+def count_changes(directory: Path, broker: Broker, faults: Iterable[Fault]) -> None:
+    stop, last = directory / "stop", directory / "last"
+    with closing(broker), Machines(directory, broker, COMMIT_TIMEOUT_S=30) as machines:
         broker.start()
         machines.start_and_migrate()
         machines.run("beat")

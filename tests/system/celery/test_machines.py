@@ -85,7 +85,7 @@ def test_a_broker_that_is_away(machines: Machines) -> None:
     """The sender of a task does not notice, and nothing is lost."""
     machines.call("n1", "send_in_block", "before")
     wait_until(lambda: machines.runs("before"), "a task")
-    log = machines.folder / machines.active() / "beat.log"
+    log = machines.directory / machines.active() / "beat.log"
     warnings = log.read_text().count("WARNING")
     machines.broker.kill()
     machines.call("n1", "send_in_block", "meanwhile")

@@ -14,9 +14,9 @@ from tests.system.celery.machines import Machines
 pytestmark = pytest.mark.cluster
 
 
-def one_machine(folder: Path) -> Machines:
-    folder.mkdir()
-    return Machines(folder, Itself(), size=1, COMMIT_TIMEOUT_S=600, **STEADY)
+def one_machine(directory: Path) -> Machines:
+    directory.mkdir()
+    return Machines(directory, Itself(), size=1, COMMIT_TIMEOUT_S=600, **STEADY)
 
 
 def test_restored_tasks_run_at_once_unless_they_are_held(tmp_path: Path) -> None:

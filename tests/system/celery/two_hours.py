@@ -153,8 +153,8 @@ def main() -> int:
     parser.add_argument("--between-s", type=float, default=BETWEEN_S, help="from kill to kill")
     options = parser.parse_args()
     with (
-        tempfile.TemporaryDirectory() as folder,
-        Machines(Path(folder), Itself(), COMMIT_TIMEOUT_S=30) as machines,
+        tempfile.TemporaryDirectory() as directory,
+        Machines(Path(directory), Itself(), COMMIT_TIMEOUT_S=30) as machines,
     ):
         machines.start_and_migrate()
         machines.run("worker", options=OPTIONS["worker"])

@@ -39,9 +39,9 @@ def main(arguments: list[str]) -> int:
     aliases = DATABASES if labels is ALL else DATABASES[:1]
     LOGS.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="raftdjango-") as name, ExitStack() as stack:
-        folder = Path(name)
+        directory = Path(name)
         settings = "tests.system.celery_suite.settings"
-        cluster = Cluster(folder, django_settings=settings, COMMIT_TIMEOUT_S=60, **STEADY)
+        cluster = Cluster(directory, django_settings=settings, COMMIT_TIMEOUT_S=60, **STEADY)
         stack.enter_context(cluster).start_and_migrate()
         for alias in aliases[1:]:
             done = cluster.manage("n1", "migrate", f"--database={alias}", "--run-syncdb")
@@ -51,7 +51,7 @@ def main(arguments: list[str]) -> int:
         runs = []
         for broker, (part, alias) in product((REDIS, CLUSTER), enumerate(aliases)):
             title = f"celery-with-{broker}-{part}"
-            redis = stack.enter_context(closing(Redis(folder / title)))
+            redis = stack.enter_context(closing(Redis(directory / title)))
             redis.start()
             results = redis.settings["CELERY_BROKER_URL"]
             own = "raftdjango://" + (alias if part else "")
@@ -62,7 +62,7 @@ def main(arguments: list[str]) -> int:
                 "REDIS_HOST": "127.0.0.1",
                 "REDIS_PORT": str(redis.port),
                 PART_VARIABLE: f"{part}/{len(aliases)}",
-                OUTCOMES_VARIABLE: str(folder / f"{title}.json"),
+                OUTCOMES_VARIABLE: str(directory / f"{title}.json"),
             }
             process = start(labels, environment, LOGS / f"{title}.log")
             stack.callback(process.kill)
@@ -72,7 +72,7 @@ def main(arguments: list[str]) -> int:
             if process.wait() not in (0, 1):
                 print(f"{title} broke off:\n{(LOGS / f'{title}.log').read_text()[-5000:]}")
                 return 1
-            found = Outcomes.read(folder / f"{title}.json")
+            found = Outcomes.read(directory / f"{title}.json")
             outcomes[broker].tests |= found.tests
             outcomes[broker].reasons |= found.reasons
         cluster.assert_equal()

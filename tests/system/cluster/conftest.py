@@ -97,7 +97,7 @@ def traffic(request: pytest.FixtureRequest, site: Site, case: str) -> Iterator[N
 
     The fixture's parameter, if it has one, is that process's `OPTIONS`.
     """
-    stop, options = site.folder / f"{case} stops", getattr(request, "param", {})
+    stop, options = site.directory / f"{case} stops", getattr(request, "param", {})
     writer = site.worker(2, number=-1, **options).begin("traffic", str(stop), f"{case} traffic")
     wait_until(lambda: site.worker(0).call("items", f"{case} traffic"), "the first row of traffic")
     yield

@@ -87,7 +87,7 @@ class Report:
 
 
 def run(
-    folder: Path,
+    directory: Path,
     *,
     seconds: float,
     clients: int,
@@ -98,7 +98,7 @@ def run(
 ) -> Report:
     """Have clients at it on a new cluster; its databases are equal in the end."""
     with Cluster(
-        folder,
+        directory,
         COMMIT_TIMEOUT_S=30,
         django_settings="tests.system.cluster.settings.ordinary",
         **settings,
@@ -148,10 +148,10 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=random.randrange(1_000_000))
     parser.add_argument("--kill-every", type=float, metavar="S", help="kill -9 the leader so often")
     options = parser.parse_args()
-    folder = Path(tempfile.mkdtemp(prefix="hot-rows-"))
-    tell(f"seed {options.seed}, in {folder}")
+    directory = Path(tempfile.mkdtemp(prefix="hot-rows-"))
+    tell(f"seed {options.seed}, in {directory}")
     report = run(
-        folder,
+        directory,
         seconds=options.seconds,
         clients=options.clients,
         seed=options.seed,
@@ -161,7 +161,7 @@ def main() -> int:
     tell(str(report))
     wrong = bool(report.failures or report.miscounted)
     if not wrong:
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)
     return int(wrong)
 
 

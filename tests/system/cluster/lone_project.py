@@ -31,7 +31,7 @@ from django.db import Error, connection, connections, transaction
 
 FOLDER = Path(sys.argv.pop(1))
 STEPS = {"_keep_original", "replacing", "start_new_cluster", "_replace_content"}
-TURNING_POINT = re.compile(r"copyfileobj|rename\(|part\.replace|sync_folder|backup\(|= WAL")
+TURNING_POINT = re.compile(r"copyfileobj|rename\(|part\.replace|sync_directory|backup\(|= WAL")
 """The lines of those functions before and after which other files are on the disk."""
 
 

@@ -31,7 +31,7 @@ class Site:
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
-        self.folder = cluster.folder
+        self.directory = cluster.directory
         self._workers: dict[str, Worker] = {}
 
     def name(self, machine: int) -> str:
@@ -70,7 +70,7 @@ class Site:
             self.worker(machine, machines[:place].count(machine), mode)
             for place, machine in enumerate(machines)
         ]
-        meeting = self.folder / f"{case} meets"
+        meeting = self.directory / f"{case} meets"
         meeting.write_bytes(bytes(8 * len(workers)))
         for number, worker in enumerate(workers):
             worker.begin("at_once", action, case, rounds, str(meeting), number, len(workers))

@@ -27,7 +27,7 @@ def test_copied_disks_stop_beside_a_production_that_writes(bare_cluster, tmp_pat
     with Cluster(tmp_path / "staging") as staging:
         for name in cluster.names:
             cluster.signal(signal.SIGSTOP, name)  # A snapshot shows one moment.
-            copy_disk(cluster.folder / name, staging.folder / name)
+            copy_disk(cluster.directory / name, staging.directory / name)
             cluster.signal(signal.SIGCONT, name)
         cluster.settle()
         writers = Writers(cluster, tmp_path, cluster.names)
@@ -81,7 +81,7 @@ def test_writes_that_only_one_machine_has_come_back(bare_cluster, tmp_path):
     cluster.worker("n1").call("create_item", "before")
     cluster.settle()
     cluster.kill("n3", "n2")
-    copy_disk(cluster.folder / "n2", snapshot := tmp_path / "snapshot")
+    copy_disk(cluster.directory / "n2", snapshot := tmp_path / "snapshot")
     cluster.start("n2")
     cluster.leader("n1", "n2")
     worker, lost = cluster.worker("n1"), [f"lost {number}" for number in range(100)]
@@ -90,7 +90,7 @@ def test_writes_that_only_one_machine_has_come_back(bare_cluster, tmp_path):
     cluster.dismiss_workers()
     cluster.kill("n1", "n2")
     cluster.lose_disk("n2")
-    copy_disk(snapshot, cluster.folder / "n2")
+    copy_disk(snapshot, cluster.directory / "n2")
     cluster.start("n2", "n3")
     cluster.leader("n2", "n3")
 

@@ -114,7 +114,7 @@ def test_a_lost_lock_and_a_conflict_are_counted(site: Site, case: str) -> None:
 
 def test_every_metric_of_the_releases_the_rules_and_the_dashboard_exists(site: Site) -> None:
     leader = site.name(2)
-    site.cluster.raftctl(leader, "backup", str(site.folder / "backup.sqlite3"))
+    site.cluster.raftctl(leader, "backup", str(site.directory / "backup.sqlite3"))
     used = (FOLDER / "alerts.yml").read_text() + (FOLDER / "dashboard.json").read_text()
     # tests/raftdjango/node/link/http/test_tls.py looks for this one, which only a node with TLS has.
     named = set(re.findall(r"raftdjango_(\w+)", used)) - {"certificate_seconds_left"}

@@ -38,8 +38,8 @@ def test_a_very_short_run(tmp_path: Path) -> None:
 
 @pytest.fixture
 def stock() -> Iterator[StockSQLite]:
-    with TemporaryDirectory() as folder:  # The path of a socket must be short.
-        site = StockSQLite("sqlite", Setup(Path(folder), mock.Mock(), 1, None))
+    with TemporaryDirectory() as directory:  # The path of a socket must be short.
+        site = StockSQLite("sqlite", Setup(Path(directory), mock.Mock(), 1, None))
         try:
             site.start()
             yield site

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.node.database.examining import CHILD_FROM_BYTES
+from raftdjango.node.database.integrity_check import CHILD_FROM_BYTES
 from raftdjango.wire.releases import OLDEST_SUPPORTED
 from tests.support.harness import Cluster, releases
 from tests.support.harness.cluster import STEADY

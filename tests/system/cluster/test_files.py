@@ -156,7 +156,7 @@ def test_a_backup_is_put_back_under_running_workers(cluster: Cluster) -> None:
     cluster.start(away)
     cluster.assert_equal()
     wait_until(
-        lambda: not list(cluster.folder.glob("*/raft/default/given/*.sqlite3")),
+        lambda: not list(cluster.directory.glob("*/raft/default/given/*.sqlite3")),
         "the files to be removed",
     )
     # The log goes on from there: a new node no longer needs the file.
@@ -218,7 +218,7 @@ def test_a_row_changed_by_another_program_is_noticed_and_mended(cluster: Cluster
     assert "differs from the other nodes' in project_item" in status["not_ready_reason"]
     with pytest.raises(WorkerError, match="raftctl resync"):
         worker.call("create_item", "row-c")
-    refused = raftctl(cluster, victim, "backup", str(cluster.folder / "wrong"))
+    refused = raftctl(cluster, victim, "backup", str(cluster.directory / "wrong"))
     assert "on another machine" in refused.stderr
     told = raftctl(cluster, other, "verify")
     assert told.returncode == 1

@@ -13,7 +13,7 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.node.errors import StartRefused
+from raftdjango.node.errors import StartupError
 from raftdjango.node.startup_checks import check_rights
 from tests.support.harness import Cluster
 from tests.support.waiting import TIMEOUT_S, wait_until, wait_while
@@ -23,21 +23,21 @@ as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can become ano
 
 
 @pytest.fixture
-def folder() -> Iterator[Path]:
+def directory() -> Iterator[Path]:
     """One that every user may enter, unlike pytest's."""
-    folder = Path(tempfile.mkdtemp(prefix="fd"))
-    folder.chmod(0o755)
-    yield folder
-    shutil.rmtree(folder)
+    directory = Path(tempfile.mkdtemp(prefix="fd"))
+    directory.chmod(0o755)
+    yield directory
+    shutil.rmtree(directory)
 
 
 @pytest.fixture
-def machine(folder: Path) -> Iterator[Cluster]:
+def machine(directory: Path) -> Iterator[Cluster]:
     """One node with the project's tables. What fails there fails at once, or no test would live to see it."""
-    with Cluster(folder, size=1, COMMIT_TIMEOUT_S=10 * TIMEOUT_S) as cluster:
+    with Cluster(directory, size=1, COMMIT_TIMEOUT_S=10 * TIMEOUT_S) as cluster:
         if os.geteuid() == 0:  # As the manual says, so that this group can read the database.
-            os.chown(folder / "n1", -1, NOBODY)
-            (folder / "n1").chmod(0o2755)
+            os.chown(directory / "n1", -1, NOBODY)
+            (directory / "n1").chmod(0o2755)
         cluster.start_and_migrate()
         yield cluster
 
@@ -60,10 +60,12 @@ def test_a_database_of_another_user_is_named(machine: Cluster, closed: str) -> N
     """Homes are closed to others on many systems."""
     worker = machine.worker("n1")
     worker.call("become_nobody")
-    (machine.folder / closed).chmod(0o700)
+    (machine.directory / closed).chmod(0o700)
     kind, message = worker.call("failure", "create_plain", "x")
     assert kind == "OperationalError"
-    assert f"{machine.folder / closed} belongs to root, and this process runs as nobody" in message
+    assert (
+        f"{machine.directory / closed} belongs to root, and this process runs as nobody" in message
+    )
 
 
 def as_nobody(database: Path) -> str:
@@ -77,7 +79,7 @@ def as_nobody(database: Path) -> str:
             os.setuid(NOBODY)
             check_rights(database.parent / "raft" / "default", database)
         except BaseException as error:
-            said = f"{'' if isinstance(error, StartRefused) else repr(error)}{error}"
+            said = f"{'' if isinstance(error, StartupError) else repr(error)}{error}"
         finally:
             os.write(writer, said.encode())
             os._exit(0)
@@ -98,12 +100,12 @@ def give(path: Path) -> None:
 @pytest.mark.parametrize(
     "left", ["raft", "raft/lock", "raft/default", "raft/default/log/lock", "db.sqlite3", "."]
 )
-def test_what_a_first_start_as_root_left_is_named(folder: Path, left: str) -> None:
-    with Cluster(folder, size=1) as cluster:
+def test_what_a_first_start_as_root_left_is_named(directory: Path, left: str) -> None:
+    with Cluster(directory, size=1) as cluster:
         cluster.start()
         cluster.leader()
         cluster.stop("n1")
-    files = folder / "n1"
+    files = directory / "n1"
     give(files)
     assert as_nobody(files / "db.sqlite3") == ""
     os.chown(files / left, 0, 0)
@@ -114,11 +116,11 @@ def test_what_a_first_start_as_root_left_is_named(folder: Path, left: str) -> No
 
 
 @as_root
-def test_a_write_protected_file_is_told_from_another_users(folder: Path) -> None:
-    database = folder / "db.sqlite3"
+def test_a_write_protected_file_is_told_from_another_users(directory: Path) -> None:
+    database = directory / "db.sqlite3"
     database.touch(mode=0o444)
     os.chown(database, NOBODY, NOBODY)
-    os.chown(folder, NOBODY, NOBODY)
+    os.chown(directory, NOBODY, NOBODY)
     assert "db.sqlite3 is write-protected, also for nobody, its owner" in as_nobody(database)
 
 
@@ -172,7 +174,7 @@ def test_a_session_that_cannot_be_saved_is_503_and_lives_on(tmp_path: Path) -> N
 def test_an_asynchronous_server_does_not_run_out_of_files(machine: Cluster) -> None:
     """With `CONN_MAX_AGE: None`, which is right for other servers."""
     statuses, files = machine.worker("n1").call("serve_asgi", 20, 10)
-    assert statuses == [200], (machine.folder / "n1" / "worker.log").read_text()[-3000:]
+    assert statuses == [200], (machine.directory / "n1" / "worker.log").read_text()[-3000:]
     assert files < 100
 
 

@@ -1,6 +1,6 @@
 """Django's workers follow a node to its new database, and commands show that it heals.
 
-The kinds of damage are in `tests/raftdjango/node`: `database/test_damage.py` for the database, and
+The kinds of damage are in `tests/raftdjango/node`: `database/test_corruption.py` for the database, and
 `members/test_successor.py` for the log.
 """
 

@@ -13,9 +13,9 @@ def test_what_needs_a_higher_level_waits_for_the_last_member(bare_cluster: Clust
     # n3 has run before, just long enough for the others to note its data directory.
     n3 = open_identity(cluster.data_dir("n3") / "default", group="default", node_id="n3")
     for name in ("n1", "n2"):
-        (folder := cluster.data_dir(name) / "default").mkdir(parents=True)
+        (directory := cluster.data_dir(name) / "default").mkdir(parents=True)
         seen = {"seen": {"n3": n3.incarnation.hex()}, "told": ""}
-        (folder / "peers.json").write_text(json.dumps(seen))
+        (directory / "peers.json").write_text(json.dumps(seen))
     cluster.start("n1", "n2")
     cluster.leader("n1", "n2")
     worker = cluster.worker("n1")

@@ -20,8 +20,10 @@ SHORT_LEASE_MS = 1500
 
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    folder = tmp_path_factory.mktemp("growing")
-    with Cluster(folder, COMMIT_TIMEOUT_S=30, django_settings=DJANGO_SETTINGS, **STEADY) as cluster:
+    directory = tmp_path_factory.mktemp("growing")
+    with Cluster(
+        directory, COMMIT_TIMEOUT_S=30, django_settings=DJANGO_SETTINGS, **STEADY
+    ) as cluster:
         cluster.start()
         cluster.leader()
         for arguments in (("project", "--run-syncdb"), ("raftdjango",)):
@@ -44,7 +46,7 @@ def cluster(running: Cluster) -> Iterator[Cluster]:
 
 
 def gates(cluster: Cluster, who: str) -> list[Gate]:
-    return [Gate(cluster.folder / name, who) for name in cluster.names]
+    return [Gate(cluster.directory / name, who) for name in cluster.names]
 
 
 def hold_appliers(cluster: Cluster, migrating: Worker, *arguments: object) -> list[Gate]:
@@ -142,7 +144,7 @@ def test_migrate_is_killed_before_its_commit(cluster: Cluster) -> None:
 
 def test_the_raftnode_is_killed_before_the_commit(cluster: Cluster) -> None:
     name = cluster.followers()[0]
-    gate, migrating = Gate(cluster.folder / name, WORKER), cluster.worker(name)
+    gate, migrating = Gate(cluster.directory / name, WORKER), cluster.worker(name)
     gate.close()
     migrating.begin("migrate", "0002")
     wait_until(gate.reached.exists, "the migration in its worker")

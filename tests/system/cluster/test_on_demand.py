@@ -26,7 +26,7 @@ from raftdjango.conf import Settings
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.on_demand_files import claim, is_locked, on_demand_port, read_report
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.node.errors import StartRefused
+from raftdjango.node.errors import StartupError
 from raftdjango.node.raft.opening import open_group
 from raftdjango.node.sole_member import check_logs
 from tests.support.harness import Cluster
@@ -57,15 +57,15 @@ class User(subprocess.Popen[str]):
 class Project:
     """A folder with a database, and the processes that were started for it."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder, self.data_dir = folder, folder / "raft"
-        self.database = folder / "db.sqlite3"
+    def __init__(self, directory: Path) -> None:
+        self.directory, self.data_dir = directory, directory / "raft"
+        self.database = directory / "db.sqlite3"
         self.files = {"default": "db.sqlite3"}
         self._users: list[User] = []
 
     def user(self, *command: str, **raftdjango: Any) -> User:
         user = User(
-            [sys.executable, "-P", SCRIPT, self.folder, *command],
+            [sys.executable, "-P", SCRIPT, self.directory, *command],
             env={
                 **os.environ,
                 "PYTHONPATH": str(ROOT),
@@ -119,8 +119,8 @@ def new_project() -> Iterator[Callable[..., Project]]:
     # The paths of pytest's own folders may be too long for the node's socket.
     with tempfile.TemporaryDirectory(prefix="lone") as parent:
 
-        def make(folder: Path | None = None) -> Project:
-            projects.append(Project(folder or Path(tempfile.mkdtemp(dir=parent))))
+        def make(directory: Path | None = None) -> Project:
+            projects.append(Project(directory or Path(tempfile.mkdtemp(dir=parent))))
             return projects[-1]
 
         yield make
@@ -190,7 +190,7 @@ def test_no_write_fails_while_nodes_end_and_take_over(project: Project) -> None:
     raftnode.terminate()
     assert raftnode.wait() == 0
     wait_for_writes()
-    (project.folder / "stop").touch()
+    (project.directory / "stop").touch()
     assert writer.result() == project.rows()
     assert "Traceback" not in project.log()
 
@@ -205,21 +205,21 @@ def test_the_node_follows_what_a_developer_does_to_the_project(project: Project)
 
     # A power cut takes the latest writes from the database, but not from the log.
     with closing(sqlite3.connect(project.database)) as connection:
-        connection.execute("VACUUM INTO ?", [str(project.folder / "older")])
+        connection.execute("VACUUM INTO ?", [str(project.directory / "older")])
     assert first.call("write() or connections.close_all()") is None
     second.call("connections.close_all()")
     os.kill(project.pid(), signal.SIGKILL)
     wait_until(lambda: not project.is_running(), "the end of the node")
-    for file in project.folder.glob("db.sqlite3*"):
+    for file in project.directory.glob("db.sqlite3*"):
         file.unlink()
-    (project.folder / "older").rename(project.database)
+    (project.directory / "older").rename(project.database)
     assert second.call("count()") == 3
 
     # Starting afresh while the node still runs.
     second.call("write() or connections.close_all()")
     with (project.data_dir / layout.ON_DEMAND).open() as old:
         shutil.rmtree(project.data_dir)
-        for file in project.folder.glob("*.sqlite3*"):
+        for file in project.directory.glob("*.sqlite3*"):
             file.unlink()
         wait_until(lambda: not is_locked(Path(f"/dev/fd/{old.fileno()}")), "the old node's end")
     assert not project.data_dir.exists()
@@ -228,7 +228,7 @@ def test_the_node_follows_what_a_developer_does_to_the_project(project: Project)
 def test_a_developer_who_deletes_the_file_is_told_why_its_rows_are_back(project: Project) -> None:
     def delete_the_file() -> None:
         claim(project.data_dir).release()
-        for file in project.folder.glob("db.sqlite3*"):
+        for file in project.directory.glob("db.sqlite3*"):
             file.unlink()
 
     user = project.user()
@@ -243,14 +243,14 @@ def test_a_developer_who_deletes_the_file_is_told_why_its_rows_are_back(project:
 
 
 def test_a_backup_after_a_power_cut_has_all_writes(project: Project) -> None:
-    user, older, backup = project.user(), project.folder / "older", project.folder / "backup"
+    user, older, backup = project.user(), project.directory / "older", project.directory / "backup"
     user.call("create_table()")
     with closing(sqlite3.connect(project.database)) as connection:
         connection.execute("VACUUM INTO ?", [str(older)])
     assert user.call("write() or connections.close_all()") is None
     os.kill(project.pid(), signal.SIGKILL)
     wait_until(lambda: not project.is_running(), "the end of the node")
-    for file in project.folder.glob("db.sqlite3*"):
+    for file in project.directory.glob("db.sqlite3*"):
         file.unlink()
     older.rename(project.database)
     assert "checked" in user.call(f"manage('raftctl', 'backup', '{backup}')")
@@ -258,16 +258,16 @@ def test_a_backup_after_a_power_cut_has_all_writes(project: Project) -> None:
 
 
 def test_a_member_of_a_larger_cluster_is_not_started(new_project: Callable[..., Project]) -> None:
-    folder = new_project().folder
-    with Cluster(folder, size=2) as cluster:
+    directory = new_project().directory
+    with Cluster(directory, size=2) as cluster:
         cluster.start()
         cluster.await_ready("n1")
-    member = new_project(folder / "n1")
+    member = new_project(directory / "n1")
     user, create = member.user(), "sql('CREATE TABLE t (id integer PRIMARY KEY)')"
     log = {path: path.read_bytes() for path in member.data_dir.glob("default/log/*.wal")}
     assert f"{member.database} belongs to a cluster with n2, but" in user.call(create)
     user.call("connection.close()")
-    for file in member.folder.glob("db.sqlite3*"):
+    for file in member.directory.glob("db.sqlite3*"):
         file.unlink()
     assert f"{member.data_dir / 'default'} belongs to a cluster with n2, but" in user.call(create)
     assert read_report(member.data_dir).phase == "failed"
@@ -279,7 +279,7 @@ def test_a_member_of_a_larger_cluster_is_not_started(new_project: Callable[..., 
 
     # A node that has only met the others may have voted.
     shutil.rmtree(member.data_dir / "default" / "log")
-    with pytest.raises(StartRefused, match="belongs to a cluster with n2"):
+    with pytest.raises(StartupError, match="belongs to a cluster with n2"):
         check_logs(Settings(data_dir=member.data_dir), ["default"])
 
 
@@ -304,7 +304,7 @@ def test_a_start_that_fails_says_why(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 def test_a_database_is_adopted_in_place(project: Project) -> None:
     project.make_ordinary(page_size=1024)
-    user, earlier = project.user(), project.folder / "db.sqlite3.before"
+    user, earlier = project.user(), project.directory / "db.sqlite3.before"
     earlier.write_text("a file of the user's")
     user.call("leave_in_wal()")
     for use in ("write()", "create_table()", "manage('migrate')"):
@@ -325,7 +325,7 @@ def test_a_database_is_adopted_in_place(project: Project) -> None:
         [4, "late"],
         [5, "new"],
     ]
-    assert project.rows(project.folder / "db.sqlite3.before-2") == 3
+    assert project.rows(project.directory / "db.sqlite3.before-2") == 3
     assert earlier.read_text() == "a file of the user's"
 
 
@@ -344,7 +344,7 @@ def test_a_database_and_its_log_stay_together(project: Project) -> None:
 
     # Writes to a scratch copy would reach the real database through the log.
     project.files["default"] = "scratch.sqlite3"
-    shutil.copy(project.database, project.folder / "scratch.sqlite3")
+    shutil.copy(project.database, project.directory / "scratch.sqlite3")
     assert f"has the log of {project.database.resolve()}" in project.user().call("write()")
 
     shutil.rmtree(project.data_dir)
@@ -354,11 +354,11 @@ def test_a_database_and_its_log_stay_together(project: Project) -> None:
 
 
 def test_adopting_survives_a_kill_at_every_step(project: Project) -> None:
-    user, kept = project.user(), project.folder / "db.sqlite3.before"
+    user, kept = project.user(), project.directory / "db.sqlite3.before"
     settings = Settings(nodes={"n1": "http://127.0.0.1:7001"}, data_dir=project.data_dir)
     for point in itertools.count(1):
-        shutil.rmtree(project.folder)
-        project.folder.mkdir()
+        shutil.rmtree(project.directory)
+        project.directory.mkdir()
         project.make_ordinary()
         original = project.database.read_bytes()
         if not (code := user.call(f"adopt_and_die({point})")):
@@ -367,7 +367,7 @@ def test_adopting_survives_a_kill_at_every_step(project: Project) -> None:
         assert project.rows() == 1
         assert original in [file.read_bytes() for file in (project.database, kept) if file.exists()]
         assert user.call("adopt_and_die(0)") == 0
-        assert list(project.folder.glob("*.before*")) == [kept]
+        assert list(project.directory.glob("*.before*")) == [kept]
         assert kept.read_bytes() == original
         open_group(settings, "default", project.database).close()
         assert project.rows() == 1
@@ -382,5 +382,5 @@ def test_a_file_that_was_left_half_replaced_names_the_command(
         connection.executescript(
             "PRAGMA cache_size = 1; BEGIN; INSERT INTO note (text) VALUES (zeroblob(1000000))"
         )
-        shutil.copytree(project.folder, tmp_path, dirs_exist_ok=True)
+        shutil.copytree(project.directory, tmp_path, dirs_exist_ok=True)
     assert "manage.py raftctl adopt" in not_adopted(tmp_path / "db.sqlite3")

@@ -36,7 +36,7 @@ def test_clearsessions_removes_many_in_one_go(site: Site, case: str) -> None:
 def test_loaddata_loads_a_fixture(site: Site, case: str, rows: int, tags_each: int) -> None:
     worker = site.worker(0)
     tags = worker.call("make_tags", case, tags_each)
-    fixture = site.folder / f"{case}.json"
+    fixture = site.directory / f"{case}.json"
     fixture.write_text(
         json.dumps(
             [
@@ -108,7 +108,7 @@ def test_a_page_that_counts_its_calls_counts_each(site: Site, case: str, request
 
 
 def test_requests_are_served_while_the_schema_changes(site: Site, case: str) -> None:
-    stop = site.folder / f"{case} served"
+    stop = site.directory / f"{case} served"
     site.worker(0).call("create_account", case)
     servers = [site.worker(machine, number=1) for machine in range(3)]
     for number, server in enumerate(servers):

@@ -23,8 +23,8 @@ BEGINNINGS = (b"SQLite format 3", b"\x37\x7f\x06", b"\x1f\x8b")
 """Of a database, of its `-wal`, and of what is compressed."""
 
 
-def files_in(folder: Path) -> list[Path]:
-    return [Path(place, name) for place, _, names in os.walk(folder) for name in names]
+def files_in(directory: Path) -> list[Path]:
+    return [Path(place, name) for place, _, names in os.walk(directory) for name in names]
 
 
 def has_rows(path: Path) -> bool:
@@ -33,16 +33,16 @@ def has_rows(path: Path) -> bool:
 
 
 @contextmanager
-def no_leaks_in(folder: Path) -> Iterator[None]:
+def no_leaks_in(directory: Path) -> Iterator[None]:
     """Walk over all files again and again, since most exist only while a command runs."""
     leaks, is_over = set(), threading.Event()
 
     def walk() -> None:
-        for path in files_in(folder):
+        for path in files_in(directory):
             with suppress(FileNotFoundError):
                 mode = path.lstat().st_mode
                 if stat.S_ISREG(mode) and mode & 0o077 and has_rows(path):
-                    leaks.add(f"{path.relative_to(folder)}")
+                    leaks.add(f"{path.relative_to(directory)}")
 
     def watch() -> None:
         while not is_over.wait(0.01):

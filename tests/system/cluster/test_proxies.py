@@ -36,7 +36,7 @@ def test_writes_backup_restore_and_copy(
         assert cluster.manage(follower, "migrate", "--run-syncdb").returncode == 0
         cluster.settle()
         worker.call("create_item", "x" * LARGE)
-        backup = cluster.folder / "backup.sqlite3"
+        backup = cluster.directory / "backup.sqlite3"
         cluster.raftctl(follower, "backup", str(backup))
         assert backup.stat().st_size > LARGE
         worker.call("create_item", "after the backup")
@@ -57,7 +57,7 @@ def test_writes_backup_restore_and_copy(
         if not proxy:  # This one speaks TLS itself, and has a replica of its own.
             cluster.replicas["r1"] = url = f"https://{cluster.listen['r1']}"
             cluster.replica_options["r1"] += ["--url", url]
-            made = cluster.manage("n1", "raftcerts", str(cluster.folder / "tls"), f"r1={url}")
+            made = cluster.manage("n1", "raftcerts", str(cluster.directory / "tls"), f"r1={url}")
             assert made.returncode == 0, made.stderr
             cluster.add_replica("r2", follow="r1", start=False)
             cluster.own_settings["r2"] = encryption.tls_settings(cluster, "r2")

@@ -55,7 +55,7 @@ def test_get_and_save_loses_no_update(
 def test_a_block_locks_one_row_and_updates_another_that_is_hot(
     site: Site, case: str, race: Race
 ) -> None:
-    stop = site.folder / f"{case} cools"
+    stop = site.directory / f"{case} cools"
     site.prepare("create_item", f"{case}-hot")
     third = site.worker(2).begin("count_up_until", str(stop), f"{case}-hot")
     try:

@@ -25,7 +25,7 @@ from django.db import OperationalError
 
 from raftdjango.client.socket import SocketClient
 from raftdjango.conf import Settings
-from raftdjango.entries import LEVEL, VerdictKind
+from raftdjango.entries import FORMAT_VERSION, ApplyResultKind
 from tests.support.harness import ROOT, Process, free_ports
 from tests.support.harness.forked import run_module
 from tests.support.node.nodes import NODE_TIMEOUT_S, command, insert, make_table
@@ -38,10 +38,10 @@ class Machine:
     """A folder with one node's files, and its raftnode."""
 
     def __init__(self) -> None:
-        self.folder = Path(tempfile.mkdtemp(prefix="rn"))
-        self.database = self.folder / "db.sqlite3"
-        self.data_dir = self.folder / "raft"
-        self.output = self.folder / "output.log"
+        self.directory = Path(tempfile.mkdtemp(prefix="rn"))
+        self.database = self.directory / "db.sqlite3"
+        self.data_dir = self.directory / "raft"
+        self.output = self.directory / "output.log"
         self.process: Process | None = None
         self.clients: list[SocketClient] = []
         self.url = f"http://127.0.0.1:{free_ports(1)[0]}"
@@ -50,7 +50,7 @@ class Machine:
         return {
             **os.environ,
             "DJANGO_SETTINGS_MODULE": "tests.support.node.process_settings",
-            "NODE_TEST_FOLDER": str(self.folder),
+            "NODE_TEST_FOLDER": str(self.directory),
             "NODE_TEST_SETTINGS": json.dumps({"NODES": {"n1": self.url}, **settings}),
         }
 
@@ -119,7 +119,7 @@ class Machine:
         if self.process is not None and self.process.poll() is None:
             self.process.kill()
             self.process.wait()
-        shutil.rmtree(self.folder)
+        shutil.rmtree(self.directory)
 
 
 @pytest.fixture
@@ -134,7 +134,7 @@ def machine() -> Iterator[Machine]:
 def write(client: SocketClient, version: int, key: int, text: str = "x") -> None:
     proposal = command(insert(version, key, text), client=client, expires_in_ms=600_000)
     outcome = client.propose(*proposal, timeout_s=TIMEOUT_S)
-    assert outcome.verdict.kind is VerdictKind.APPLIED
+    assert outcome.verdict.kind is ApplyResultKind.APPLIED
 
 
 @pytest.mark.smoke
@@ -223,7 +223,7 @@ def test_a_lost_database_is_made_again_from_the_log(machine):
     for key in (1, 2, 3):
         write(machine.client(), version, key)
     machine.end(signal.SIGTERM)
-    for path in machine.folder.glob("db.sqlite3*"):
+    for path in machine.directory.glob("db.sqlite3*"):
         path.unlink()
     machine.start()
     machine.client().refresh(timeout_s=NODE_TIMEOUT_S)
@@ -258,7 +258,7 @@ def test_a_database_of_another_cluster_is_refused(machine):
     try:
         other.start()
         other.end(signal.SIGTERM)
-        for path in machine.folder.glob("db.sqlite3*"):
+        for path in machine.directory.glob("db.sqlite3*"):
             path.unlink()
         shutil.copy(other.database, machine.database)
         assert "belongs to cluster" in machine.refusal()
@@ -272,7 +272,7 @@ def test_a_database_with_foreign_tables_is_refused_and_unchanged(machine):
     before = machine.database.read_bytes()
     assert "holds tables (precious)" in machine.refusal()
     assert machine.database.read_bytes() == before
-    assert [path.name for path in machine.folder.iterdir()] == ["db.sqlite3"]
+    assert [path.name for path in machine.directory.iterdir()] == ["db.sqlite3"]
 
 
 def test_a_damaged_log_is_refused_naming_file_and_offset(machine):
@@ -319,7 +319,7 @@ def test_a_mistake_in_the_settings_is_told_before_anything_is_written(machine, s
     assert process.returncode == 1
     assert words in process.stderr
     assert "Traceback" not in process.stderr
-    assert list(machine.folder.iterdir()) == []
+    assert list(machine.directory.iterdir()) == []
 
 
 def test_health_is_503_with_the_reason_while_the_node_cannot_apply(machine):
@@ -358,7 +358,9 @@ def test_a_log_that_cannot_be_written_stops_the_node_with_a_message(machine):
     client = machine.client()
     version = make_table(client)
     # One of the node's own first entries could else be in the log, and fail in the database.
-    wait_until(lambda: client.status(timeout_s=NODE_TIMEOUT_S)["level"] == LEVEL, "the level")
+    wait_until(
+        lambda: client.status(timeout_s=NODE_TIMEOUT_S)["level"] == FORMAT_VERSION, "the level"
+    )
     # The limit is below the size of the log, but leaves room for what the raftnode prints.
     write(client, version, 0, "x" * 100_000)
     assert machine.process is not None

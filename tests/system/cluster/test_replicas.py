@@ -27,8 +27,11 @@ MIB = 1024 * 1024
 
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    folder, settings = tmp_path_factory.mktemp("replicas"), "tests.system.cluster.settings.replicas"
-    with Cluster(folder, 1, django_settings=settings, COMMIT_TIMEOUT_S=90, **STEADY) as cluster:
+    directory, settings = (
+        tmp_path_factory.mktemp("replicas"),
+        "tests.system.cluster.settings.replicas",
+    )
+    with Cluster(directory, 1, django_settings=settings, COMMIT_TIMEOUT_S=90, **STEADY) as cluster:
         cluster.start_and_migrate()
         cluster.files.append("ledger.sqlite3")
         for name, source in {"r1": "n1", "r2": "r1"}.items():
@@ -185,7 +188,7 @@ def test_workers_read_through_an_outage_and_notice_that_the_cluster_went_back(
     shared: Cluster, tmp_path: Path
 ) -> None:
     """The member's whole disk is restored from an earlier image."""
-    machine, image, worker = shared.folder / "n1", tmp_path / "image", shared.worker("r1")
+    machine, image, worker = shared.directory / "n1", tmp_path / "image", shared.worker("r1")
     worker.call("begin_watching")  # The first watcher subscribes, which is a write.
     assert shared.stop("n1") == 0
     shutil.copytree(machine, image)

@@ -27,11 +27,11 @@ def test_temporary_files_are_in_the_data_folder(tmp_path, monkeypatch, variable,
         cluster.start_and_migrate()
         worker = cluster.worker("n1")
         worker.call("large_block", "notes", 300, 500)
-        folders = elsewhere, cluster.data_dir("n1")
-        before = [folder.stat().st_mtime_ns for folder in folders]
+        directories = elsewhere, cluster.data_dir("n1")
+        before = [directory.stat().st_mtime_ns for directory in directories]
         assert worker.call("set_notes", "y" * 500) == 300
         # SQLite unlinks such a file at once, which leaves only the folder's time as a trace.
-        after = [folder.stat().st_mtime_ns for folder in folders]
+        after = [directory.stat().st_mtime_ns for directory in directories]
     assert [old != new for old, new in zip(before, after, strict=True)] == [is_used, not is_used]
 
 

@@ -77,14 +77,14 @@ def test_blocks_inside_each_other(worker: Worker) -> None:
     assert worker.call("found", "nested undone")["ledger"] == []
 
 
-def meanwhile(cluster: Cluster, folder: Path, model: str) -> tuple[Worker, dict[str, object]]:
+def meanwhile(cluster: Cluster, directory: Path, model: str) -> tuple[Worker, dict[str, object]]:
     """A request on one node whose block of this model's database is beaten by another node's write."""
     one, other = cluster.followers()
     mine, theirs = cluster.worker(one), cluster.worker(other)
     name = f"beaten{model}"
     assert mine.call("request", "put", f"/add/{name}")["status"] == 200
     cluster.assert_equal()
-    started, go_on = folder / "started", folder / "go_on"
+    started, go_on = directory / "started", directory / "go_on"
     mine.begin("request", "put", f"/held/{name}?started={started}&go_on={go_on}")
     wait_until(started.exists, "a request that has written")
     theirs.call("change", model, name)
@@ -133,13 +133,13 @@ def test_databases_locked_in_opposite_orders(cluster: Cluster, tmp_path: Path, o
 
 
 def requested_between(
-    cluster: Cluster, folder: Path, name: str, timeout_s: int = 30
+    cluster: Cluster, directory: Path, name: str, timeout_s: int = 30
 ) -> tuple[str, Worker, Path]:
     """A request whose node dies when the first of the databases has its block."""
     one = cluster.followers()[0]
     with mock.patch.dict(cluster.settings, COMMIT_TIMEOUT_S=timeout_s):
         worker = cluster.worker(one)
-    started, go_on = folder / "started", folder / "go_on"
+    started, go_on = directory / "started", directory / "go_on"
     worker.begin("request", "put", f"/between/{name}?started={started}&go_on={go_on}")
     wait_until(started.exists, "the first block")
     cluster.kill(one)

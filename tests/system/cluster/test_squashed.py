@@ -54,13 +54,13 @@ def migrate_everywhere_at_once(cluster: Cluster, *arguments: str) -> None:
 
 
 @contextmanager
-def writers(cluster: Cluster, folder: Path) -> Iterator[None]:
+def writers(cluster: Cluster, directory: Path) -> Iterator[None]:
     """Workers on two nodes that write meanwhile; none may fail."""
-    stop = folder / "stop"
+    stop = directory / "stop"
     workers = [cluster.worker(name) for name in cluster.names[:2]]
     reader = cluster.worker("n3")
     for number, worker in enumerate(workers):
-        prefix = f"writer {number} of {folder.name}"
+        prefix = f"writer {number} of {directory.name}"
         worker.begin("write_until", str(stop), prefix)
         wait_until(partial(reader.call, "items", prefix), f"the first row of {prefix}")
     try:

@@ -27,8 +27,8 @@ ENDLESS = (
 
 @pytest.fixture(scope="module")
 def running(tmp_path_factory):
-    folder, settings = tmp_path_factory.mktemp("stuck"), "tests.system.cluster.settings.stuck"
-    with Cluster(folder, 1, django_settings=settings, COMMIT_TIMEOUT_S=TIMEOUT_S) as cluster:
+    directory, settings = tmp_path_factory.mktemp("stuck"), "tests.system.cluster.settings.stuck"
+    with Cluster(directory, 1, django_settings=settings, COMMIT_TIMEOUT_S=TIMEOUT_S) as cluster:
         cluster.start_and_migrate()
         yield cluster
         cluster.assert_quiet_logs()
@@ -37,7 +37,7 @@ def running(tmp_path_factory):
 @contextmanager
 def reverse_does(cluster, what):
     """Have SQL's `REVERSE()` "fail" or "die" in the raftnode."""
-    (file := cluster.folder / "n1" / what).touch()
+    (file := cluster.directory / "n1" / what).touch()
     try:
         yield
     finally:

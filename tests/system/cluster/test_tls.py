@@ -45,7 +45,7 @@ def test_all_machines_at_once_and_with_mistakes(bare_cluster: Cluster) -> None:
     cluster = bare_cluster
     cluster.start()
     cluster.settle()
-    folder = encryption.make_certificates(cluster)
+    directory = encryption.make_certificates(cluster)
     cluster.kill()
     change_to_tls(cluster, *cluster.names)
 
@@ -53,7 +53,7 @@ def test_all_machines_at_once_and_with_mistakes(bare_cluster: Cluster) -> None:
         wait_until(lambda: text in cluster.await_status(name)["peer_faults"].get(peer, ""), text)
 
     # A certificate is missing, and the others have no CA_FILE.
-    (folder / "n3.crt").rename(folder / "elsewhere")
+    (directory / "n3.crt").rename(directory / "elsewhere")
     for name in ("n1", "n2"):
         del cluster.own_settings[name]["CA_FILE"]
     cluster.start()
@@ -68,7 +68,7 @@ def test_all_machines_at_once_and_with_mistakes(bare_cluster: Cluster) -> None:
 
     # One machine has another secret.
     cluster.kill()
-    (folder / "elsewhere").rename(folder / "n3.crt")
+    (directory / "elsewhere").rename(directory / "n3.crt")
     change_to_tls(cluster, "n1", "n2")
     cluster.own_settings["n3"]["SECRET"] = "what somebody has mistyped"
     cluster.start()
@@ -89,7 +89,7 @@ def test_all_machines_at_once_and_with_mistakes(bare_cluster: Cluster) -> None:
 
     # `recover` must not take members for gone because it cannot verify their certificates.
     cluster.kill("n3")
-    for ca_file, said in ((folder / "ca.crt", "so it is not gone"), ("", "may not be gone")):
+    for ca_file, said in ((directory / "ca.crt", "so it is not gone"), ("", "may not be gone")):
         cluster.own_settings["n3"]["CA_FILE"] = str(ca_file)
         refused = cluster.manage("n3", "raftctl", "recover", "--yes")
         assert refused.returncode == 1

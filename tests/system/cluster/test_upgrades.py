@@ -41,12 +41,12 @@ class Load:
 
     def start(self, machine: str, age: str) -> None:
         name = f"{age} {machine}"
-        stop = str(self._cluster.folder / name)
+        stop = str(self._cluster.directory / name)
         self._running[machine] = name, self._cluster.worker(machine).begin("work_until", stop, name)
 
     def stop(self, machine: str) -> None:
         name, worker = self._running.pop(machine)
-        (self._cluster.folder / name).touch()
+        (self._cluster.directory / name).touch()
         self.keys[name] = worker.result()
 
     def upgrade(self, machine: str, *, worker_first: bool = False) -> None:
@@ -126,7 +126,7 @@ def test_no_write_fails_during_an_upgrade(bare_cluster: Cluster, previous: Path)
 def test_both_releases_give_and_take_files_of_many_chunks(
     bare_cluster: Cluster, previous: Path
 ) -> None:
-    cluster, file = bare_cluster, bare_cluster.folder / "file.sqlite3"
+    cluster, file = bare_cluster, bare_cluster.directory / "file.sqlite3"
     with closing(sqlite3.connect(file)) as connection:
         connection.execute("CREATE TABLE large (id INTEGER PRIMARY KEY, data BLOB)")
         connection.execute("INSERT INTO large VALUES (1, randomblob(7000000))")
@@ -166,7 +166,7 @@ def stop_all(cluster: Cluster, previous: Path) -> None:
 
 def ask_to_join(cluster: Cluster, name: str, root: Path, answer: str) -> None:
     """Start a further machine with `--join`, until its log has this answer."""
-    (cluster.folder / name).mkdir()
+    (cluster.directory / name).mkdir()
     cluster.nodes_setting[name] = cluster.urls | {name: f"http://127.0.0.1:{free_ports(1)[0]}"}
     cluster.roots[name] = root
     cluster.start(name, options=["--join"])

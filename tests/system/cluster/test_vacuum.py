@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.repair import vacuum
 from tests.support.harness import Cluster
 
@@ -59,5 +59,5 @@ def test_too_little_space_is_found_beforehand(tmp_path, monkeypatch) -> None:
     )
     with closing(sqlite3.connect(tmp_path / "db", isolation_level=None)) as connection:
         connection.execute("CREATE TABLE t AS SELECT zeroblob(3000000)")
-        with pytest.raises(CommandRefused, match=r"needs 6 MiB.* 5 MiB are free"):
+        with pytest.raises(OperationAborted, match=r"needs 6 MiB.* 5 MiB are free"):
             vacuum._rebuild(connection, [tmp_path])

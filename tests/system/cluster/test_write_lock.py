@@ -120,7 +120,7 @@ def test_a_holder_that_yields_keeps_the_rows_that_it_locked(
 
 
 def test_a_long_block_and_steady_writers_of_all_machines_get_through(site: Site, case: str) -> None:
-    stop = site.folder / f"{case} stops"
+    stop = site.directory / f"{case} stops"
     site.prepare("create_account", case)
     writers = [site.worker(machine, number=1) for machine in range(3)]
     for number, writer in enumerate(writers):
@@ -153,7 +153,7 @@ def test_pages_are_read_beside_a_holder(site: Site, case: str) -> None:
 
 def test_writers_and_named_locks_outlast_a_long_holder(site: Site, case: str) -> None:
     """The holder saves for longer than the others' `COMMIT_TIMEOUT_S`, and than the lock's lease."""
-    stop = site.folder / f"{case} stops"
+    stop = site.directory / f"{case} stops"
     site.prepare("create_account", case)
     *singles, block = (site.worker(n, commit_timeout_s=SHORT_S) for n in (0, 2, 1))
     owner, rival, holder = site.worker(1), site.worker(2), site.worker(0)
@@ -204,7 +204,7 @@ def test_a_waiter_that_gives_up_is_told_who_has_the_lock(site: Site, case: str) 
 
 @pytest.mark.slow
 def test_a_holder_that_never_pauses_loses_the_lock_in_the_end(site: Site, case: str) -> None:
-    stop = site.folder / f"{case} stops"
+    stop = site.directory / f"{case} stops"
     site.prepare("create_account", case)
     holder, waiter = site.worker(0, mode="IMMEDIATE"), site.worker(1)
     holder.call("enter")

@@ -88,7 +88,7 @@ def test_blocks_that_only_read_need_no_lock(site: Site, case: str, lost: str) ->
 @pytest.mark.parametrize("how", ["transfer", "stop"])
 def test_a_planned_change_of_leader_fails_no_block(site: Site, case: str, how: str) -> None:
     """Any two of these blocks conflict unless they take turns."""
-    cluster, stop = site.cluster, site.folder / f"{case} stops"
+    cluster, stop = site.cluster, site.directory / f"{case} stops"
     first, second, leader = (site.name(machine) for machine in range(3))
     machines = (0, 0, 1, 2) if how == "transfer" else (0, 0, 1, 1)
     writers = [site.worker(machine, n, "IMMEDIATE") for n, machine in enumerate(machines)]

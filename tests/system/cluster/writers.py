@@ -12,9 +12,9 @@ from tests.support.waiting import wait_until
 class Writers:
     """Workers that create items until told to stop."""
 
-    def __init__(self, cluster: Cluster, folder: Path, names: list[str], mark: str = "") -> None:
+    def __init__(self, cluster: Cluster, directory: Path, names: list[str], mark: str = "") -> None:
         """Start a writer on each of `names`. The names of their items begin with `mark`."""
-        self._stop = folder / "stop-writers"
+        self._stop = directory / "stop-writers"
         self.workers: list[Worker] = [
             cluster.worker(name).begin("write_until", str(self._stop), f"{mark}{name}-{n}")
             for n, name in enumerate(names)

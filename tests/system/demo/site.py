@@ -47,17 +47,17 @@ print({get_status(alias, timeout_s=30)["leader"] for alias in settings.DATABASES
 
 
 class Site:
-    def __init__(self, folder: Path) -> None:
-        self.folder, self.layout = folder, free_layout()
+    def __init__(self, directory: Path) -> None:
+        self.directory, self.layout = directory, free_layout()
         self._running: dict[tuple[str, str], Process] = {}
 
     def _launch(self, node: str, command: str, *arguments: str) -> Process:
-        (self.folder / node).mkdir(exist_ok=True)
+        (self.directory / node).mkdir(exist_ok=True)
         with self._log(node, command).open("ab") as log:
             process = self._running[node, command] = run_module(
                 ["django", command, *arguments],
                 ROOT,
-                env=child_environment(self.folder, self.layout, node),
+                env=child_environment(self.directory, self.layout, node),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -65,7 +65,7 @@ class Site:
         return process
 
     def _log(self, node: str, command: str) -> Path:
-        return self.folder / node / f"{command}.log"
+        return self.directory / node / f"{command}.log"
 
     def start(self) -> None:
         """Start the nodes that do not run, and wait for all."""

@@ -32,7 +32,7 @@ CALM = (
 
 
 @pytest.fixture
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setenv("DEMO_FOLDER", str(tmp_path))
     for variable in ("DEMO_NODES", "DEMO_BASE_PORT"):
         monkeypatch.delenv(variable, raising=False)
@@ -63,11 +63,11 @@ ByHand = Callable[..., "subprocess.Popen[str]"]
 
 
 @pytest.fixture
-def by_hand(folder: Path) -> Iterator[ByHand]:
+def by_hand(directory: Path) -> Iterator[ByHand]:
     """Starts what stands for a raftnode or a site that a user has started."""
     with ExitStack() as stack:
 
-        def start(node_id: str, kind: str, where: Path = folder) -> subprocess.Popen[str]:
+        def start(node_id: str, kind: str, where: Path = directory) -> subprocess.Popen[str]:
             process = subprocess.Popen(
                 [sys.executable, "-c", HOLD, kind, "raftnode"],
                 cwd=BASE_DIR,
@@ -96,7 +96,7 @@ class TestRefusals:
             demo(**options)
         return caught.value
 
-    def test_port_in_use(self, folder: Path) -> None:
+    def test_port_in_use(self, directory: Path) -> None:
         with socket.socket() as taken:
             taken.bind(("127.0.0.1", 0))
             taken.listen()
@@ -105,38 +105,42 @@ class TestRefusals:
         assert f"port {port} is in use" in str(error)
         assert "make demo PORT=" in str(error)
         assert "demo-clean" not in str(error), "there is nothing to forget"
-        assert list(folder.iterdir()) == []
+        assert list(directory.iterdir()) == []
 
-    def test_ports_of_existing_data_in_use(self, folder: Path) -> None:
+    def test_ports_of_existing_data_in_use(self, directory: Path) -> None:
         """Other ports alone would be refused in turn: its log has the addresses."""
         with socket.socket() as taken:
             taken.bind(("127.0.0.1", 0))
             taken.listen()
-            save_layout(folder, Layout(nodes=1, base_port=taken.getsockname()[1] - 1))
+            save_layout(directory, Layout(nodes=1, base_port=taken.getsockname()[1] - 1))
             text = str(self.refused())
         assert text.index("make demo-clean") < text.index("make demo PORT=")
 
     @pytest.mark.parametrize(
         "options", [{"nodes": 0}, {"nodes": 10}, {"base_port": 80}, {"base_port": 65000}]
     )
-    def test_the_demo_refuses_invalid_options(self, folder: Path, options: dict[str, int]) -> None:
+    def test_the_demo_refuses_invalid_options(
+        self, directory: Path, options: dict[str, int]
+    ) -> None:
         assert self.refused(**options).returncode == 2
 
     @pytest.mark.parametrize("options", [{"nodes": 5}, {"base_port": 17000}])
-    def test_data_of_another_shape(self, folder: Path, options: dict[str, int]) -> None:
-        save_layout(folder, Layout(nodes=3, base_port=7000))
+    def test_data_of_another_shape(self, directory: Path, options: dict[str, int]) -> None:
+        save_layout(directory, Layout(nodes=3, base_port=7000))
         error = self.refused(**options)
         assert "3 nodes from port 7001" in str(error)
         assert "PORT" in str(error)
         assert "make demo-clean" in str(error)
 
-    def test_demo_that_runs_already(self, folder: Path, sleeper: subprocess.Popen[bytes]) -> None:
-        ProcessList(folder).save([DemoProcess.of("n1 node", sleeper.pid)])
+    def test_demo_that_runs_already(
+        self, directory: Path, sleeper: subprocess.Popen[bytes]
+    ) -> None:
+        ProcessList(directory).save([DemoProcess.of("n1 node", sleeper.pid)])
         error = self.refused()
         assert str(sleeper.pid) in str(error)
         assert "demo --stop" in str(error)
 
-    def test_raftnode_that_was_started_by_hand(self, folder: Path, by_hand: ByHand) -> None:
+    def test_raftnode_that_was_started_by_hand(self, directory: Path, by_hand: ByHand) -> None:
         process = by_hand("n2", "node")
         error = self.refused()
         assert f"n2 node ({process.pid})" in str(error)
@@ -144,7 +148,7 @@ class TestRefusals:
 
 
 def test_logs_go_to_files_and_a_failure_shows_its_cause(
-    folder: Path, monkeypatch: pytest.MonkeyPatch
+    directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     code = "print('INFO chatter'); print('2026-12-26T14:02:00.300Z ERROR disk: trouble'); raise SystemExit('the cause')"
     start = Supervisor.start
@@ -154,7 +158,7 @@ def test_logs_go_to_files_and_a_failure_shows_its_cause(
 
     monkeypatch.setattr(Supervisor, "start", failing)
     monkeypatch.setattr(Supervisor, "handle_signals", lambda self: None)
-    out, log = io.StringIO(), folder / "n1/node.log"
+    out, log = io.StringIO(), directory / "n1/node.log"
     with pytest.raises(CommandError, match=rf"(?s)exit code 1\)\. {log} ends with:.*the cause"):
         call_command("demo", nodes=1, base_port=free_layout().base_port, stdout=out, no_color=True)
     assert "n1 node: 2026-12-26T14:02:00.300Z ERROR disk: trouble" in out.getvalue()
@@ -194,59 +198,59 @@ class TestLayout:
         assert layout.raft_url("n2") == "http://127.0.0.1:7002"
         assert layout.site_url("n2") == "http://127.0.0.1:8002/"
 
-    def test_commands_can_be_pasted(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_commands_can_be_pasted(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         words = manage_command("raftnode", node_id="n2").split()
-        assert words[:2] == ["RAFTDJANGO_NODE_ID=n2", f"DEMO_FOLDER={folder}"]
+        assert words[:2] == ["RAFTDJANGO_NODE_ID=n2", f"DEMO_FOLDER={directory}"]
         assert words[-2:] == ["manage.py", "raftnode"]
         assert (BASE_DIR / words[2]).exists()
         monkeypatch.delenv("DEMO_FOLDER")
         assert "DEMO_FOLDER" not in manage_command("raftnode")
 
     def test_environment_wins_over_existing_data(
-        self, folder: Path, monkeypatch: pytest.MonkeyPatch
+        self, directory: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         assert current_layout() == Layout(3, 7000)
-        save_layout(folder, Layout(5, 9000))
+        save_layout(directory, Layout(5, 9000))
         assert current_layout() == Layout(5, 9000)
         monkeypatch.setenv("DEMO_NODES", "1")
         assert current_layout() == Layout(1, 9000)
 
 
 class TestStop:
-    def test_stop_says_that_no_demo_runs(self, folder: Path) -> None:
+    def test_stop_says_that_no_demo_runs(self, directory: Path) -> None:
         assert "No demo is running." in demo(stop=True)
 
     def test_left_behind_processes_are_ended(
-        self, folder: Path, sleeper: subprocess.Popen[bytes]
+        self, directory: Path, sleeper: subprocess.Popen[bytes]
     ) -> None:
-        ProcessList(folder).save([DemoProcess.of("n1 node", sleeper.pid)])
+        ProcessList(directory).save([DemoProcess.of("n1 node", sleeper.pid)])
         assert "Stopped." in demo(stop=True)
         assert sleeper.wait(10) == -signal.SIGTERM
-        assert not (folder / "processes.json").exists()
+        assert not (directory / "processes.json").exists()
 
     def test_a_stranger_with_the_same_number_is_left_alone(
-        self, folder: Path, sleeper: subprocess.Popen[bytes]
+        self, directory: Path, sleeper: subprocess.Popen[bytes]
     ) -> None:
         stranger = ["n1 node", sleeper.pid, "another start"]
-        (folder / "processes.json").write_text(json.dumps([stranger]))
+        (directory / "processes.json").write_text(json.dumps([stranger]))
         assert "No demo is running." in demo(stop=True)
         DemoProcess("n1 node", sleeper.pid, "another start").signal(signal.SIGKILL)
         assert sleeper.poll() is None
 
-    def test_what_was_started_by_hand_is_ended(self, folder: Path, by_hand: ByHand) -> None:
+    def test_what_was_started_by_hand_is_ended(self, directory: Path, by_hand: ByHand) -> None:
         processes = [by_hand("n1", "site"), by_hand("n2", "node")]
-        assert [p.name for p in started_by_hand(folder)] == ["n1 site", "n2 node"]
+        assert [p.name for p in started_by_hand(directory)] == ["n1 site", "n2 node"]
         assert "Stopped." in demo(stop=True)
         assert [process.wait(30) for process in processes] == [-signal.SIGTERM] * 2
-        assert started_by_hand(folder) == []
+        assert started_by_hand(directory) == []
 
     def test_raftnodes_of_other_folders_are_left_alone(
-        self, folder: Path, by_hand: ByHand, tmp_path_factory: pytest.TempPathFactory
+        self, directory: Path, by_hand: ByHand, tmp_path_factory: pytest.TempPathFactory
     ) -> None:
         """Even if a stale lock file here names one."""
         other = by_hand("n1", "node", tmp_path_factory.mktemp("other"))
-        (folder / "n1/raft").mkdir(parents=True)
-        (folder / "n1/raft/lock").write_text(f"{other.pid}\n")
+        (directory / "n1/raft").mkdir(parents=True)
+        (directory / "n1/raft/lock").write_text(f"{other.pid}\n")
         assert "No demo is running." in demo(stop=True)
         assert other.poll() is None
 
@@ -267,9 +271,9 @@ class TestStop:
 
 class TestSupervisor:
     @pytest.fixture
-    def supervisor(self, folder: Path) -> Iterator[Supervisor]:
+    def supervisor(self, directory: Path) -> Iterator[Supervisor]:
         self.said: list[tuple[str, str]] = []
-        supervisor = Supervisor(folder, Layout(1), lambda *line: self.said.append(line))
+        supervisor = Supervisor(directory, Layout(1), lambda *line: self.said.append(line))
         yield supervisor
         for child in supervisor.children:
             child.send(signal.SIGKILL)
@@ -321,5 +325,5 @@ class TestSupervisor:
             "get_settings().data_dir); print('asleep')"
         )
         self.start(supervisor, "node", code)
-        folder = supervisor.folder
-        assert ("n1 node", f"n1 {folder}/n1/db.sqlite3 {folder}/n1/raft") in self.said
+        directory = supervisor.directory
+        assert ("n1 node", f"n1 {directory}/n1/db.sqlite3 {directory}/n1/raft") in self.said

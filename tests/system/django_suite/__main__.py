@@ -118,7 +118,7 @@ def environment() -> dict[str, str]:
     return {**os.environ, "PYTHONPATH": path}
 
 
-def run_label(folder: Path, label: str, options: list[str]) -> Run:
+def run_label(directory: Path, label: str, options: list[str]) -> Run:
     """Run one label by itself: with the tables of all of them every flush would take many times as
     long.
     """
@@ -126,7 +126,7 @@ def run_label(folder: Path, label: str, options: list[str]) -> Run:
     began = time.monotonic()
     done = subprocess.run(
         command([label], options),
-        cwd=folder,
+        cwd=directory,
         env=environment(),
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
@@ -136,14 +136,14 @@ def run_label(folder: Path, label: str, options: list[str]) -> Run:
     return Run(label, done.returncode, done.stdout, time.monotonic() - began)
 
 
-def run_labels(folder: Path, labels: list[str], options: list[str]) -> int:
+def run_labels(directory: Path, labels: list[str], options: list[str]) -> int:
     """Run the labels side by side, the long ones first; the exit code."""
     ordered = sorted(labels, key=lambda label: LONGEST.index(label) if label in LONGEST else 99)
     # One more than there are processors: some tests wait rather than work.
     with ThreadPoolExecutor((os.cpu_count() or 1) + 1) as pool:
         runs = []
         for future in as_completed(
-            pool.submit(run_label, folder, each, options) for each in ordered
+            pool.submit(run_label, directory, each, options) for each in ordered
         ):
             run = future.result()
             runs.append(run)

@@ -65,13 +65,13 @@ def peak_mebibytes():
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // 1024
 
 
-def time_both(size, folder):
+def time_both(size, directory):
     """Return the seconds to save a file in a folder and in the cluster, and to read it there."""
     saves, reads = [], []
     with tempfile.TemporaryFile() as source:
         for start in range(0, size, MIB):
             source.write(random.randbytes(min(MIB, size - start)))
-        for storage in (FileSystemStorage(folder), default_storage):
+        for storage in (FileSystemStorage(directory), default_storage):
             began = time.perf_counter()
             name = storage.save("timed", File(source))
             saves.append((saved := time.perf_counter()) - began)

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from raftdjango.archive import Archive
-from raftdjango.fileio.places import InStorage
+from raftdjango.fileio.locations import StorageLocation
 from tests.raftdjango.ops.databases import rows, stock_database
 from tests.support.archive.s3 import S3Server
 from tests.support.harness import ROOT, STEADY, Cluster
@@ -55,12 +55,12 @@ def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[S3Server]:
         yield server
 
 
-def empty_machines(folder: Path) -> Cluster:
+def empty_machines(directory: Path) -> Cluster:
     settings = {"django_settings": "tests.system.manual.recovered_site", "COMMIT_TIMEOUT_S": 60}
-    cluster = Cluster(folder, ARCHIVE="archive", **settings, **STEADY)
+    cluster = Cluster(directory, ARCHIVE="archive", **settings, **STEADY)
     cluster.files += [f"{alias}.sqlite3" for alias in ("files", "shard_keys", "shard_0", "shard_1")]
     for name in cluster.names:
-        (folder / name / "count").write_text("2")
+        (directory / name / "count").write_text("2")
     return cluster
 
 
@@ -90,7 +90,7 @@ def follow(heading: str, cluster: Cluster) -> None:
 def await_archive(cluster: Cluster, s3: S3Server) -> None:
     """Wait until each database's timeline has all entries, and knows its site."""
     cluster.settle()
-    place = InStorage("archive", s3.storage())
+    place = StorageLocation("archive", s3.storage())
     statuses = {alias: cluster.await_status("n1", alias) for alias in cluster.databases}
     main = bytes.fromhex(statuses["default"]["cluster_id"])
 
@@ -152,16 +152,16 @@ INTERRUPT = """
 from unittest import mock
 from django.core.management import call_command
 with mock.patch("raftdjango.ops.clone.copy_into", side_effect=KeyboardInterrupt):
-    call_command("raftctl", "restore", {folder!r}, "--all", "--yes")
+    call_command("raftctl", "restore", {directory!r}, "--all", "--yes")
 """
 
 
 def test_an_interrupted_restore_from_a_folder_is_finished_by_the_next(tmp_path: Path) -> None:
-    (folder := tmp_path / "backups").mkdir()
-    stock_database(folder / "default.sqlite3")
-    restore = ("raftctl", "restore", str(folder), "--all", "--yes")
+    (directory := tmp_path / "backups").mkdir()
+    stock_database(directory / "default.sqlite3")
+    restore = ("raftctl", "restore", str(directory), "--all", "--yes")
     with Cluster(tmp_path, 2) as cluster:
-        manage(cluster, "n1", "shell", "-c", INTERRUPT.format(folder=str(folder)), code=1)
+        manage(cluster, "n1", "shell", "-c", INTERRUPT.format(directory=str(directory)), code=1)
         assert "Run it again" in manage(cluster, "n1", "raftnode", code=1)
         assert "The site is back" in manage(cluster, "n1", *restore)
         assert "manage.py raftnode" in manage(cluster, "n1", *restore, code=2)

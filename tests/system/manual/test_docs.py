@@ -14,8 +14,8 @@ import pytest
 from raftdjango import conf, exceptions
 from raftdjango.api.urls import urlpatterns
 from raftdjango.node.problems import Kind, manual_entry
-from raftdjango.ops.verbs import BY_VERB
-from raftdjango.ops.verbs.operation import Dialog
+from raftdjango.ops.subcommands import SUBCOMMANDS
+from raftdjango.ops.subcommands.operation import Dialog
 from tests import ROOT
 
 DOCS = ROOT / "docs"
@@ -66,9 +66,9 @@ def test_what_each_verb_covers() -> None:
     text = (DOCS / "ref/commands.md").read_text().partition("### Several databases and replicas")[2]
     rows = re.findall(r"^\| (\[?`.+) \| (.+) \| (.+) \| (.+) \|$", text, re.MULTILINE)
     told = {verb: facts for verbs, *facts in rows for verb in re.findall(r"`(\w+)`", verbs)}
-    assert told.keys() == BY_VERB.keys()
+    assert told.keys() == SUBCOMMANDS.keys()
     for verb, (covers, with_all, on_replica) in told.items():
-        kind = BY_VERB[verb]
+        kind = SUBCOMMANDS[verb]
         operation = kind("default", Dialog())
         assert covers.startswith("all") == (operation.for_all is None), verb
         assert (with_all != "no") == hasattr(operation.options, "all"), verb
@@ -144,7 +144,9 @@ def test_names_of_the_code_exist(page: Path) -> None:
 
 def source(place: str) -> Path:
     """A file or folder of the code; those of the packages are named without these."""
-    found = [ROOT / folder / place for folder in (".", "raftdjango", "raftcore", "tests/raftcore")]
+    found = [
+        ROOT / directory / place for directory in (".", "raftdjango", "raftcore", "tests/raftcore")
+    ]
     return next((path for path in found if path.exists()), found[0])
 
 

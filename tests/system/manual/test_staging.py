@@ -24,19 +24,19 @@ from tests.system.cluster.writers import Writers
 pytestmark = pytest.mark.cluster
 
 
-def site(folder: Path, size: int, **settings: object) -> Cluster:
+def site(directory: Path, size: int, **settings: object) -> Cluster:
     settings |= {"django_settings": "tests.system.cluster.several.writing", "COMMIT_TIMEOUT_S": 60}
-    cluster = Cluster(folder, size, **settings)
+    cluster = Cluster(directory, size, **settings)
     cluster.files.append("ledger.sqlite3")
     return cluster
 
 
 @pytest.fixture(scope="module")
 def production(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    folder = tmp_path_factory.mktemp("live")
+    directory = tmp_path_factory.mktemp("live")
     for name in ("archive", "backups"):
-        (folder / name).mkdir()
-    with site(folder, 3, ARCHIVE=str(folder / "archive")) as cluster:
+        (directory / name).mkdir()
+    with site(directory, 3, ARCHIVE=str(directory / "archive")) as cluster:
         cluster.start_and_migrate()
         cluster.worker("n1").call("command", "migrate", "--database=ledger", "--run-syncdb", "-v0")
         write(cluster, "before")
@@ -71,14 +71,14 @@ def write(cluster: Cluster, name: str) -> None:
     cluster.assert_equal()
 
 
-def names(folder: Path, file: str, table: str) -> set[str]:
-    uri = f"{(folder / 'n1' / file).as_uri()}?mode=ro"
+def names(directory: Path, file: str, table: str) -> set[str]:
+    uri = f"{(directory / 'n1' / file).as_uri()}?mode=ro"
     with closing(sqlite3.connect(uri, uri=True)) as database:
         return {name for (name,) in database.execute(f"SELECT name FROM {table}")}
 
 
 def follow(heading: str, production: Cluster, staging: Cluster) -> None:
-    page = (ROOT / "docs/staging.md").read_text().replace("/mnt", str(production.folder))
+    page = (ROOT / "docs/staging.md").read_text().replace("/mnt", str(production.directory))
     block = re.search(rf"^## {heading}\n.*?^```sh\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
     places = {
         "On one machine of production": (production, ["n2"]),
@@ -105,8 +105,8 @@ def copy_disks(production: Cluster, staging: Cluster, writers: Writers) -> None:
         writers.progress(3)
         production.signal(signal.SIGSTOP, name)
         shutil.copytree(
-            production.folder / name,
-            staging.folder / name,
+            production.directory / name,
+            staging.directory / name,
             ignore=shutil.ignore_patterns("*.sock", "*.log"),
             dirs_exist_ok=True,
         )
@@ -133,7 +133,7 @@ def test_the_recipes(production: Cluster, tmp_path: Path) -> None:
                     wait_until(
                         lambda s=staging, n=name, a=alias: s.status(n, a).get("ready"), "staging"
                     )
-            copied[mark] = names(staging.folder, "db.sqlite3", "project_item")
+            copied[mark] = names(staging.directory, "db.sqlite3", "project_item")
             write(staging, mark)
         write(production, "after")
         await_archive(from_disks, "default")
@@ -141,16 +141,16 @@ def test_the_recipes(production: Cluster, tmp_path: Path) -> None:
         production.settle()
 
         assert not failed
-        assert names(production.folder, "db.sqlite3", "project_item") == {
+        assert names(production.directory, "db.sqlite3", "project_item") == {
             *acknowledged,
             "before",
             "after",
         }
-        assert names(production.folder, "ledger.sqlite3", "several_entry") == {"before", "after"}
+        assert names(production.directory, "ledger.sqlite3", "several_entry") == {"before", "after"}
         for mark, staging in sites.items():
             assert "before" in copied[mark]
-            assert names(staging.folder, "db.sqlite3", "project_item") == {*copied[mark], mark}
-            assert names(staging.folder, "ledger.sqlite3", "several_entry") == {"before", mark}
+            assert names(staging.directory, "db.sqlite3", "project_item") == {*copied[mark], mark}
+            assert names(staging.directory, "ledger.sqlite3", "several_entry") == {"before", mark}
             staging.assert_quiet_logs()
             for one, other in ((staging, production), (production, staging)):
                 logs = "".join(map(one.log_of, one.names))

@@ -15,12 +15,12 @@ STORAGE = ("--storage", "backups", "--yes")
 FILES = "from django.core.files import base, storage; files = storage.default_storage; "
 
 
-def sharded_site(folder: Path) -> Cluster:
+def sharded_site(directory: Path) -> Cluster:
     cluster = Cluster(
-        folder, 1, django_settings="tests.system.manual.sharded_site", COMMIT_TIMEOUT_S=60
+        directory, 1, django_settings="tests.system.manual.sharded_site", COMMIT_TIMEOUT_S=60
     )
     cluster.files += [f"{alias}.sqlite3" for alias in ("shard_keys", "shard_0", "shard_1", "files")]
-    (folder / "n1" / "count").write_text("2")
+    (directory / "n1" / "count").write_text("2")
     return cluster
 
 
@@ -32,7 +32,7 @@ def manage(cluster: Cluster, *arguments: str) -> str:
 
 def back_up(production: Cluster, staging: Cluster) -> None:
     production.raftctl("n1", "backup", "site", "--all", "--storage", "backups")
-    shutil.copytree(*(each.folder / "n1" / "raft.backups" for each in (production, staging)))
+    shutil.copytree(*(each.directory / "n1" / "raft.backups" for each in (production, staging)))
 
 
 def test_shards_and_files_come_along_and_too_few_shards_are_refused(tmp_path: Path) -> None:
@@ -44,7 +44,7 @@ def test_shards_and_files_come_along_and_too_few_shards_are_refused(tmp_path: Pa
         manage(production, "shell", "-c", f"{FILES}files.save('a', base.ContentFile(b'kept'))")
         back_up(production, staging)
 
-        (count := staging.folder / "n1" / "count").write_text("1")
+        (count := staging.directory / "n1" / "count").write_text("1")
         for name, why in (("site", "keys in shard_1"), ("site/default.sqlite3", "FOLDER --all")):
             assert why in staging.manage("n1", "raftctl", "clone", name, *STORAGE).stderr
         count.write_text("2")

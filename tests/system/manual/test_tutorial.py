@@ -31,9 +31,9 @@ VARYING = re.compile(r"\b([0-9a-f]{32}|\d+( m?s\b)?)")
 class Terminal:
     """A bash that ends at the first failing command, and what it and its jobs have printed."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self._screen = folder / "screen"
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self._screen = directory / "screen"
         self._seen = 0
         environment = {
             "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
@@ -42,7 +42,7 @@ class Terminal:
         with self._screen.open("wb") as screen:
             self._bash = subprocess.Popen(
                 ["bash", "-e"],
-                cwd=folder,
+                cwd=directory,
                 env=environment,
                 stdin=subprocess.PIPE,
                 stdout=screen,
@@ -55,7 +55,7 @@ class Terminal:
         """Type the commands, and wait for the prompt."""
         self._seen = len(self.everything())
         self._bash.stdin.write(f'{{\n{commands}}} </dev/null\necho "prompt $PWD"\n'.encode())
-        self.folder = Path(wait_until(self._prompt, f"the end of {commands}")[1])
+        self.directory = Path(wait_until(self._prompt, f"the end of {commands}")[1])
 
     def _prompt(self) -> re.Match[str] | None:
         assert self._bash.poll() is None, "a command has failed"
@@ -77,8 +77,8 @@ class Terminal:
 @pytest.fixture
 def terminal() -> Iterator[Terminal]:
     # The paths of pytest's own folders are too long for the nodes' sockets.
-    with tempfile.TemporaryDirectory(prefix="tutorial") as folder:
-        terminal = Terminal(Path(folder))
+    with tempfile.TemporaryDirectory(prefix="tutorial") as directory:
+        terminal = Terminal(Path(directory))
         yield terminal
         terminal.close()
         sys.stdout.write(terminal.everything())  # pytest shows this if the test has failed.
@@ -130,7 +130,7 @@ def test_the_tutorial(terminal: Terminal) -> None:
         else:
             name = re.match(r"# Add to the end of (\S+)\n", text)
             assert name, f"The page does not say what to do with:\n{text}"
-            file = terminal.folder / name[1]
+            file = terminal.directory / name[1]
             file.write_text(file.read_text() + text)
 
     assert commands.endswith("wait\n"), "the page must end with stopping the nodes"

@@ -39,9 +39,11 @@ def main() -> int:
         if (not options.modes or (mode or "unset") in options.modes)
         and (not options.faults or faults in options.faults)
     ]
-    folder, until = Path(tempfile.mkdtemp(prefix="oracle-")), time.monotonic() + options.seconds
-    tell(f"seed {options.seed}, in {folder}")
-    with closing(Run(folder, options.seed, options.clients, on_replicas=options.replicas)) as run:
+    directory, until = Path(tempfile.mkdtemp(prefix="oracle-")), time.monotonic() + options.seconds
+    tell(f"seed {options.seed}, in {directory}")
+    with closing(
+        Run(directory, options.seed, options.clients, on_replicas=options.replicas)
+    ) as run:
         run.start()
         for number, (mode, faults) in enumerate(cycle(kinds), 1):
             wrong = run.play(mode, faults, options.round_seconds, options.mistake)
@@ -53,19 +55,19 @@ def main() -> int:
     tell(", ".join(f"{name}: {count}" for name, count in sorted(run.counts.items())), *wrong)
     if wrong:
         tell(
-            f"Judge it again: python -m tests.system.oracle --judge {folder}/{options.seed}-{number}"
+            f"Judge it again: python -m tests.system.oracle --judge {directory}/{options.seed}-{number}"
         )
     else:
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)
         tell("Every answer and every row is that of stock SQLite.")
     return int(bool(wrong))
 
 
-def judge_again(folder: Path) -> int:
-    _, conditions, own_keys, _ = json.loads((folder / "round.json").read_text())
+def judge_again(directory: Path) -> int:
+    _, conditions, own_keys, _ = json.loads((directory / "round.json").read_text())
     stock = os.environ | {"DJANGO_SETTINGS_MODULE": "tests.system.oracle.settings"}
-    with closing(Worker(stock, folder / "judge.log")) as judge:
-        wrong = judge.call("judge", str(folder), conditions, own_keys, os.devnull)
+    with closing(Worker(stock, directory / "judge.log")) as judge:
+        wrong = judge.call("judge", str(directory), conditions, own_keys, os.devnull)
     tell(*wrong)
     return int(bool(wrong))
 

@@ -52,10 +52,10 @@ class Record:
         return self.last is not None and not self.refusal
 
 
-def load(folder: Path) -> list[Record]:
+def load(directory: Path) -> list[Record]:
     """Read the journals of a round, in which the last line about a program counts."""
     records = {}
-    for path in sorted(folder.glob("*.jsonl")):
+    for path in sorted(directory.glob("*.jsonl")):
         for line in path.read_text().split("\n")[:-1]:  # A kill may have cut the last one short.
             record = Record(**json.loads(line))
             records[record.seed] = record

@@ -25,9 +25,9 @@ def create(file: str) -> None:
     Path(file).write_bytes(connection.connection.serialize())
 
 
-def judge(folder: str, conditions: dict[str, Any], own_keys: bool, next_file: str) -> list[str]:
+def judge(directory: str, conditions: dict[str, Any], own_keys: bool, next_file: str) -> list[str]:
     """Answer how a round differs from stock SQLite, and write the file that the next begins with."""
-    path, records = Path(folder), load(Path(folder))
+    path, records = Path(directory), load(Path(directory))
     stock = Stock(Round(**conditions), own_keys)
     indexes, states = [0], [(path / BEFORE).read_bytes()]
     stock.restore(states[0])

@@ -40,13 +40,13 @@ class Run:
     """A failed round leaves its journals and both databases in a folder of its name."""
 
     def __init__(
-        self, folder: Path, seed: int, clients: int = 6, *, on_replicas: bool = False
+        self, directory: Path, seed: int, clients: int = 6, *, on_replicas: bool = False
     ) -> None:
         self._on_replicas = on_replicas
-        self.folder, self.seed = folder, seed
+        self.directory, self.seed = directory, seed
         self.counts: Counter[str] = Counter()
         self.cluster = Cluster(
-            folder,
+            directory,
             django_settings="tests.system.oracle.settings",
             COMMIT_TIMEOUT_S=30,
             ELECTION_TIMEOUT_MS=600,
@@ -63,7 +63,7 @@ class Run:
         cluster = self.cluster
         cluster.start()
         self._judge = cluster.worker("n1", CLUSTER_NODE="{}")  # With stock SQLite.
-        self._judge.call("create", str(self.folder / BEFORE))
+        self._judge.call("create", str(self.directory / BEFORE))
         cluster.leader()
         if self._on_replicas:
             cluster.add_three_replicas()
@@ -77,12 +77,12 @@ class Run:
     def play(self, mode: str | None, faults: str, seconds: float, mistake: str = "") -> list[str]:
         """Run one round, and answer what was wrong in it."""
         round_ = Round(f"{self.seed}-{next(self._numbers)}", mode, faults, seconds, mistake)
-        folder = self.folder / round_.name
-        folder.mkdir()
+        directory = self.directory / round_.name
+        directory.mkdir()
         stalls, until = self._stalls(), time.monotonic() + seconds
         with ThreadPoolExecutor(len(self._clients)) as threads:
             working = [
-                threads.submit(self._work, number, round_, folder, until)
+                threads.submit(self._work, number, round_, directory, until)
                 for number in range(len(self._clients))
             ]
             if faults == "kill":
@@ -90,16 +90,16 @@ class Run:
             for each in working:
                 each.result()
         is_calm = faults == "none" and self._stalls() == stalls
-        records = self._settle(folder)
-        (self.folder / BEFORE).rename(folder / BEFORE)
-        arguments = [str(folder), vars(round_), is_calm, str(self.folder / BEFORE)]
-        (folder / "round.json").write_text(json.dumps(arguments))
+        records = self._settle(directory)
+        (self.directory / BEFORE).rename(directory / BEFORE)
+        arguments = [str(directory), vars(round_), is_calm, str(self.directory / BEFORE)]
+        (directory / "round.json").write_text(json.dumps(arguments))
         wrong = self._judge.call("judge", *arguments)
         if is_calm:
             wrong += list(_refused_without_reason(records))[:3]
         self._count(records, is_calm)
         if not wrong:
-            rmtree(folder)
+            rmtree(directory)
         return wrong
 
     def _stalls(self) -> tuple[int, int]:
@@ -115,12 +115,12 @@ class Run:
             term += cluster.log_of(name).count(": following ")
         return term, status["turns"]["timed_out"]
 
-    def _work(self, number: int, round_: Round, folder: Path, until: float) -> None:
+    def _work(self, number: int, round_: Round, directory: Path, until: float) -> None:
         """Keep one client at work; one that was killed is followed by a new process."""
         for life in count():
             name, client = f"{number}.{life}", self._clients[number]
             try:
-                client.call("work", vars(round_), name, str(folder / f"{name}.jsonl"), until)
+                client.call("work", vars(round_), name, str(directory / f"{name}.jsonl"), until)
             except AssertionError as error:
                 if "died" not in str(error) or client.process.wait(10) != -signal.SIGKILL:
                     raise
@@ -149,11 +149,11 @@ class Run:
             cluster.start(*names)
         self.counts[fault] += 1
 
-    def _settle(self, folder: Path) -> list[Record]:
+    def _settle(self, directory: Path) -> list[Record]:
         """Decide the unknown outcomes, and keep a copy of the database that all nodes agree on."""
         self.cluster.leader()
-        with (folder / "decided.jsonl").open("w") as decided:
-            for record in load(folder):
+        with (directory / "decided.jsonl").open("w") as decided:
+            for record in load(directory):
                 if record.proposal:
                     record.index = self._clients[0].call("decide", *record.proposal)
                     record.last = None if record.index else record.last
@@ -165,8 +165,8 @@ class Run:
         for name in self.cluster.names:
             log = self.cluster.log_of(name)
             assert "reject entry" not in log, f"An entry stopped the appliers:\n{log[-3000:]}"
-        copy_for_judge(self.cluster.database("n1"), folder / AFTER)
-        return load(folder)
+        copy_for_judge(self.cluster.database("n1"), directory / AFTER)
+        return load(directory)
 
     def _count(self, records: list[Record], is_calm: bool) -> None:
         self.counts["calm rounds" if is_calm else "rounds with faults"] += 1

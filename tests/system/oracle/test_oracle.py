@@ -30,7 +30,7 @@ def run(tmp_path: Path) -> Iterator[Run]:
 def test_the_cluster_behaves_like_one_file(run: Run) -> None:
     for number, (mode, faults) in enumerate(islice(cycle(KINDS), ROUNDS_MAX), 1):
         wrong = run.play(mode, faults, seconds=2.5)
-        assert not wrong, "\n".join([*wrong, f"The round's folder is in {run.folder}."])
+        assert not wrong, "\n".join([*wrong, f"The round's folder is in {run.directory}."])
         if number >= len(KINDS) and all(run.counts[what] for what in MUST_HAPPEN):
             return
     pytest.fail(f"Too little has happened: {run.counts}")
@@ -40,7 +40,7 @@ def test_so_do_replicas(tmp_path: Path) -> None:
     with closing(Run(tmp_path, seed=random.randrange(1_000_000), on_replicas=True)) as run:
         run.start()
         wrong = run.play("mixed", "kill", seconds=2.5)
-        assert not wrong, "\n".join([*wrong, f"The round's folder is in {run.folder}."])
+        assert not wrong, "\n".join([*wrong, f"The round's folder is in {run.directory}."])
 
 
 @pytest.mark.parametrize("mistake", MISTAKES)

@@ -46,7 +46,7 @@ class Sandbox:
     writable: Sequence[str] = ()
     """The folders that it may write to, each of which its machine keeps."""
     user: int = USER_ID
-    folder: str = HOME
+    directory: str = HOME
 
 
 class Service:
@@ -92,7 +92,7 @@ class Machine:
 
     def __init__(self, network: Network, address: str, enter: list[str]) -> None:
         self.address, self.enter = address, enter
-        self.disk = network.folder / address
+        self.disk = network.directory / address
         self._network = network
         for name in ("etc", "srv/mysite/data", "archive", "backup", "tmp"):
             (self.disk / name).mkdir(parents=True)
@@ -121,7 +121,7 @@ class Machine:
             options += ["--setenv", name, value]
         log = self.disk / f"{len(self._network.services)}.log"
         service = Service(
-            [*self.enter, "bwrap", *options, "--chdir", sandbox.folder, *command], log
+            [*self.enter, "bwrap", *options, "--chdir", sandbox.directory, *command], log
         )
         self._network.services.append(service)
         return service
@@ -134,8 +134,8 @@ class Machine:
 class Network:
     """Three machines at 10.0.0.1 to 10.0.0.3, and `outside`, which has their switch."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder, self.project = folder, folder / "project"
+    def __init__(self, directory: Path) -> None:
+        self.directory, self.project = directory, directory / "project"
         (self.project / "data").mkdir(parents=True)
         self.services: list[Service] = []
         self.machines: list[Machine] = []

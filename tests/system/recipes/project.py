@@ -99,11 +99,11 @@ def await_archived(order: str, machine: Machine, run: Callable[[str], object]) -
     wait_until(has_it, f"the order {order} in the archive")
 
 
-def write_project(folder: Path, settings: str, *, celery: bool = False) -> None:
+def write_project(directory: Path, settings: str, *, celery: bool = False) -> None:
     """Write the project, with `settings` at the end of its settings file."""
     files = FILES | {"mysite/settings.py": SETTINGS + CELERY_SETTINGS * celery + settings}
     if celery:
         files["mysite/celery.py"] = CELERY_APP
     for name, text in files.items():
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_text(text)
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_text(text)

@@ -79,9 +79,9 @@ def orders(network: Network, machine: Machine) -> list[str] | None:
 
 def share_folders(network: Network) -> None:
     """Give all machines the `/archive` and `/backup` of `outside`, as NFS would."""
-    for machine, folder in product(network.machines, ("/archive", "/backup")):
-        machine.path(folder).rmdir()
-        machine.path(folder).symlink_to(network.outside.path(folder))
+    for machine, directory in product(network.machines, ("/archive", "/backup")):
+        machine.path(directory).rmdir()
+        machine.path(directory).symlink_to(network.outside.path(directory))
 
 
 def back_up_and_restore(network: Network, sandbox: Sandbox) -> None:

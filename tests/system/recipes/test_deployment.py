@@ -34,7 +34,7 @@ def start_unit(machine: Machine, service: str) -> Service:
     if keys["ProtectSystem"] == "strict":
         writable = [each.removeprefix("-") for each in shlex.split(keys["ReadWritePaths"])]
         writable += ["/tmp"] * ("PrivateTmp" in keys)
-    sandbox = Sandbox(variables, writable, folder=keys["WorkingDirectory"])
+    sandbox = Sandbox(variables, writable, directory=keys["WorkingDirectory"])
     return machine.start(shlex.split(keys["ExecStart"]), sandbox)
 
 
@@ -60,7 +60,7 @@ def start_load_balancer(network: Network, block: str) -> Service:
     network.outside.path("/etc/haproxy.cfg").write_text(block)
     # In a real machine HAProxy starts as root, which may bind port 80.
     allow = "echo 80 > /proc/sys/net/ipv4/ip_unprivileged_port_start"
-    Service([*network.outside.enter, "sh", "-c", allow], network.folder / "sysctl.log").finish()
+    Service([*network.outside.enter, "sh", "-c", allow], network.directory / "sysctl.log").finish()
     haproxy = network.outside.start(["haproxy", "-db", "-f", "/etc/haproxy.cfg"], Sandbox())
     haproxy.wait_for(lambda: network.request(SITE)[0], "the load balancer")
     return haproxy

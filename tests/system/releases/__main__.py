@@ -35,16 +35,16 @@ EARLY_COMPACTION = {"LOG_COMPACT_BYTES": "4096", "FIRST_SEGMENT_BYTES": "8192"}
 NOT_STORED = ("raftnode.log", "worker.log")
 
 
-def sources(release: str, folder: Path, limits: dict[str, str]) -> Path:
+def sources(release: str, directory: Path, limits: dict[str, str]) -> Path:
     """Unpack a release and add the project. Lower limits let little data reach them."""
-    folder.mkdir()
-    releases.unpack(release, folder)
-    shutil.copytree(ROOT / "tests/system/releases/shop", folder / "tests/system/releases/shop")
-    shutil.copy(ROOT / "tests/support/harness/worker_main.py", folder / "tests/support/harness")
-    for path in folder.glob("raft*/**/*.py"):
+    directory.mkdir()
+    releases.unpack(release, directory)
+    shutil.copytree(ROOT / "tests/system/releases/shop", directory / "tests/system/releases/shop")
+    shutil.copy(ROOT / "tests/support/harness/worker_main.py", directory / "tests/support/harness")
+    for path in directory.glob("raft*/**/*.py"):
         for name, value in limits.items():
             path.write_text(re.sub(rf"(?m)^{name} = .*", f"{name} = {value}", path.read_text()))
-    return folder
+    return directory
 
 
 def start(cluster: Cluster, release: str) -> None:
@@ -63,7 +63,7 @@ def start(cluster: Cluster, release: str) -> None:
 
 def back_up(cluster: Cluster) -> None:
     """Take a backup through standard output, so that the audit trail names no path."""
-    with (cluster.folder / "backup.sqlite3").open("wb") as file:
+    with (cluster.directory / "backup.sqlite3").open("wb") as file:
         command, root = ["django", "raftctl", "backup", "-"], cluster.roots["n1"]
         assert run_module(command, root, env=cluster.environment("n1"), stdout=file).wait() == 0
 
@@ -110,38 +110,40 @@ def work(cluster: Cluster, release: str) -> None:
         if has(release, "0.3"):
             wait_until(lambda: not any(cluster.data_dir("n2").rglob("*01.wal")), "a compaction")
             _, facts["changes"] = first.call("changes", facts["watched_from"])
-            archive = cluster.folder / "archive"
+            archive = cluster.directory / "archive"
             wait_until(lambda: archived_index(archive) == facts["index"], "the archive")
         cluster.dismiss_workers()
         cluster.kill(*cluster.machines)
         # Closing the last connection would move the -wal file into the database.
         files = {
-            str(path.relative_to(cluster.folder)): path.read_bytes()
-            for path in cluster.folder.rglob("*")
+            str(path.relative_to(cluster.directory)): path.read_bytes()
+            for path in cluster.directory.rglob("*")
             if path.is_file() and path.name not in NOT_STORED
         }
     for name in files:
         if name.endswith(FILES_WITH_PATHS):
-            files[name] = files[name].replace(bytes(cluster.folder), ANY_FOLDER)
-        assert bytes(cluster.folder.parent) not in files[name], f"{name} has a path of this machine"
+            files[name] = files[name].replace(bytes(cluster.directory), ANY_FOLDER)
+        assert bytes(cluster.directory.parent) not in files[name], (
+            f"{name} has a path of this machine"
+        )
     pack(release, files, facts)
 
 
-def make(release: str, folder: Path) -> None:
+def make(release: str, directory: Path) -> None:
     settings = {"SECRET": "of the stored files", "COMMIT_TIMEOUT_S": 60}
     if has(release, "0.3"):
-        (folder / "nodes/archive").mkdir(parents=True)
-        settings["ARCHIVE"] = str(folder / "nodes/archive")
+        (directory / "nodes/archive").mkdir(parents=True)
+        settings["ARCHIVE"] = str(directory / "nodes/archive")
     else:
         # An open block then keeps its node from applying, and loses its race only in the log.
         settings["LOCK_YIELD_MS"] = 30_000
     module = BROKER_SETTINGS if has(release, "0.4") else SETTINGS
-    with Cluster(folder / "nodes", django_settings=module, **settings) as cluster:
+    with Cluster(directory / "nodes", django_settings=module, **settings) as cluster:
         # Nodes that start on the files try these addresses, where no other test listens.
         for name, url in cluster.urls.items():
             cluster.urls[name] = url.replace("127.0.0.1", "127.0.3.1")
-        cluster.roots = dict.fromkeys(cluster.names, sources(release, folder / "a", FEW_ROWS))
-        cluster.roots["n2"] = sources(release, folder / "b", FEW_ROWS | EARLY_COMPACTION)
+        cluster.roots = dict.fromkeys(cluster.names, sources(release, directory / "a", FEW_ROWS))
+        cluster.roots["n2"] = sources(release, directory / "b", FEW_ROWS | EARLY_COMPACTION)
         start(cluster, release)
         work(cluster, release)
 

@@ -42,17 +42,17 @@ def pack(release: str, files: dict[str, bytes], facts: dict[str, Any]) -> None:
             archive.addfile(member, io.BytesIO(content))
 
 
-def unpack(release: str, folder: Path) -> dict[str, Any]:
+def unpack(release: str, directory: Path) -> dict[str, Any]:
     """Write a release's files into `folder`, and return its facts."""
     with tarfile.open(archive_of(release)) as archive:
         for member in archive:
-            path = folder / member.name
+            path = directory / member.name
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_bytes(archive.extractfile(member).read())
             os.truncate(path, int(member.pax_headers[WHOLE_SIZE]))
             if path.name.endswith(FILES_WITH_PATHS):
-                path.write_bytes(path.read_bytes().replace(ANY_FOLDER, bytes(folder)))
-    return json.loads((folder / FACTS).read_text())
+                path.write_bytes(path.read_bytes().replace(ANY_FOLDER, bytes(directory)))
+    return json.loads((directory / FACTS).read_text())
 
 
 def archived_index(archive: Path) -> int:

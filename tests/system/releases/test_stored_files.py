@@ -10,7 +10,7 @@ import pytest
 from raftcore.storage import WriteAheadLog
 from raftcore.types import EntryKind
 from raftdjango.applier import Applier, LogEntry, open_database
-from raftdjango.entries import decode_verdict
+from raftdjango.entries import decode_apply_result
 from tests.support.harness import Cluster, applied_index, dump
 from tests.support.harness.releases import COMMITS
 from tests.support.waiting import wait_until
@@ -45,7 +45,9 @@ def test_the_files_have_what_the_other_tests_rely_on(release, tmp_path):
     applied = applied_index(tmp_path / "n3/db.sqlite3")
     assert applied < read_log(tmp_path / "n3")[-1].index == facts["index"]
     outcomes = dump(tmp_path / "n1/db.sqlite3")["raftdjango_outcome"]
-    unapplied = [decode_verdict(verdict) for _, _, index, verdict in outcomes if index > applied]
+    unapplied = [
+        decode_apply_result(verdict) for _, _, index, verdict in outcomes if index > applied
+    ]
     assert CONFLICTS[release] <= {verdict.message for verdict in unapplied}
     assert (read_log(tmp_path / "n2")[0].index > 1) == has(release, "0.3"), "a compacted log"
 
@@ -94,7 +96,7 @@ def assert_takes_writes(cluster, rows):
 def test_nodes_start_on_the_files_and_go_on(release, cluster):
     if has(release, "0.3"):
         cluster.add_replica("r1", "n2", start=False)
-    facts = unpack(release, cluster.folder)
+    facts = unpack(release, cluster.directory)
     cluster.start(*cluster.machines)
     cluster.await_level("n1")
     cluster.settle(*cluster.machines)
@@ -113,9 +115,9 @@ def test_nodes_start_on_the_files_and_go_on(release, cluster):
 @pytest.mark.cluster
 @pytest.mark.parametrize("release", ["0.3", "0.4"])
 def test_the_subscription_and_the_archive_go_on(release, cluster):
-    facts = unpack(release, cluster.folder)
+    facts = unpack(release, cluster.directory)
     # The stored archive gets older every day.
-    cluster.settings |= {"ARCHIVE": str(cluster.folder / "archive"), "ARCHIVE_DAYS": 36500}
+    cluster.settings |= {"ARCHIVE": str(cluster.directory / "archive"), "ARCHIVE_DAYS": 36500}
     cluster.start()
     cluster.settle()
     worker = cluster.worker("n3")
@@ -125,7 +127,7 @@ def test_the_subscription_and_the_archive_go_on(release, cluster):
     assert seen[:-2] == facts["changes"] != []
     assert [change[1:] for change in seen[-2:]] == [["insert", key] for key in keys]
 
-    rows, archive = worker.call("read_all"), cluster.folder / "archive"
+    rows, archive = worker.call("read_all"), cluster.directory / "archive"
     wait_until(lambda: archived_index(archive) >= index, "the new entries in the archive")
     for moment, then in [(facts["earlier_index"], facts["earlier_rows"]), (index, rows)]:
         cluster.raftctl("n3", "restore", "--as-of", str(moment), "--yes")
@@ -160,7 +162,7 @@ def test_a_new_cluster_restores(release, source, tmp_path):
 
 @pytest.mark.cluster
 def test_the_queued_tasks_of_0_4_are_delivered(cluster):
-    facts = unpack("0.4", cluster.folder)
+    facts = unpack("0.4", cluster.directory)
     cluster.django_settings = BROKER_SETTINGS
     cluster.start()
     cluster.settle()

@@ -41,7 +41,7 @@ def is_ready(cluster: Cluster, name: str) -> bool:
 
 def restart(cluster: Cluster, *names: str, count: int) -> None:
     for name in names:
-        (cluster.folder / name / "count").write_text(str(count))
+        (cluster.directory / name / "count").write_text(str(count))
         assert cluster.stop(name) == 0
     cluster.start(*names)
     wait_until(lambda: all(is_ready(cluster, name) for name in names), "health/ready to pass")
@@ -49,12 +49,12 @@ def restart(cluster: Cluster, *names: str, count: int) -> None:
 
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    folder = tmp_path_factory.mktemp("shards")
+    directory = tmp_path_factory.mktemp("shards")
     settings = "tests.raftdjango.shards.site.settings"
-    with Cluster(folder, COMMIT_TIMEOUT_S=30, django_settings=settings) as cluster:
+    with Cluster(directory, COMMIT_TIMEOUT_S=30, django_settings=settings) as cluster:
         cluster.files += [f"{alias}.sqlite3" for alias in ALIASES[1:]]
         for name in cluster.names:
-            (folder / name / "count").write_text("2")
+            (directory / name / "count").write_text("2")
         cluster.start()
         cluster.settle()
         migrate(cluster)
@@ -99,7 +99,9 @@ def test_a_replica_serves_all_shards(cluster: Cluster) -> None:
     member = cluster.worker("n2")
     known = member.call("order", keys[0])
     cluster.add_replica("r1", follow="n1", start=False)
-    (cluster.folder / "r1" / "count").write_text((cluster.folder / "n1" / "count").read_text())
+    (cluster.directory / "r1" / "count").write_text(
+        (cluster.directory / "n1" / "count").read_text()
+    )
     cluster.start("r1")
     cluster.settle()
     assert all(each["ready"] for each in statuses(cluster, "r1").values())

@@ -62,32 +62,32 @@ def main() -> int:
     with_pretix = arguments.form == "all" and arguments.site in (None, "pretix")
 
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
-    folder = Path(tempfile.mkdtemp(prefix="sites-"))
+    directory = Path(tempfile.mkdtemp(prefix="sites-"))
     right = False
     try:
         results = []
         if rounds:
-            results.append(run(rounds, arguments.visits, folder, settings))
+            results.append(run(rounds, arguments.visits, directory, settings))
         if with_pretix:
-            results.append(sale.run(folder / "pretix"))
+            results.append(sale.run(directory / "pretix"))
         right = all(results)
     finally:
         if right:
-            shutil.rmtree(folder)
+            shutil.rmtree(directory)
         else:
-            print(f"The databases and logs are in {folder}.")
+            print(f"The databases and logs are in {directory}.")
     return 0 if right else 1
 
 
-def run(rounds: list[Round], visits: int, folder: Path, settings: dict[str, int]) -> bool:
+def run(rounds: list[Round], visits: int, directory: Path, settings: dict[str, int]) -> bool:
     """Print a line for each round, and say whether all were right."""
     # Raftnodes are forked and get this process's path; web servers get the variable.
     sys.path.append(packages := str(installed()))
     os.environ["PYTHONPATH"] = os.pathsep.join([packages, str(ROOT)])
     right, references = True, {}
     with (
-        closing(OneFile(folder / "stock")) as file,
-        closing(ThreeNodes(folder / "cluster", **settings)) as nodes,
+        closing(OneFile(directory / "stock")) as file,
+        closing(ThreeNodes(directory / "cluster", **settings)) as nodes,
     ):
         sizes = map(str, (len(rounds), USERS, USERS * visits))
         prepare = [sys.executable, "-m", "tests.system.sites.project.prepare", *sizes]

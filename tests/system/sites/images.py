@@ -31,7 +31,7 @@ def image_outlasts_its_machine(nodes: ThreeNodes) -> None:
 
     nodes.web["n1"].kill()
     nodes.cluster.kill("n1")
-    shutil.rmtree(nodes.cluster.folder / "n1")
+    shutil.rmtree(nodes.cluster.directory / "n1")
 
     user = User(0, [nodes.web["n2"].url], Record())
     user.log_in()

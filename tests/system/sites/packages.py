@@ -34,7 +34,7 @@ def installed() -> Path:
         target.parent.mkdir(parents=True, exist_ok=True)
         # The folder is moved when it is whole, so an interrupted run leaves nothing.
         with tempfile.TemporaryDirectory(dir=target.parent) as temporary:
-            folder = Path(temporary) / "packages"
-            _pip("install", "--no-deps", "--no-compile", f"--target={folder}", *PACKAGES.split())
-            _publish(folder, target)
+            directory = Path(temporary) / "packages"
+            _pip("install", "--no-deps", "--no-compile", f"--target={directory}", *PACKAGES.split())
+            _publish(directory, target)
     return target

@@ -45,10 +45,10 @@ class Gunicorn(Server):
 class OneFile:
     """The deployment on stock SQLite in WAL mode."""
 
-    def __init__(self, folder: Path) -> None:
-        folder.mkdir()
-        self.log = folder / "gunicorn.log"
-        self.database = folder / "db.sqlite3"
+    def __init__(self, directory: Path) -> None:
+        directory.mkdir()
+        self.log = directory / "gunicorn.log"
+        self.database = directory / "db.sqlite3"
         self.web: dict[str, Gunicorn] = {}
         self._serving: dict[str, str] | None = None
 
@@ -81,9 +81,9 @@ class OneFile:
 class ThreeNodes(OneFile):
     """The deployment on a cluster of real raftnodes."""
 
-    def __init__(self, folder: Path, **raftdjango: Any) -> None:
-        super().__init__(folder)
-        self.cluster = Cluster(folder, django_settings=SETTINGS, **raftdjango)
+    def __init__(self, directory: Path, **raftdjango: Any) -> None:
+        super().__init__(directory)
+        self.cluster = Cluster(directory, django_settings=SETTINGS, **raftdjango)
         self.database = self.cluster.database("n1")
         self.cluster.start()
 

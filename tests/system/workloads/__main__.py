@@ -50,19 +50,19 @@ def main(arguments: list[str] | None = None) -> int:
         clients=options.clients,
         replicas=options.replicas,
     )
-    folder = Path(tempfile.mkdtemp(prefix="workloads-"))
-    tell(f"seed {plan.seed}, in {folder}")
+    directory = Path(tempfile.mkdtemp(prefix="workloads-"))
+    tell(f"seed {plan.seed}, in {directory}")
     try:
-        report = run(plan, folder)
+        report = run(plan, directory)
     except Exception:
         traceback.print_exc()
         return 1
     tell(narrate(report))
     if report.wrong:
-        tell(f"What clients were told: {folder / HISTORY}")
-        tell(f"Judge it again: python -m tests.system.workloads --judge {folder}")
+        tell(f"What clients were told: {directory / HISTORY}")
+        tell(f"Judge it again: python -m tests.system.workloads --judge {directory}")
     else:
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)
         tell("All databases are equal, row for row.")
     tell(f"Run it again: {plan.line()}")
     return int(report.wrong)

@@ -113,7 +113,7 @@ def _anomaly(
     transactions: Sequence[Transaction], cycle: list[Edge], *, with_snapshots: bool
 ) -> Anomaly:
     steps = [
-        f"{transactions[e.target].name} after {transactions[e.source].name} ({e.kind}: {e.why})"
+        f"{transactions[e.target].name} after {transactions[e.source].name} ({e.kind}: {e.reason})"
         for e in cycle
     ]
     who = tuple(transactions[edge.source] for edge in cycle)

@@ -22,9 +22,9 @@ killed node, so that its clients propose again what the node may already have in
 class WorkloadCluster(Cluster):
     """Three nodes, and clients that run workloads until `finish()` is called."""
 
-    def __init__(self, folder: Path, *, with_replicas: bool = False) -> None:
+    def __init__(self, directory: Path, *, with_replicas: bool = False) -> None:
         super().__init__(
-            folder,
+            directory,
             django_settings="tests.system.workloads.settings",
             COMMIT_TIMEOUT_S=COMMIT_TIMEOUT_S,
         )
@@ -35,7 +35,7 @@ class WorkloadCluster(Cluster):
         self._with_replicas = with_replicas
         self._sites: dict[str, int] = {}
         self._histories: list[Path] = []
-        self._stop = folder / "stop"
+        self._stop = directory / "stop"
         self._generation = 0
         self._order: dict[str, Any] = {}
         self._workloads: Sequence[str] = ()
@@ -91,7 +91,7 @@ class WorkloadCluster(Cluster):
         """
         self.kill_clients()
         self.assert_equal(*self.machines)
-        backup = str(self.folder / "backup.sqlite3")
+        backup = str(self.directory / "backup.sqlite3")
         self.raftctl(name, "backup", backup)
         tries = 0
         with ThreadPoolExecutor() as pool:
@@ -159,7 +159,7 @@ class WorkloadCluster(Cluster):
         return process
 
     def _run_clients(self, name: str) -> None:
-        history = self.folder / name / f"history-{len(self._histories)}.jsonl"
+        history = self.directory / name / f"history-{len(self._histories)}.jsonl"
         self._histories.append(history)
         self.processes[name].begin("run", self._orders(name), str(history), str(self._stop))
 

@@ -101,7 +101,7 @@ class Edge:
     source: int
     target: int
     kind: str
-    why: str
+    reason: str
 
 
 @dataclass

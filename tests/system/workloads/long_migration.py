@@ -20,7 +20,7 @@ def long_migration(cluster: WorkloadCluster, rng: random.Random) -> str:
     name, other = rng.sample(cluster.names, 2)
     victim, leader = rng.choice(VICTIMS), cluster.leader()
     target = "0001" if _is_applied(cluster) else "0002"
-    gates = [Gate(cluster.folder / each, APPLIER) for each in cluster.names]
+    gates = [Gate(cluster.directory / each, APPLIER) for each in cluster.names]
     first, second = cluster.worker(name), cluster.worker(other)
     began = time.monotonic()
     try:

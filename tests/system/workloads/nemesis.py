@@ -168,7 +168,7 @@ def slow_disk(cluster: WorkloadCluster, rng: random.Random) -> str:
     """Each sync of one node's log takes long; its clients keep asking, and the others go on."""
     name, seconds = rng.choice(cluster.names), rng.choice((0.1, 0.5, 2))
     others = [other for other in cluster.names if other != name]
-    with slow_syncs(cluster.folder / name, seconds):
+    with slow_syncs(cluster.directory / name, seconds):
         began, before = time.monotonic(), cluster.await_status(name)["log_syncs"]
         while time.monotonic() - began < SLOW_S:
             progress(cluster, *others)
@@ -188,7 +188,7 @@ def wrong_clock(cluster: WorkloadCluster, rng: random.Random) -> str:
         problems = cluster.status(other).get("health", {}).get("problems", ())
         return next((p["text"] for p in problems if f"The clock of {name} " in p["text"]), "")
 
-    set_clock(cluster.folder / name, ahead_s)
+    set_clock(cluster.directory / name, ahead_s)
     try:
         if restarts := rng.random() < 0.5:
             cluster.kill(name)
@@ -196,7 +196,7 @@ def wrong_clock(cluster: WorkloadCluster, rng: random.Random) -> str:
         said = wait_until(warning, f"{other} to name the clock of {name}")
         progress(cluster, *cluster.names)
     finally:
-        set_clock(cluster.folder / name, 0)
+        set_clock(cluster.directory / name, 0)
     wait_until(lambda: not warning(), "the end of that warning")
     return f"{name} {'started' if restarts else 'went on'} with a wrong clock: {said}"
 

@@ -55,7 +55,7 @@ class Report:
     operations: list[Operation]
     finals: dict[str, Any]
     faults: list[tuple[str, float, float, str]]
-    folder: Path
+    directory: Path
     """Where the history is."""
     found: dict[str, Findings] = field(default_factory=dict)
 
@@ -83,40 +83,40 @@ class Report:
         return "\n".join(lines)
 
 
-def run(plan: Plan, folder: Path) -> Report:
+def run(plan: Plan, directory: Path) -> Report:
     """Run a plan on a new cluster; what it throws is wrong with the cluster or the databases."""
-    cluster = WorkloadCluster(folder, with_replicas=plan.replicas)
+    cluster = WorkloadCluster(directory, with_replicas=plan.replicas)
     nemesis = Nemesis(cluster, plan.faults, plan.seed)
     try:
         cluster.begin(plan.workloads, plan.clients, plan.seed, plan.seconds)
         try:
             nemesis.run(plan.seconds)
         finally:
-            write(folder / HISTORY, cluster.operations())
+            write(directory / HISTORY, cluster.operations())
         operations = cluster.finish()
-        write(folder / HISTORY, operations)
+        write(directory / HISTORY, operations)
         cluster.leader()
         cluster.assert_equal(*cluster.machines)
         assert_whole(cluster)
         finals = cluster.processes[cluster.names[0]].call("final", plan.workloads)
-        (folder / FINALS).write_text(json.dumps(finals))
+        (directory / FINALS).write_text(json.dumps(finals))
         cluster.assert_equal(*cluster.machines)
         cluster.assert_quiet_logs()
     except BaseException as error:
-        for text in (f"What clients were told: {folder / HISTORY}", *grave(cluster)):
+        for text in (f"What clients were told: {directory / HISTORY}", *grave(cluster)):
             error.add_note(text)
         error.add_note(f"Run it again: {plan.line()}")
         raise
     finally:
         cluster.close()
-    return judged(Report(plan, operations, finals, nemesis.happened, folder))
+    return judged(Report(plan, operations, finals, nemesis.happened, directory))
 
 
-def again(folder: Path) -> Report:
+def again(directory: Path) -> Report:
     """The judgement of what a run left behind."""
-    operations = load(folder / HISTORY)
-    finals = json.loads((folder / FINALS).read_text())
-    return judged(Report(Plan(tuple(finals), (), 0, 0), operations, finals, [], folder))
+    operations = load(directory / HISTORY)
+    finals = json.loads((directory / FINALS).read_text())
+    return judged(Report(Plan(tuple(finals), (), 0, 0), operations, finals, [], directory))
 
 
 def judged(report: Report) -> Report:

@@ -12,25 +12,25 @@ from raftcore.storage.disk import Disk
 FILE = "seconds of a sync"
 
 
-def install(folder: Path) -> None:
+def install(directory: Path) -> None:
     """Have this process' syncs obey the file. The settings of a machine call this."""
     sync = Disk.sync
 
     def slow_sync(disk: Disk, file) -> None:
         with suppress(FileNotFoundError):
-            time.sleep(float((folder / FILE).read_text()))
+            time.sleep(float((directory / FILE).read_text()))
         sync(disk, file)
 
     Disk.sync = slow_sync
 
 
 @contextmanager
-def slow_syncs(folder: Path, seconds: float) -> Iterator[None]:
+def slow_syncs(directory: Path, seconds: float) -> Iterator[None]:
     """Make the disk of the machine with this folder slow."""
-    draft = folder / f"{FILE}.new"
+    draft = directory / f"{FILE}.new"
     draft.write_text(f"{seconds}")
-    draft.replace(folder / FILE)
+    draft.replace(directory / FILE)
     try:
         yield
     finally:
-        (folder / FILE).unlink()
+        (directory / FILE).unlink()

@@ -16,9 +16,9 @@ from tests.system.workloads.cluster import WorkloadCluster
 def copy_disk(cluster: WorkloadCluster, rng: random.Random) -> str:
     """The snapshot is started as staging, with its own `NODES` and the same `SECRET`."""
     name = rng.choice(cluster.names)
-    with TemporaryDirectory() as folder:
-        with Cluster(Path(folder), django_settings=cluster.django_settings) as staging:
-            _take_snapshot(cluster, name, staging.folder / name)
+    with TemporaryDirectory() as directory:
+        with Cluster(Path(directory), django_settings=cluster.django_settings) as staging:
+            _take_snapshot(cluster, name, staging.directory / name)
             cluster.await_ready(name)
             staging.start(name)
             code = staging.nodes[name].wait(TIMEOUT_S)
@@ -30,14 +30,14 @@ def put_disk_back(cluster: WorkloadCluster, rng: random.Random) -> str:
     """A follower's disk goes back to the snapshot, so it forgets what it has confirmed since."""
     leader = cluster.leader()
     name = rng.choice([each for each in cluster.names if each != leader])
-    with TemporaryDirectory() as folder:
-        _take_snapshot(cluster, name, Path(folder))
+    with TemporaryDirectory() as directory:
+        _take_snapshot(cluster, name, Path(directory))
         then = cluster.await_status(name)["applied_index"]
         wait_until(lambda: cluster.await_status(name)["applied_index"] > then + 30, "progress")
         cluster.kill(name)
         cluster.processes[name].kill()
         cluster.lose_disk(name)
-        shutil.copytree(folder, cluster.folder / name, dirs_exist_ok=True)
+        shutil.copytree(directory, cluster.directory / name, dirs_exist_ok=True)
     cluster.start(name)
     cluster.await_ready(name)
     cluster.replace_clients(name)

@@ -140,9 +140,9 @@ def test_the_line_that_runs_a_plan_again_is_understood(monkeypatch: pytest.Monke
     plan = Plan(("bank", "set"), ("kill-leader",), 7, 1.5, clients=3)
     seen = []
 
-    def run(plan: Plan, folder: Path) -> Report:
+    def run(plan: Plan, directory: Path) -> Report:
         seen.append(plan)
-        folder.rmdir()
+        directory.rmdir()
         raise AssertionError("enough")
 
     monkeypatch.setattr("tests.system.workloads.runner.run", run)

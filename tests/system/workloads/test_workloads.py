@@ -33,7 +33,7 @@ def test_a_workload_shows_no_violation(report: Report, name: str) -> None:
     wrong = report.explain(name)
     assert not wrong, (
         f"{name} ({report.counts(name)}):\n{wrong}\n"
-        f"What clients were told: {report.folder / HISTORY}\nRun it again: {report.plan.line()}"
+        f"What clients were told: {report.directory / HISTORY}\nRun it again: {report.plan.line()}"
     )
 
 

@@ -9,20 +9,20 @@ from pathlib import Path
 FILE = "clock"
 
 
-def install(folder: Path) -> None:
+def install(directory: Path) -> None:
     """Have `time.time()` and `time.time_ns()` obey the file. The settings of a machine call this."""
     true_ns = time.time_ns
 
     def time_ns() -> int:
         with suppress(FileNotFoundError):
-            return true_ns() + 10**9 * int((folder / FILE).read_text())
+            return true_ns() + 10**9 * int((directory / FILE).read_text())
         return true_ns()
 
     time.time_ns, time.time = time_ns, lambda: time_ns() / 1e9  # noqa: TID251
 
 
-def set_clock(folder: Path, ahead_s: int) -> None:
+def set_clock(directory: Path, ahead_s: int) -> None:
     """Set the clock of all processes of the machine with this folder."""
-    draft = folder / f"{FILE}.new"
+    draft = directory / f"{FILE}.new"
     draft.write_text(f"{ahead_s}")
-    draft.replace(folder / FILE)
+    draft.replace(directory / FILE)

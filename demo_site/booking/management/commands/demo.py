@@ -70,22 +70,22 @@ class Command(BaseCommand):
     def handle(
         self, *, nodes: int | None, base_port: int | None, detach: bool, stop: bool, **options: Any
     ) -> None:
-        folder = demo_folder()
+        directory = demo_folder()
         if stop:
-            return self._stop(folder)
-        layout = self._layout(folder, nodes, base_port)
-        self._refuse_if_running(folder)
+            return self._stop(directory)
+        layout = self._layout(directory, nodes, base_port)
+        self._refuse_if_running(directory)
         if taken := _taken_ports(layout):
-            raise CommandError(_ports_error(taken, folder))
-        save_layout(folder, layout)
+            raise CommandError(_ports_error(taken, directory))
+        save_layout(directory, layout)
         for node_id in layout.node_ids:
-            (folder / node_id).mkdir(parents=True, exist_ok=True)
-        return self._detach(folder, layout) if detach else self._run(folder, layout)
+            (directory / node_id).mkdir(parents=True, exist_ok=True)
+        return self._detach(directory, layout) if detach else self._run(directory, layout)
 
     # Before anything starts
 
-    def _layout(self, folder: Path, nodes: int | None, base_port: int | None) -> Layout:
-        saved = saved_layout(folder)
+    def _layout(self, directory: Path, nodes: int | None, base_port: int | None) -> Layout:
+        saved = saved_layout(directory)
         asked = saved or Layout()
         layout = Layout(
             nodes=asked.nodes if nodes is None else nodes,
@@ -98,26 +98,26 @@ class Command(BaseCommand):
         if saved and saved != layout:
             # The Raft log has recorded the nodes and their addresses since the bootstrap.
             raise CommandError(
-                f"The data in {folder} belongs to {saved.nodes} nodes from port "
+                f"The data in {directory} belongs to {saved.nodes} nodes from port "
                 f"{saved.base_port + 1}: their addresses are in its log. Start without PORT, "
                 "--base-port and --nodes to go on with it, or forget it first: make demo-clean",
                 returncode=2,
             )
         return layout
 
-    def _refuse_if_running(self, folder: Path) -> None:
-        running = ProcessList(folder).load()
-        if running := [*running, *started_by_hand(folder, running)]:
+    def _refuse_if_running(self, directory: Path) -> None:
+        running = ProcessList(directory).load()
+        if running := [*running, *started_by_hand(directory, running)]:
             names = ", ".join(f"{process.name} ({process.pid})" for process in running)
             raise CommandError(
-                f"A demo in {folder} is running: {names}. Stop it first: make demo-stop, which is "
+                f"A demo in {directory} is running: {names}. Stop it first: make demo-stop, which is "
                 f"{manage_command('demo --stop')}"
             )
 
     # In the foreground
 
-    def _run(self, folder: Path, layout: Layout) -> None:
-        supervisor = Supervisor(folder, layout, self._logger(folder))
+    def _run(self, directory: Path, layout: Layout) -> None:
+        supervisor = Supervisor(directory, layout, self._logger(directory))
         supervisor.handle_signals()
         try:
             self._start(supervisor)
@@ -132,7 +132,7 @@ class Command(BaseCommand):
     def _start(self, supervisor: Supervisor) -> None:
         layout = supervisor.layout
         started = time.monotonic()
-        self.stdout.write(f"Starting. The logs are in {supervisor.folder}/n*/*.log")
+        self.stdout.write(f"Starting. The logs are in {supervisor.directory}/n*/*.log")
         for node_id in layout.node_ids:
             supervisor.start(node_id, "node", "raftnode")
         for node_id in layout.node_ids:
@@ -160,7 +160,7 @@ class Command(BaseCommand):
         deadline = time.monotonic() + START_TIMEOUT_S
         while not supervisor.stopping.is_set() and not done():
             if dead := [child for child in supervisor.ended() if child.exit_code]:
-                raise CommandError(_exit_report(supervisor.folder, dead[0]))
+                raise CommandError(_exit_report(supervisor.directory, dead[0]))
             if time.monotonic() >= deadline:
                 said = [
                     f"{c.name}: {c.last_lines[-1]}" for c in supervisor.children if c.last_lines
@@ -178,7 +178,7 @@ class Command(BaseCommand):
                 node_id, kind = child.name.split()
                 if kind == "import" and child.exit_code == 0:
                     continue
-                self.stdout.write(self.style.ERROR(_exit_report(supervisor.folder, child)))
+                self.stdout.write(self.style.ERROR(_exit_report(supervisor.directory, child)))
                 verb = VERBS[kind]
                 self.stdout.write(
                     "The others go on. Start it again, in another terminal (Ctrl-C here will stop "
@@ -200,11 +200,11 @@ class Command(BaseCommand):
         lines.append("  Keys, services, measurements and files: see docs/examples.md")
         self.stdout.write("\n".join([*lines, ""]))
 
-    def _logger(self, folder: Path) -> Callable[[str, str], None]:
+    def _logger(self, directory: Path) -> Callable[[str, str], None]:
         """Return a function that adds a line of a child's output to its log, and shows errors."""
 
         def log_line(name: str, line: str) -> None:
-            with _log_path(folder, name).open("a", encoding="utf-8") as log:
+            with _log_path(directory, name).open("a", encoding="utf-8") as log:
                 log.write(f"{line}\n")
             if ERROR.match(line):
                 self.stdout.write(self.style.ERROR(f"{name}: {line}"))
@@ -213,12 +213,12 @@ class Command(BaseCommand):
 
     # In the background
 
-    def _detach(self, folder: Path, layout: Layout) -> None:
-        log_path = folder / "demo.log"
+    def _detach(self, directory: Path, layout: Layout) -> None:
+        log_path = directory / "demo.log"
         with log_path.open("w") as log:
             process = subprocess.Popen(  # noqa: S603
                 [sys.executable, str(BASE_DIR / "manage.py"), "demo"],
-                env=child_environment(folder, layout, "n1"),
+                env=child_environment(directory, layout, "n1"),
                 cwd=BASE_DIR,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
@@ -229,18 +229,18 @@ class Command(BaseCommand):
         for node_id in layout.node_ids:
             while not _responds(layout.site_url(node_id)):
                 if process.poll() is not None or time.monotonic() >= deadline:
-                    self._stop(folder)
+                    self._stop(directory)
                     text = "\n".join(log_path.read_text().splitlines()[-30:])
                     raise CommandError(f"The demo did not start. {log_path} ends with:\n{text}")
                 time.sleep(POLL_S)
         self._addresses(layout)
-        self.stdout.write(f"  Its logs: {log_path} and {folder}/n*/*.log")
+        self.stdout.write(f"  Its logs: {log_path} and {directory}/n*/*.log")
         self.stdout.write(f"  Stop it: {manage_command('demo --stop')}")
 
-    def _stop(self, folder: Path) -> None:
-        record = ProcessList(folder)
+    def _stop(self, directory: Path) -> None:
+        record = ProcessList(directory)
         running = record.load()
-        by_hand = started_by_hand(folder, running)
+        by_hand = started_by_hand(directory, running)
         if not running and not by_hand:
             self.stdout.write("No demo is running.")
             return
@@ -274,13 +274,13 @@ def _taken_ports(layout: Layout) -> list[int]:
     return sorted(set(taken))
 
 
-def _ports_error(taken: list[int], folder: Path) -> str:
+def _ports_error(taken: list[int], directory: Path) -> str:
     """Return an error message that names the ports in use and explains how to switch to
     free ones."""
     one = len(taken) == 1
     ports = f"port{'' if one else 's'} {', '.join(map(str, taken))} {'is' if one else 'are'}"
     lines = [f"Nothing was started: {ports} in use by another program. End it, or use other ports:"]
-    if saved_layout(folder) is not None:
+    if saved_layout(directory) is not None:
         lines.append("  make demo-clean             the data there is bound to its ports")
     free = (base for base in OTHER_BASE_PORTS if not _taken_ports(Layout(NODES_MAX, base)))
     base_port = next(free, OTHER_BASE_PORTS[0])
@@ -297,14 +297,14 @@ def _responds(url: str) -> bool:
         return False
 
 
-def _log_path(folder: Path, child_name: str) -> Path:
+def _log_path(directory: Path, child_name: str) -> Path:
     node_id, kind = child_name.split()
-    return folder / node_id / f"{kind}.log"
+    return directory / node_id / f"{kind}.log"
 
 
-def _exit_report(folder: Path, child: Child) -> str:
+def _exit_report(directory: Path, child: Child) -> str:
     code = child.exit_code or 0
     how = signal.Signals(-code).name if code < 0 else f"exit code {code}"
     lines = "\n".join(f"    {line}" for line in child.last_lines)
-    output = f" {_log_path(folder, child.name)} ends with:\n{lines}" if lines else ""
+    output = f" {_log_path(directory, child.name)} ends with:\n{lines}" if lines else ""
     return f"{child.name} ended ({how}).{output}"

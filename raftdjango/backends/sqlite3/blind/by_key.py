@@ -23,7 +23,7 @@ from raftdjango.sql.values import fetched_value, to_number, with_numbers
 if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.capture.table_specs import TableSpec
     from raftdjango.backends.sqlite3.cursor import UserStatement
-    from raftdjango.entries import Row, Verdict
+    from raftdjango.entries import ApplyResult, Row
 
 
 # INSERT ------------------------------------------------------------------------------------------
@@ -117,7 +117,7 @@ def inserts(spec: TableSpec, insert: PlainInsert, values: Row) -> tuple[BlindIns
 
 
 def answer_insert(
-    statement: UserStatement, spec: TableSpec, first: BlindInsert, verdict: Verdict
+    statement: UserStatement, spec: TableSpec, first: BlindInsert, verdict: ApplyResult
 ) -> None:
     """Give the cursor the row count, key and rows that SQLite would have given."""
     insert = read_insert(statement.sql)

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from raftdjango.backends.sqlite3.connection import LockedConnection
 
-LEVEL = 2
+FORMAT_VERSION = 2
 """The cluster level from which all nodes can apply writes to tables with triggers."""
 CONDITION = "EXISTS (SELECT 1 FROM raftdjango_lock WHERE name = 'worker')"
 """Holds only in a worker's transaction. Existing schemas contain this text, so never change it."""

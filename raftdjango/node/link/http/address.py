@@ -7,7 +7,7 @@ import socket
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
-from raftdjango.node.errors import StartRefused
+from raftdjango.node.errors import StartupError
 
 if TYPE_CHECKING:
     from raftdjango.conf import Settings
@@ -43,7 +43,7 @@ def check_address(settings: Settings) -> None:
     others = [urlsplit(url).hostname or "" for url in settings.nodes.values()]
     if all(is_loopback(other) or _only_loopback(other) for other in others):
         return  # Every node is on this machine.
-    raise StartRefused(
+    raise StartupError(
         f"{host} is {here} on this machine (see /etc/hosts), where the other nodes cannot call it. "
         f"Set RAFTDJANGO['LISTEN'] to \"0.0.0.0:{port}\", or to this machine's own address in "
         "their network."

@@ -27,11 +27,11 @@ from django.http import HttpResponse
 from django.urls import Resolver404, get_resolver
 from rest_framework.response import Response
 
-from raftdjango.node.errors import StartRefused
+from raftdjango.node.errors import StartupError
 from raftdjango.node.link.http.address import addresses, is_loopback
+from raftdjango.node.link.http.failed_logins import FailedLogins
 from raftdjango.node.link.http.tls import HANDSHAKE, ServerCertificate
 from raftdjango.node.link.http.wire import BODY_BYTES_MAX, TooLong, next_event, read_body
-from raftdjango.node.link.http.wrong_logins import WrongLogins
 from raftdjango.node.link.sockets import streams_of
 from raftdjango.node.resources import OPEN_FILES_RESERVED_FROM_HTTP, is_reserved
 
@@ -94,7 +94,7 @@ class HttpServer:
         self.connections: dict[asyncio.Task[None], bool] = {}
         """The task of each open connection, and whether it is handling a request."""
         self.certificate: ServerCertificate | None = None
-        self.wrong_logins = WrongLogins()
+        self.wrong_logins = FailedLogins()
         self._resolver = get_resolver(URLCONF)
         # Import the views now. In the first request, that would delay a heartbeat too long.
         self._resolver.check()
@@ -106,7 +106,7 @@ class HttpServer:
         self._is_stopping = False
 
     async def start(self) -> None:
-        """Bind the port and begin to serve, or raise `StartRefused`."""
+        """Bind the port and begin to serve, or raise `StartupError`."""
         settings = self.settings
         self._loop = asyncio.get_running_loop()
         if settings.speaks_tls:
@@ -357,12 +357,12 @@ async def _linger(reader: StreamReader, writer: StreamWriter) -> None:
 
 
 def bind(host: str, port: int, *, secret: str) -> socket.socket:
-    """Return a bound socket, or raise `StartRefused` with advice.
+    """Return a bound socket, or raise `StartupError` with advice.
 
     Without a `secret`, only a loopback address is allowed.
     """
     if not secret and not is_loopback(host):
-        raise StartRefused(
+        raise StartupError(
             f"Without RAFTDJANGO['SECRET'] a raftnode binds only to loopback, and {host!r} is not. "
             "Set the same SECRET on every node, or use 127.0.0.1 addresses."
         )
@@ -377,20 +377,20 @@ def bind(host: str, port: int, *, secret: str) -> socket.socket:
             raise
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
-            why = (
+            reason = (
                 "the port is in use. Is another raftnode running? If not, change this node's URL "
                 "or LISTEN"
             )
         elif error.errno == errno.EADDRNOTAVAIL:
-            why = (
+            reason = (
                 "this machine has no such address. If it is another node's, set "
                 "RAFTDJANGO_NODE_ID to this machine's own id. Otherwise correct NODES, or set "
                 "RAFTDJANGO['LISTEN'] to an address that it has"
             )
         elif error.errno == errno.EACCES:
-            why = "that port needs more rights. Choose one above 1023"
+            reason = "that port needs more rights. Choose one above 1023"
         else:
-            why = f"{error.strerror or error}. Correct this node's URL in NODES, or set LISTEN"
-        raise StartRefused(f"Cannot listen on {host}:{port}: {why}.") from error
+            reason = f"{error.strerror or error}. Correct this node's URL in NODES, or set LISTEN"
+        raise StartupError(f"Cannot listen on {host}:{port}: {reason}.") from error
     listener.setblocking(False)  # noqa: FBT003
     return listener

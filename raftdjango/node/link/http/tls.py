@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 
 import certifi
 
-from raftdjango.node.errors import StartRefused
+from raftdjango.node.errors import StartupError
 from raftdjango.node.link.direct import create_default_context
 
 if TYPE_CHECKING:
@@ -70,8 +70,10 @@ def _client_context(path: str, version: object) -> ssl.SSLContext:
     try:
         return create_default_context(cafile=path)
     except OSError as error:
-        why = "it has no certificate as PEM" if isinstance(error, ssl.SSLError) else error.strerror
-        raise UnusableFile(f"RAFTDJANGO['CA_FILE'], {path}, cannot be used: {why}") from error
+        reason = (
+            "it has no certificate as PEM" if isinstance(error, ssl.SSLError) else error.strerror
+        )
+        raise UnusableFile(f"RAFTDJANGO['CA_FILE'], {path}, cannot be used: {reason}") from error
 
 
 def _version(path: str) -> object:
@@ -105,21 +107,21 @@ class ServerCertificate:
     """This node's certificate and key, which it reads again whenever one of the files changes."""
 
     def __init__(self, settings: Settings) -> None:
-        """Load the files, or raise `StartRefused`."""
+        """Load the files, or raise `StartupError`."""
         self._settings = settings
         self._files = str(settings.cert_file), str(settings.key_file or settings.cert_file)
         self._versions = [_version(path) for path in self._files]
         try:
             self._context = _server_context(*self._files)
         except UnusableFile as error:
-            why = f"{error}."
+            reason = f"{error}."
             if isinstance(error.__cause__, FileNotFoundError):
                 # Settings usually make the names of these files from the node id.
-                why += (
+                reason += (
                     f" Copy the file there, or if this machine is not {settings.node_id}, set "
                     "RAFTDJANGO_NODE_ID to its id."
                 )
-            raise StartRefused(why) from error
+            raise StartupError(reason) from error
 
     def context(self) -> ssl.SSLContext:
         """Return the context for a new connection. Call this on the event loop only."""
@@ -171,8 +173,8 @@ def _server_context(cert_file: str, key_file: str) -> ssl.SSLContext:
         try:
             open(path, "rb").close()  # noqa: PTH123 - `ssl` does not say which file it lacks.
         except OSError as error:
-            why = f"RAFTDJANGO['{setting}'], {path}, cannot be read: {error.strerror}"
-            raise UnusableFile(why) from error
+            reason = f"RAFTDJANGO['{setting}'], {path}, cannot be read: {error.strerror}"
+            raise UnusableFile(reason) from error
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     try:
         context.load_cert_chain(cert_file, key_file, no_password)

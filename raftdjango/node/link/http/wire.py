@@ -70,7 +70,7 @@ async def exchange(
         if isinstance(event, h11.Response):
             content = await read_body(http, reader, writer, event)
     except (h11.RemoteProtocolError, TooLong) as error:
-        why = "it closed the connection" if reader.at_eof() else f"no HTTP answer: {error}"
-        raise ConnectionError(why) from error
+        reason = "it closed the connection" if reader.at_eof() else f"no HTTP answer: {error}"
+        raise ConnectionError(reason) from error
     headers = {name.decode("latin-1"): value.decode("latin-1") for name, value in event.headers}
     return HttpReply(event.status_code, headers, content, http.trailing_data[0])

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from raftcore.types import Role
 from raftdjango.node.limits import HELD_BYTES_MAX, HELD_FORWARDS_MAX
-from raftdjango.wire.peer_pb2 import ForwardAnswer
+from raftdjango.wire.peer_pb2 import ForwardResponse
 from raftdjango.wire.placement import NotAppended, Placement
 
 if TYPE_CHECKING:
@@ -15,14 +15,14 @@ if TYPE_CHECKING:
     from raftdjango.node.link.interface import Forward
     from raftdjango.node.raft.state import GroupState
 
-_ACCEPTED = ForwardAnswer.ACCEPTED
+_ACCEPTED = ForwardResponse.ACCEPTED
 _RESULTS = {
-    NotAppended.BUSY: ForwardAnswer.BUSY,
-    NotAppended.HELD: ForwardAnswer.BUSY,
-    NotAppended.LOCKED: ForwardAnswer.LOCKED,
-    NotAppended.TRANSFERRING: ForwardAnswer.TRANSFERRING,
-    NotAppended.TOO_LARGE: ForwardAnswer.TOO_LARGE,
-    NotAppended.NOT_LEADER: ForwardAnswer.NOT_LEADER,
+    NotAppended.BUSY: ForwardResponse.BUSY,
+    NotAppended.HELD: ForwardResponse.BUSY,
+    NotAppended.LOCKED: ForwardResponse.LOCKED,
+    NotAppended.TRANSFERRING: ForwardResponse.TRANSFERRING,
+    NotAppended.TOO_LARGE: ForwardResponse.TOO_LARGE,
+    NotAppended.NOT_LEADER: ForwardResponse.NOT_LEADER,
 }
 
 
@@ -71,13 +71,13 @@ class Forwards:
 
     def _answer(self, sender: str, proposal_id: bytes, placement: Placement) -> None:
         if isinstance(placement, NotAppended):
-            self._send(sender, ForwardAnswer(proposal_id=proposal_id, result=_RESULTS[placement]))
+            self._send(sender, ForwardResponse(proposal_id=proposal_id, result=_RESULTS[placement]))
         else:
             index, term = placement
             # Queued, the answer is sent together with the new entry.
             self._queue(
                 sender,
-                ForwardAnswer(proposal_id=proposal_id, result=_ACCEPTED, index=index, term=term),
+                ForwardResponse(proposal_id=proposal_id, result=_ACCEPTED, index=index, term=term),
             )
 
     def _hold(self, sender: str, item: Forward) -> bool:

@@ -24,8 +24,8 @@ from raftdjango.client import proposal_ids
 from raftdjango.entries import Command, encode_command
 from raftdjango.node.limits import WAITING_BYTES_MAX, WAITING_PROPOSALS_MAX
 from raftdjango.node.problems import Blocks, Kind
-from raftdjango.wire import worker_pb2
-from raftdjango.wire.peer_pb2 import ForwardAnswer
+from raftdjango.wire import application_pb2
+from raftdjango.wire.peer_pb2 import ForwardResponse
 from raftdjango.wire.placement import NotAppended, Placement
 
 if TYPE_CHECKING:
@@ -50,14 +50,14 @@ NOTICE_S = 0.25
 class Reason(IntEnum):
     """The reasons for a refusal, numbered as on the worker socket."""
 
-    UNAVAILABLE = worker_pb2.Refusal.UNAVAILABLE
-    UNCERTAIN = worker_pb2.Refusal.UNCERTAIN
-    TOO_LARGE = worker_pb2.Refusal.TOO_LARGE
-    BUSY = worker_pb2.Refusal.BUSY
-    STOPPING = worker_pb2.Refusal.STOPPING
-    STOPPED_APPLYING = worker_pb2.Refusal.STOPPED_APPLYING
-    NOT_POSSIBLE = worker_pb2.Refusal.NOT_POSSIBLE
-    LOCKED = worker_pb2.Refusal.LOCKED
+    UNAVAILABLE = application_pb2.Refusal.UNAVAILABLE
+    UNCERTAIN = application_pb2.Refusal.UNCERTAIN
+    TOO_LARGE = application_pb2.Refusal.TOO_LARGE
+    BUSY = application_pb2.Refusal.BUSY
+    STOPPING = application_pb2.Refusal.STOPPING
+    STOPPED_APPLYING = application_pb2.Refusal.STOPPED_APPLYING
+    NOT_POSSIBLE = application_pb2.Refusal.NOT_POSSIBLE
+    LOCKED = application_pb2.Refusal.LOCKED
 
 
 @dataclass(frozen=True, slots=True)
@@ -247,14 +247,14 @@ class Proposals:
                     self._forget_place(other)
                     self._place(other)
 
-    def on_forward_answer(self, answer: ForwardAnswer) -> None:
+    def on_forward_answer(self, answer: ForwardResponse) -> None:
         """Handle a peer's answer to a proposal that this node has forwarded."""
-        if answer.result == ForwardAnswer.ACCEPTED:
+        if answer.result == ForwardResponse.ACCEPTED:
             self.on_accepted(answer.proposal_id, answer.term, answer.index)
-        elif answer.result == ForwardAnswer.TOO_LARGE:
+        elif answer.result == ForwardResponse.TOO_LARGE:
             self.on_refused(answer.proposal_id, too_large=True)
         else:
-            is_locked = answer.result == ForwardAnswer.LOCKED
+            is_locked = answer.result == ForwardResponse.LOCKED
             self.on_not_appended(answer.proposal_id, is_locked=is_locked)
 
     def on_accepted(self, proposal_id: bytes, term: int, index: int) -> None:
@@ -369,8 +369,10 @@ class Proposals:
             return
         state = self._state
         is_new = not (waiting.was_sent or waiting.internal)
-        if is_new and (why := state.problems.blocking(Blocks.WRITES)):
-            self._settle(waiting, NodeRefusal(Reason.UNAVAILABLE, f"Nothing was written: {why}."))
+        if is_new and (reason := state.problems.blocking(Blocks.WRITES)):
+            self._settle(
+                waiting, NodeRefusal(Reason.UNAVAILABLE, f"Nothing was written: {reason}.")
+            )
             return
         leader = state.leader
         if leader is None or (is_new and state.problems[Kind.ASKS_FOR_OTHER_CLUSTERS]):
@@ -437,7 +439,7 @@ class Proposals:
                 "what became of it: it may or may not have been made"
                 + (f"; {locked}." if locked else "."),
             )
-        why = (
+        reason = (
             "no leader is known, so most likely no majority of the nodes can be reached"
             if self._state.leader is None
             else "the cluster has not formed yet"
@@ -446,7 +448,7 @@ class Proposals:
             or self._state.problems[Kind.ASKS_FOR_OTHER_CLUSTERS]
             or "the leader was busy"
         )
-        return NodeRefusal(Reason.UNAVAILABLE, f"Nothing was written: {why}.")
+        return NodeRefusal(Reason.UNAVAILABLE, f"Nothing was written: {reason}.")
 
     def _jitter(self, shortest: float) -> float:
         return shortest * (1.0 + self._rng.random())

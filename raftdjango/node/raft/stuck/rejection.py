@@ -76,7 +76,7 @@ class Rejection(Part):
         opened = state.opened
         self._state, self._raft, self._database = state, raft, database
         self._applier, self._record = database.applier, opened.rejections
-        self._crashes = CrashCounter(state.folder, last_index=opened.store.last_index)
+        self._crashes = CrashCounter(state.directory, last_index=opened.store.last_index)
         self._applier.gate = Gate(self._record.rejected, self._crashes.on_entry)
         self._old_index = opened.store.last_index if passed_index is None else passed_index
         """An earlier run may have applied the entries up to this one, and lost them in a crash."""
@@ -120,8 +120,8 @@ class Rejection(Part):
         logger.debug("The applier of group %s failed", self._state.name, exc_info=error)
         self._stopped_at = self._state.now()
         if self._is_first_attempt:
-            why = f"the nodes are deciding about entry {self._stuck_index}"
-            self._raft.proposals.close(NodeRefusal(Reason.BUSY, why))
+            reason = f"the nodes are deciding about entry {self._stuck_index}"
+            self._raft.proposals.close(NodeRefusal(Reason.BUSY, reason))
         else:
             self._handle_error()
         self._report()

@@ -18,7 +18,7 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.node.replica.tree.branches import add_branches
-from raftdjango.node.replica.tree.places import PLACES, REPORT_S, Places, read_report
+from raftdjango.node.replica.tree.slots import PLACES, REPORT_S, Places, read_report
 from raftdjango.node.status.condition import LAG_ENTRIES_MAX, Lateness
 from raftdjango.wire.tree_pb2 import Answer, Report
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Protocol
 from google.protobuf.message import DecodeError
 
 from raftdjango.node.replica.tree.choice import Choice, Facts
-from raftdjango.node.replica.tree.places import ANSWER_S
+from raftdjango.node.replica.tree.slots import ANSWER_S
 from raftdjango.node.tasks import wait_for
 from raftdjango.wire.tree_pb2 import Answer
 
@@ -65,9 +65,9 @@ class TreeExchange:
         """Answer another replica's report. Raise `ValueError` if it is none."""
         return self._choice.answer(data, self._loop.time())
 
-    def on_failed(self, url: str, why: str) -> None:
+    def on_failed(self, url: str, reason: str) -> None:
         """Leave a source that fails to give entries or a copy."""
-        self._last_failure = f"{url}: {why}"
+        self._last_failure = f"{url}: {reason}"
         self._choice.on_failed(url, self._loop.time())
         self._tell_source()
         self._has_news.set()

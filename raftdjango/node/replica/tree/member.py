@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.entries import member_name
 from raftdjango.node.replica.tree.branches import add_branches, describe_tree
-from raftdjango.node.replica.tree.places import FORGET_S, PLACES, Places, read_report
+from raftdjango.node.replica.tree.slots import FORGET_S, PLACES, Places, read_report
 from raftdjango.wire.peer_pb2 import MemberReport
 from raftdjango.wire.status import MemberState
 from raftdjango.wire.tree_pb2 import Answer, Branch, Report

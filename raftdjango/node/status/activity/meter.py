@@ -10,14 +10,14 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from raftdjango.wire.application_pb2 import Note
 from raftdjango.wire.peer_pb2 import Activity
-from raftdjango.wire.worker_pb2 import Note
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
+    from raftdjango.wire.application_pb2 import LockRequest, LockState
     from raftdjango.wire.status import CountsStatus, Histogram
-    from raftdjango.wire.worker_pb2 import LockRequest, LockState
     from raftdjango.write_lock.node import Locks
 
 BOUNDS_S = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30)

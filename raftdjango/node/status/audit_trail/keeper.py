@@ -41,7 +41,7 @@ class AuditTrailKeeper:
     """The audit trail of one group. It outlasts a reopening, and is used only on the event loop."""
 
     def __init__(self, group_dir: Path, node: str) -> None:
-        self._folder = group_dir
+        self._directory = group_dir
         self._node = node
         self.events: list[Event] = []
         """The events, newest first."""
@@ -66,10 +66,10 @@ class AuditTrailKeeper:
     def save(self) -> None:
         """Take the notes of other processes, and write the audit trail if it has changed."""
         with suppress(OSError):  # With a full disk the other members keep the events.
-            if notes := list(self._folder.glob(layout.AUDIT_NOTE.format("*"))):
+            if notes := list(self._directory.glob(layout.AUDIT_NOTE.format("*"))):
                 self.add(event for path in notes for event in read_events(path))
             if not self._is_saved:
-                write_events(self._folder / layout.AUDIT_TRAIL, self.events)
+                write_events(self._directory / layout.AUDIT_TRAIL, self.events)
                 self._is_saved = True
             for path in notes:
                 path.unlink()

@@ -14,7 +14,7 @@ from django.test.utils import isolate_apps
 
 from raftdjango.applier import LogEntry
 from raftdjango.client import Outcome
-from raftdjango.entries import Verdict, VerdictKind
+from raftdjango.entries import ApplyResult, ApplyResultKind
 from raftdjango.exceptions import (
     ClusterUnavailable,
     CommitUncertain,
@@ -240,7 +240,7 @@ class TestOrFailInATestCase(OrFail, TestCase):
 class TestVerdicts(TransactionTestCase):
     """What a statement and a block raise for each verdict."""
 
-    def raised(self, verdict: Verdict) -> BaseException:
+    def raised(self, verdict: ApplyResult) -> BaseException:
         with (
             answering(lambda: InjectedOutcome(verdict, 10**6)),
             pytest.raises(OperationalError) as caught,
@@ -252,25 +252,31 @@ class TestVerdicts(TransactionTestCase):
         return caught.value
 
     def test_a_conflict_verdict_names_table_key_and_index(self) -> None:
-        error = self.raised(Verdict(VerdictKind.CONFLICT, table="backend_account", key=(1,)))
+        error = self.raised(
+            ApplyResult(ApplyResultKind.CONFLICT, table="backend_account", key=(1,))
+        )
         assert isinstance(error, TransactionConflict)
         assert (error.table, error.key, error.log_index) == ("backend_account", (1,), 10**6)
 
     def test_conflict_of_schemas(self) -> None:
-        error = self.raised(Verdict(VerdictKind.CONFLICT, message="schema"))
+        error = self.raised(ApplyResult(ApplyResultKind.CONFLICT, message="schema"))
         assert isinstance(error, TransactionConflict)
         assert "schema was changed" in str(error)
 
     def test_an_expired_verdict_raises_cluster_unavailable(self) -> None:
-        error = self.raised(Verdict(VerdictKind.EXPIRED))
+        error = self.raised(ApplyResult(ApplyResultKind.EXPIRED))
         assert isinstance(error, ClusterUnavailable)
 
     def test_an_operational_error_keeps_its_message(self) -> None:
-        error = self.raised(Verdict(VerdictKind.OPERATIONAL_ERROR, message="no such table: x"))
+        error = self.raised(
+            ApplyResult(ApplyResultKind.OPERATIONAL_ERROR, message="no such table: x")
+        )
         assert str(error) == "no such table: x"
 
     def test_an_integrity_verdict_raises_integrity_error(self) -> None:
-        verdict = Verdict(VerdictKind.INTEGRITY_ERROR, message="FOREIGN KEY constraint failed")
+        verdict = ApplyResult(
+            ApplyResultKind.INTEGRITY_ERROR, message="FOREIGN KEY constraint failed"
+        )
         with answering(lambda: Outcome(verdict, 1)), pytest.raises(IntegrityError):
             with transaction.atomic():
                 Account.objects.create(name="ada")

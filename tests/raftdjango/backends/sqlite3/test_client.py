@@ -33,7 +33,9 @@ def node() -> Iterator[OneNode]:
         yield node
 
 
-def dbshell(folder: Path, *parameters: str, **environment: str) -> subprocess.CompletedProcess[str]:
+def dbshell(
+    directory: Path, *parameters: str, **environment: str
+) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [sys.executable, "manage.py", "dbshell", "--", *parameters],
         cwd=ROOT,
@@ -41,7 +43,7 @@ def dbshell(folder: Path, *parameters: str, **environment: str) -> subprocess.Co
             **os.environ,
             "DJANGO_SETTINGS_MODULE": "demo_site.settings",
             "RAFTDJANGO_NODE_ID": "n1",
-            "DEMO_FOLDER": str(folder),
+            "DEMO_FOLDER": str(directory),
             **environment,
         },
         capture_output=True,
@@ -53,7 +55,7 @@ def dbshell(folder: Path, *parameters: str, **environment: str) -> subprocess.Co
 
 @needs_program
 def test_dbshell_reads_beside_a_running_node(node: OneNode) -> None:
-    done = dbshell(node.folder, "-header", "SELECT id, text FROM note")
+    done = dbshell(node.directory, "-header", "SELECT id, text FROM note")
     assert done.returncode == 0, done.stderr
     assert done.stdout.splitlines() == ["id|text", "1|kept"]
     assert done.stderr.splitlines() == [
@@ -75,17 +77,17 @@ def test_dbshell_reads_beside_a_running_node(node: OneNode) -> None:
     ],
 )
 def test_dbshell_cannot_write(node: OneNode, sql: str) -> None:
-    done = dbshell(node.folder, sql.format(file=node.database))
+    done = dbshell(node.directory, sql.format(file=node.database))
     assert done.returncode != 0
     assert "readonly" in done.stderr
     assert node.rows() == [(1, "kept")]
-    assert dbshell(node.folder, "PRAGMA journal_mode").stdout.strip() == "wal"
+    assert dbshell(node.directory, "PRAGMA journal_mode").stdout.strip() == "wal"
 
 
 @needs_program
 def test_dbshell_reads_what_a_stopped_node_left(node: OneNode) -> None:
     node.kill()
-    assert dbshell(node.folder, "SELECT text FROM note").stdout.strip() == "kept"
+    assert dbshell(node.directory, "SELECT text FROM note").stdout.strip() == "kept"
     node.start()
     assert node.client().refresh(timeout_s=NODE_TIMEOUT_S)
 

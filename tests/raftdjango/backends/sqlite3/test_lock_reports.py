@@ -37,7 +37,7 @@ from tests.support.waiting import wait_until
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from raftdjango.wire.worker_pb2 import Note
+    from raftdjango.wire.application_pb2 import Note
 
 with_database = pytest.mark.django_db(transaction=True)
 

@@ -309,7 +309,7 @@ def test_such_an_executemany_can_be_replayed(monkeypatch, tmp_path, has_room):
     assert sorted(map(int, names())) == list(range(99))
 
 
-def cascade(rows, folder):
+def cascade(rows, directory):
     account, columns = create(str(rows)), "account_id, amount, note"
     raw(
         f"{NUMBERS} INSERT INTO backend_booking ({columns}) SELECT %s, 0, '' FROM n",
@@ -318,16 +318,16 @@ def cascade(rows, folder):
     return account.delete
 
 
-def saves(rows, folder):
+def saves(rows, directory):
     return transaction.atomic()(lambda: [Reading().save() for _ in range(rows // 10)])
 
 
-def loaddata(rows, folder):
+def loaddata(rows, directory):
     objects = [
         {"model": "backend.reading", "pk": -rows - n, "fields": {}} for n in range(rows // 10)
     ]
-    (folder / "rows.json").write_text(json.dumps(objects))
-    return lambda: call_command("loaddata", folder / "rows.json", verbosity=0)
+    (directory / "rows.json").write_text(json.dumps(objects))
+    return lambda: call_command("loaddata", directory / "rows.json", verbosity=0)
 
 
 @pytest.mark.parametrize("prepare", [cascade, saves, loaddata])

@@ -19,7 +19,7 @@ from django.test.utils import isolate_apps
 from raftdjango.backends.sqlite3 import history, modes, write_lock
 from raftdjango.exceptions import ClusterUnavailable, NotReplicable, TransactionConflict
 from raftdjango.transaction import atomic_retry, transaction_mode
-from raftdjango.wire.worker_pb2 import LockState
+from raftdjango.wire.application_pb2 import LockState
 from tests.support.backend.block_support import (
     INSERT,
     balance,
@@ -571,7 +571,7 @@ def test_a_query_and_a_write_wait_for_the_lock_only_once(monkeypatch):
 
     def wait_a_second(take, *, timeout_s):
         clock.now += 1
-        return LockState(waiting=True, why="another has it")
+        return LockState(waiting=True, reason="another has it")
 
     monkeypatch.setattr(write_lock, "time", clock)
     with mock.patch.object(connection.replication.client, "lock", wait_a_second):

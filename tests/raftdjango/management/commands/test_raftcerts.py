@@ -18,10 +18,10 @@ NODES = {"n1": "https://10.0.0.1:7001", "n2": "https://App2.example:7001", "n3":
 
 
 @pytest.fixture
-def folder(tmp_path: Path, settings: Any) -> Path:
-    folder = tmp_path / "tls"
-    settings.RAFTDJANGO = {"NODE_ID": "a laptop", "NODES": NODES, "CA_FILE": folder / "ca.crt"}
-    return folder
+def directory(tmp_path: Path, settings: Any) -> Path:
+    directory = tmp_path / "tls"
+    settings.RAFTDJANGO = {"NODE_ID": "a laptop", "NODES": NODES, "CA_FILE": directory / "ca.crt"}
+    return directory
 
 
 def raftcerts(*arguments: object) -> str:
@@ -30,14 +30,14 @@ def raftcerts(*arguments: object) -> str:
     return printed.getvalue()
 
 
-def contents(folder: Path) -> dict[str, bytes]:
-    return {path.name: path.read_bytes() for path in folder.iterdir()}
+def contents(directory: Path) -> dict[str, bytes]:
+    return {path.name: path.read_bytes() for path in directory.iterdir()}
 
 
-def days_left(folder: Path, name: str) -> int:
+def days_left(directory: Path, name: str) -> int:
     """Return for how long peers accept a node's certificate, by the strictest rules."""
     ca_file, cert_file, key_file = (
-        str(folder / f) for f in ("ca.crt", f"{name}.crt", f"{name}.key")
+        str(directory / f) for f in ("ca.crt", f"{name}.crt", f"{name}.key")
     )
     client_context(ca_file).verify_flags |= ssl.VERIFY_X509_STRICT
     node = Settings(name, NODES, ca_file=ca_file, cert_file=cert_file, key_file=key_file)
@@ -46,20 +46,20 @@ def days_left(folder: Path, name: str) -> int:
     return round(validity.seconds_left() / 86400)
 
 
-def test_one_command_makes_all_files(folder: Path) -> None:
-    assert f"{folder}/n2.crt: for app2.example, valid until" in raftcerts(folder)
-    assert [days_left(folder, name) for name in NODES] == [1825] * 3
-    assert len(contents(folder)) == 8
-    assert {path.stat().st_mode & 0o777 for path in folder.glob("*.key")} == {0o600}
+def test_one_command_makes_all_files(directory: Path) -> None:
+    assert f"{directory}/n2.crt: for app2.example, valid until" in raftcerts(directory)
+    assert [days_left(directory, name) for name in NODES] == [1825] * 3
+    assert len(contents(directory)) == 8
+    assert {path.stat().st_mode & 0o777 for path in directory.glob("*.key")} == {0o600}
 
 
-def test_a_second_run_renews_and_adds_but_keeps_keys_and_authority(folder: Path) -> None:
-    raftcerts(folder, "n1", "n2")
-    before = contents(folder)
-    raftcerts(folder, "n2", "n3", "--days", 30000)
-    changed = {name for name, text in contents(folder).items() if before.get(name) != text}
+def test_a_second_run_renews_and_adds_but_keeps_keys_and_authority(directory: Path) -> None:
+    raftcerts(directory, "n1", "n2")
+    before = contents(directory)
+    raftcerts(directory, "n2", "n3", "--days", 30000)
+    changed = {name for name, text in contents(directory).items() if before.get(name) != text}
     assert changed == {"n2.crt", "n3.crt", "n3.key"}
-    assert days_left(folder, "n2") == 20 * 365, "no longer than the authority"
+    assert days_left(directory, "n2") == 20 * 365, "no longer than the authority"
 
 
 @pytest.mark.parametrize(
@@ -74,17 +74,17 @@ def test_a_second_run_renews_and_adds_but_keeps_keys_and_authority(folder: Path)
     ],
 )
 def test_files_that_do_not_belong_together_are_left_alone(
-    folder: Path, file: str, source: str | None, said: str
+    directory: Path, file: str, source: str | None, said: str
 ) -> None:
-    raftcerts(folder)
-    raftcerts(folder.with_name("other"))
-    (folder / file).unlink()
+    raftcerts(directory)
+    raftcerts(directory.with_name("other"))
+    (directory / file).unlink()
     if source:
-        (folder / file).write_bytes((folder.parent / source).read_bytes())
-    before = contents(folder)
+        (directory / file).write_bytes((directory.parent / source).read_bytes())
+    before = contents(directory)
     with pytest.raises(CommandError, match=said):
-        raftcerts(folder)
-    assert contents(folder) == before
+        raftcerts(directory)
+    assert contents(directory) == before
 
 
 @pytest.mark.parametrize(
@@ -97,15 +97,15 @@ def test_files_that_do_not_belong_together_are_left_alone(
         ({"CA": NODES["n1"]}, [], "those of the authority"),
     ],
 )
-def test_wrong_usage(folder: Path, settings: Any, nodes: Any, arguments: Any, said: str) -> None:
+def test_wrong_usage(directory: Path, settings: Any, nodes: Any, arguments: Any, said: str) -> None:
     settings.RAFTDJANGO = {"NODES": nodes}
     with pytest.raises(CommandError, match=said):
-        raftcerts(folder, *arguments)
-    assert not folder.exists()
+        raftcerts(directory, *arguments)
+    assert not directory.exists()
 
 
-def test_without_cryptography(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_cryptography(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(sys.modules, "raftdjango.ops.certificates", raising=False)
     monkeypatch.setitem(sys.modules, "cryptography", None)
     with pytest.raises(CommandError, match="pip install cryptography"):
-        raftcerts(folder)
+        raftcerts(directory)

@@ -25,7 +25,7 @@ from raftdjango.node.problems import Kind
 from raftdjango.ops.health import overview
 from raftdjango.ops.health.status import ago
 from raftdjango.ops.repair import reject, verify
-from raftdjango.ops.verbs.formatting import format_table
+from raftdjango.ops.subcommands.formatting import format_table
 from tests import ROOT
 from tests.support.fake_status import (
     CLOSED_STATUS,
@@ -161,10 +161,10 @@ def test_without_its_raftnode_a_machine_shows_what_another_member_says(tmp_path:
 def test_only_a_raftnode_that_has_ended_is_not_waited_for() -> None:
     ended = subprocess.Popen(["true"])
     ended.wait()
-    with TemporaryDirectory() as folder, socket.socket(socket.AF_UNIX) as listener:
-        settings = {"DATA_DIR": folder, "NODES": {"n1": "http://n1"}, "NODE_ID": "n1"}
+    with TemporaryDirectory() as directory, socket.socket(socket.AF_UNIX) as listener:
+        settings = {"DATA_DIR": directory, "NODES": {"n1": "http://n1"}, "NODE_ID": "n1"}
         with override_settings(RAFTDJANGO=settings):
-            lock, path = Path(folder, "lock"), get_settings().socket_path("default")
+            lock, path = Path(directory, "lock"), get_settings().socket_path("default")
             path.parent.mkdir()
             listener.bind(str(path))  # Nobody listens, as after a kill.
             lock.write_text(f"{os.getpid()}\n")
@@ -199,8 +199,8 @@ def test_the_advice_to_start_the_raftnode_is_given_once(tmp_path: Path) -> None:
         assert "Nothing was written" not in str(caught.value)
         return str(caught.value)
 
-    with TemporaryDirectory() as folder, socket.socket(socket.AF_UNIX) as hanging:
-        settings = {"DATA_DIR": folder, "NODES": {"n1": "http://n1"}, "NODE_ID": "n1"}
+    with TemporaryDirectory() as directory, socket.socket(socket.AF_UNIX) as hanging:
+        settings = {"DATA_DIR": directory, "NODES": {"n1": "http://n1"}, "NODE_ID": "n1"}
         with override_settings(RAFTDJANGO=settings):
             assert complaint().endswith("node.sock; start it with: manage.py raftnode.")
             path = get_settings().socket_path("default")

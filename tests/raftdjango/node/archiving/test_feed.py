@@ -34,9 +34,9 @@ COMMANDS = [
 class Node:
     """A log, an applier and a feed."""
 
-    def __init__(self, folder):
-        self.folder, self.log = folder, MemoryLog()
-        self.connection = open_database(folder / "db")
+    def __init__(self, directory):
+        self.directory, self.log = directory, MemoryLog()
+        self.connection = open_database(directory / "db")
         self.applier = Applier(self.connection)
         self.applier.prepare()
         self.applier.gate = Gate(REJECTED)
@@ -51,7 +51,7 @@ class Node:
             term=1,
             cluster_time_ms=lambda: self.applier.state.time_ms,
             has_caught_up=True,
-            folder=self.folder,
+            directory=self.directory,
             problems=Problems("n1", "default"),
             opened=SimpleNamespace(
                 store=self.log,

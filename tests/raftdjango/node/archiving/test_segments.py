@@ -8,7 +8,7 @@ import pytest
 
 from raftdjango.archive import Archive
 from raftdjango.entries.feed import FeedEntry
-from raftdjango.fileio.places import Folder, InStorage
+from raftdjango.fileio.locations import DirectoryLocation, StorageLocation
 from raftdjango.node.archiving.segments import SegmentWriter
 from tests.support.archive.storages import SlowListing
 
@@ -49,7 +49,7 @@ class Node(SegmentWriter):
 
 @pytest.fixture
 def archive(tmp_path):
-    return Archive(Folder(tmp_path), "default")
+    return Archive(DirectoryLocation(tmp_path), "default")
 
 
 def written(archive):
@@ -79,7 +79,7 @@ def test_the_unfinished_file_of_a_dead_writer_is_written_again(archive, tmp_path
 
 
 def test_a_writer_trusts_its_own_file_over_a_slow_listing():
-    archive = Archive(InStorage("slow", storage := SlowListing()), "default")
+    archive = Archive(StorageLocation("slow", storage := SlowListing()), "default")
     one = Node(archive, "n1")
     for last in (2, 4, 6):
         one.sees(last).writes()

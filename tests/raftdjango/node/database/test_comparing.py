@@ -16,8 +16,8 @@ from raftcore.types import Role
 from raftdjango.applier import open_database
 from raftdjango.applier.digests import digests_of
 from raftdjango.data_dir.divergence_marker import COPIES_MAX, DAY_MS, mark_replaced
-from raftdjango.entries import RESTORE_LEVEL
-from raftdjango.node.database import comparing, examining
+from raftdjango.entries import RESTORE_FORMAT_VERSION
+from raftdjango.node.database import comparing, integrity_check
 from raftdjango.node.database.comparing import (
     PEER_TIMEOUT_S,
     RETRY_S,
@@ -26,13 +26,13 @@ from raftdjango.node.database.comparing import (
     diverging_tables,
     encode_digests,
 )
-from raftdjango.node.database.copies import Copies
+from raftdjango.node.database.snapshots import SnapshotServer
 from raftdjango.node.link.calls import Declined, GetChunk, GetDigests
 from raftdjango.node.link.roster import Roster
 from raftdjango.node.members.majority import HOUR_MS, MemberComparer
 from raftdjango.node.problems import Blocks, Kind
 from raftdjango.system_tables.members import MemberRow
-from raftdjango.wire.peer_pb2 import CopyPart
+from raftdjango.wire.peer_pb2 import CallEnvelope
 from tests.support.node.loops import finish
 from tests.support.node.states import answer_calls, member_state
 from tests.support.simulated_nodes.clockwork import sleep
@@ -60,23 +60,23 @@ def test_the_odd_one(mine: Any, said: Any, suspect: bool, odd: list[str]) -> Non
 class Compared:
     """The comparisons of n1, and what they have had done. The test plays its applier and peers."""
 
-    def __init__(self, folder: Path, **settings: Any) -> None:
-        self.folder, self.settings = folder, settings
+    def __init__(self, directory: Path, **settings: Any) -> None:
+        self.directory, self.settings = directory, settings
         self.proposed: list[Any] = []
         self.left: list[str] = []
         """Why the node has left service, each time."""
         self.now_ms = 1000
-        with closing(open_database(folder / "db")) as connection:
+        with closing(open_database(directory / "db")) as connection:
             connection.execute("CREATE TABLE shop_item (name)")
             self.digests = digests_of(connection)
         self._open()
 
     def _open(self) -> None:
         self.state = state = member_state(
-            "n1", ("n1", "n2", "n3"), folder=self.folder, **self.settings
+            "n1", ("n1", "n2", "n3"), directory=self.directory, **self.settings
         )
-        state.folder.mkdir(exist_ok=True)
-        state.role, state.level, state.applied_index = Role.LEADER, RESTORE_LEVEL, 4
+        state.directory.mkdir(exist_ok=True)
+        state.role, state.level, state.applied_index = Role.LEADER, RESTORE_FORMAT_VERSION, 4
         state.cluster_time_ms = lambda: self.now_ms
         state.problems.on_leaving_service = lambda problem: self.left.append(problem.detail)
         self.applier = SimpleNamespace(state=SimpleNamespace(applied_index=4, time_ms=self.now_ms))
@@ -100,7 +100,7 @@ class Compared:
     def compare(self, index: int, peers: str = "agree") -> None:
         """Apply a `Compare` entry, at which the peers "agree", "differ" or "are down"."""
 
-        async def answer(name: str, call: GetDigests) -> CopyPart:
+        async def answer(name: str, call: GetDigests) -> CallEnvelope:
             if peers == "are down":
                 raise ConnectionRefusedError
             other = {"shop_item": "other"} if peers == "differ" else {}
@@ -115,7 +115,7 @@ class Compared:
     def remove_peers(self) -> None:
         self.state.roster.set_members([MemberRow("n1", "http://n1", b"1")])
 
-    def told(self, index: int) -> CopyPart:
+    def told(self, index: int) -> CallEnvelope:
         """Return what a peer gets that asks for the digests as of an entry."""
         return finish(self.comparer.handlers()[GetDigests](GetDigests(index), None))
 
@@ -142,11 +142,11 @@ def test_a_peer_is_awaited_while_it_may_be_working(
     clock, digests = SimpleNamespace(now=0), SAME
     monkeypatch.setattr(comparing, "time", SimpleNamespace(monotonic=lambda: clock.now))
 
-    async def call(call: GetDigests) -> CopyPart:
+    async def call(call: GetDigests) -> CallEnvelope:
         clock.now += 100
         if clock.now > 20 * PEER_TIMEOUT_S:
             return encode_digests(digests)
-        return CopyPart(offset=clock.now * moves)
+        return CallEnvelope(offset=clock.now * moves)
 
     with nullcontext() if is_awaited else pytest.raises(OSError, match="too long"):
         assert finish(digests_at(SimpleNamespace(call=call), 5, Patience(size))) == digests
@@ -160,9 +160,9 @@ def test_progress_is_told_and_the_work_ends_with_the_group(node: Any) -> None:
     ):
         kind.return_value.progress = 3, 10
         n.applier.on_compare(5)
-        assert n.told(5) == CopyPart(offset=3, size=10)
+        assert n.told(5) == CallEnvelope(offset=3, size=10)
         for_replica = n.comparer.give_confirmed_digests(GetDigests(5), None)
-        assert finish(for_replica) == CopyPart(offset=3, size=10)
+        assert finish(for_replica) == CallEnvelope(offset=3, size=10)
         kind.return_value.stop.assert_not_called()
         finish(n.state.tasks.close())
         kind.return_value.stop.assert_called_once()
@@ -171,13 +171,13 @@ def test_progress_is_told_and_the_work_ends_with_the_group(node: Any) -> None:
 def test_a_replica_gets_no_digests_that_nobody_has_confirmed(node: Any) -> None:
     n = node()
     n.compare(5, "are down")
-    assert finish(n.comparer.give_confirmed_digests(GetDigests(5), None)) == CopyPart()
+    assert finish(n.comparer.give_confirmed_digests(GetDigests(5), None)) == CallEnvelope()
 
 
 def test_a_comparison_that_failed_is_not_waited_for(node: Any) -> None:
     n, closed = node(), sqlite3.connect(":memory:")
     closed.close()
-    with mock.patch.object(examining, "open_snapshot", return_value=closed):
+    with mock.patch.object(integrity_check, "open_snapshot", return_value=closed):
         n.compare(4)
     with pytest.raises(Declined, match="comparison failed"):
         n.told(4)
@@ -189,7 +189,7 @@ def test_no_copy_is_given_that_may_be_wrong(node: Any) -> None:
     n.write_by_hand()
     assert len(n.proposed) == 1
     with pytest.raises(Declined, match="being compared"):
-        finish(Copies(n.state, None).read(GetChunk(b"name", 0), None))
+        finish(SnapshotServer(n.state, None).read(GetChunk(b"name", 0), None))
     # The node asks until a peer answers.
     n.compare(3, "are down")
     sleep(RETRY_S[0] + 1)
@@ -211,11 +211,11 @@ def test_no_copy_is_given_that_may_be_wrong(node: Any) -> None:
 
 def test_a_write_by_hand_is_not_forgotten_before_all_releases_can_compare(node: Any) -> None:
     n = node()
-    n.state.level = RESTORE_LEVEL - 1
+    n.state.level = RESTORE_FORMAT_VERSION - 1
     n.write_by_hand()
     assert not n.proposed
     assert "being compared" in n.refusal()
-    n.state.level = RESTORE_LEVEL
+    n.state.level = RESTORE_FORMAT_VERSION
     sleep(RETRY_S[0])
     assert len(n.proposed) == 1
 
@@ -240,7 +240,7 @@ def test_a_restart_forgets_nothing(node: Any) -> None:
     assert len(n.left) == 2
     assert "in shop_item" in n.refusal()
     # The node that gave the copy may have been wrong as well.
-    mark_replaced(n.state.folder)
+    mark_replaced(n.state.directory)
     n.restart()
     assert len(n.left) == 2
     assert len(n.proposed) == 3
@@ -270,7 +270,7 @@ def test_copies_are_taken_by_itself_until_they_do_not_help(node: Any) -> None:
         assert "takes another's copy" in n.refusal()
         n.restart()  # Before the copy was here: it takes one anew, which does not count.
         assert n.takes_copy
-        mark_replaced(n.state.folder)
+        mark_replaced(n.state.directory)
         n.restart()
     n.compare(8, "differ")
     assert not n.takes_copy
@@ -310,7 +310,7 @@ def test_the_leader_has_all_compare_now_and_then(node: Any) -> None:
 
 def test_a_node_that_is_behind_is_waited_for(node: Any) -> None:
     n = node()
-    assert n.told(5) == CopyPart()
+    assert n.told(5) == CallEnvelope()
     n.compare(4)
     assert n.told(4) == encode_digests(n.digests)
     n.state.applied_index = 6
@@ -321,7 +321,7 @@ def test_a_node_that_is_behind_is_waited_for(node: Any) -> None:
 @pytest.mark.parametrize("kind", [Kind.STOPPED_APPLYING, Kind.DAMAGED], ids=["failed", "damaged"])
 def test_a_node_that_will_not_reach_the_entry_says_so(node: Any, kind: Kind) -> None:
     n = node()
-    assert n.told(9) == CopyPart(), "it is only behind: ask again"
+    assert n.told(9) == CallEnvelope(), "it is only behind: ask again"
     n.state.problems[kind] = "the file is damaged"
     with pytest.raises(Declined, match="the file is damaged"):
         n.told(9)

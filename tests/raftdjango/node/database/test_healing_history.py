@@ -1,4 +1,4 @@
-"""The parts of healing, each by itself. `test_damage.py` tests them together."""
+"""The parts of healing, each by itself. `test_corruption.py` tests them together."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from raftdjango.applier import open_database
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.identity import open_identity
 from raftdjango.node.database import healing_history as history
-from raftdjango.node.database.aside import set_database_aside
-from raftdjango.node.database.damage import check_file
+from raftdjango.node.database.corruption import check_file
+from raftdjango.node.database.quarantine import quarantine_database
 from raftdjango.node.errors import LogLost
 from raftdjango.node.members.successor import set_log_aside
-from raftdjango.node.raft import marks
+from raftdjango.node.raft import watermarks
 from raftdjango.node.raft.opening import open_log
 from tests.support.harness import damage
 
@@ -28,7 +28,7 @@ def write_log(group_dir: Path) -> None:
     """Write five entries and then a vote, and note the end as a raftnode does."""
     with (
         closing(WriteAheadLog.open(group_dir / "log", segment_bytes=4096)) as log,
-        closing(marks.MarksFile(group_dir)) as notes,
+        closing(watermarks.MarksFile(group_dir)) as notes,
     ):
         for index in range(1, 6):
             log.append(HardState(1), [Entry(index, 1, EntryKind.COMMAND, 0, b"entry")])
@@ -124,7 +124,7 @@ def test_the_first_and_the_latest_damaged_files_are_kept(tmp_path: Path) -> None
     for text in "abcd":
         for name in ("db", "db-wal", "db-shm", "log/1.wal"):
             (tmp_path / name).write_text(text)
-        set_database_aside(tmp_path / "db")
+        quarantine_database(tmp_path / "db")
         set_log_aside(tmp_path)
     files = [path for path in tmp_path.rglob("*") if path.is_file()]
     assert {str(path.relative_to(tmp_path)): path.read_text() for path in files} == {
@@ -147,7 +147,7 @@ def test_a_connection_to_the_old_file_leaves_the_new_one_alone(
         damage.truncate(database, 0)
     old = sqlite3.connect(database)
     old.execute("SELECT * FROM sqlite_master").fetchall()
-    set_database_aside(database)
+    quarantine_database(database)
     with closing(open_database(database)) as new:
         new.execute("CREATE TABLE healed (id)")
         old.execute("SELECT * FROM sqlite_master").fetchall()

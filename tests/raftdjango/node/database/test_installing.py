@@ -16,7 +16,7 @@ from raftdjango.applier import open_database
 from raftdjango.node.database.installing import Download, copy_path, install
 from raftdjango.node.database.uploads import space_problem
 from raftdjango.node.limits import LOG_KEPT_BYTES
-from raftdjango.wire.peer_pb2 import CopyPart
+from raftdjango.wire.peer_pb2 import CallEnvelope
 
 
 def make(path: Path, text: str) -> None:
@@ -31,8 +31,8 @@ def read(connection: sqlite3.Connection) -> str:
 @pytest.fixture
 def context(tmp_path):
     context = SimpleNamespace(
-        folder=tmp_path,
-        folders=[tmp_path],
+        directory=tmp_path,
+        directories=[tmp_path],
         database=tmp_path / "db",
         damage="",
         applied_index=0,
@@ -67,7 +67,7 @@ def test_it_gets_the_name_of_a_missing_file_and_stays_private(context):
 
 
 def test_a_link_stays_a_link(context):
-    context.database.symlink_to(context.database.rename(context.folder / "real"))
+    context.database.symlink_to(context.database.rename(context.directory / "real"))
     assert is_moved_in(context)
     assert context.database.is_symlink()
 
@@ -135,10 +135,10 @@ def test_the_free_space_that_is_asked_for_is_that_of_the_manual(context, monkeyp
 
     present, download = context.database.stat().st_size, Download(context)
     size = present + 1000
-    assert_needs(2 * size, lambda: download.lack_of_room(CopyPart(size=size)))
+    assert_needs(2 * size, lambda: download.lack_of_room(CallEnvelope(size=size)))
     with closing(open_database(context.database)):
-        assert_needs(2 * size + 1000, lambda: download.lack_of_room(CopyPart(size=size)))
+        assert_needs(2 * size + 1000, lambda: download.lack_of_room(CallEnvelope(size=size)))
     assert_needs(
         2 * size + 1000 + LOG_KEPT_BYTES,
-        lambda: space_problem(context.folder, context.database, size),
+        lambda: space_problem(context.directory, context.database, size),
     )

@@ -17,10 +17,10 @@ from django.db import OperationalError
 
 from raftcore.storage.wal import WriteAheadLog
 from raftdjango.applier import database, open_database
-from raftdjango.data_dir.damage_report import is_damage_reported, report_damage
+from raftdjango.data_dir.corruption_report import is_corruption_reported, report_corruption
 from raftdjango.entries import Compare
 from raftdjango.exceptions import ReplicationError
-from raftdjango.node.database import examining, stale_indexes
+from raftdjango.node.database import integrity_check, stale_indexes
 from raftdjango.node.members.majority import MemberComparer
 from raftdjango.node.problems import Kind
 from raftdjango.node.raft.catching_up import catch_up
@@ -155,7 +155,7 @@ def test_results_change_while_the_nodes_run(cluster, software, found_by):
         run_sql(cluster.client("n1"), "DELETE FROM place WHERE id = 1")
     else:
         for name in cluster.names:
-            report_damage(cluster.settings(name).group_dir(GROUP))
+            report_corruption(cluster.settings(name).group_dir(GROUP))
     wait_until(lambda: not any(map(software.findings, cluster.names)), "the rebuilds")
     for name in cluster.names:
         wait_until(lambda name=name: cluster.status(name)["compared_index"], "a comparison")
@@ -231,7 +231,7 @@ def test_a_corrupt_row_under_a_computed_index_takes_its_node_out(cluster, softwa
     cluster.stop("n2")
     path = cluster.database("n2")
     damage.flip_bit(path, path.read_bytes().index(b"Bergen"))
-    report_damage(cluster.settings("n2").group_dir(GROUP))
+    report_corruption(cluster.settings("n2").group_dir(GROUP))
     cluster.start("n2")
     assert "place" in await_reason(cluster, "n2", "differs from the other nodes'")
 
@@ -241,7 +241,7 @@ def test_a_corrupt_row_is_not_forgotten_once_its_index_is_rebuilt(cluster, softw
     cluster.stop("n2")
     path = cluster.database("n2")
     damage.flip_bit(path, path.read_bytes().index(b"Bergen"))
-    report_damage(cluster.settings("n2").group_dir(GROUP))
+    report_corruption(cluster.settings("n2").group_dir(GROUP))
     cluster.start("n2", wait=False)
     wait_until(lambda: "rebuilt the indexes by_code" in cluster.log_of("n2"), "the rebuild")
     cluster.stop("n2")
@@ -275,11 +275,11 @@ def test_a_mismatch_that_a_majority_shares_is_repaired_in_place(
     directories = [cluster.settings(name).group_dir(GROUP) for name in names]
     if is_reported:
         for directory in directories:
-            report_damage(directory)
+            report_corruption(directory)
     else:
         change(cluster, "n1", Compare())
     wait_until(lambda: not any(map(software.findings, names)), "the rebuilds")
-    wait_until(lambda: not any(map(is_damage_reported, directories)), "the second check")
+    wait_until(lambda: not any(map(is_corruption_reported, directories)), "the second check")
     assert_none_has_left_service(cluster)
 
 
@@ -305,7 +305,7 @@ def test_a_write_meets_a_mismatch_of_one_node(cluster, software):
 
 def test_a_mismatch_of_one_node_is_corruption(cluster, software):
     spoil_plain_index(cluster, ["n2"])
-    report_damage(cluster.settings("n2").group_dir(GROUP))
+    report_corruption(cluster.settings("n2").group_dir(GROUP))
     wait_until(lambda: "healed with a copy" in cluster.log_of("n2"), "n2 to heal")
     assert software.findings("n2") == []
 
@@ -323,7 +323,7 @@ def test_a_late_result_does_not_bring_back_a_warning_that_has_ended(cluster, mon
 
     monkeypatch.setattr(MemberComparer, "_is_shared", is_shared_later)
     with monkeypatch.context() as patch:
-        patch.setattr(examining, "find_damage", lambda *_, **__: "Page 7: never used")
+        patch.setattr(integrity_check, "find_corruption", lambda *_, **__: "Page 7: never used")
         change(cluster, "n1", Compare())
         wait_until(lambda: len(waiting) == 3, "all members to find the corruption shared")
     compare(cluster)
@@ -335,7 +335,7 @@ def test_a_late_result_does_not_bring_back_a_warning_that_has_ended(cluster, mon
 @carries_out(Kind.SHARED_DAMAGE)
 def test_corruption_that_all_members_share_is_a_warning(cluster, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr(examining, "find_damage", lambda *_, **__: "Page 7: never used")
+        patch.setattr(integrity_check, "find_corruption", lambda *_, **__: "Page 7: never used")
         change(cluster, "n1", Compare())
         advice = await_problem(Kind.SHARED_DAMAGE, partial(cluster.status, "n1"))
         run_sql(cluster.client("n2"), "CREATE TABLE more (id INTEGER PRIMARY KEY)")

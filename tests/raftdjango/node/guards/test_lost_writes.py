@@ -86,12 +86,12 @@ def test_all_say_who_has_the_writes_and_a_resync_keeps_them(
     assert set(LOST) <= set(take_kept_rows(cluster))
 
 
-def take_kept_rows(cluster, folder=None):
+def take_kept_rows(cluster, directory=None):
     """Return the rows of the file that all members name, and end the problem as they advise."""
-    (kept,) = (folder or cluster["n1"].folder).glob("db.sqlite3.lost-writes-*")
+    (kept,) = (directory or cluster["n1"].directory).glob("db.sqlite3.lost-writes-*")
     await_advice(cluster, f"raftctl restore {kept} --missing-rows TABLE", *cluster.names)
     assert kept.stat().st_mode & 0o077 == 0
-    with closing(sqlite3.connect(kept.rename(cluster.folder / "saved"))) as connection:
+    with closing(sqlite3.connect(kept.rename(cluster.directory / "saved"))) as connection:
         rows = connection.execute("SELECT id, text FROM note").fetchall()
     await_advice_ends(cluster)
     return rows
@@ -145,7 +145,7 @@ def test_a_power_cut_that_takes_them_from_the_database_leaves_them_in_the_log(cl
     lose_writes(cluster)
     cluster["n1"].lose_power()
     for name in ("db.sqlite3", "db.sqlite3-wal"):  # The worst that a power cut can do.
-        shutil.copy(before / name, cluster["n1"].folder)
+        shutil.copy(before / name, cluster["n1"].directory)
     Notes(cluster, "n2").write(3)
     cluster.start("n1")
     await_advice(cluster, "n1 is not ready: it has writes", *cluster.names)
@@ -197,8 +197,8 @@ def test_a_former_disk_that_is_further_does_not_displace_the_member(cluster):
 def test_the_file_is_kept_on_the_disk_of_a_linked_database(cluster):
     lose_writes(cluster)
     cluster.kill("n1")
-    (disk := cluster.folder / "disk").mkdir()
-    for path in cluster["n1"].folder.glob("db.sqlite3*"):
+    (disk := cluster.directory / "disk").mkdir()
+    for path in cluster["n1"].directory.glob("db.sqlite3*"):
         path.rename(disk / path.name)
     cluster.database("n1").symlink_to(disk / "db.sqlite3")
     await_reason(cluster.start("n1"), "n1", "manage.py raftctl resync n1")
@@ -254,7 +254,7 @@ def test_a_snapshot_that_loses_nothing_raises_no_alarm(cluster):
     cluster.start("n2")
     notes.assert_everywhere()
     await_advice_ends(cluster)
-    assert not list(cluster["n2"].folder.glob("*lost-writes*"))
+    assert not list(cluster["n2"].directory.glob("*lost-writes*"))
     assert not any("different entries" in cluster.log_of(name) for name in cluster.names)
 
 

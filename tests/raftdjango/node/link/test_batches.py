@@ -15,7 +15,7 @@ from raftdjango.node.link import batches
 from raftdjango.node.link.batches import HEAD_BYTES, Assembly, cut, decode_batch, encode_batch
 from raftdjango.node.link.interface import Forward
 from raftdjango.node.link.stream import FRAME_BYTES_MAX
-from raftdjango.wire.peer_pb2 import Batch, ForwardAnswer, Fragment, MemberFacts
+from raftdjango.wire.peer_pb2 import Batch, ForwardResponse, Fragment, MemberInfo
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -35,8 +35,8 @@ ITEMS = [
     append(b"four"),
     Forward(b"id", b"command"),
     Forward(b"empty"),
-    ForwardAnswer(proposal_id=b"other", index=1),
-    MemberFacts(term=3),
+    ForwardResponse(proposal_id=b"other", index=1),
+    MemberInfo(term=3),
 ]
 
 

@@ -13,8 +13,8 @@ from raftdjango.node.link.calls import (
     Declined,
     GetActivity,
     GetChunk,
-    GetCopy,
     GetDigests,
+    GetSnapshot,
     GetStatus,
     JoinCluster,
     RejectEntry,
@@ -26,12 +26,12 @@ from raftdjango.node.link.calls import (
 from raftdjango.node.link.client import CallFailed
 from raftdjango.node.link.remote import NO_ANSWER, read_answer
 from raftdjango.node.link.signing import PeerIdentity
-from raftdjango.wire.peer_pb2 import Batch, ClusterFacts, CopyPart, Join, StuckEntry
+from raftdjango.wire.peer_pb2 import Batch, CallEnvelope, ClusterInfo, Join, StuckEntry
 from tests.support.peers.callers import HEARTBEAT
 
 
 def copy(**fields):
-    return Batch(copy=CopyPart(**fields))
+    return Batch(copy=CallEnvelope(**fields))
 
 
 def received(batch):
@@ -49,13 +49,13 @@ def name_of(value):
 
 STUCK = StuckEntry(index=9, lost=["n3"], restarted=["n2"])
 JOIN = Join(url="http://n4:7001", level=8, versions={"raftdjango": "0.1.0"})
-FACTS = ClusterFacts(id=b"c" * 16, names=["n1"])
+FACTS = ClusterInfo(id=b"c" * 16, names=["n1"])
 FILE = {"until_ms": 77, "name": b"n1", "digest": b"sum", "size": 5}
-HEAD = CopyPart(name=b"id", size=5, digest=b"sum", meta=b"meta")
+HEAD = CallEnvelope(name=b"id", size=5, digest=b"sum", meta=b"meta")
 
 REQUESTS_OF_0_3 = [
-    ("copy", copy(index_min=7), GetCopy(7)),
-    ("copy", copy(index_min=0), GetCopy(0)),
+    ("copy", copy(index_min=7), GetSnapshot(7)),
+    ("copy", copy(index_min=0), GetSnapshot(0)),
     ("copy", copy(name=b"id", offset=0), GetChunk(b"id", 0)),
     ("copy", copy(name=b"id", offset=3), GetChunk(b"id", 3)),
     ("copy", copy(**FILE, offset=0, data=b"abc"), Upload(77, b"n1", b"sum", 5, 0, b"abc")),
@@ -66,25 +66,25 @@ REQUESTS_OF_0_3 = [
     ("copy", copy(reject=StuckEntry()), RejectEntry(StuckEntry())),
     ("members", Batch(join=JOIN), JoinCluster(JOIN)),
     ("messages", Batch(cluster=FACTS), CompareClusters(FACTS)),
-    ("messages", Batch(cluster=ClusterFacts()), CompareClusters(ClusterFacts())),
+    ("messages", Batch(cluster=ClusterInfo()), CompareClusters(ClusterInfo())),
 ]
 UNREAD_REQUESTS_OF_0_3 = [("overview", copy(), GetStatus()), ("activity", copy(), GetActivity())]
 """At these routes, 0.3 does not look into the batch."""
 ANSWERS_OF_0_3 = [
-    (GetCopy(7), HEAD, Batch(copy=HEAD)),
-    (GetCopy(7), CopyPart(), copy()),
-    (GetChunk(b"id", 3), CopyPart(offset=3, data=b"de"), copy(offset=3, data=b"de")),
-    (Upload(**FILE, offset=0, data=b"abc"), CopyPart(offset=3), copy(offset=3)),
-    (Upload(**FILE, offset=3, data=b"de"), CopyPart(offset=0), copy()),
-    (GetDigests(9), CopyPart(data=b'{"shop_item": "ab"}'), copy(data=b'{"shop_item": "ab"}')),
-    (GetDigests(9), CopyPart(), copy()),
+    (GetSnapshot(7), HEAD, Batch(copy=HEAD)),
+    (GetSnapshot(7), CallEnvelope(), copy()),
+    (GetChunk(b"id", 3), CallEnvelope(offset=3, data=b"de"), copy(offset=3, data=b"de")),
+    (Upload(**FILE, offset=0, data=b"abc"), CallEnvelope(offset=3), copy(offset=3)),
+    (Upload(**FILE, offset=3, data=b"de"), CallEnvelope(offset=0), copy()),
+    (GetDigests(9), CallEnvelope(data=b'{"shop_item": "ab"}'), copy(data=b'{"shop_item": "ab"}')),
+    (GetDigests(9), CallEnvelope(), copy()),
     (Resync(), None, copy()),
     (RejectEntry(STUCK), None, copy()),
     (GetStatus(), {"leader": None}, copy(data=b'{"leader": null}')),
     (GetActivity(), {"steps": [1]}, copy(data=b'{"steps": [1]}')),
     (JoinCluster(JOIN), Join(index=12), Batch(join=Join(index=12))),
     (CompareClusters(FACTS), FACTS, Batch(cluster=FACTS)),
-    (CompareClusters(FACTS), ClusterFacts(), Batch(cluster=ClusterFacts())),
+    (CompareClusters(FACTS), ClusterInfo(), Batch(cluster=ClusterInfo())),
 ]
 
 
@@ -125,7 +125,7 @@ async def decline(call, caller):
     raise Declined("not now", "busy")
 
 
-@pytest.mark.parametrize("call", [GetCopy(7), GetDigests(9), Resync()], ids=name_of)
+@pytest.mark.parametrize("call", [GetSnapshot(7), GetDigests(9), Resync()], ids=name_of)
 def test_a_refusal_travels_in_the_field_that_0_3_reads(call):
     assert answered(call, decline) == copy(refusal="not now")
     with pytest.raises(CallFailed, match=r"^not now$"):

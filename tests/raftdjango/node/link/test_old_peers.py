@@ -8,7 +8,7 @@ from raftcore.messages import HeartbeatResponse
 from raftdjango import __version__
 from raftdjango.node.link import signing
 from raftdjango.node.link.old_peers import OldPeers
-from raftdjango.node.link.signing import PeerIdentity, SignatureRefused, Signer
+from raftdjango.node.link.signing import InvalidSignature, PeerIdentity, Signer
 from raftdjango.wire import releases
 from raftdjango.wire.peer_pb2 import MemberReport
 from tests.support.peers.nodes import make_node, running
@@ -99,5 +99,5 @@ def test_supported_and_newer_releases_are_accepted(release):
 @pytest.mark.parametrize(("release", "named"), [("", "0.4 or older"), ("0.5.2", "0.5.2")])
 def test_one_constant_moves_the_window(release, named, monkeypatch):
     monkeypatch.setattr(releases, "OLDEST_SUPPORTED", "0.6")
-    with pytest.raises(SignatureRefused, match=f"'n2' runs raftdjango {named}, .* 0.6 or later"):
+    with pytest.raises(InvalidSignature, match=f"'n2' runs raftdjango {named}, .* 0.6 or later"):
         request_from(signer_of(release))

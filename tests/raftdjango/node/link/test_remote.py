@@ -14,14 +14,14 @@ from raftdjango.node.link import remote
 from raftdjango.node.link.calls import CompareClusters, Declined, GetStatus, JoinCluster, Resync
 from raftdjango.node.link.client import UNREACHABLE, CallFailed, PostClient, Reply
 from raftdjango.node.link.remote import FIRST_ATTEMPTS, RETRY_PAUSE_S, RETRY_S, Caller
-from raftdjango.node.link.signing import PeerIdentity, SignatureRefused, Signer
-from raftdjango.wire.peer_pb2 import Batch, ClusterFacts, CopyPart, Join
+from raftdjango.node.link.signing import InvalidSignature, PeerIdentity, Signer
+from raftdjango.wire.peer_pb2 import Batch, CallEnvelope, ClusterInfo, Join
 from tests.support.peers.callers import with_node
 from tests.support.peers.nodes import GROUP, nowhere
 from tests.support.waiting import TIMEOUT_S
 
 N2 = PeerIdentity("n2")
-DONE = Reply(N2, Batch(copy=CopyPart()))
+DONE = Reply(N2, Batch(copy=CallEnvelope()))
 DOWN = ConnectionRefusedError("refused")
 NODES = {"n1": "http://n1.invalid:7001", "n2": "http://n2.invalid:7001"}
 MOVED = "http://moved.invalid:7001"
@@ -135,8 +135,8 @@ class TestRetries:
         ("outcome", "code"),
         [
             (CallFailed("not_a_member", "no", N2), "not_a_member"),
-            (SignatureRefused("bad_signature", "no"), "bad_signature"),
-            (Reply(N2, Batch(copy=CopyPart(refusal="no"))), "declined"),
+            (InvalidSignature("bad_signature", "no"), "bad_signature"),
+            (Reply(N2, Batch(copy=CallEnvelope(refusal="no"))), "declined"),
         ],
     )
     def test_a_refusal_is_final(self, network, outcome, code):
@@ -149,7 +149,7 @@ class TestRetries:
 class TestOldReleases:
     def facts(self):
         with caller().member("n2") as n2:
-            return asyncio.run(n2.cluster_facts(ClusterFacts()))
+            return asyncio.run(n2.cluster_facts(ClusterInfo()))
 
     @pytest.mark.parametrize(
         "code", ["", "wrong_cluster", "different_nodes", "not_a_member", "other_incarnation"]
@@ -159,8 +159,8 @@ class TestOldReleases:
         assert self.facts() is None
 
     def test_a_node_without_a_cluster_or_a_silent_one_is_not_old(self, network):
-        network.outcomes = [Reply(N2, Batch(cluster=ClusterFacts())), DOWN]
-        assert self.facts() == ClusterFacts()
+        network.outcomes = [Reply(N2, Batch(cluster=ClusterInfo())), DOWN]
+        assert self.facts() == ClusterInfo()
         with pytest.raises(CallFailed):
             self.facts()
 
@@ -188,7 +188,7 @@ class TestWithARealServer:
             with self.to_n2(n2, n1, "n9") as node:
                 failure = failure_of(node, GetStatus())
                 assert (failure.code, failure.applied_index) == ("not_a_member", 7)
-                assert node.ask(CompareClusters(ClusterFacts(id=b"c"))).id == b"c"
+                assert node.ask(CompareClusters(ClusterInfo(id=b"c"))).id == b"c"
 
         with_node(scenario)
 

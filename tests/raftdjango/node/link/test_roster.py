@@ -18,7 +18,7 @@ from raftcore.messages import (
     TimeoutNow,
 )
 from raftdjango.entries import MemberRole, member_id
-from raftdjango.node.link.roster import PeerRefused, Roster, digest_of_nodes, sorted_nodes
+from raftdjango.node.link.roster import PeerRejected, Roster, digest_of_nodes, sorted_nodes
 from raftdjango.system_tables.members import MemberRow
 
 if TYPE_CHECKING:
@@ -53,8 +53,8 @@ def bind(host: Roster, node_id: str, incarnation: bytes) -> None:
     host.set_members(rows.values())
 
 
-def refusal(host: Roster, guest: Roster) -> PeerRefused:
-    with pytest.raises(PeerRefused) as caught:
+def refusal(host: Roster, guest: Roster) -> PeerRejected:
+    with pytest.raises(PeerRejected) as caught:
         host.admit(guest.identity, lambda: guest.nodes)
     return caught.value
 

@@ -9,9 +9,9 @@ import pytest
 from raftdjango.node.link.signing import (
     BOOTS_MAX,
     WINDOW,
+    InvalidSignature,
     PeerIdentity,
     ReplayWindow,
-    SignatureRefused,
     Signer,
     StaleBoot,
 )
@@ -33,7 +33,7 @@ def request(sender: Signer, receiver: Signer, *, body: bytes = BODY, identity: P
 
 
 def refused(call, *args, **options) -> str:
-    with pytest.raises(SignatureRefused) as caught:
+    with pytest.raises(InvalidSignature) as caught:
         call(*args, **options)
     return caught.value.code
 

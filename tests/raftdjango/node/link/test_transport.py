@@ -22,7 +22,7 @@ from raftdjango.node.link import lanes as links
 from raftdjango.node.link.client import Peer
 from raftdjango.node.link.roster import Roster
 from raftdjango.node.link.transport import Transport
-from raftdjango.wire.peer_pb2 import MemberFacts
+from raftdjango.wire.peer_pb2 import MemberInfo
 from tests.raftdjango.node.link.test_roster import bind
 from tests.support.harness import free_ports
 from tests.support.peers.nodes import make_node, nowhere, running, send_until
@@ -55,7 +55,7 @@ def test_items_travel_both_ways() -> None:
 
 
 def test_facts_of_members_travel_like_any_item() -> None:
-    facts = MemberFacts(term=3, last_index=9)
+    facts = MemberInfo(term=3, last_index=9)
     facts.members.add(id="n1", match_index=9, last_contact_ms=0)
     facts.members.add(id="n2", match_index=8)
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from raftdjango import __version__
-from raftdjango.entries import LEVEL, MEMBERS_LEVEL, MemberRole
+from raftdjango.entries import FORMAT_VERSION, MEMBERS_FORMAT_VERSION, MemberRole
 from raftdjango.node.members.admission import (
     RULES,
     Applicant,
@@ -25,14 +25,14 @@ APPLICANT = Applicant(
     incarnation=b"new!",
     url="http://new",
     release=__version__,
-    level=LEVEL,
+    level=FORMAT_VERSION,
     wants_to_observe=False,
     is_self_joining=False,
     former_incarnation=b"",
 )
 CLUSTER = ClusterView(
     has_formed=True,
-    level=LEVEL,
+    level=FORMAT_VERSION,
     has_leader=True,
     has_caught_up=True,
     split_brain="",
@@ -58,7 +58,7 @@ FAILED = Probe(MEMBER, failure="not reachable")
 REJOINING = replace(APPLICANT, former_incarnation=b"old!")
 SELF_JOINING = replace(APPLICANT, is_self_joining=True)
 OLD_RELEASE = replace(APPLICANT, release="0.3")
-LOW_LEVEL = replace(APPLICANT, level=LEVEL - 1)
+LOW_LEVEL = replace(APPLICANT, level=FORMAT_VERSION - 1)
 
 
 def case(applicant=APPLICANT, probe=None, **cluster):
@@ -91,12 +91,20 @@ ADMITTED = {
 REJECTED = [
     (case(OLD_RELEASE), "release_too_old", "runs raftdjango 0.3"),
     (first_member(OLD_RELEASE), "release_too_old", "runs raftdjango 0.3"),
-    (first_member(LOW_LEVEL, snapshot_index=9), "first_member_level_too_low", f"level {LEVEL - 1}"),
+    (
+        first_member(LOW_LEVEL, snapshot_index=9),
+        "first_member_level_too_low",
+        f"level {FORMAT_VERSION - 1}",
+    ),
     (first_member(probe=FAILED, has_same_nodes=False), "first_member_not_at_address", "replace n3"),
     (case(has_formed=False, level=1), "no_cluster", "without --join"),
     (case(split_brain="there are {two}"), "split_brain", "there are {two}"),
-    (case(level=MEMBERS_LEVEL - 1), "cluster_level_too_low", f"requires level {MEMBERS_LEVEL}"),
-    (case(LOW_LEVEL, is_expected=True), "level_too_low", f"level {LEVEL - 1}"),
+    (
+        case(level=MEMBERS_FORMAT_VERSION - 1),
+        "cluster_level_too_low",
+        f"requires level {MEMBERS_FORMAT_VERSION}",
+    ),
+    (case(LOW_LEVEL, is_expected=True), "level_too_low", f"level {FORMAT_VERSION - 1}"),
     (case(has_outdated_addresses=True), "outdated_addresses", "has moved"),
     (case(removed_ids={NEW_ID}, is_expected=True), "incarnation_removed", "DATA_DIR away"),
     (case(voter_ids={NEW_ID}, is_expected=True), "voter_without_log", "has lost its log"),

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftdjango.entries import LEVEL
+from raftdjango.entries import FORMAT_VERSION
 from raftdjango.exceptions import ClusterUnavailable
 from tests.support.node.members import (
     await_log,
@@ -123,7 +123,9 @@ def test_no_cluster_is_formed_before_each_machine_was_tried(machines):
 def without_the_third(cluster):
     """Form a cluster of n1 and n2, and return a writer."""
     cluster.start("n1", "n2").leader()
-    wait_until(lambda: all(cluster.status(n)["level"] == LEVEL for n in ("n1", "n2")), "the level")
+    wait_until(
+        lambda: all(cluster.status(n)["level"] == FORMAT_VERSION for n in ("n1", "n2")), "the level"
+    )
     cluster.version = make_table(cluster.client("n1"))
     return Notes(cluster, "n1")
 

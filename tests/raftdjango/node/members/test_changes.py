@@ -10,9 +10,9 @@ from dataclasses import replace
 import django
 import pytest
 
-from raftdjango.entries import LEVEL, ChangeMember, MemberRole
+from raftdjango.entries import FORMAT_VERSION, ChangeMember, MemberRole
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.node.errors import StartRefused
+from raftdjango.node.errors import StartupError
 from raftdjango.node.link.calls import Resync
 from raftdjango.node.link.client import CallFailed
 from tests.support.harness import damage
@@ -151,7 +151,7 @@ def test_a_database_file_is_not_joined_over():
     with formed(1) as cluster:
         cluster.stop("n1")
         shutil.rmtree(cluster.data_dir("n1"))
-        with pytest.raises(StartRefused, match=r"move .* away and start with: .* --join"):
+        with pytest.raises(StartupError, match=r"move .* away and start with: .* --join"):
             join(cluster, "n1")
 
 
@@ -261,7 +261,7 @@ def test_other_versions_are_told_to_both_machines_with_what_they_mean(monkeypatc
 def test_a_release_that_does_not_know_the_cluster_s_level_is_not_let_in():
     def of_an_earlier_release(sender, to, request):
         if request.HasField("join"):
-            request.join.level = LEVEL - 1
+            request.join.level = FORMAT_VERSION - 1
         return request
 
     with formed(1) as cluster:

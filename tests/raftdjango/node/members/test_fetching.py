@@ -6,12 +6,12 @@ import shutil
 
 import pytest
 
-from raftdjango.node.database import copies
-from raftdjango.node.errors import StartRefused
+from raftdjango.node.database import snapshots
+from raftdjango.node.errors import StartupError
 from raftdjango.node.limits import COPY_IDLE_S
-from raftdjango.node.link.calls import GetChunk, GetCopy
+from raftdjango.node.link.calls import GetChunk, GetSnapshot
 from raftdjango.node.link.remote import Caller
-from raftdjango.wire.peer_pb2 import CopyPart
+from raftdjango.wire.peer_pb2 import CallEnvelope
 from tests.support.node.nodes import GROUP
 from tests.support.node.notes import (
     ENOUGH,
@@ -34,7 +34,7 @@ NO_COPY_FROM_N1 = "n1 does not give this machine a copy of the database"
 @pytest.fixture
 def notes(cluster, monkeypatch):
     """All nodes have compacted their logs, and n3 is down and has lost its database."""
-    monkeypatch.setattr(copies, "CHUNK_BYTES", 32 * 1024)
+    monkeypatch.setattr(snapshots, "CHUNK_BYTES", 32 * 1024)
     notes = Notes(cluster, "n1")
     notes.write(ENOUGH)
     await_compaction(cluster)
@@ -47,7 +47,7 @@ def test_a_lost_database_comes_back(cluster, notes):
     cluster.start("n3")
     notes.assert_everywhere()
     assert "Took a copy of the database from" in cluster.log_of("n3")
-    assert not list(cluster.folder.rglob("copy.*"))
+    assert not list(cluster.directory.rglob("copy.*"))
     notes.write(3)
     notes.assert_everywhere()
 
@@ -100,7 +100,7 @@ def test_the_sender_is_killed_in_the_middle(cluster, notes):
         cluster.start("n1").await_ready("n3")
     notes.assert_everywhere()
     assert f"{NO_COPY_FROM_N1}: it has another copy by now" in cluster.log_of("n3")
-    assert not list(cluster.folder.rglob("copy.*"))
+    assert not list(cluster.directory.rglob("copy.*"))
 
 
 def test_a_transfer_that_broke_off_goes_on_where_it_was(cluster, notes):
@@ -129,7 +129,7 @@ def test_a_copy_travels_during_its_check_and_is_not_installed_unless_it_passes(
 ):
     checked = Event()
     findings = iter(["page 3 is never used"])
-    monkeypatch.setattr(copies, "check_file", lambda path: checked.wait() and next(findings, ""))
+    monkeypatch.setattr(snapshots, "check_file", lambda path: checked.wait() and next(findings, ""))
     cluster.start("n3")
 
     def has_all():
@@ -152,7 +152,7 @@ def test_a_replica_leaves_a_source_that_cannot_check_its_copy(cluster, monkeypat
         cluster.pass_time(2)
         raise MemoryError("out of memory")
 
-    monkeypatch.setattr(copies, "check_file", check_file)
+    monkeypatch.setattr(snapshots, "check_file", check_file)
     cluster.add_replica("r1", "n1")
     wait_until(lambda: "it could not make one" in cluster.log_of("r1"), "r1 to give up", 20)
     cluster.kill("n1", "n2", "n3")
@@ -165,7 +165,7 @@ def test_a_copy_fills_no_disk(cluster, notes):
     cluster.start("n3")
     wait_until(lambda: "has to wait for room" in cluster.log_of("n3"), "n3 to wait")
     cluster.pass_time(3)
-    assert not list(cluster.folder.rglob("copy.*"))
+    assert not list(cluster.directory.rglob("copy.*"))
     cluster["n3"].free_bytes = 9 << 20
     notes.assert_everywhere()
     log = cluster.log_of("n3")
@@ -201,12 +201,12 @@ def test_a_node_alone_says_what_helps():
         notes.write(ENOUGH)
         await_compaction(cluster)
         cluster.stop("n1")
-        backup = shutil.copy(cluster.database("n1"), cluster.folder / "backup")
+        backup = shutil.copy(cluster.database("n1"), cluster.directory / "backup")
         cluster.start()
         notes.write(2)
         cluster.kill()
         cluster.lose_database("n1")
-        with pytest.raises(StartRefused, match="Put a copy of this file there"):
+        with pytest.raises(StartupError, match="Put a copy of this file there"):
             cluster.start()
         cluster.lose_database("n1")
         shutil.copy(backup, cluster.database("n1"))
@@ -214,21 +214,23 @@ def test_a_node_alone_says_what_helps():
         notes.assert_everywhere()
 
 
-def ask(cluster, **request) -> CopyPart:
+def ask(cluster, **request) -> CallEnvelope:
     """Send a request for a copy from n2 to n1. A refusal raises `OSError`."""
     call = (
-        GetChunk(request["name"], 0) if "name" in request else GetCopy(request.get("index_min", 0))
+        GetChunk(request["name"], 0)
+        if "name" in request
+        else GetSnapshot(request.get("index_min", 0))
     )
     with Caller.of_machine(cluster.settings("n2"), GROUP).member("n1") as node:
         return run_command(cluster["n2"], node.ask, call)
 
 
-def await_copy(cluster, index_min: int) -> CopyPart:
+def await_copy(cluster, index_min: int) -> CallEnvelope:
     return wait_until(lambda: (part := ask(cluster, index_min=index_min)).name and part, "a copy")
 
 
 def test_a_copy_that_is_not_asked_for_any_more_is_dropped(cluster):
-    assert ask(cluster) == CopyPart()
+    assert ask(cluster) == CallEnvelope()
     head = await_copy(cluster, 0)
     assert ask(cluster, name=head.name).data
     with pytest.raises(OSError, match="another copy"):

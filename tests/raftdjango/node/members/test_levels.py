@@ -6,9 +6,9 @@ from unittest import mock
 
 from raftcore import Role, Status
 from raftcore.status import MemberStatus
-from raftdjango.entries import LEVEL
-from raftdjango.node.members.facts import FACTS_S, LEVEL_VALID_S, Facts
-from raftdjango.wire.peer_pb2 import MemberFacts
+from raftdjango.entries import FORMAT_VERSION
+from raftdjango.node.members.info_exchange import FACTS_S, LEVEL_VALID_S, Facts
+from raftdjango.wire.peer_pb2 import MemberInfo
 from tests.support.node.states import member_state
 from tests.support.simulated_nodes.clockwork import sleep
 
@@ -42,7 +42,7 @@ class Leader:
         sleep(0)
 
     def hear(self, peer: str, level: int) -> None:
-        self.state.peers.note(peer, MemberFacts(level=level))
+        self.state.peers.note(peer, MemberInfo(level=level))
 
     def lead(self) -> list[int]:
         """Return the levels that the leader proposes in its next round."""
@@ -55,22 +55,22 @@ class Leader:
 def test_only_when_all_support_it(loop) -> None:
     leader = Leader()
     assert leader.lead() == []
-    leader.hear("n2", LEVEL)
+    leader.hear("n2", FORMAT_VERSION)
     assert leader.lead() == [], "n3 has reported nothing"
     leader.hear("n3", 1)
     assert leader.lead() == [], "n3 knows no higher level"
-    leader.hear("n2", LEVEL + 5)
-    leader.hear("n3", LEVEL + 5)
-    assert leader.lead() == [LEVEL], "no more than this node supports itself"
-    leader.state.level = LEVEL
+    leader.hear("n2", FORMAT_VERSION + 5)
+    leader.hear("n3", FORMAT_VERSION + 5)
+    assert leader.lead() == [FORMAT_VERSION], "no more than this node supports itself"
+    leader.state.level = FORMAT_VERSION
     assert leader.lead() == []
 
 
 def test_an_old_report_does_not_count(loop) -> None:
     leader = Leader()
-    leader.hear("n2", LEVEL)
+    leader.hear("n2", FORMAT_VERSION)
     sleep(LEVEL_VALID_S)
-    leader.hear("n3", LEVEL)
+    leader.hear("n3", FORMAT_VERSION)
     assert leader.lead() == []
-    leader.hear("n2", LEVEL)
-    assert leader.lead() == [LEVEL]
+    leader.hear("n2", FORMAT_VERSION)
+    assert leader.lead() == [FORMAT_VERSION]

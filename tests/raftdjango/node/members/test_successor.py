@@ -9,9 +9,9 @@ import pytest
 
 from raftcore import Config
 from raftdjango.data_dir import layout
-from raftdjango.node.errors import StartRefused
+from raftdjango.node.errors import StartupError
 from raftdjango.node.raft import opening as startup
-from tests.raftdjango.node.database.test_damage import (
+from tests.raftdjango.node.database.test_corruption import (
     await_healing,
     kept_files,
     overwrite_the_header,
@@ -91,13 +91,13 @@ def test_a_node_that_lost_an_entry_does_not_vote_for_one_that_lacks_it(cluster, 
 def test_the_leader_knows_of_entries_that_an_older_folder_lacks(cluster, notes):
     victim, other = cluster.followers()
     cluster.stop(victim)
-    older = shutil.copytree(cluster[victim].folder, cluster.folder / "older")
+    older = shutil.copytree(cluster[victim].directory, cluster.directory / "older")
     cluster.start(victim)
     notes.through(other).write()
     cluster.settle()
     cluster.kill(victim)
     cluster.lose_disk(victim)
-    older.replace(cluster[victim].folder)
+    older.replace(cluster[victim].directory)
     cluster.start(victim)
     assert "acknowledged to the leader" in await_healing(cluster, victim)
     await_three_voters(cluster)
@@ -164,7 +164,7 @@ def test_two_damaged_logs_wait_until_the_operator_decides(cluster, notes):
         assert "a majority" in await_reason(cluster, name, "Its database is closed for now")
     for name in cluster.names:
         cluster.stop(name)
-    assert not list(cluster.folder.rglob("*.damaged*"))
+    assert not list(cluster.directory.rglob("*.damaged*"))
     recover(cluster, "n1")
     cluster.start("n1")
     notes.assert_everywhere()
@@ -196,9 +196,9 @@ def test_the_only_node_keeps_its_log_and_says_what_to_do():
         notes.write(2)
         cluster.stop("n1")
         damage.cut_inside_a_record(log_folder(cluster, "n1"))
-        with pytest.raises(StartRefused, match="raftctl recover"):
+        with pytest.raises(StartupError, match="raftctl recover"):
             cluster.start()
-        assert not list(cluster.folder.rglob("*.damaged*"))
+        assert not list(cluster.directory.rglob("*.damaged*"))
         recover(cluster, "n1")
         cluster.start()
         notes.assert_everywhere()

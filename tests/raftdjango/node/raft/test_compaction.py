@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 
 from raftcore.status import MemberStatus
-from raftdjango.entries import MemberRole, VerdictKind
+from raftdjango.entries import ApplyResultKind, MemberRole
 from raftdjango.node.database import installing
 from raftdjango.node.limits import AWAY_MS
 from raftdjango.node.link.peers import Peers
-from raftdjango.node.members import facts
+from raftdjango.node.members import info_exchange
 from raftdjango.node.raft import compaction
 from raftdjango.ops.health.status import notes_of
 from tests.support.node.nodes import NODE_TIMEOUT_S, make_table
@@ -64,7 +64,7 @@ def test_it_goes_on_every_node_and_what_was_remembered_stays(cluster):
     assert len(cluster.status("n1")["members"]) == 3
     # Its entry is gone; its verdict is not.
     first = notes.client.propose(*notes.proposals[0], timeout_s=NODE_TIMEOUT_S)
-    assert first.verdict.kind is VerdictKind.APPLIED
+    assert first.verdict.kind is ApplyResultKind.APPLIED
     notes.write(ENOUGH)
     await_compaction(cluster, beyond=max(before.values()))
     notes.assert_everywhere()
@@ -166,7 +166,7 @@ def test_killed_while_it_compacts(cluster, file, is_leader):
 
 
 def test_not_before_all_members_can_take_copies(monkeypatch):
-    monkeypatch.setattr(facts, "LEVEL", 1)
+    monkeypatch.setattr(info_exchange, "FORMAT_VERSION", 1)
     with Cluster(3) as cluster:
         cluster.start().leader()
         cluster.version = make_table(cluster.client("n1"))
@@ -174,7 +174,7 @@ def test_not_before_all_members_can_take_copies(monkeypatch):
         notes.write(2 * ENOUGH)
         cluster.pass_time(3)
         assert all(first_index(cluster, name) == 1 for name in cluster.names)
-        monkeypatch.setattr(facts, "LEVEL", 2)
+        monkeypatch.setattr(info_exchange, "FORMAT_VERSION", 2)
         notes.write()
         await_compaction(cluster)
 
@@ -244,8 +244,8 @@ def test_the_log_is_kept_for_a_machine_that_is_not_yet_a_learner(role, admitted_
 def test_a_node_alone_compacts_its_log():
     """Also where the database is reached by a link."""
     with Cluster(1) as cluster:
-        (cluster.folder / "disk").mkdir()
-        cluster.database("n1").symlink_to(cluster.folder / "disk" / "n1.db")
+        (cluster.directory / "disk").mkdir()
+        cluster.database("n1").symlink_to(cluster.directory / "disk" / "n1.db")
         notes = form_with_notes(cluster)
         notes.write(ENOUGH)
         await_compaction(cluster)

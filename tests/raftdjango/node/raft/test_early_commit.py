@@ -6,7 +6,7 @@ import pytest
 
 from raftcore.messages import AppendEntriesResponse
 from raftdjango.client import proposal_ids
-from raftdjango.entries import Command, VerdictKind, encode_command
+from raftdjango.entries import ApplyResultKind, Command, encode_command
 from raftdjango.exceptions import ClusterUnavailable
 from tests.support.node.nodes import NODE_TIMEOUT_S, insert, lock, make_table, write
 from tests.support.simulated_nodes.cluster import Cluster
@@ -30,7 +30,7 @@ def test_followers_do_not_wait_for_the_leaders_commit():
         wait_until(lambda: cluster.status(leader)["turns"]["waiting"] == 2, "the second request")
         command = encode_command(Command(token, 0, insert(cluster.version, 2, "two")))
         outcome = one.propose(token, command, timeout_s=NODE_TIMEOUT_S)
-        assert outcome.verdict.kind is VerdictKind.APPLIED
+        assert outcome.verdict.kind is ApplyResultKind.APPLIED
         assert next_holder.result().index == outcome.log_index
         assert [len(cluster.rows(name)) for name in followers] == [2, 2]
 

@@ -11,10 +11,10 @@ from unittest import mock
 import pytest
 
 from raftdjango.applier import EnvironmentFault
-from raftdjango.entries import VerdictKind
+from raftdjango.entries import ApplyResultKind
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.node.database import local
-from raftdjango.node.errors import StartRefused
+from raftdjango.node.errors import StartupError
 from raftdjango.node.problems import Kind
 from tests.support.advice import await_health, await_problem, carries_out
 from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, command, insert, make_table, write
@@ -78,7 +78,7 @@ def test_a_stop_waits_for_what_is_under_way(cluster):
     cluster.pass_time(1)
     assert cluster.status("n1")["not_ready_reason"] == "stopping"
     may_apply.set()
-    assert writing.result().verdict.kind is VerdictKind.APPLIED
+    assert writing.result().verdict.kind is ApplyResultKind.APPLIED
     assert cluster.await_end("n1") == ""
 
 
@@ -96,11 +96,11 @@ def test_two_groups_live_in_one_process():
 
 def test_a_start_that_fails_leaves_nothing_behind(node):
     """The second group cannot be opened: the first one's files are given back."""
-    bad = node.folder / "bad.db"
+    bad = node.directory / "bad.db"
     with closing(sqlite3.connect(bad)) as connection:
         connection.execute("CREATE TABLE theirs (id INTEGER PRIMARY KEY)")
     node.kill()
-    with pytest.raises(StartRefused, match="theirs"):
+    with pytest.raises(StartupError, match="theirs"):
         node.start(other=bad)
     node.start()
 

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftdjango.applier import Applied
-from raftdjango.entries import Barrier, Verdict, VerdictKind, decode_command
+from raftdjango.entries import ApplyResult, ApplyResultKind, Barrier, decode_command
 from raftdjango.node.raft.proposals.pending import NodeRefusal, Reason
 from raftdjango.node.raft.reads import BarrierReads
 
@@ -22,7 +22,7 @@ class Rounds:
         self.begun.append(settled)
 
     def end(self, index: int) -> None:
-        self.begun.pop(0)(Applied(index, b"id", Verdict(VerdictKind.APPLIED), 0))
+        self.begun.pop(0)(Applied(index, b"id", ApplyResult(ApplyResultKind.APPLIED), 0))
 
     def ask(self) -> list:
         got: list = []

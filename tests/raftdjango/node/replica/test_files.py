@@ -9,9 +9,9 @@ from contextlib import closing
 import pytest
 
 from raftdjango.data_dir.database_marker import note_database
-from raftdjango.entries import LEVEL
+from raftdjango.entries import FORMAT_VERSION
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.node.errors import StartRefused
+from raftdjango.node.errors import StartupError
 from raftdjango.node.replica import follower
 from raftdjango.ops.repair.recover import start_new_cluster
 from tests.support.harness import damage
@@ -50,7 +50,7 @@ def await_copy(cluster, why: str) -> None:
 
 def kept_keys(cluster) -> list[int]:
     """Return the keys of the notes in the database that r1 has set aside."""
-    (kept,) = cluster["r1"].folder.glob(f"{cluster.database('r1').name}.former-?")
+    (kept,) = cluster["r1"].directory.glob(f"{cluster.database('r1').name}.former-?")
     with closing(sqlite3.connect(kept)) as shell:
         return [key for (key,) in shell.execute("SELECT id FROM note ORDER BY id")]
 
@@ -58,10 +58,10 @@ def kept_keys(cluster) -> list[int]:
 def swap_disk(cluster, image) -> None:
     """Start n1 with the files in `image`, which gets those that n1 has now."""
     cluster.kill("n1")
-    folder, aside = cluster["n1"].folder, image.with_name("aside")
-    shutil.copytree(folder, aside)
+    directory, aside = cluster["n1"].directory, image.with_name("aside")
+    shutil.copytree(directory, aside)
     cluster.lose_disk("n1")
-    shutil.copytree(image, folder, dirs_exist_ok=True)
+    shutil.copytree(image, directory, dirs_exist_ok=True)
     shutil.rmtree(image)
     aside.rename(image)
     cluster.start("n1")
@@ -69,7 +69,7 @@ def swap_disk(cluster, image) -> None:
 
 def test_the_folders_of_members_and_replicas_are_not_confused(cluster):
     def refusal(machine) -> str:
-        with pytest.raises(StartRefused) as refused:
+        with pytest.raises(StartupError) as refused:
             cluster.start(machine.name)
         return str(refused.value)
 
@@ -121,14 +121,14 @@ def test_another_verdict_shows_that_the_database_was_changed(cluster):
 def test_a_replica_of_an_earlier_level_stops_until_it_is_upgraded(cluster, monkeypatch):
     cluster.kill("r1")
     write(cluster, cluster.client("n1"), 2)
-    monkeypatch.setattr(follower, "LEVEL", LEVEL - 1)
+    monkeypatch.setattr(follower, "FORMAT_VERSION", FORMAT_VERSION - 1)
     cluster.start("r1")
     assert not await_reason(cluster, "Upgrade this node")["may_serve_reads"]
     with pytest.raises(ClusterUnavailable, match="Upgrade this node"):
         write(cluster, cluster.client("r1"), 3)
     assert cluster.rows("r1") == FIRST
     cluster.kill("r1")
-    monkeypatch.setattr(follower, "LEVEL", LEVEL)
+    monkeypatch.setattr(follower, "FORMAT_VERSION", FORMAT_VERSION)
     cluster.start("r1").settle()
     assert copies(cluster) == [1]
 
@@ -151,7 +151,7 @@ def test_without_a_source_it_reads_and_then_ignores_another_cluster(cluster, tmp
 def test_a_cluster_that_has_gone_back_is_copied(cluster, tmp_path, writes):
     """The member's whole disk is restored from an earlier image."""
     cluster.stop("n1")
-    image = shutil.copytree(cluster["n1"].folder, tmp_path / "image")
+    image = shutil.copytree(cluster["n1"].directory, tmp_path / "image")
     member, undone, instead = cluster.client("n1"), range(10, 20), range(100, 100 + writes)
     cluster.start("n1")
     for key in undone:
@@ -186,7 +186,7 @@ def test_another_write_at_the_same_index_term_and_time_is_noticed(
 
     cluster.loop.wakes_s = 1e-6  # No thread delays a write into the next millisecond.
     cluster.stop("n1")
-    image = shutil.copytree(cluster["n1"].folder, tmp_path / "image")
+    image = shutil.copytree(cluster["n1"].directory, tmp_path / "image")
     cluster.start("n1").settle()
     time_ms = cluster.client("n1").cluster_time_ms() + 1000
     state = write_at(time_ms, 2)
@@ -205,7 +205,7 @@ def test_another_write_at_the_same_index_term_and_time_is_noticed(
 
 def test_it_goes_over_to_a_recovered_cluster_for_good(cluster, tmp_path):
     cluster.stop("n1")
-    old = shutil.copytree(cluster["n1"].folder, tmp_path / "old")
+    old = shutil.copytree(cluster["n1"].directory, tmp_path / "old")
     start_new_cluster(cluster.settings("n1"), GROUP, cluster.database("n1"))
     write(cluster, cluster.start("n1").client("n1"), 2)
     await_copy(cluster, "its cluster was recovered")
@@ -228,7 +228,7 @@ def test_a_copy_with_another_sites_settings_calls_no_member_that_it_remembers(cl
     cluster.add("s1", node_id="n1", nodes=nodes)
     copy = cluster.add_replica("s2", follow="s1", start=False, node_id="r1", nodes=nodes)
     cluster.stop("r1")
-    shutil.copytree(cluster["r1"].folder, copy.folder, dirs_exist_ok=True)
+    shutil.copytree(cluster["r1"].directory, copy.directory, dirs_exist_ok=True)
     note_database(copy.settings.group_dir(GROUP), copy.database)  # Its paths would be the same.
     cluster.start("r1", "s1", "s2").pass_time(10)
     write(cluster, cluster.client("n1"), 2)

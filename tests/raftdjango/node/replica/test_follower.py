@@ -15,13 +15,13 @@ from django.db.backends.sqlite3 import _functions
 
 from raftdjango.client import proposal_ids
 from raftdjango.entries import (
+    ApplyResultKind,
     BlindUpdate,
     Command,
     Pins,
     Reads,
     Restore,
     Statement,
-    VerdictKind,
     Wanted,
     WriteSet,
     encode_command,
@@ -73,10 +73,10 @@ def count(cluster, name: str) -> int:
 def increment(cluster, name: str) -> None:
     """Add one to the first note under the write lock, as a worker's transaction does."""
     client, kind = cluster.client(name), None
-    while kind is not VerdictKind.APPLIED:
+    while kind is not ApplyResultKind.APPLIED:
         token = proposal_ids.next()
         state = lock(client, token, silence_ms=1000)
-        assert state.granted, state.why
+        assert state.granted, state.reason
         ((value, index),) = cluster.rows(name, COUNT)
         update = BlindUpdate(NOTES, ((1,),), ((1, f"{value + 1}"),))
         body = WriteSet(cluster.version, (update,), reads=Reads(index, ("",), ()))
@@ -233,7 +233,7 @@ def test_a_restore_reaches_all_replicas(chain, tmp_path):
         (given := chain.settings(name).group_dir(GROUP) / "given").mkdir(exist_ok=True)
         keep(shutil.copy(backup, given / "sent"), digest, member.cluster_time_ms() + 60_000)
     outcome = member.propose(*command(Restore(digest), client=member), timeout_s=NODE_TIMEOUT_S)
-    assert outcome.verdict.kind is VerdictKind.APPLIED, outcome
+    assert outcome.verdict.kind is ApplyResultKind.APPLIED, outcome
     worker.refresh(timeout_s=NODE_TIMEOUT_S)
     assert keys(chain, "r2") == [1]
 

@@ -11,14 +11,14 @@ from types import SimpleNamespace
 import pytest
 
 from raftdjango.conf import Settings
+from raftdjango.node.app_socket.frames import parse_frame
+from raftdjango.node.app_socket.server import Answering
 from raftdjango.node.context import Process
 from raftdjango.node.replica import relay as relay_module
 from raftdjango.node.replica.relay import Relay
 from raftdjango.node.replica.state import ReplicaState
-from raftdjango.node.workers.frames import parse_frame
-from raftdjango.node.workers.server import Answering
+from raftdjango.wire.application_pb2 import Answer, Refusal, Request
 from raftdjango.wire.replica_pb2 import Frame, Relayed
-from raftdjango.wire.worker_pb2 import Answer, Refusal, Request
 from raftdjango.write_lock.node import LAG_MAX
 from tests.support.waiting import await_until
 

@@ -10,7 +10,7 @@ import pytest
 from raftdjango.node.status.activity import last_hour, meter
 from raftdjango.node.status.activity.exchange import STALE_S, ActivityExchange
 from raftdjango.ops.health.activity import Activity, activity_of
-from raftdjango.wire.worker_pb2 import LockRequest, LockState, Note
+from raftdjango.wire.application_pb2 import LockRequest, LockState, Note
 from tests.support.node.states import member_state
 from tests.support.simulated_nodes.clockwork import sleep
 

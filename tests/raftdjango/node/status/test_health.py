@@ -11,7 +11,7 @@ import pytest
 from raftcore.messages import RequestVote
 from raftdjango.applier import EnvironmentFault
 from raftdjango.node.status.audit_trail.files import leave_note, new_event, read_all
-from raftdjango.wire.peer_pb2 import MemberFacts
+from raftdjango.wire.peer_pb2 import MemberInfo
 from tests.support.node.members import formed, wipe
 from tests.support.node.nodes import GROUP, member, write
 from tests.support.simulated_nodes.clockwork import Event
@@ -131,8 +131,8 @@ def test_two_followers_that_do_not_hear_each_other_are_no_secret_to_the_leader(c
 
 
 def test_a_note_reaches_all_members_and_outlasts_a_restart_of_all(cluster):
-    folder = cluster.settings("n2").group_dir(GROUP)
-    path = leave_note(folder, new_event("backup", "n2", "To <b>\udcff.", asked_by="ada"))
+    directory = cluster.settings("n2").group_dir(GROUP)
+    path = leave_note(directory, new_event("backup", "n2", "To <b>\udcff.", asked_by="ada"))
     wait_until(lambda: "To <b>\\udcff." in texts(cluster, "n3"), "the note")
     assert not path.exists()
     for name in cluster.names:
@@ -147,7 +147,7 @@ def test_a_dead_member_stays_down_when_the_leader_s_news_of_it_come_late():
         leader, dead, watching = roles(cluster)
         cluster.kill(dead)
         wait_until(lambda: member(cluster.status(watching), dead)["state"] == "down", "its loss")
-        late = MemberFacts(term=cluster.status(leader)["term"])
+        late = MemberInfo(term=cluster.status(leader)["term"])
         late.members.add(id=dead, last_contact_ms=1)
         cluster.network.send(leader, watching, late)
         cluster.pass_time(0.01)

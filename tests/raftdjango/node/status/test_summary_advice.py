@@ -110,8 +110,10 @@ def the_majority_is_gone_and_the_last_member_recovers(cluster):
 def the_disks_of_the_majority_hang(cluster):
     answer = Event()
     for name in ("n2", "n3"):
-        folder = cluster.data_dir(name)
-        cluster[name].before_io = lambda path, folder=folder: path == folder and answer.wait()
+        directory = cluster.data_dir(name)
+        cluster[name].before_io = lambda path, directory=directory: (
+            path == directory and answer.wait()
+        )
     writing = cluster.begin(write, cluster, cluster.client("n1"), 1)
     await_state(cluster, "n1", "read-only")
     yield "n1", ""
@@ -223,7 +225,7 @@ def run_advised(cluster, machine, command):
 
 @pytest.mark.parametrize("name", CASES)
 def test_the_advice_ends_in_a_healthy_cluster(monkeypatch, name):
-    monkeypatch.setattr("raftdjango.ops.verbs.members.RESULT_TIMEOUT_S", 1.0)
+    monkeypatch.setattr("raftdjango.ops.subcommands.members.RESULT_TIMEOUT_S", 1.0)
     keep_logs_off_the_loop(monkeypatch)
     (function, causes), seen = CASES[name], set()
     with formed(3) as cluster:

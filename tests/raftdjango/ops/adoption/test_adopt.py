@@ -21,7 +21,7 @@ from django.db import connections
 
 from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION
 from raftdjango.ops.adoption.adopt import copy_file, prepare_file
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from tests.raftdjango.ops.databases import (
     cluster_database,
     rows,
@@ -53,7 +53,7 @@ def quiet(done: int, total: int) -> None:
 
 
 def refusal(source: Path) -> str:
-    with pytest.raises(CommandRefused) as refused:
+    with pytest.raises(OperationAborted) as refused:
         prepare_file(source, source.with_name("new"), "default", quiet)
     return str(refused.value)
 
@@ -156,7 +156,7 @@ def test_unpacking_stops_before_the_disk_is_full(
     (tmp_path / "packed").write_bytes(gzip.compress(whole, 1))
     monkeypatch.setattr(
         "raftdjango.ops.adoption.adopt.space_problem",
-        lambda folder, database, size, stored: "full" * (size > 3 << 20),
+        lambda directory, database, size, stored: "full" * (size > 3 << 20),
     )
     assert "not enough free space" in refusal(tmp_path / "packed")
     assert (tmp_path / "new").stat().st_size < 5 << 20
@@ -198,7 +198,7 @@ def test_a_changed_index_is_refused_and_the_advice_works(tmp_path: Path, index: 
 @pytest.mark.parametrize("pack", [bytes, gzip.compress])
 def test_no_rows_come_back_from_a_file_with_a_changed_index(tmp_path: Path, pack: Any) -> None:
     (tmp_path / "packed").write_bytes(pack(with_a_changed_index(tmp_path / "db").read_bytes()))
-    with pytest.raises(CommandRefused, match="missing from index"):
+    with pytest.raises(OperationAborted, match="missing from index"):
         copy_file(tmp_path / "packed", tmp_path / "new", quiet)
     assert (tmp_path / "new").stat().st_mode & 0o077 == 0
 

@@ -14,7 +14,7 @@ from raftdjango.applier import open_database
 from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION, as_declared
 from raftdjango.ops.backups import backup, plain_sqlite
 from raftdjango.ops.backups.backup import back_up
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.sql.create_trigger import CreateTrigger
 from tests.raftdjango.ops.databases import cluster_database, rows, stock_database
 
@@ -71,10 +71,10 @@ def test_a_backup_never_takes_the_place_of_a_nodes_database(database: Path, tmp_
     other = cluster_database(tmp_path / "other.sqlite3")
     for target in (database, other):
         before = target.read_bytes()
-        with pytest.raises(CommandRefused, match="is the database of a node"):
+        with pytest.raises(OperationAborted, match="is the database of a node"):
             back_up(database, target, quiet)
         assert target.read_bytes() == before
-    with pytest.raises(CommandRefused, match="is a folder"):
+    with pytest.raises(OperationAborted, match="is a folder"):
         back_up(database, tmp_path, quiet)
 
 
@@ -101,8 +101,8 @@ def test_an_earlier_backup_stays_until_the_new_one_is_whole(
 ) -> None:
     copy = stock_database(tmp_path / "copy.sqlite3")
     before = copy.read_bytes()
-    monkeypatch.setattr(plain_sqlite, "find_damage", lambda copy, **_: "page 3 is never used")
-    with pytest.raises(CommandRefused, match=r"damaged: page 3.*raftnode has been told"):
+    monkeypatch.setattr(plain_sqlite, "find_corruption", lambda copy, **_: "page 3 is never used")
+    with pytest.raises(OperationAborted, match=r"damaged: page 3.*raftnode has been told"):
         back_up(database, copy, quiet)
     assert copy.read_bytes() == before
     assert sorted(path.name for path in tmp_path.glob("copy*")) == ["copy.sqlite3"]
@@ -129,11 +129,11 @@ def test_the_check_shows_its_progress_and_can_be_ended(database: Path, tmp_path:
 
 
 def test_refusals_say_what_to_do(database: Path, tmp_path: Path) -> None:
-    with pytest.raises(CommandRefused, match="Make it first"):
+    with pytest.raises(OperationAborted, match="Make it first"):
         back_up(database, tmp_path / "nowhere" / "copy", quiet)
-    with pytest.raises(CommandRefused, match=r"manage\.py raftnode"):
+    with pytest.raises(OperationAborted, match=r"manage\.py raftnode"):
         back_up(tmp_path / "none", tmp_path / "copy", quiet)
-    with pytest.raises(CommandRefused, match="no data of a cluster yet"):
+    with pytest.raises(OperationAborted, match="no data of a cluster yet"):
         back_up(stock_database(tmp_path / "stock"), tmp_path / "copy", quiet)
 
 
@@ -141,7 +141,7 @@ def test_too_little_free_space_is_refused_before_copying(
     database: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(backup, "shortage", lambda *asked: "9 MiB are free in /backup")
-    with pytest.raises(CommandRefused, match=r"9 MiB are free.*another folder"):
+    with pytest.raises(OperationAborted, match=r"9 MiB are free.*another folder"):
         back_up(database, tmp_path / "copy", quiet)
 
 
@@ -149,8 +149,8 @@ def test_an_earlier_file_stays_until_the_new_one_is_checked(database: Path, tmp_
     target = stock_database(tmp_path / "copy", "DELETE FROM shop_item;")
     target.chmod(0o640)
     before = target.read_bytes()
-    with pytest.MonkeyPatch.context() as patch, pytest.raises(CommandRefused, match="damaged"):
-        patch.setattr(plain_sqlite, "find_damage", lambda copy, **_: "page 3")
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(OperationAborted, match="damaged"):
+        patch.setattr(plain_sqlite, "find_corruption", lambda copy, **_: "page 3")
         back_up(database, target, quiet)
     assert target.read_bytes() == before
     back_up(database, target, quiet)
@@ -209,5 +209,5 @@ def test_a_database_with_a_log_is_not_replaced(database: Path, tmp_path: Path) -
     target = stock_database(tmp_path / "copy", "PRAGMA journal_mode = WAL;")
     with closing(sqlite3.connect(target, isolation_level=None)) as user:
         user.execute("DELETE FROM shop_code")
-        with pytest.raises(CommandRefused, match="copy-wal belongs to a database that is in use"):
+        with pytest.raises(OperationAborted, match="copy-wal belongs to a database that is in use"):
             back_up(database, target, quiet)

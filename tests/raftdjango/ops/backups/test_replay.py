@@ -10,19 +10,19 @@ from pathlib import Path
 import pytest
 
 from raftdjango.entries import (
-    LEVEL,
-    RESTORE_LEVEL,
+    FORMAT_VERSION,
+    RESTORE_FORMAT_VERSION,
     BlindDelete,
     BlindInsert,
     ChangeWhere,
     InsertStaged,
-    RaiseLevel,
+    RaiseFormatVersion,
     Stage,
     Subscribe,
 )
 from raftdjango.ops.backups import replay
 from raftdjango.ops.backups.replay import back_up_as_of
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from tests.raftdjango.applier.replica import sql
 from tests.raftdjango.ops.archives import LINE, ORDER, SCHEMA, Shop, contents_of
 from tests.raftdjango.ops.databases import rows
@@ -69,10 +69,10 @@ def test_every_moment_is_as_it_was(shop: Shop, tmp_path: Path, monkeypatch) -> N
 
 
 def test_a_replay_crosses_an_upgrade_and_leaves_no_events(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr("tests.support.archive.writing.LEVEL", RESTORE_LEVEL)
+    monkeypatch.setattr("tests.support.archive.writing.FORMAT_VERSION", RESTORE_FORMAT_VERSION)
     with closing(Shop(tmp_path)) as shop:
         shop.order(3)
-        shop.apply(RaiseLevel(LEVEL), Subscribe("shop_order", "a task"))
+        shop.apply(RaiseFormatVersion(FORMAT_VERSION), Subscribe("shop_order", "a task"))
         shop.write(ChangeWhere(ORDER, (1,), 'SET "total" = "total" + 1', ()))
         shop.write(BlindDelete(ORDER, ((2,),)))
         assert shop.connection.execute("SELECT count(*) FROM raftdjango_event").fetchone() == (2,)
@@ -108,7 +108,7 @@ def test_an_entry_that_ends_differently_is_refused(shop: Shop, tmp_path: Path) -
     target = tmp_path / "then"
     target.write_text("an earlier backup")
     why = rf"Entry {wrong} .* \(here: APPLIED, row count 2; there: APPLIED, row count 3\)"
-    with pytest.raises(CommandRefused, match=rf"{why}.*--as-of {sound}\."):
+    with pytest.raises(OperationAborted, match=rf"{why}.*--as-of {sound}\."):
         back_up_as_of(shop.timeline, wrong, target)
     assert [path.read_text() for path in tmp_path.glob("then*")] == ["an earlier backup"]
 
@@ -121,6 +121,6 @@ def test_an_entry_of_a_newer_release_is_named(shop: Shop, tmp_path: Path) -> Non
     entries[1] = replace(entries[1], command=entries[1].command + b"\xf8\x07\x01")  # Field 127.
     with (
         closing(replay.Replay(tmp_path / "then")) as replaying,
-        pytest.raises(CommandRefused, match=rf"newer version.*--as-of {entries[0].index}\."),
+        pytest.raises(OperationAborted, match=rf"newer version.*--as-of {entries[0].index}\."),
     ):
         replaying.apply(entries)

@@ -21,7 +21,7 @@ from raftdjango.ops.backups.storage import (
     find_storage,
     upload,
 )
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from tests.support.memory import allocating_less_than
 
 CONTENT = bytes(range(256)) * 10_000
@@ -51,7 +51,7 @@ class Reversing(FileSystemStorage):
 
 
 @pytest.fixture(autouse=True)
-def folder(settings: Any, tmp_path: Path) -> Path:
+def directory(settings: Any, tmp_path: Path) -> Path:
     def storage(name: str) -> dict[str, Any]:
         return {"BACKEND": name, "OPTIONS": {"location": tmp_path / "there"}}
 
@@ -65,30 +65,30 @@ def folder(settings: Any, tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_there_and_back(folder: Path) -> None:
+def test_there_and_back(directory: Path) -> None:
     storage, told = find_storage("backups"), []
     check_name_unused(storage, "weekly/a")
     sending = lambda done, total: told.append((done, total))  # noqa: E731
-    assert upload(storage, "weekly/a", folder / "file", sending, quiet) == "weekly/a"
+    assert upload(storage, "weekly/a", directory / "file", sending, quiet) == "weekly/a"
     assert told[-1] == (len(CONTENT), len(CONTENT))
     with downloaded(storage, "weekly/a", quiet) as path:
         assert path.read_bytes() == CONTENT
     assert not path.exists()
-    with pytest.raises(CommandRefused, match="there already"):
+    with pytest.raises(OperationAborted, match="there already"):
         check_name_unused(storage, "weekly/a")
 
 
-def test_a_projects_own_storage_class_gets_to_see_the_backup(folder: Path) -> None:
-    upload(find_private_storage("reversing"), "a", folder / "file", quiet, quiet)
-    assert (folder / "there/a").read_bytes() == CONTENT[::-1]
+def test_a_projects_own_storage_class_gets_to_see_the_backup(directory: Path) -> None:
+    upload(find_private_storage("reversing"), "a", directory / "file", quiet, quiet)
+    assert (directory / "there/a").read_bytes() == CONTENT[::-1]
     with downloaded(find_storage("reversing"), "a", quiet) as path:
         assert path.read_bytes() == CONTENT
 
 
-def test_what_was_damaged_does_not_stay(folder: Path) -> None:
-    with pytest.raises(CommandRefused, match="damaged on its way"):
-        upload(find_storage("damaging"), "a", folder / "file", quiet, quiet)
-    assert not list((folder / "there").iterdir())
+def test_what_was_damaged_does_not_stay(directory: Path) -> None:
+    with pytest.raises(OperationAborted, match="damaged on its way"):
+        upload(find_storage("damaging"), "a", directory / "file", quiet, quiet)
+    assert not list((directory / "there").iterdir())
 
 
 @pytest.mark.parametrize(
@@ -96,14 +96,14 @@ def test_what_was_damaged_does_not_stay(folder: Path) -> None:
     [("default", "visitors.*backups, damaging"), ("none", "backups, damaging")],
 )
 def test_other_storages(alias: str, told: str) -> None:
-    with pytest.raises(CommandRefused, match=told):
+    with pytest.raises(OperationAborted, match=told):
         find_storage(alias)
 
 
 @pytest.mark.parametrize(("name", "why"), [("../a", "The joined path"), ("none", r"\[Errno 2")])
 def test_errors_of_a_storage(name: str, why: str) -> None:
     with (
-        pytest.raises(CommandRefused, match=f"^The storage failed with {name}: {why}"),
+        pytest.raises(OperationAborted, match=f"^The storage failed with {name}: {why}"),
         downloaded(find_storage("backups"), name, quiet),
     ):
         pass
@@ -146,12 +146,14 @@ def add_storage(settings: Any, alias: str, **options: Any) -> None:
 
 
 @pytest.mark.parametrize("media", ["", "media"])
-def test_a_folder_that_visitors_see_gets_no_backup(settings: Any, folder: Path, media: str) -> None:
-    settings.MEDIA_ROOT, settings.STATIC_ROOT = media and folder / media, folder / "static"
-    (folder / "link").symlink_to(folder / "static")
-    for location in [None, folder / "link", *([folder / "media/backups"] if media else [])]:
+def test_a_folder_that_visitors_see_gets_no_backup(
+    settings: Any, directory: Path, media: str
+) -> None:
+    settings.MEDIA_ROOT, settings.STATIC_ROOT = media and directory / media, directory / "static"
+    (directory / "link").symlink_to(directory / "static")
+    for location in [None, directory / "link", *([directory / "media/backups"] if media else [])]:
         add_storage(settings, "new", **({"location": location} if location else {}))
-        with pytest.raises(CommandRefused, match="private location"):
+        with pytest.raises(OperationAborted, match="private location"):
             find_private_storage("new")
         assert find_storage("new"), "earlier backups can still be restored"
 
@@ -159,46 +161,46 @@ def test_a_folder_that_visitors_see_gets_no_backup(settings: Any, folder: Path, 
 @pytest.mark.parametrize(
     ("options", "mode"), [({}, 0o600), ({"file_permissions_mode": 0o640}, 0o640)]
 )
-def test_who_may_read_a_backup(settings: Any, folder: Path, options: Any, mode: int) -> None:
-    add_storage(settings, "new", location=folder / "there", **options)
-    upload(find_private_storage("new"), "a", folder / "file", quiet, quiet)
-    assert stat.S_IMODE((folder / "there/a").stat().st_mode) == mode
+def test_who_may_read_a_backup(settings: Any, directory: Path, options: Any, mode: int) -> None:
+    add_storage(settings, "new", location=directory / "there", **options)
+    upload(find_private_storage("new"), "a", directory / "file", quiet, quiet)
+    assert stat.S_IMODE((directory / "there/a").stat().st_mode) == mode
 
 
 @pytest.mark.parametrize("kind", ["location", "bucket_name"])
 @pytest.mark.parametrize("error", [OSError(errno.ENOSPC, "No space left"), KeyboardInterrupt()])
 def test_a_failed_upload_leaves_nothing(
-    settings: Any, folder: Path, kind: str, error: BaseException
+    settings: Any, directory: Path, kind: str, error: BaseException
 ) -> None:
     def fail_halfway(done: int, total: int) -> None:
         if done > total / 2:
             raise error
 
-    (folder / "there").mkdir()
-    add_storage(settings, "new", **{kind: folder / "there"})
-    with pytest.raises(CommandRefused if isinstance(error, OSError) else KeyboardInterrupt):
-        upload(find_storage("new"), "a", folder / "file", fail_halfway, quiet)
-    assert not list((folder / "there").iterdir())
+    (directory / "there").mkdir()
+    add_storage(settings, "new", **{kind: directory / "there"})
+    with pytest.raises(OperationAborted if isinstance(error, OSError) else KeyboardInterrupt):
+        upload(find_storage("new"), "a", directory / "file", fail_halfway, quiet)
+    assert not list((directory / "there").iterdir())
 
 
 @pytest.mark.parametrize("kind", ["location", "bucket_name"])
 def test_a_failed_upload_spares_the_backup_of_another_machine(
-    settings: Any, folder: Path, kind: str
+    settings: Any, directory: Path, kind: str
 ) -> None:
     def another_is_first(done: int, total: int) -> None:
-        (folder / "a").write_bytes(b"theirs")
+        (directory / "a").write_bytes(b"theirs")
         if kind == "bucket_name":
             raise OSError
 
-    add_storage(settings, "new", **{kind: folder})
-    with pytest.raises(CommandRefused):
-        upload(find_storage("new"), "a", folder / "file", another_is_first, quiet)
-    assert (folder / "a").read_bytes() == b"theirs"
+    add_storage(settings, "new", **{kind: directory})
+    with pytest.raises(OperationAborted):
+        upload(find_storage("new"), "a", directory / "file", another_is_first, quiet)
+    assert (directory / "a").read_bytes() == b"theirs"
 
 
 @pytest.mark.parametrize("has_links", [True, False])
 def test_a_folder_keeps_the_first_of_two_backups(
-    folder: Path, monkeypatch: pytest.MonkeyPatch, has_links: bool
+    directory: Path, monkeypatch: pytest.MonkeyPatch, has_links: bool
 ) -> None:
     link = Path.hardlink_to
 
@@ -210,17 +212,17 @@ def test_a_folder_keeps_the_first_of_two_backups(
         link(path, target)
 
     monkeypatch.setattr(Path, "hardlink_to", another_is_first)
-    with pytest.raises(CommandRefused, match="there already"):
-        upload(find_storage("backups"), "a", folder / "file", quiet, quiet)
-    upload(find_storage("backups"), "b", folder / "file", quiet, quiet)
-    found = {path.name: path.read_bytes() for path in (folder / "there").iterdir()}
+    with pytest.raises(OperationAborted, match="there already"):
+        upload(find_storage("backups"), "a", directory / "file", quiet, quiet)
+    upload(find_storage("backups"), "b", directory / "file", quiet, quiet)
+    found = {path.name: path.read_bytes() for path in (directory / "there").iterdir()}
     assert found == {"a": b"theirs", "b": CONTENT}
 
 
-def test_memory_does_not_grow_with_the_file(settings: Any, folder: Path) -> None:
-    add_storage(settings, "new", bucket_name=folder)
-    (folder / "file").write_bytes(CONTENT * 10)
+def test_memory_does_not_grow_with_the_file(settings: Any, directory: Path) -> None:
+    add_storage(settings, "new", bucket_name=directory)
+    (directory / "file").write_bytes(CONTENT * 10)
     with allocating_less_than(3 * len(CONTENT)):
-        upload(find_storage("new"), "a", folder / "file", quiet, quiet)
+        upload(find_storage("new"), "a", directory / "file", quiet, quiet)
         with downloaded(find_storage("new"), "a", quiet):
             pass

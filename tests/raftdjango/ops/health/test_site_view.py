@@ -17,13 +17,13 @@ from django.core.management import CommandError
 from raftdjango.admin.activity import context_of
 from raftdjango.node.problems import Kind, Problems
 from raftdjango.node.status.summary import down
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health import overview
 from raftdjango.ops.health.overview import Overview
 from raftdjango.ops.health.site_view import Site, view_of
-from raftdjango.ops.verbs.members import Transfer
-from raftdjango.ops.verbs.operation import Outcome
-from raftdjango.ops.verbs.repairs import Resync
+from raftdjango.ops.subcommands.members import Transfer
+from raftdjango.ops.subcommands.operation import Outcome
+from raftdjango.ops.subcommands.repairs import Resync
 from tests.raftdjango.admin.test_activity import QUIET
 from tests.raftdjango.admin.test_cluster_page import PAGE, OperatorTestCase, member, status, text_of
 from tests.raftdjango.management.commands.test_raftctl import raftctl
@@ -58,7 +58,7 @@ def view(statuses: dict[str, Any]) -> Site:
 def site_is(statuses: dict[str, Any]) -> Iterator[None]:
     """Give the project these databases, with these statuses."""
     with ExitStack() as stack:
-        for module in ("admin", "ops.verbs.operation"):
+        for module in ("admin", "ops.subcommands.operation"):
             name = f"raftdjango.{module}.replicated_aliases"
             stack.enter_context(mock.patch(name, lambda: list(statuses)))
         for name, fake in {
@@ -68,7 +68,7 @@ def site_is(statuses: dict[str, Any]) -> Iterator[None]:
             "ops.health.overview.get_status": lambda alias, **_: statuses[alias],
             "ops.health.overview.node_client": mock.Mock(),
             "admin.context.read_audit_trail": lambda alias: [],
-            "ops.verbs.backups.database_path": lambda alias: Path(__file__),
+            "ops.subcommands.backups.database_path": lambda alias: Path(__file__),
         }.items():
             stack.enter_context(mock.patch(f"raftdjango.{name}", fake))
         yield
@@ -187,7 +187,7 @@ def test_a_raftnode_gets_more_time_for_many_databases() -> None:
 
 
 def test_a_machine_leads_all_databases_only_if_that_is_asked_for() -> None:
-    refuse = mock.patch.object(Transfer, "plan", side_effect=[mock.Mock(), CommandRefused("No.")])
+    refuse = mock.patch.object(Transfer, "plan", side_effect=[mock.Mock(), OperationAborted("No.")])
     with raftnode_says(status()), raftnode_says(status(), "other"), refuse as plan:
         with pytest.raises(CommandError, match="No"):
             raftctl("transfer", "n2", "--all")
@@ -305,7 +305,7 @@ class PageTests(OperatorTestCase):
 
     def test_a_replica_refuses_the_form_of_a_member(self) -> None:
         """A load balancer may send the question to one machine, and the answer to another."""
-        self.enterContext(mock.patch("raftdjango.ops.verbs.is_replica", lambda _: True))
+        self.enterContext(mock.patch("raftdjango.ops.subcommands.is_replica", lambda _: True))
         for verb in ("remove", "resync", "transfer", "verify"):
             fields = {"verb": verb, "node": "n2", "sure": "yes", "alias": "files"}
             with site_is(site()):
@@ -313,7 +313,7 @@ class PageTests(OperatorTestCase):
             self.assertContains(answer, f"is a replica, and raftctl {verb} needs a member")
 
     def test_a_refusal_halfway_says_what_was_done(self) -> None:
-        results = [Outcome("It copies."), CommandRefused("Not now.")]
+        results = [Outcome("It copies."), OperationAborted("Not now.")]
         with mock.patch.object(Resync, "run_in_admin", side_effect=results):
             answer = self.click(site(), self.get(site()), "resync")
         self.assertContains(answer, "Not now. In database files. It was done only in default.")

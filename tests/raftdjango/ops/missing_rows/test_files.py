@@ -10,7 +10,7 @@ from django.core.files.base import ContentFile
 from django.core.files.storage import default_storage as storage
 
 from raftdjango.fileio.progress import no_progress
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.missing_rows import writing
 from raftdjango.ops.missing_rows.writing import RowWriter
 from raftdjango.storage import bucket, tables
@@ -142,7 +142,9 @@ def test_a_file_whose_pieces_are_cleared_after_the_preview_needs_a_second_run(th
     storage.delete("large")
     with earlier.plan("raft_file", "raft_file_piece") as plan:
         clear(clock)
-        with pytest.raises(CommandRefused, match=r"file large were cleared.*Run the command again"):
+        with pytest.raises(
+            OperationAborted, match=r"file large were cleared.*Run the command again"
+        ):
             RowWriter("default", plan).write(no_progress)
     assert not storage.exists("large")
     earlier.restore("raft_file")

@@ -29,7 +29,7 @@ from django.db.migrations import (
 from django.db.migrations.executor import MigrationExecutor
 from django.test import modify_settings
 
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.missing_rows.migrating import migrate_file
 from tests.raftdjango.ops.missing_rows.test_plan import Backup, sql
 
@@ -70,14 +70,14 @@ def rows() -> dict[str, list[Any]]:
     return {name: sorted(sql(f"SELECT * FROM {name}"), key=repr) for name in tables()}
 
 
-def day(folder: Path, *, deletes: bool) -> Backup:
+def day(directory: Path, *, deletes: bool) -> Backup:
     """Make a backup, lose Ann's payment, go on writing, and migrate."""
     migrate("0001_initial")
     sql(
         "INSERT INTO ledger_account VALUES (1, 'shop')",
         "INSERT INTO ledger_payment VALUES (1, 'Ann', 3, 1), (2, 'Bob', 4, 1), (3, 'Cem', 5, 1)",
     )
-    then = Backup(folder)
+    then = Backup(directory)
     sql(
         f"DELETE FROM ledger_payment WHERE id = 1 AND {deletes:d}",
         "INSERT INTO ledger_payment VALUES (4, 'Dan', 6, 1)",
@@ -198,7 +198,7 @@ def test_rows_come_back_as_if_they_had_not_been_deleted_or_not_at_all(
     for is_trusted in [False, True] if case in HARMLESS or why == KEYS else [False]:
         try:
             then.restore(table, trust_migrations=is_trusted)
-        except CommandRefused as refusal:
+        except OperationAborted as refusal:
             refusals.append(str(refusal))
             assert rows() == before
         else:
@@ -222,13 +222,13 @@ def test_a_moment_after_the_migration_needs_no_trust(tmp_path: Path, monkeypatch
 
 def test_a_table_that_a_migration_has_left_without_a_key_is_named(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(CHANGE, "operations", [RemoveField("Payment", "id")])
-    with pytest.raises(CommandRefused, match="ledger_payment has no primary key"):
+    with pytest.raises(OperationAborted, match="ledger_payment has no primary key"):
         day(tmp_path, deletes=True).restore("ledger_payment")
 
 
 def test_a_squashed_migration_may_have_lost_its_code(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(CHANGE, "replaces", [("ledger", "0002_cents")])
-    with pytest.raises(CommandRefused, match=CODE):
+    with pytest.raises(OperationAborted, match=CODE):
         day(tmp_path, deletes=True).restore("ledger_payment")
 
 
@@ -237,7 +237,7 @@ def test_a_migration_that_was_unapplied_is_refused_also_if_it_ran_again(tmp_path
     then = Backup(tmp_path)
     for name in ("0001_initial", "0002_change"):
         migrate(name)
-        with pytest.raises(CommandRefused, match=r"unapplied since.*: ledger\.0002_change\."):
+        with pytest.raises(OperationAborted, match=r"unapplied since.*: ledger\.0002_change\."):
             then.restore("ledger_payment", trust_migrations=True)
 
 

@@ -15,7 +15,7 @@ from django.test import modify_settings
 
 from raftdjango.fileio.progress import no_progress
 from raftdjango.ops.backups.backup import back_up
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.missing_rows import writing
 from raftdjango.ops.missing_rows.plan import Plan
 from raftdjango.ops.missing_rows.scratch import planned
@@ -55,19 +55,19 @@ def dump() -> dict[str, list[Any]]:
 class Backup:
     """The database as it was when this object was made."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder, self.rows = folder, dump()
+    def __init__(self, directory: Path) -> None:
+        self.directory, self.rows = directory, dump()
         self.migrations: list[str] = []
-        back_up(Path(database_path(connection.connection)), folder / "backup", no_progress)
+        back_up(Path(database_path(connection.connection)), directory / "backup", no_progress)
 
     @contextmanager
     def plan(self, *tables: str, trust_migrations: bool = False) -> Iterator[Plan]:
-        (self.folder / "now.sqlite3").unlink(missing_ok=True)
+        (self.directory / "now.sqlite3").unlink(missing_ok=True)
         with planned(
             connection,
-            self.folder / "backup",
+            self.directory / "backup",
             tables,
-            self.folder,
+            self.directory,
             confirm_migrations=self.migrations.extend,
             trust_migrations=trust_migrations,
             progress=no_progress,
@@ -191,7 +191,7 @@ def test_a_write_that_gets_in_the_way_after_the_preview_wins(m, backup, write: s
     with then.plan("store.Order") as plan:
         sql(write)
         before = dump()
-        with pytest.raises(CommandRefused, match=r"Nothing was changed.*Run the command again"):
+        with pytest.raises(OperationAborted, match=r"Nothing was changed.*Run the command again"):
             RowWriter("default", plan).write(no_progress)
     sql("DROP TABLE IF EXISTS meanwhile")
     assert dump() == before
@@ -249,7 +249,7 @@ def test_many_rows_come_in_whole_families_so_that_a_second_run_finishes(
     def interrupt(done: int, total: int) -> None:
         raise KeyboardInterrupt
 
-    with then.plan("store.Order") as plan, pytest.raises(CommandRefused, match="of 120 rows"):
+    with then.plan("store.Order") as plan, pytest.raises(OperationAborted, match="of 120 rows"):
         RowWriter("default", plan).write(interrupt)
     assert 0 < m.Order.objects.count() < 20
     assert len(then.restore("store.Order").indexes) > 3
@@ -291,10 +291,12 @@ def test_tables_without_models_get_their_exact_values_back(backup) -> None:
         assert sql("SELECT * FROM child") == [(1, "K", 1, 3)]
         assert "child: the new columns fresh get their default" in then.notes
         sql("DELETE FROM child", 'ALTER TABLE child RENAME COLUMN b TO "other"')
-        with pytest.raises(CommandRefused, match="has lost the columns b and gained other, fresh"):
+        with pytest.raises(
+            OperationAborted, match="has lost the columns b and gained other, fresh"
+        ):
             then.restore("child")
         for name in ("store.Nothing", "raftdjango_state", ""):
-            with pytest.raises(CommandRefused, match="neither a model nor an ordinary table"):
+            with pytest.raises(OperationAborted, match="neither a model nor an ordinary table"):
                 then.restore(name)
     finally:
         sql("DROP TABLE child", 'DROP TABLE "odd %s {x}"')
@@ -357,6 +359,6 @@ def test_a_few_rows_need_no_room_for_a_whole_restore(m, backup, monkeypatch) -> 
     m.Order.objects.create(number="lost")
     then = backup()
     m.Order.objects.all().delete()
-    free = 2 * (then.folder / "backup").stat().st_size
+    free = 2 * (then.directory / "backup").stat().st_size
     monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=free, total=1 << 40))
     assert then.restore("store.Order").rows == 1

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from raftcore.storage.wal import WriteAheadLog
-from raftdjango.node.errors import StartRefused
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.node.errors import StartupError
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.repair import recover as recovering
 from tests.support.harness import damage
 from tests.support.node.nodes import GROUP
@@ -65,11 +65,11 @@ def test_ended_in_the_middle_it_is_finished_by_the_next_run(cluster, notes, monk
         elif step < 3:
             patch.setattr(Path, "rename", rename)
         else:
-            patch.setattr(recovering, "sync_folder", end)
-        with pytest.raises(CommandRefused, match="ended here"):
+            patch.setattr(recovering, "sync_directory", end)
+        with pytest.raises(OperationAborted, match="ended here"):
             recover(cluster, "n1")
     if step in {1, 2}:
-        with pytest.raises(StartRefused):
+        with pytest.raises(StartupError):
             cluster.start("n1")
     recover(cluster, "n1")
     assert_goes_on(notes)
@@ -80,12 +80,12 @@ def test_a_damaged_database_is_refused_and_another_members_takes_its_place(clust
     damage.checkpoint(database := cluster.database("n1"))
     damage.overwrite_root(database, part)
     before = database.read_bytes()
-    with pytest.raises(CommandRefused, match=r"is damaged: .* another member's database"):
+    with pytest.raises(OperationAborted, match=r"is damaged: .* another member's database"):
         recover(cluster, "n1")
     assert database.read_bytes() == before
     cluster.lose_database("n1")
-    for path in cluster["n2"].folder.glob("db.*"):
-        shutil.copy(path, cluster["n1"].folder)
+    for path in cluster["n2"].directory.glob("db.*"):
+        shutil.copy(path, cluster["n1"].directory)
     recover(cluster, "n1")
     assert_goes_on(notes)
 
@@ -94,7 +94,7 @@ def test_a_damaged_database_is_refused_and_another_members_takes_its_place(clust
 def test_looking_at_the_database_does_not_count_as_its_last_write(cluster, notes, is_checkpointed):
     if is_checkpointed:
         damage.checkpoint(cluster.database("n1"))
-    for path in cluster["n1"].folder.glob("db.*"):
+    for path in cluster["n1"].directory.glob("db.*"):
         os.utime(path, (10**9, 10**9))
     for _ in range(2):
         found = run_command(cluster["n1"], recovering.read_surviving_state, GROUP)
@@ -104,10 +104,10 @@ def test_looking_at_the_database_does_not_count_as_its_last_write(cluster, notes
 def test_what_the_log_alone_holds_comes_too(cluster, notes):
     """The log may be ahead of the database, after a power cut or by uncommitted entries."""
     cluster.lose_database("n1")
-    with pytest.raises(CommandRefused, match="no database of a cluster"):
+    with pytest.raises(OperationAborted, match="no database of a cluster"):
         recover(cluster, "n1")
-    for path in cluster["n2"].folder.glob("db.*"):
-        shutil.copy(path, cluster["n1"].folder)
+    for path in cluster["n2"].directory.glob("db.*"):
+        shutil.copy(path, cluster["n1"].directory)
     found = run_command(cluster["n1"], recovering.read_surviving_state, GROUP)
     with closing(WriteAheadLog.open(log_folder(cluster, "n1"))) as log:
         assert found.applied_index < found.last_index == log.last_index

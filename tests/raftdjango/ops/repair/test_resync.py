@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.repair import resync
 
 
@@ -36,5 +36,5 @@ def test_the_timeout_is_only_for_the_time_in_which_no_copy_comes(monkeypatch):
     run = partial(resync.resync, "default", "n1", timeout_s=1, copy_timeout_s=60)
     assert run(progress=lambda *report: reports.append(report)) == 2
     assert reports == [(done, 9) for done in range(9)]
-    with pytest.raises(CommandRefused, match="it waits"):
+    with pytest.raises(OperationAborted, match="it waits"):
         run()

@@ -9,11 +9,11 @@ import pytest
 
 from raftdjango.node.database.comparing import encode_digests
 from raftdjango.ops.repair import verify
-from raftdjango.wire.peer_pb2 import CopyPart
+from raftdjango.wire.peer_pb2 import CallEnvelope
 
 NEW = encode_digests({"t": "exact"})
 OTHER = encode_digests({"t": "other"})
-OF_0_3 = CopyPart(data=b'{"t": "old"}')
+OF_0_3 = CallEnvelope(data=b'{"t": "old"}')
 
 
 def compare(*answers: list[Any], former: Any = (), **options: Any) -> list[Any]:
@@ -47,7 +47,7 @@ def compare(*answers: list[Any], former: Any = (), **options: Any) -> list[Any]:
     ],
 )
 def test_the_members_results(answers: list[Any], results: list[Any]) -> None:
-    assert compare(*([CopyPart(), each] for each in answers)) == results
+    assert compare(*([CallEnvelope(), each] for each in answers)) == results
 
 
 def test_a_member_that_is_too_old_is_not_said_to_differ() -> None:
@@ -58,7 +58,7 @@ def test_a_member_that_is_too_old_is_not_said_to_differ() -> None:
 
 def test_the_progress() -> None:
     shown = []
-    answers = [CopyPart(), CopyPart(offset=10, size=40), NEW]
+    answers = [CallEnvelope(), CallEnvelope(offset=10, size=40), NEW]
     compare(answers, progress=lambda done, total: shown.append(done / total))
     assert shown == [0, 0.25, 1]
 

@@ -15,8 +15,8 @@ from django.core.management import CommandError, call_command
 
 from raftdjango.entries import BlindDelete, BlindInsert, BlindUpdate, ChangeWhere, Subscribe
 from raftdjango.fileio.progress import no_progress
-from raftdjango.ops.restore import local_cluster, moments, undo
-from raftdjango.ops.verbs import backups
+from raftdjango.ops.restore import local_cluster, restore_points, undo
+from raftdjango.ops.subcommands import backups
 from tests.raftdjango.applier.replica import sql
 from tests.raftdjango.ops.archives import LINE, ORDER, SCHEMA, Shop, at, contents_of
 
@@ -26,7 +26,7 @@ def shop(tmp_path: Path, settings) -> Iterator[Shop]:
     with closing(Shop(tmp_path)) as shop:
         settings.TIME_ZONE = "UTC"
         settings.RAFTDJANGO = {
-            "ARCHIVE": shop.folder,
+            "ARCHIVE": shop.directory,
             "DATA_DIR": tmp_path / "raft",
             "NODES": {"n1": "http://127.0.0.1:1", "n2": "http://127.0.0.1:2"},
         }
@@ -36,7 +36,7 @@ def shop(tmp_path: Path, settings) -> Iterator[Shop]:
 @pytest.fixture
 def on_a_node(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     """This machine has the shop's database, and its raftnode is down."""
-    use_database(shop.folder.with_name("source"), monkeypatch)
+    use_database(shop.directory.with_name("source"), monkeypatch)
 
 
 def create_undo_point(restored_bytes: int = 0) -> undo.UndoPoint:
@@ -67,7 +67,7 @@ def counts(found: dict[str, Any]) -> dict[int, dict[str, tuple[Any, ...]]]:
 
 
 def damage(shop: Shop, piece: Any) -> None:
-    path = shop.folder / piece.name
+    path = shop.directory / piece.name
     path.write_bytes(path.read_bytes()[:-1] + b"?")
 
 
@@ -163,7 +163,7 @@ def test_a_backup_says_how_it_understood_the_time(shop: Shop, tmp_path: Path, se
     before = shop.order(clock="12:02:58.500")
     last = shop.write(sql("DELETE FROM shop_order"), clock="12:03")
     shop.flush()
-    moved, target = shutil.copytree(shop.folder, tmp_path / "moved"), tmp_path / "then"
+    moved, target = shutil.copytree(shop.directory, tmp_path / "moved"), tmp_path / "then"
     settings.TIME_ZONE, settings.RAFTDJANGO = "Europe/Berlin", {"DATA_DIR": tmp_path / "none"}
     backup = ["backup", target, "--archive", moved, "--as-of"]
 
@@ -254,7 +254,7 @@ def test_all_databases_are_backed_up_as_of_one_time(
 ) -> None:
     shop.flush()
     clock = iter(range(at("10:00"), at("11:00"), 1000))
-    monkeypatch.setattr(moments, "now_ms", lambda: next(clock))
+    monkeypatch.setattr(restore_points, "now_ms", lambda: next(clock))
     monkeypatch.setattr(backups, "backup_order", lambda: ["default", "default"])
     told = raftctl("backup", tmp_path / "all", "--all", "--as-of", "10 minutes ago")
     assert told.count("is 2025-06-02 09:50:00+00:00.") == 2
@@ -278,7 +278,7 @@ def test_a_second_cluster_in_the_same_archive_is_named(shop: Shop, tmp_path: Pat
     shop.flush()
     with closing(Shop(tmp_path / "new", cluster_id=b"\xee" * 16, time_ms=at("15:00"))) as new:
         new.order(2)
-    shutil.copytree(new.folder, shop.folder, dirs_exist_ok=True)
+    shutil.copytree(new.directory, shop.directory, dirs_exist_ok=True)
     old = shop.timeline.name
 
     told = raftctl("backup", tmp_path / "b", "--as-of", index)

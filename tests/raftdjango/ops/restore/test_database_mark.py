@@ -11,7 +11,7 @@ from raftdjango.checks.storages import BACKEND
 from raftdjango.fileio.progress import no_progress
 from raftdjango.ops.adoption.adopt import prepare_file
 from raftdjango.ops.backups.backup import back_up
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore import database_mark
 from tests.raftdjango.ops.databases import cluster_database, rows
 from tests.raftdjango.ops.restore.test_sites import ALIASES
@@ -22,7 +22,7 @@ def test_a_backup_knows_its_database(tmp_path):
     database = cluster_database(tmp_path / "db", "UPDATE raftdjango_state SET group_name = 'other'")
     back_up(database, backup := tmp_path / "backup", no_progress)
     for file in (backup, database):
-        with pytest.raises(CommandRefused, match=r"Add: --database other .* other.sqlite3"):
+        with pytest.raises(OperationAborted, match=r"Add: --database other .* other.sqlite3"):
             prepare_file(file, tmp_path / "new", "default", no_progress)
         prepare_file(file, tmp_path / "new", "other", no_progress)
         assert rows(tmp_path / "new", "PRAGMA application_id") == [(0,)]
@@ -65,5 +65,5 @@ def test_a_file_of_an_earlier_release_is_judged_by_its_tables(
         if alias in homes:
             database_mark.check_is_of(alias, tmp_path / "old")
         else:
-            with pytest.raises(CommandRefused, match=f"Add: --database {homes[0]} "):
+            with pytest.raises(OperationAborted, match=f"Add: --database {homes[0]} "):
                 database_mark.check_is_of(alias, tmp_path / "old")

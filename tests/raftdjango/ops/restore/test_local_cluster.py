@@ -9,7 +9,7 @@ import pytest
 
 from raftdjango.archive.writing import write_segment
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore import local_cluster
 from tests.raftdjango.ops.restore.test_as_of import shop  # noqa: F401
 
@@ -30,7 +30,7 @@ def node(shop, monkeypatch):
         check=lambda index: local_cluster.check_entries_are_own("default", shop.timeline, index),
     )
     monkeypatch.setattr(
-        local_cluster, "database_path", lambda alias: shop.folder.with_name("source")
+        local_cluster, "database_path", lambda alias: shop.directory.with_name("source")
     )
     monkeypatch.setattr(local_cluster, "_raftnode_is_listening", lambda alias: True)
     monkeypatch.setattr(local_cluster, "node_client", lambda alias: node)
@@ -48,14 +48,14 @@ def test_a_copys_entry_is_refused_however_far_the_site_has_come(shop, node, writ
         node.check(shared)
         node.archive["timeline"] = "a new one"
     with pytest.raises(
-        CommandRefused, match=f"not this cluster's.*--timeline {shop.timeline.name}"
+        OperationAborted, match=f"not this cluster's.*--timeline {shop.timeline.name}"
     ):
         node.check(shared + 1)
 
 
 def test_a_machine_that_catches_up_compares_what_it_then_has(shop, node):
     node.refresh = lambda timeout_s: shop.order()
-    with pytest.raises(CommandRefused):
+    with pytest.raises(OperationAborted):
         node.check(shop.last.index + 1)
 
 

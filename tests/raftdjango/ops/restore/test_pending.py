@@ -17,7 +17,7 @@ from raftdjango.entries import decode_command
 from raftdjango.exceptions import CommitUncertain
 from raftdjango.fileio.transfer import IncomingFile
 from raftdjango.node.link.calls import Upload
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore import pending as restore
 from raftdjango.ops.restore.pending import PendingRestore
 
@@ -63,7 +63,7 @@ def test_a_majority_of_the_voters_has_it_first(
         (kept,) = pending.path.parent.glob("*.sqlite3")
         assert kept.name == f"{digest.hex()}.{1000 + restore.KEPT_MS}.sqlite3"
     else:
-        with pytest.raises(CommandRefused, match=r"Nothing was changed.*\n.*n2: does not answer"):
+        with pytest.raises(OperationAborted, match=r"Nothing was changed.*\n.*n2: does not answer"):
             pending.send(quiet, quiet)
         assert pending.path.exists()
 
@@ -101,7 +101,7 @@ def test_it_waits_for_as_long_as_the_database_is_being_replaced(
     propose = mock.Mock(side_effect=CommitUncertain("No leader."))
     client = SimpleNamespace(cluster_time_ms=lambda: 1000, propose=propose)
     monkeypatch.setattr(restore, "node_client", lambda alias: client)
-    with pytest.raises(CommandRefused, match="not known yet"):
+    with pytest.raises(OperationAborted, match="not known yet"):
         pending.commit(bytes(32))
     assert propose.call_args.kwargs["patient"]
 
@@ -114,7 +114,7 @@ def test_the_entry_expires_no_later_than_the_members_delete_the_file(
     propose = mock.Mock(side_effect=CommitUncertain("No leader."))
     client = SimpleNamespace(cluster_time_ms=lambda: restore.KEPT_MS, propose=propose)
     monkeypatch.setattr(restore, "node_client", lambda alias: client)
-    with pytest.raises(CommandRefused):
+    with pytest.raises(OperationAborted):
         pending.commit(digest)
     assert decode_command(propose.call_args.args[1]).expires_at_ms == 1000 + restore.KEPT_MS
 
@@ -127,7 +127,7 @@ def test_no_entry_is_proposed_once_the_file_has_expired(
     propose = mock.Mock(side_effect=CommitUncertain("It is no longer remembered."))
     client = SimpleNamespace(cluster_time_ms=lambda: 2 * restore.KEPT_MS, propose=propose)
     monkeypatch.setattr(restore, "node_client", lambda alias: client)
-    with pytest.raises(CommandRefused, match=r"Nothing was changed.* Run the command again"):
+    with pytest.raises(OperationAborted, match=r"Nothing was changed.* Run the command again"):
         pending.commit(digest)
     propose.assert_not_called()
 

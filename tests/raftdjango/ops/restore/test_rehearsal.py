@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftdjango.archive import ArchiveError, open_archive
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore import rehearsal
 from tests.raftdjango.ops.archives import Shop
 from tests.raftdjango.ops.restore.test_as_of import damage, on_a_node, shop  # noqa: F401
@@ -31,7 +31,7 @@ def test_the_rehearsal_finds_what_would_spoil_a_restore(shop: Shop, fault: str, 
         shop.connection.execute("INSERT INTO shop_line VALUES (1, 1)")
     (piece,) = shop.flush()
     if fault == "gap":
-        (shop.folder / piece.name).unlink()
+        (shop.directory / piece.name).unlink()
     base = shop.base()
     last = shop.order()
     if fault != "lag":
@@ -41,11 +41,13 @@ def test_the_rehearsal_finds_what_would_spoil_a_restore(shop: Shop, fault: str, 
     if not fault:
         assert rehearsal.rehearse("default", open_archive("default")) == last
         return
-    with pytest.raises((ArchiveError, CommandRefused), match=why):
+    with pytest.raises((ArchiveError, OperationAborted), match=why):
         rehearsal.rehearse("default", open_archive("default"))
 
 
 @pytest.mark.usefixtures("shop")
 def test_the_rehearsal_goes_on_after_a_database_that_fails_and_names_each() -> None:
-    with pytest.raises(CommandRefused, match=r"(?s)database default has.*database \w+ has failed"):
+    with pytest.raises(
+        OperationAborted, match=r"(?s)database default has.*database \w+ has failed"
+    ):
         rehearsal.rehearse_all()

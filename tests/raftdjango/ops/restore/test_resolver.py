@@ -10,7 +10,7 @@ import pytest
 
 from raftdjango.archive import ArchiveError
 from raftdjango.entries import Barrier
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore import local_cluster, resolver
 from raftdjango.ops.restore.resolver import Scope, scope_for_one_database
 from tests.raftdjango.ops.restore.test_sites import ALIASES, restored, site  # noqa: F401
@@ -118,7 +118,7 @@ def test_the_decision_tables(site, tmp_path, case):
         for name, hour, description in zip("abc", (9, 10, 11), case.sites, strict=False)
     }
     if isinstance(case.expected, Fails):
-        with pytest.raises((CommandRefused, ArchiveError), match=case.expected.message):
+        with pytest.raises((OperationAborted, ArchiveError), match=case.expected.message):
             restored(case.timeline, case.as_of, case.scope)
     else:
         assert restored(case.timeline, case.as_of, case.scope) == sites[case.expected].names
@@ -133,7 +133,7 @@ def test_foreign_entries_are_read_only_if_the_timeline_is_named(site, monkeypatc
     local = site("a", "09:00", is_here=True).use("09:10")
     monkeypatch.setattr(local_cluster, "_raftnode_is_listening", lambda alias: True)
     monkeypatch.setattr(local_cluster, "_has_foreign_entries", lambda *arguments: True)
-    with pytest.raises(CommandRefused, match="entries that are not this cluster's"):
+    with pytest.raises(OperationAborted, match="entries that are not this cluster's"):
         restored()
     assert restored(local.names["default"]) == local.names
 

@@ -15,15 +15,15 @@ from django.core.management import CommandError, call_command
 
 from raftdjango.checks.storages import BACKEND
 from raftdjango.entries import MigrationLock, Restore, WriteSet
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore import local_cluster, plan, sites
 from raftdjango.ops.restore.request import Source
 from raftdjango.ops.restore.resolver import Scope
 from raftdjango.ops.restore.source import SourceReader
-from raftdjango.ops.verbs import backups, restoring
-from raftdjango.ops.verbs.operation import Dialog
-from raftdjango.ops.verbs.restore_text import SourcePrinter
-from raftdjango.ops.verbs.restoring import Restore as RestoreVerb
+from raftdjango.ops.subcommands import backups, restoring
+from raftdjango.ops.subcommands.operation import Dialog
+from raftdjango.ops.subcommands.restore_text import SourcePrinter
+from raftdjango.ops.subcommands.restoring import Restore as RestoreVerb
 from tests.raftdjango.applier.replica import sql
 from tests.raftdjango.ops.archives import at
 from tests.raftdjango.ops.databases import rows, stock_database
@@ -37,13 +37,13 @@ NOTE = "CREATE TABLE note (id integer PRIMARY KEY)"
 class Site:
     """Both databases of a site, which has been migrated."""
 
-    def __init__(self, folder, name, clock, *, has_marks=True):
-        self.folder, self.databases = folder / name, {}
-        self.folder.mkdir()
+    def __init__(self, directory, name, clock, *, has_marks=True):
+        self.directory, self.databases = directory / name, {}
+        self.directory.mkdir()
         for number, alias in enumerate(ALIASES):
             ids = {"group": alias, "cluster_id": bytes.fromhex(f"{name}{number}" * 16)}
             self.databases[alias] = each = ArchivedDatabase(
-                folder / "archive", self.folder / alias, time_ms=at(clock), **ids
+                directory / "archive", self.directory / alias, time_ms=at(clock), **ids
             )
             each.apply(MigrationLock(b"holder", 10**9))
             self._write(each, NOTE, fence=b"holder")
@@ -63,7 +63,7 @@ class Site:
 
     def restore(self, *aliases):
         for each in map(self.databases.get, aliases):
-            file = stock_database(self.folder / f"file-{each.archive.group}", NOTE)
+            file = stock_database(self.directory / f"file-{each.archive.group}", NOTE)
             each.applier.find_file = lambda digest, file=file: file
             each.apply(Restore(bytes(32))), each.flush(), each.base()
         return self
@@ -81,8 +81,8 @@ def site(tmp_path, settings, monkeypatch):
     }
     monkeypatch.setattr(backups, "backup_order", lambda: ALIASES)
 
-    def live_in(folder):
-        monkeypatch.setattr(local_cluster, "database_path", folder.joinpath)
+    def live_in(directory):
+        monkeypatch.setattr(local_cluster, "database_path", directory.joinpath)
 
     live_in(tmp_path / "empty")
     with ExitStack() as stack:
@@ -92,7 +92,7 @@ def site(tmp_path, settings, monkeypatch):
             for each in made.databases.values():
                 stack.enter_context(closing(each))
             if is_here:
-                live_in(made.folder)
+                live_in(made.directory)
             return made
 
         yield site
@@ -176,7 +176,7 @@ def test_a_restored_cluster_that_had_all_keys_already_is_the_site(site, monkeypa
 def test_an_empty_cluster_that_was_used_is_neither_replaced_nor_taken_unnamed(site, saved, is_here):
     lost = site("a", "09:00").use("09:10")
     new = site("b", "10:00", is_here=is_here).use("10:10", ["default"])
-    with pytest.raises(CommandRefused, match="began without the data") as refusal:
+    with pytest.raises(OperationAborted, match="began without the data") as refusal:
         restored()
     assert restored(re.search(r"--timeline ([\w-]+)", str(refusal.value))[1]) == lost.names
     assert restored(new.names["default"]) == saved("--as-of", "latest") == new.names
@@ -189,7 +189,7 @@ def test_a_time_that_means_the_latest_moment_takes_no_empty_cluster(site, is_her
     new = site("b", "10:00", is_here=is_here)
     assert restored(as_of=as_of) == lost.names
     new.use("10:10", ["default"])
-    with pytest.raises(CommandRefused, match="began without the data"):
+    with pytest.raises(OperationAborted, match="began without the data"):
         restored(as_of=as_of)
     assert restored(lost.names["default"], as_of) == lost.names
 
@@ -203,7 +203,7 @@ def test_a_site_that_began_empty_goes_back_in_its_own_history_unasked(site):
 @pytest.mark.parametrize("as_of", ["latest", "now"])
 def test_an_archive_without_a_site_restores_nothing(site, as_of):
     site("a", "09:00", is_here=True)
-    with pytest.raises(CommandRefused, match="has no site with data"):
+    with pytest.raises(OperationAborted, match="has no site with data"):
         restored(as_of=as_of)
 
 
@@ -230,7 +230,7 @@ def test_one_database_is_not_restored_from_a_cluster_that_was_only_migrated(
 ):
     lost = site("a", "09:00").use("09:10")
     new = site("b", "10:00", is_here=True)
-    verb = restore_one(alias, new.folder / alias, as_of="latest")
+    verb = restore_one(alias, new.directory / alias, as_of="latest")
     assert verb.result["as_of"]["timeline"] == lost.names[alias]
 
 

@@ -11,11 +11,11 @@ from django.db import connection
 from django.utils import timezone
 
 from raftdjango.celery.models import Message, Notice, QueuedTask, WorkerLease
-from raftdjango.ops.errors import WrongUsage
+from raftdjango.ops.errors import UsageError
 from raftdjango.ops.restore.tasks import HELD_REASON, RestoredTasks, prepare_tasks
-from raftdjango.ops.verbs.backup_text import format_tasks
-from raftdjango.ops.verbs.operation import Dialog
-from raftdjango.ops.verbs.restoring import Adopt, Restore
+from raftdjango.ops.subcommands.backup_text import format_tasks
+from raftdjango.ops.subcommands.operation import Dialog
+from raftdjango.ops.subcommands.restoring import Adopt, Restore
 from tests.raftdjango.ops.databases import rows, stock_database
 
 pytestmark = pytest.mark.django_db
@@ -126,5 +126,5 @@ def test_a_backup_without_celery_loses_all_tasks(files, tmp_path: Path) -> None:
     ("verb", "options"), [(Restore, {"file": "f", "missing_rows": ["t"]}), (Adopt, {})]
 )
 def test_the_flag_is_rejected_where_it_would_do_nothing(verb, options) -> None:
-    with pytest.raises(WrongUsage, match="--hold-tasks"):
+    with pytest.raises(UsageError, match="--hold-tasks"):
         verb("default", Dialog(), hold_tasks=True, **options).run()

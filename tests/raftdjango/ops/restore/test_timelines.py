@@ -14,10 +14,10 @@ from django.core.management import CommandError
 
 from raftdjango.data_dir.cluster_id import recovered_id
 from raftdjango.entries import Barrier, MigrationLock, WriteSet
-from raftdjango.node.archiving.neighbours import ACTIVE_MS, Neighbours
+from raftdjango.node.archiving.other_timelines import ACTIVE_MS, Neighbours
 from raftdjango.ops.restore import local_cluster
 from raftdjango.ops.restore.preview import preview
-from raftdjango.ops.verbs.backup_text import format_preview
+from raftdjango.ops.subcommands.backup_text import format_preview
 from tests.raftdjango.applier.replica import sql
 from tests.raftdjango.ops.archives import Shop, at
 from tests.raftdjango.ops.restore.test_as_of import history, on_a_node, raftctl, shop, use_database  # noqa: F401
@@ -44,13 +44,13 @@ def other(shop, tmp_path):
     with ExitStack() as stack:
 
         def other(name, clock, *, is_empty=False):
-            (folder := tmp_path / name).mkdir()
-            (folder / "archive").symlink_to(shop.folder)
+            (directory := tmp_path / name).mkdir()
+            (directory / "archive").symlink_to(shop.directory)
             options = {"cluster_id": bytes.fromhex(name * 16), "time_ms": at(clock)}
             if is_empty:
-                made = ArchivedDatabase(shop.folder, folder / "source", **options)
+                made = ArchivedDatabase(shop.directory, directory / "source", **options)
             else:
-                made = Shop(folder, **options)
+                made = Shop(directory, **options)
             made.flush()
             return stack.enter_context(closing(made))
 
@@ -59,7 +59,7 @@ def other(shop, tmp_path):
 
 def copy_of(shop, other):
     copy = other("cc", "09:00")
-    shutil.rmtree(shop.folder / copy.timeline.path)
+    shutil.rmtree(shop.directory / copy.timeline.path)
     shop.flush()
     shop.connection.backup(copy.connection)
     copy.last, copy._after_ms, copy._now_ms = shop.last, shop._after_ms, shop._now_ms
@@ -116,14 +116,14 @@ def test_a_cluster_with_tables_takes_no_other_unless_another_archive_is_named(
     shop, other, taken, tmp_path, monkeypatch
 ):
     shop.flush()
-    shutil.rmtree(shop.folder / other("ee", "11:00").timeline.path)
+    shutil.rmtree(shop.directory / other("ee", "11:00").timeline.path)
     use_database(tmp_path / "ee" / "source", monkeypatch)
-    for arguments in (["latest"], [3], ["09:00"], [3, "--archive", shop.folder]):
+    for arguments in (["latest"], [3], ["09:00"], [3, "--archive", shop.directory]):
         with pytest.raises(CommandError, match="nothing of this machine's cluster"):
             taken(*arguments)
     with pytest.raises(CommandError, match="nothing of this machine's cluster"):
         history()
-    copied = shutil.copytree(shop.folder, tmp_path / "copied")
+    copied = shutil.copytree(shop.directory, tmp_path / "copied")
     assert taken("latest", "--archive", copied) == (shop.timeline.name, 3)
 
 
@@ -133,7 +133,7 @@ def test_the_clusters_that_recover_has_continued_are_its_own(shop, taken):
     shop.flush()
     shop.order(clock="11:00")
     (unarchived,) = shop.flush()
-    (shop.folder / unarchived.name).unlink()
+    (shop.directory / unarchived.name).unlink()
     shop.idle(600)
     second, middle = recover(shop), shop.order(clock="12:00")
     shop.idle(600)
@@ -205,7 +205,7 @@ def test_another_writer_is_a_problem_until_it_has_been_quiet_for_a_day(shop, oth
 
 
 def test_an_empty_cluster_is_a_problem_only_beside_a_full_timeline(shop, other, tmp_path):
-    shutil.rmtree(shop.folder / shop.timeline.path)
+    shutil.rmtree(shop.directory / shop.timeline.path)
     other("aa", "10:00", is_empty=True)
     new = other("bb", "12:00", is_empty=True)
     new.apply(Barrier()), new.flush()

@@ -13,12 +13,12 @@ import pytest
 
 from raftdjango.fileio.progress import no_progress
 from raftdjango.node.limits import LOG_KEPT_BYTES
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore import plan, undo
 from raftdjango.ops.restore.preview import preview
-from raftdjango.ops.verbs import restoring
-from raftdjango.ops.verbs.operation import Dialog
-from raftdjango.sql.integrity import find_damage
+from raftdjango.ops.subcommands import restoring
+from raftdjango.ops.subcommands.operation import Dialog
+from raftdjango.sql.integrity import find_corruption
 from tests.raftdjango.ops.archives import Shop, contents_of
 from tests.raftdjango.ops.restore.test_as_of import create_undo_point, on_a_node, shop  # noqa: F401
 from tests.support.harness.damage import overwrite_page, root_page
@@ -30,27 +30,27 @@ from tests.support.harness.damage import overwrite_page, root_page
 def test_damage_that_a_restore_meets_is_named_and_leaves_the_raftnode_in_service(
     shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    database, folder = tmp_path / "source", tmp_path / "raft" / "default"
+    database, directory = tmp_path / "source", tmp_path / "raft" / "default"
     monkeypatch.setattr("raftdjango.ops.backups.backup.database_path", lambda alias: database)
-    folder.mkdir(parents=True)
+    directory.mkdir(parents=True)
     sound = create_undo_point().file
     assert sound is not None
     overwrite_page(database, root_page(database, "shop_line"))
-    with pytest.raises(CommandRefused, match="database is damaged"):
+    with pytest.raises(OperationAborted, match="database is damaged"):
         create_undo_point()
-    assert list(folder.iterdir()) == [sound]
-    with pytest.raises(CommandRefused, match="cannot be read: database disk image is malformed"):
+    assert list(directory.iterdir()) == [sound]
+    with pytest.raises(OperationAborted, match="cannot be read: database disk image is malformed"):
         preview(database, sound)
 
 
 @pytest.mark.usefixtures("on_a_node")
 def test_no_backup_takes_the_space_that_the_restore_needs(tmp_path: Path, monkeypatch) -> None:
-    (folder := tmp_path / "raft" / "default").mkdir(parents=True)
+    (directory := tmp_path / "raft" / "default").mkdir(parents=True)
     disk = SimpleNamespace(free=2_000_000 - 1 + LOG_KEPT_BYTES, total=1 << 40)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
-    with pytest.raises(CommandRefused, match="no room for a backup"):
+    with pytest.raises(OperationAborted, match="no room for a backup"):
         create_undo_point(1_000_000)
-    assert not list(folder.iterdir())
+    assert not list(directory.iterdir())
 
 
 @pytest.mark.usefixtures("on_a_node")
@@ -59,12 +59,12 @@ def test_the_backup_that_undoes_a_restore_has_the_writes_that_came_during_the_ch
 ) -> None:
     def write_meanwhile(connection: sqlite3.Connection, **options) -> str:
         checks.append(shop.order())
-        return find_damage(connection, **options)
+        return find_corruption(connection, **options)
 
     (tmp_path / "raft" / "default").mkdir(parents=True)
     checks: list[int] = []
-    for module in ("node.database.damage", "ops.backups.plain_sqlite"):
-        monkeypatch.setattr(f"raftdjango.{module}.find_damage", write_meanwhile)
+    for module in ("node.database.corruption", "ops.backups.plain_sqlite"):
+        monkeypatch.setattr(f"raftdjango.{module}.find_corruption", write_meanwhile)
     undo_point = create_undo_point()
     assert [undo_point.file_index] == checks
     assert undo_point.file is not None
@@ -77,7 +77,7 @@ def test_a_check_that_fails_or_is_given_up_does_not_count_as_passed(
 ) -> None:
     monkeypatch.setattr(undo, "check_file", lambda path, progress: progress(1, 2))
     (check := undo.DatabaseCheck("default")).close()
-    with pytest.raises(CommandRefused, match="could not be checked: the restore has ended"):
+    with pytest.raises(OperationAborted, match="could not be checked: the restore has ended"):
         check.wait(no_progress)
 
 
@@ -85,10 +85,10 @@ def test_a_check_that_fails_or_is_given_up_does_not_count_as_passed(
 def test_without_an_archive_the_database_is_checked_beside_the_new_file(
     shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, settings, has_archive: bool
 ) -> None:
-    settings.RAFTDJANGO = {**settings.RAFTDJANGO, "ARCHIVE": shop.folder if has_archive else ""}
+    settings.RAFTDJANGO = {**settings.RAFTDJANGO, "ARCHIVE": shop.directory if has_archive else ""}
     monkeypatch.setattr(plan, "database_path", lambda alias: tmp_path / "source")
-    pending = mock.Mock(**{"prepare.side_effect": CommandRefused("It is damaged.")})
+    pending = mock.Mock(**{"prepare.side_effect": OperationAborted("It is damaged.")})
     monkeypatch.setattr(plan, "begin_restore", lambda alias, timeout_s: nullcontext(pending))
-    with pytest.raises(CommandRefused):
+    with pytest.raises(OperationAborted):
         restoring.Restore("default", Dialog(), file="backup", timeout=1).run()
     assert pending.check.begin.called != has_archive

@@ -10,10 +10,10 @@ from contextlib import closing
 import pytest
 from django.core.management import CommandError
 
-from raftdjango.archive import ArchiveError, tidying
+from raftdjango.archive import ArchiveError, retention
 from raftdjango.archive.reader import Choice
 from raftdjango.entries import Barrier
-from raftdjango.ops.restore import local_cluster, moments
+from raftdjango.ops.restore import local_cluster, restore_points
 from raftdjango.ops.text.times import format_time
 from tests.raftdjango.applier.replica import sql
 from tests.raftdjango.ops.archives import Shop, at, contents_of
@@ -93,7 +93,7 @@ def test_no_true_time_gives_another_entry(shop, wrong_ms, pause_s, story, is_mer
     shop.flush()
     (timeline,) = shop.archive.timelines()
     if is_merged:
-        list(tidying.merge(timeline, deque(timeline.segments), machine="n1", pause=lambda: None))
+        list(retention.merge(timeline, deque(timeline.segments), machine="n1", pause=lambda: None))
         timeline.refresh()
     answered = 0
     for index, time_ms in times.items():
@@ -153,7 +153,7 @@ def test_a_machine_whose_clock_differs_from_the_archives_does_not_guess(
 ):
     shop.idle(5 * 3600)
     *_, wanted, _, last = orders(shop, 6, 239)
-    monkeypatch.setattr(moments, "now_ms", lambda: at("14:24:30") + ahead_ms)
+    monkeypatch.setattr(restore_points, "now_ms", lambda: at("14:24:30") + ahead_ms)
     status = {"timeline": shop.timeline.name, "clock_ahead_s": node_knows * ahead_ms // 1000}
     monkeypatch.setattr(local_cluster, "archive_status", lambda alias: status)
     with pytest.raises(CommandError, match="This machine's clock shows") as refusal:

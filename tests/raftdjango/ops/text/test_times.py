@@ -19,7 +19,7 @@ from hypothesis import HealthCheck, given
 from hypothesis import settings as examples
 from hypothesis import strategies as st
 
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.text import times
 from raftdjango.ops.text.times import format_time, parse_index, parse_time
 
@@ -109,7 +109,7 @@ def test_a_time_is_understood_and_can_be_typed_again_as_it_is_shown(
     ],
 )
 def test_an_unclear_time_is_refused(typed: str, why: str) -> None:
-    with pytest.raises(CommandRefused, match=why):
+    with pytest.raises(OperationAborted, match=why):
         parse_time(typed, NOW)
 
 
@@ -124,7 +124,7 @@ def test_only_a_whole_number_is_a_log_index() -> None:
 
 def readings(typed: str, now_ms: int = NOW) -> list[str]:
     """Return the times that a refusal offers."""
-    with pytest.raises(CommandRefused, match="Write the one that you mean") as refusal:
+    with pytest.raises(OperationAborted, match="Write the one that you mean") as refusal:
         parse_time(typed, now_ms)
     return re.findall(r'"([^"]+)"', str(refusal.value))[1:]
 
@@ -208,7 +208,7 @@ def check(text: str, second: int, *, is_clear: bool) -> None:
     """The text gives its moment, or else a refusal that offers it."""
     try:
         assert parse_time(text, NOW) == 1000 * second
-    except CommandRefused as refusal:
+    except OperationAborted as refusal:
         offered = re.findall(r'"(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d[+-][\d:]+)"', str(refusal))
         assert 1000 * second in map(ms, offered), refusal
         assert not is_clear or "twice" in str(refusal)
@@ -265,5 +265,5 @@ def test_what_the_admin_shows_means_that_minute(second: int, unit: int, language
 @FEW
 @given(st.lists(st.sampled_from([*"0129:./-+, T@(", "Dec", "am", "2026", "Z", "UTC", "noon"])))
 def test_any_text_gives_a_time_or_a_refusal(pieces: list[str]) -> None:
-    with suppress(CommandRefused):
+    with suppress(OperationAborted):
         assert parse_time("".join(pieces), NOW) <= NOW

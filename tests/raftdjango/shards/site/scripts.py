@@ -37,10 +37,10 @@ def orders(key: str) -> dict[str, int]:
     return {alias: count for alias, count in counts.items() if count}
 
 
-def nightly_backup(folder: str) -> list[str]:
+def nightly_backup(directory: str) -> list[str]:
     from raftdjango.celery.tasks import back_up
 
-    return back_up(folder)
+    return back_up(directory)
 
 
 def tables(alias: str) -> list[str]:

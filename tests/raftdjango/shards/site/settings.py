@@ -5,9 +5,9 @@ from pathlib import Path
 from raftdjango.shards import shard_databases
 from tests.support.project.settings import *  # noqa: F403
 
-_folder = Path(DATABASES["default"]["NAME"]).parent  # noqa: F405
-DATABASES |= shard_databases(int((_folder / "count").read_text()), _folder, apps=["shop"])  # noqa: F405
-DATABASES["files"] = {"ENGINE": "raftdjango.backends.sqlite3", "NAME": _folder / "files.sqlite3"}
+_directory = Path(DATABASES["default"]["NAME"]).parent  # noqa: F405
+DATABASES |= shard_databases(int((_directory / "count").read_text()), _directory, apps=["shop"])  # noqa: F405
+DATABASES["files"] = {"ENGINE": "raftdjango.backends.sqlite3", "NAME": _directory / "files.sqlite3"}
 DATABASE_ROUTERS = ["raftdjango.shards.ShardRouter"]
 INSTALLED_APPS = [
     *(app for app in INSTALLED_APPS if not app.startswith("tests.")),  # noqa: F405

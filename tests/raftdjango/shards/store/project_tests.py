@@ -232,7 +232,7 @@ class Commands(TransactionTestCase):
 
     def setUp(self) -> None:
         fill(self)
-        self.folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        self.directory = Path(self.enterContext(tempfile.TemporaryDirectory()))
 
     def test_a_missing_table_is_explained(self) -> None:
         with shard(self.tenants[0].pk):
@@ -273,15 +273,17 @@ class Commands(TransactionTestCase):
     def test_dumps_of_all_databases_bring_the_site_back(self) -> None:
         self.tenants[0].logo.save("logo.txt", ContentFile(b"A"))
         options = ["--natural-foreign", "--exclude=contenttypes", "--exclude=auth.permission"]
-        dumps = {alias: f"{self.folder}/{alias}.json" for alias in connections if alias != "files"}
+        dumps = {
+            alias: f"{self.directory}/{alias}.json" for alias in connections if alias != "files"
+        }
         for alias, file in dumps.items():
             run("dumpdata", *options, f"--database={alias}", f"--output={file}")
-        run("raftfiles", "export", f"{self.folder}/files")
+        run("raftfiles", "export", f"{self.directory}/files")
         assert "--database shard_0" in run("loaddata", dumps["shard_1"])[1]
         assert "--database shard_keys" in run("loaddata", dumps["shard_keys"])[1]
         keys = json.loads(Path(dumps["shard_keys"]).read_text())
         keys[0]["fields"]["database"] = "shard_7"
-        (other := self.folder / "other.json").write_text(json.dumps(keys))
+        (other := self.directory / "other.json").write_text(json.dumps(keys))
         with self.assertRaisesMessage(CommandError, "flush --all"):
             run("loaddata", str(other), "--database=shard_keys")
 
@@ -291,7 +293,7 @@ class Commands(TransactionTestCase):
         assert "raftfiles import" in run("loaddata", dumps.pop("default"))[1]
         for alias, file in dumps.items():
             assert run("loaddata", file, f"--database={alias}")[1] == ""
-        run("raftfiles", "import", f"{self.folder}/files")
+        run("raftfiles", "import", f"{self.directory}/files")
         assert Tenant.objects.get(name="a").logo.read() == b"A"
         with shard(self.tenants[1].pk):
             order = Note.objects.get().target

@@ -5,10 +5,10 @@ from pathlib import Path
 from raftdjango.shards import shard_databases
 from tests.support.project.settings import *  # noqa: F403
 
-_folder = Path(DATABASES["default"]["NAME"]).parent  # noqa: F405
-_apps = ["rest_framework" if (_folder / "unsharded").exists() else "shop"]
-DATABASES |= shard_databases(2, _folder, apps=_apps)  # noqa: F405
-DATABASES["files"] = {"ENGINE": "raftdjango.backends.sqlite3", "NAME": _folder / "files.sqlite3"}
+_directory = Path(DATABASES["default"]["NAME"]).parent  # noqa: F405
+_apps = ["rest_framework" if (_directory / "unsharded").exists() else "shop"]
+DATABASES |= shard_databases(2, _directory, apps=_apps)  # noqa: F405
+DATABASES["files"] = {"ENGINE": "raftdjango.backends.sqlite3", "NAME": _directory / "files.sqlite3"}
 DATABASE_ROUTERS = ["raftdjango.shards.ShardRouter"]
 STORAGES["default"] = {"BACKEND": "raftdjango.storage.ReplicatedStorage"}  # noqa: F405
 INSTALLED_APPS = [

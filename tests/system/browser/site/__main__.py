@@ -17,7 +17,7 @@ WIDTH = 1040
 
 
 def take(demo: Demo) -> None:
-    demo.command("raftctl", "backup", str(demo.folder / "backup"), "--all", "--timeout=60")
+    demo.command("raftctl", "backup", str(demo.directory / "backup"), "--all", "--timeout=60")
     with sync_playwright() as driver:
         size = {"width": WIDTH, "height": 900}
         page = launch(driver).new_page(viewport=size, device_scale_factor=1.5)
@@ -34,8 +34,8 @@ def take(demo: Demo) -> None:
 
 
 def main() -> None:
-    with TemporaryDirectory() as folder:
-        demo = Demo(Path(folder), free_layout())
+    with TemporaryDirectory() as directory:
+        demo = Demo(Path(directory), free_layout())
         try:
             demo.start()
             take(demo)

@@ -20,8 +20,10 @@ MAKE_USER = (
 class Sites(Cluster):
     """Three nodes, each with the site, and the superuser `olivia`."""
 
-    def __init__(self, folder: Path, **raftdjango: Any) -> None:
-        super().__init__(folder, django_settings="tests.system.browser.site.settings", **raftdjango)
+    def __init__(self, directory: Path, **raftdjango: Any) -> None:
+        super().__init__(
+            directory, django_settings="tests.system.browser.site.settings", **raftdjango
+        )
         self.links = Links()
         for name in self.names:
             self.links.listen(name, *self.move_behind_proxy(name))

@@ -12,8 +12,8 @@ from raftcore.storage.disk import Disk
 MARKER = "full"
 
 
-def install(folder: Path) -> None:
-    write, disk_usage, marker = Disk.write, shutil.disk_usage, folder / MARKER
+def install(directory: Path) -> None:
+    write, disk_usage, marker = Disk.write, shutil.disk_usage, directory / MARKER
 
     def write_if_there_is_space(*arguments: Any) -> None:
         if marker.exists():

@@ -15,9 +15,9 @@ APPLIER, WORKER = "applier", "worker"
 class Gate:
     """The gate of one machine's applier or workers."""
 
-    def __init__(self, folder: Path, who: str) -> None:
-        self.closed = folder / f"gate of the {who} is closed"
-        self.reached = folder / f"gate of the {who} was reached"
+    def __init__(self, directory: Path, who: str) -> None:
+        self.closed = directory / f"gate of the {who} is closed"
+        self.reached = directory / f"gate of the {who} was reached"
 
     def close(self) -> None:
         self.reached.unlink(missing_ok=True)
@@ -32,6 +32,6 @@ class Gate:
             time.sleep(0.02)
 
 
-def reverse_at_gate(folder: Path, text: str) -> str:
-    Gate(folder, APPLIER if "raftnode" in sys.argv else WORKER).go_through()
+def reverse_at_gate(directory: Path, text: str) -> str:
+    Gate(directory, APPLIER if "raftnode" in sys.argv else WORKER).go_through()
     return text[::-1]

@@ -5,10 +5,10 @@ from pathlib import Path
 from tests.support.project.settings import *  # noqa: F403
 
 INSTALLED_APPS += ["tests.system.cluster.several"]  # noqa: F405
-_folder = Path(DATABASES["default"]["NAME"]).parent  # noqa: F405
+_directory = Path(DATABASES["default"]["NAME"]).parent  # noqa: F405
 DATABASES |= {  # noqa: F405
-    "ledger": {"ENGINE": "raftdjango.backends.sqlite3", "NAME": _folder / "ledger.sqlite3"},
-    "plain": {"ENGINE": "django.db.backends.sqlite3", "NAME": _folder / "plain.sqlite3"},
+    "ledger": {"ENGINE": "raftdjango.backends.sqlite3", "NAME": _directory / "ledger.sqlite3"},
+    "plain": {"ENGINE": "django.db.backends.sqlite3", "NAME": _directory / "plain.sqlite3"},
 }
 for _database in DATABASES.values():
     _database["ATOMIC_REQUESTS"] = True

@@ -13,10 +13,12 @@ from tests.system.django_suite.live.settings import ALIASES
 class LiveCluster(Cluster):
     """Three nodes, each of which serves one Raft group for each of the two aliases."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         # The timeout is generous, since these tests are not about speed on a busy machine.
         super().__init__(
-            folder, django_settings="tests.system.django_suite.live.settings", COMMIT_TIMEOUT_S=30
+            directory,
+            django_settings="tests.system.django_suite.live.settings",
+            COMMIT_TIMEOUT_S=30,
         )
         self.files = [f"{alias}.sqlite3" for alias in ALIASES]
 
@@ -30,8 +32,8 @@ class LiveCluster(Cluster):
     def paths(self, alias: str, first: str = "n1") -> list[str]:
         """Return the paths of one database on all nodes, beginning with the node `first`."""
         names = [first, *(name for name in self.names if name != first)]
-        return [str(self.folder / name / f"{alias}.sqlite3") for name in names]
+        return [str(self.directory / name / f"{alias}.sqlite3") for name in names]
 
     def index(self) -> int:
         """Return how many entries of both logs together the first node has applied."""
-        return sum(applied_index(self.folder / self.names[0] / file) for file in self.files)
+        return sum(applied_index(self.directory / self.names[0] / file) for file in self.files)

@@ -56,7 +56,7 @@ def asked(labels: Sequence[str]) -> Sequence[str]:
     return LABELS if not labels else BRIEF if list(labels) == ["brief"] else labels
 
 
-def suite(folder: Path, options: Sequence[str]) -> Suite:
+def suite(directory: Path, options: Sequence[str]) -> Suite:
     """Each label in a run of `runtests.py` by itself."""
     path = os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])
 
@@ -65,7 +65,7 @@ def suite(folder: Path, options: Sequence[str]) -> Suite:
         own = [f"--settings={settings}", "--parallel=1"]
         return Process(
             [sys.executable, "runtests.py", *own, *options, label],
-            folder,
+            directory,
             {"PYTHONPATH": path, "DJANGO_SETTINGS_MODULE": settings},
         )
 

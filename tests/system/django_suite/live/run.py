@@ -35,7 +35,7 @@ class Process:
     """What runs the tests of one label in one way; it writes down what became of each."""
 
     command: Sequence[str]
-    folder: Path
+    directory: Path
     environment: Mapping[str, str]
 
 
@@ -110,11 +110,11 @@ def run_label(cluster: LiveCluster, node: str, suite: Suite, label: str) -> Resu
     """One label on both."""
     began = time.monotonic()
     index = cluster.index()
-    stock, output = _run(suite(label, STOCK), cluster.folder / f"{label}-stock", {})
+    stock, output = _run(suite(label, STOCK), cluster.directory / f"{label}-stock", {})
     if not stock.tests:
         return Result(label, stock, Outcomes(), 0, 0, [f"Stock runs none of its tests:\n{output}"])
     live, output = _run(
-        suite(label, LIVE), cluster.folder / f"{label}-live", cluster.environment(node)
+        suite(label, LIVE), cluster.directory / f"{label}-live", cluster.environment(node)
     )
     result = Result(label, stock, live, time.monotonic() - began, cluster.index() - index)
     result.problems.extend(judge(stock, live, result.moved) if live.tests else [output])
@@ -140,7 +140,7 @@ def _run(process: Process, told: Path, own: Mapping[str, str]) -> tuple[Outcomes
     outcomes = told.with_name(f"{told.name}.json")
     done = subprocess.run(
         process.command,
-        cwd=process.folder,
+        cwd=process.directory,
         # Its own come last: they name other settings than the nodes have.
         env={**os.environ, **own, **process.environment, OUTCOMES_VARIABLE: str(outcomes)},
         stdout=subprocess.PIPE,

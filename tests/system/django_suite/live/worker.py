@@ -18,10 +18,10 @@ from raftdjango.backends.sqlite3.replication import Parts, substitutes
 from raftdjango.client import Outcome
 from raftdjango.client.socket import SocketClient
 from raftdjango.entries import (
+    ApplyResultKind,
     BlindDelete,
     BlindInsert,
     BlindUpdate,
-    VerdictKind,
     WriteSet,
     decode_command,
 )
@@ -107,7 +107,7 @@ class CountingClient(SocketClient):
     def propose(self, proposal_id: bytes, command: bytes, **how: Any) -> Outcome:
         outcome = super().propose(proposal_id, command, **how)
         verdict = outcome.verdict
-        applied = verdict.kind is VerdictKind.APPLIED
+        applied = verdict.kind is ApplyResultKind.APPLIED
         with self._lock_of_all:
             self.counted[self.kind if applied else "refused"] += 1
             if not applied:

@@ -23,8 +23,11 @@ ROUNDS = int(os.environ.get("ORACLE_ROUNDS", len(MODES)))
 @pytest.fixture(scope="module")
 def play(tmp_path_factory):
     """Run one round on six workers. Return what was wrong in it, and how the programs ended."""
-    folder, settings = tmp_path_factory.mktemp("overlaps"), "tests.system.oracle.overlaps.settings"
-    with Cluster(folder, COMMIT_TIMEOUT_S=60, django_settings=settings, **STEADY) as cluster:
+    directory, settings = (
+        tmp_path_factory.mktemp("overlaps"),
+        "tests.system.oracle.overlaps.settings",
+    )
+    with Cluster(directory, COMMIT_TIMEOUT_S=60, django_settings=settings, **STEADY) as cluster:
         cluster.start()
         cluster.leader()
         workers = [cluster.worker(name) for name in [*cluster.names] * 2]
@@ -37,7 +40,7 @@ def play(tmp_path_factory):
                 worker.begin("work", f"{seed}/{number}", mode, ALIASES[seed % 2], extra, until)
             programs = [each for worker in workers for each in worker.result()]
             judge = Judge(
-                folder / "stock.sqlite3", mode, programs, before, workers[0].call("cells")
+                directory / "stock.sqlite3", mode, programs, before, workers[0].call("cells")
             )
             return list(judge.find_wrong()), judge.counts
 

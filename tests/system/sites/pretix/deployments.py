@@ -206,7 +206,7 @@ class _PretixCluster(Cluster):
     def environment(self, name: str) -> dict[str, str]:
         results = "raftdjango.celery.results.ResultBackend"
         return super().environment(name) | configuration(
-            self.folder / name, "raftdjango://", results
+            self.directory / name, "raftdjango://", results
         )
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from raftdjango.conf import Settings
-from raftdjango.node.errors import StartRefused
+from raftdjango.node.errors import StartupError
 from raftdjango.node.link.http.address import check_address
 from raftdjango.node.link.http.server import bind
 from raftdjango.node.member import RaftNode
@@ -45,7 +45,7 @@ def test_the_installers_line_is_told_before_anything_is_written(
     async def start() -> None:
         await RaftNode(settings, {"default": tmp_path / "db.sqlite3"}).start()
 
-    with pytest.raises(StartRefused, match=r"app1 is 127\.0\.1\.1 on this machine") as refused:
+    with pytest.raises(StartupError, match=r"app1 is 127\.0\.1\.1 on this machine") as refused:
         asyncio.run(start())
     assert "Set RAFTDJANGO['LISTEN'] to \"0.0.0.0:7001\"" in str(refused.value)
     assert list(tmp_path.iterdir()) == []
@@ -53,7 +53,7 @@ def test_the_installers_line_is_told_before_anything_is_written(
 
 def test_listen_by_the_same_name_is_no_way_out(hosts: dict[str, list[str]]) -> None:
     hosts |= {"app1": ["127.0.1.1"], **ELSEWHERE}
-    with pytest.raises(StartRefused, match="app1 is"):
+    with pytest.raises(StartupError, match="app1 is"):
         check_address(Settings(nodes=NAMES, listen="app1:7001"))
 
 
@@ -81,5 +81,5 @@ def test_of_two_lines_the_one_that_others_can_call_is_taken(hosts: dict[str, lis
 
 
 def test_a_name_that_is_not_known_here(hosts: dict[str, list[str]]) -> None:
-    with pytest.raises(StartRefused, match=r"app1:7001: .*not known.*set LISTEN"):
+    with pytest.raises(StartupError, match=r"app1:7001: .*not known.*set LISTEN"):
         bind("app1", 7001, secret="x")

@@ -19,7 +19,7 @@ import requests
 import uvloop
 from cryptography.hazmat.primitives import serialization
 
-from raftdjango.node.errors import StartRefused
+from raftdjango.node.errors import StartupError
 from raftdjango.node.link.client import describe_failure, new_session
 from raftdjango.node.link.http import server, tls
 from raftdjango.node.link.interface import Forward
@@ -32,11 +32,11 @@ from tests.support.waiting import TIMEOUT_S, await_until
 TOKEN = "what monitoring sends"
 
 
-def issue(folder: Path, host: str = "127.0.0.1", days: float = 100) -> dict[str, str]:
+def issue(directory: Path, host: str = "127.0.0.1", days: float = 100) -> dict[str, str]:
     """Make or renew a certificate, and return the settings that use it."""
-    list(make_certificates(folder, {"node": host}, days))
+    list(make_certificates(directory, {"node": host}, days))
     names = {"ca_file": "ca.crt", "cert_file": "node.crt", "key_file": "node.key"}
-    return {setting: str(folder / name) for setting, name in names.items()}
+    return {setting: str(directory / name) for setting, name in names.items()}
 
 
 def tls_node(name: str, **settings: Any) -> Node:
@@ -283,7 +283,7 @@ class TestStart:
         self, settings_of_node: Any, setting: str, file: str, said: str
     ) -> None:
         path = Path(settings_of_node.ca_file).with_name(file)
-        with pytest.raises(StartRefused, match=said):
+        with pytest.raises(StartupError, match=said):
             tls.ServerCertificate(replace(settings_of_node, **{setting: path}))
 
     def test_a_key_with_a_password(self, settings_of_node: Any) -> None:
@@ -295,5 +295,5 @@ class TestStart:
                 serialization.BestAvailableEncryption(b"password"),
             )
         )
-        with pytest.raises(StartRefused, match="Store it without a password"):
+        with pytest.raises(StartupError, match="Store it without a password"):
             tls.ServerCertificate(settings_of_node)

@@ -10,7 +10,7 @@ import pytest
 
 from raftcore.types import Membership, SnapshotMeta
 from raftdjango.applier import statements
-from raftdjango.entries import Barrier, Pins, Statement, VerdictKind, WriteSet
+from raftdjango.entries import ApplyResultKind, Barrier, Pins, Statement, WriteSet
 from raftdjango.exceptions import CommitUncertain
 from raftdjango.node.context import Context, Process
 from raftdjango.node.database.installing import copy_path, install
@@ -58,14 +58,14 @@ def test_a_group_is_reopened_in_the_middle_of_an_endless_entry(cluster):
 
 def test_a_copy_from_before_a_rejected_entry_catches_up_without_it(node):
     make_table(client := node.client())
-    database, path = node.database, node.folder / "older"
+    database, path = node.database, node.directory / "older"
     with closing(sqlite3.connect(database)) as live, closing(sqlite3.connect(path)) as older:
         live.backup(older)
         sql = "SELECT applied_index, applied_term, time_ms FROM raftdjango_state"
         meta = SnapshotMeta(*older.execute(sql).fetchone(), Membership(frozenset({"n1"})), 0)
     with mock.patch.object(statements, "execute_pinned", side_effect=MemoryError):
         rejected = insert_by_sql(client, 1, "rejected")
-    assert rejected.verdict.kind is not VerdictKind.APPLIED
+    assert rejected.verdict.kind is not ApplyResultKind.APPLIED
     last = insert_by_sql(client, 2, "applied").log_index
     assert len(node.status()["rejected_entries"]) == 1
     node.kill()

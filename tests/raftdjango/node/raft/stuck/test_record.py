@@ -34,16 +34,16 @@ def log_of(*entries):
     return log
 
 
-def record_in(folder):
-    return RejectionRecord(folder, first_index=1, applied_index=0)
+def record_in(directory):
+    return RejectionRecord(directory, first_index=1, applied_index=0)
 
 
-def start_node(folder, log):
+def start_node(directory, log):
     """Return the rejection and the gate of a node that has applied nothing."""
-    state = member_state(folder=folder, log=log)
-    state.folder.mkdir(exist_ok=True)
+    state = member_state(directory=directory, log=log)
+    state.directory.mkdir(exist_ok=True)
     state.core.cluster_time_ms.return_value = 50
-    state.opened.rejections = record_in(folder)
+    state.opened.rejections = record_in(directory)
     applier = mock.Mock(current=None, **{"state.applied_index": 0})
     rejection = Rejection(state, mock.Mock(), mock.Mock(applier=applier), passed_index=None)
     return rejection, applier.gate

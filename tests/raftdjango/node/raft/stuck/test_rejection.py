@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from django.db.backends.sqlite3 import _functions
 
-from raftdjango.entries import Pins, Statement, VerdictKind, WriteSet
+from raftdjango.entries import ApplyResultKind, Pins, Statement, WriteSet
 from raftdjango.exceptions import CommitUncertain
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.status import notes_of
 from raftdjango.ops.repair.reject import find_stuck_entry, format_stuck_entry, reject
 from raftdjango.ops.repair.resync import resync
@@ -75,14 +75,14 @@ def test_writes_that_fail_on_all_nodes_are_errors_for_their_callers(cluster, fai
     failing.clear()
     cluster.assert_equal()
     assert cluster.rows("n3") == [(3, "note 3")]
-    assert begin_statement(cluster, "n1", INSERT.format(1)).result().kind is VerdictKind.APPLIED
+    assert begin_statement(cluster, "n1", INSERT.format(1)).result().kind is ApplyResultKind.APPLIED
     cluster.assert_equal()
     assert cluster.rows("n3") == [(1, "kcuts"), (3, "note 3")]
 
 
 def test_an_operator_rejects_an_endless_entry(cluster):
     write(cluster, cluster.client("n2"), 1)
-    with pytest.raises(CommandRefused, match="not stuck on any entry"):
+    with pytest.raises(OperationAborted, match="not stuck on any entry"):
         raftctl_reject(cluster, "n1")
 
     endless = begin_statement(cluster, "n1", ENDLESS)
@@ -98,7 +98,7 @@ def test_an_operator_rejects_an_endless_entry(cluster):
     )
     shown = format_stuck_entry(entry, ())
     assert f"Entry {index} (tables: note):\n  n1 is still applying it" in shown
-    with pytest.raises(CommandRefused, match=f"stuck on entry {index}, not on {index + 1}"):
+    with pytest.raises(OperationAborted, match=f"stuck on entry {index}, not on {index + 1}"):
         raftctl_reject(cluster, "n3", index + 1)
     raftctl_reject(cluster, "n3", index)
     behind.result()
@@ -113,9 +113,11 @@ def test_an_operator_rejects_an_endless_entry(cluster):
 
 def test_an_entry_that_a_member_has_applied_is_not_rejected(cluster, failing):
     failing.update({"n1", "n2"})
-    assert begin_statement(cluster, "n3", INSERT.format(1)).result().kind is VerdictKind.APPLIED
+    assert begin_statement(cluster, "n3", INSERT.format(1)).result().kind is ApplyResultKind.APPLIED
     stuck_entry(cluster, "n1", n2="failed", n3="applied")
-    with pytest.raises(CommandRefused, match=r"cannot be rejected: n3 applied it.*raftctl resync"):
+    with pytest.raises(
+        OperationAborted, match=r"cannot be rejected: n3 applied it.*raftctl resync"
+    ):
         raftctl_reject(cluster, "n1")
     for name in ("n1", "n2"):
         timeouts = {"timeout_s": NODE_TIMEOUT_S, "copy_timeout_s": NODE_TIMEOUT_S}
@@ -129,7 +131,7 @@ def test_a_lost_member_is_left_out_only_if_the_operator_says_so(cluster, failing
     failing.update({"n1", "n2"})
     stuck = begin_statement(cluster, "n1", INSERT.format(1))
     stuck_entry(cluster, "n1", n2="failed", n3="silent")
-    with pytest.raises(CommandRefused, match=r"n3 does not answer, and may have.*--lost n3"):
+    with pytest.raises(OperationAborted, match=r"n3 does not answer, and may have.*--lost n3"):
         raftctl_reject(cluster, "n1")
     assert "MemoryError" in raftctl_reject(cluster, "n1", lost=("n3",))["error"]
     with pytest.raises(CommitUncertain):

@@ -14,7 +14,7 @@ import pytest
 
 from raftdjango.node.replica.tree.branches import LISTED_MAX
 from raftdjango.node.replica.tree.choice import Choice
-from raftdjango.node.replica.tree.places import PLACES
+from raftdjango.node.replica.tree.slots import PLACES
 from tests.support.node.nodes import make_table, write
 from tests.support.node.replicas import (
     add_chain,

@@ -1,0 +1,32 @@
+"""The marker file with which any local process asks the raftnode to check for corruption.
+
+Unlike a message, a file also reaches a raftnode that is down, and survives a restart during a
+repair. The raftnode removes the file once the database has passed the check or has been replaced.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from raftdjango.data_dir import layout
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+
+def report_corruption(group_dir: Path) -> None:
+    """Report that the database may be corrupt. Do nothing if the file cannot be written."""
+    with suppress(OSError):
+        (group_dir / layout.CORRUPTION_REPORT).touch()
+
+
+def is_corruption_reported(group_dir: Path) -> bool:
+    """Return whether a report is pending."""
+    return (group_dir / layout.CORRUPTION_REPORT).exists()
+
+
+def remove_corruption_report(group_dir: Path) -> None:
+    """Remove the report, if there is one."""
+    with suppress(OSError):
+        (group_dir / layout.CORRUPTION_REPORT).unlink()

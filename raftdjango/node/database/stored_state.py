@@ -1,0 +1,28 @@
+"""Reads the state of a database that is not open, and that may be missing or corrupt."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing, suppress
+from typing import TYPE_CHECKING
+
+from raftdjango.applier import EnvironmentFault
+from raftdjango.client.local_database import connect_read_only
+from raftdjango.node.database.quarantine import is_lost
+from raftdjango.system_tables.members import read_members
+from raftdjango.system_tables.schema import AppliedState, read_state
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from raftdjango.system_tables.members import MemberRow
+
+
+def survey(database: Path) -> tuple[AppliedState, tuple[MemberRow, ...]]:
+    """Return the database's state and members, or empty ones if they cannot be read."""
+    with suppress(sqlite3.Error, EnvironmentFault, ValueError):
+        if not is_lost(database):
+            with closing(connect_read_only(database)) as connection:
+                if (state := read_state(connection)) is not None:
+                    return state, read_members(connection)
+    return AppliedState(), ()

@@ -1,0 +1,266 @@
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
+
+DESCRIPTOR: _descriptor.FileDescriptor
+
+class Request(_message.Message):
+    __slots__ = ("sequence", "timeout_ms", "hello", "propose", "refresh", "get_status", "lock", "unlock", "keep_lock", "notes")
+    SEQUENCE_FIELD_NUMBER: _ClassVar[int]
+    TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    HELLO_FIELD_NUMBER: _ClassVar[int]
+    PROPOSE_FIELD_NUMBER: _ClassVar[int]
+    REFRESH_FIELD_NUMBER: _ClassVar[int]
+    GET_STATUS_FIELD_NUMBER: _ClassVar[int]
+    LOCK_FIELD_NUMBER: _ClassVar[int]
+    UNLOCK_FIELD_NUMBER: _ClassVar[int]
+    KEEP_LOCK_FIELD_NUMBER: _ClassVar[int]
+    NOTES_FIELD_NUMBER: _ClassVar[int]
+    sequence: int
+    timeout_ms: int
+    hello: Hello
+    propose: Propose
+    refresh: Refresh
+    get_status: GetStatus
+    lock: LockRequest
+    unlock: Unlock
+    keep_lock: KeepLock
+    notes: _containers.RepeatedCompositeFieldContainer[Note]
+    def __init__(self, sequence: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., propose: _Optional[_Union[Propose, _Mapping]] = ..., refresh: _Optional[_Union[Refresh, _Mapping]] = ..., get_status: _Optional[_Union[GetStatus, _Mapping]] = ..., lock: _Optional[_Union[LockRequest, _Mapping]] = ..., unlock: _Optional[_Union[Unlock, _Mapping]] = ..., keep_lock: _Optional[_Union[KeepLock, _Mapping]] = ..., notes: _Optional[_Iterable[_Union[Note, _Mapping]]] = ...) -> None: ...
+
+class Note(_message.Message):
+    __slots__ = ("caller", "event", "idle_ms")
+    class Event(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        NONE: _ClassVar[Note.Event]
+        LOST_IDLE: _ClassVar[Note.Event]
+        LOST_BUSY: _ClassVar[Note.Event]
+        LOST_WAITING: _ClassVar[Note.Event]
+        LOST_OUTAGE: _ClassVar[Note.Event]
+        CONFLICT_DEFERRED: _ClassVar[Note.Event]
+        CONFLICT_NO_MODE: _ClassVar[Note.Event]
+        CONFLICT_IMMEDIATE: _ClassVar[Note.Event]
+        CONFLICT_OUTAGE: _ClassVar[Note.Event]
+        CONFLICT_TOO_LONG: _ClassVar[Note.Event]
+        CONFLICT_LOCAL_FILE: _ClassVar[Note.Event]
+        GAVE_UP: _ClassVar[Note.Event]
+    NONE: Note.Event
+    LOST_IDLE: Note.Event
+    LOST_BUSY: Note.Event
+    LOST_WAITING: Note.Event
+    LOST_OUTAGE: Note.Event
+    CONFLICT_DEFERRED: Note.Event
+    CONFLICT_NO_MODE: Note.Event
+    CONFLICT_IMMEDIATE: Note.Event
+    CONFLICT_OUTAGE: Note.Event
+    CONFLICT_TOO_LONG: Note.Event
+    CONFLICT_LOCAL_FILE: Note.Event
+    GAVE_UP: Note.Event
+    CALLER_FIELD_NUMBER: _ClassVar[int]
+    EVENT_FIELD_NUMBER: _ClassVar[int]
+    IDLE_MS_FIELD_NUMBER: _ClassVar[int]
+    caller: str
+    event: Note.Event
+    idle_ms: int
+    def __init__(self, caller: _Optional[str] = ..., event: _Optional[_Union[Note.Event, str]] = ..., idle_ms: _Optional[int] = ...) -> None: ...
+
+class Hello(_message.Message):
+    __slots__ = ("version", "group", "database", "cluster_id", "release")
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    DATABASE_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    RELEASE_FIELD_NUMBER: _ClassVar[int]
+    version: int
+    group: str
+    database: str
+    cluster_id: bytes
+    release: str
+    def __init__(self, version: _Optional[int] = ..., group: _Optional[str] = ..., database: _Optional[str] = ..., cluster_id: _Optional[bytes] = ..., release: _Optional[str] = ...) -> None: ...
+
+class Propose(_message.Message):
+    __slots__ = ("proposal_id", "command", "may_send_back", "patient")
+    PROPOSAL_ID_FIELD_NUMBER: _ClassVar[int]
+    COMMAND_FIELD_NUMBER: _ClassVar[int]
+    MAY_SEND_BACK_FIELD_NUMBER: _ClassVar[int]
+    PATIENT_FIELD_NUMBER: _ClassVar[int]
+    proposal_id: bytes
+    command: bytes
+    may_send_back: bool
+    patient: bool
+    def __init__(self, proposal_id: _Optional[bytes] = ..., command: _Optional[bytes] = ..., may_send_back: bool = ..., patient: bool = ...) -> None: ...
+
+class Refresh(_message.Message):
+    __slots__ = ("by_entry",)
+    BY_ENTRY_FIELD_NUMBER: _ClassVar[int]
+    by_entry: bool
+    def __init__(self, by_entry: bool = ...) -> None: ...
+
+class GetStatus(_message.Message):
+    __slots__ = ("activity", "of_member")
+    ACTIVITY_FIELD_NUMBER: _ClassVar[int]
+    OF_MEMBER_FIELD_NUMBER: _ClassVar[int]
+    activity: bool
+    of_member: bool
+    def __init__(self, activity: bool = ..., of_member: bool = ...) -> None: ...
+
+class LockRequest(_message.Message):
+    __slots__ = ("proposal_id", "hold_limit_ms", "rows", "wanted", "at_once", "stall_timeout_ms", "optional", "silence_ms", "holder", "caller", "holds_another")
+    PROPOSAL_ID_FIELD_NUMBER: _ClassVar[int]
+    HOLD_LIMIT_MS_FIELD_NUMBER: _ClassVar[int]
+    ROWS_FIELD_NUMBER: _ClassVar[int]
+    WANTED_FIELD_NUMBER: _ClassVar[int]
+    AT_ONCE_FIELD_NUMBER: _ClassVar[int]
+    STALL_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    OPTIONAL_FIELD_NUMBER: _ClassVar[int]
+    SILENCE_MS_FIELD_NUMBER: _ClassVar[int]
+    HOLDER_FIELD_NUMBER: _ClassVar[int]
+    CALLER_FIELD_NUMBER: _ClassVar[int]
+    HOLDS_ANOTHER_FIELD_NUMBER: _ClassVar[int]
+    proposal_id: bytes
+    hold_limit_ms: int
+    rows: bytes
+    wanted: int
+    at_once: bool
+    stall_timeout_ms: int
+    optional: bool
+    silence_ms: int
+    holder: str
+    caller: str
+    holds_another: bool
+    def __init__(self, proposal_id: _Optional[bytes] = ..., hold_limit_ms: _Optional[int] = ..., rows: _Optional[bytes] = ..., wanted: _Optional[int] = ..., at_once: bool = ..., stall_timeout_ms: _Optional[int] = ..., optional: bool = ..., silence_ms: _Optional[int] = ..., holder: _Optional[str] = ..., caller: _Optional[str] = ..., holds_another: bool = ...) -> None: ...
+
+class Unlock(_message.Message):
+    __slots__ = ("proposal_id", "keep_rows")
+    PROPOSAL_ID_FIELD_NUMBER: _ClassVar[int]
+    KEEP_ROWS_FIELD_NUMBER: _ClassVar[int]
+    proposal_id: bytes
+    keep_rows: bool
+    def __init__(self, proposal_id: _Optional[bytes] = ..., keep_rows: bool = ...) -> None: ...
+
+class KeepLock(_message.Message):
+    __slots__ = ("proposal_id",)
+    PROPOSAL_ID_FIELD_NUMBER: _ClassVar[int]
+    proposal_id: bytes
+    def __init__(self, proposal_id: _Optional[bytes] = ...) -> None: ...
+
+class Answer(_message.Message):
+    __slots__ = ("sequence", "cluster_time_ms", "welcome", "outcome", "refreshed", "status", "refusal", "lock_state", "applying", "level", "time_may_lag")
+    SEQUENCE_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_TIME_MS_FIELD_NUMBER: _ClassVar[int]
+    WELCOME_FIELD_NUMBER: _ClassVar[int]
+    OUTCOME_FIELD_NUMBER: _ClassVar[int]
+    REFRESHED_FIELD_NUMBER: _ClassVar[int]
+    STATUS_FIELD_NUMBER: _ClassVar[int]
+    REFUSAL_FIELD_NUMBER: _ClassVar[int]
+    LOCK_STATE_FIELD_NUMBER: _ClassVar[int]
+    APPLYING_FIELD_NUMBER: _ClassVar[int]
+    LEVEL_FIELD_NUMBER: _ClassVar[int]
+    TIME_MAY_LAG_FIELD_NUMBER: _ClassVar[int]
+    sequence: int
+    cluster_time_ms: int
+    welcome: Welcome
+    outcome: Outcome
+    refreshed: Refreshed
+    status: Status
+    refusal: Refusal
+    lock_state: LockState
+    applying: Applying
+    level: int
+    time_may_lag: bool
+    def __init__(self, sequence: _Optional[int] = ..., cluster_time_ms: _Optional[int] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., outcome: _Optional[_Union[Outcome, _Mapping]] = ..., refreshed: _Optional[_Union[Refreshed, _Mapping]] = ..., status: _Optional[_Union[Status, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, _Mapping]] = ..., lock_state: _Optional[_Union[LockState, _Mapping]] = ..., applying: _Optional[_Union[Applying, _Mapping]] = ..., level: _Optional[int] = ..., time_may_lag: bool = ...) -> None: ...
+
+class Welcome(_message.Message):
+    __slots__ = ("cluster_id", "node_id", "transaction_bytes_max", "release")
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    TRANSACTION_BYTES_MAX_FIELD_NUMBER: _ClassVar[int]
+    RELEASE_FIELD_NUMBER: _ClassVar[int]
+    cluster_id: bytes
+    node_id: str
+    transaction_bytes_max: int
+    release: str
+    def __init__(self, cluster_id: _Optional[bytes] = ..., node_id: _Optional[str] = ..., transaction_bytes_max: _Optional[int] = ..., release: _Optional[str] = ...) -> None: ...
+
+class Outcome(_message.Message):
+    __slots__ = ("verdict", "log_index", "winner_index")
+    VERDICT_FIELD_NUMBER: _ClassVar[int]
+    LOG_INDEX_FIELD_NUMBER: _ClassVar[int]
+    WINNER_INDEX_FIELD_NUMBER: _ClassVar[int]
+    verdict: bytes
+    log_index: int
+    winner_index: int
+    def __init__(self, verdict: _Optional[bytes] = ..., log_index: _Optional[int] = ..., winner_index: _Optional[int] = ...) -> None: ...
+
+class Applying(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class Refreshed(_message.Message):
+    __slots__ = ("applied_index",)
+    APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
+    applied_index: int
+    def __init__(self, applied_index: _Optional[int] = ...) -> None: ...
+
+class Status(_message.Message):
+    __slots__ = ("json",)
+    JSON_FIELD_NUMBER: _ClassVar[int]
+    json: str
+    def __init__(self, json: _Optional[str] = ...) -> None: ...
+
+class LockState(_message.Message):
+    __slots__ = ("granted", "index", "taken", "waiting", "wanted", "reason", "stopping", "locked_tables", "waiter_holds_another")
+    GRANTED_FIELD_NUMBER: _ClassVar[int]
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    TAKEN_FIELD_NUMBER: _ClassVar[int]
+    WAITING_FIELD_NUMBER: _ClassVar[int]
+    WANTED_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    STOPPING_FIELD_NUMBER: _ClassVar[int]
+    LOCKED_TABLES_FIELD_NUMBER: _ClassVar[int]
+    WAITER_HOLDS_ANOTHER_FIELD_NUMBER: _ClassVar[int]
+    granted: bool
+    index: int
+    taken: _containers.RepeatedScalarFieldContainer[int]
+    waiting: bool
+    wanted: bool
+    reason: str
+    stopping: bool
+    locked_tables: _containers.RepeatedScalarFieldContainer[str]
+    waiter_holds_another: bool
+    def __init__(self, granted: bool = ..., index: _Optional[int] = ..., taken: _Optional[_Iterable[int]] = ..., waiting: bool = ..., wanted: bool = ..., reason: _Optional[str] = ..., stopping: bool = ..., locked_tables: _Optional[_Iterable[str]] = ..., waiter_holds_another: bool = ...) -> None: ...
+
+class Refusal(_message.Message):
+    __slots__ = ("reason", "message")
+    class Reason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        UNSPECIFIED: _ClassVar[Refusal.Reason]
+        UNAVAILABLE: _ClassVar[Refusal.Reason]
+        UNCERTAIN: _ClassVar[Refusal.Reason]
+        TOO_LARGE: _ClassVar[Refusal.Reason]
+        WRONG_DATABASE: _ClassVar[Refusal.Reason]
+        BUSY: _ClassVar[Refusal.Reason]
+        STOPPING: _ClassVar[Refusal.Reason]
+        MALFORMED: _ClassVar[Refusal.Reason]
+        STOPPED_APPLYING: _ClassVar[Refusal.Reason]
+        NOT_POSSIBLE: _ClassVar[Refusal.Reason]
+        LOCKED: _ClassVar[Refusal.Reason]
+    UNSPECIFIED: Refusal.Reason
+    UNAVAILABLE: Refusal.Reason
+    UNCERTAIN: Refusal.Reason
+    TOO_LARGE: Refusal.Reason
+    WRONG_DATABASE: Refusal.Reason
+    BUSY: Refusal.Reason
+    STOPPING: Refusal.Reason
+    MALFORMED: Refusal.Reason
+    STOPPED_APPLYING: Refusal.Reason
+    NOT_POSSIBLE: Refusal.Reason
+    LOCKED: Refusal.Reason
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    reason: Refusal.Reason
+    message: str
+    def __init__(self, reason: _Optional[_Union[Refusal.Reason, str]] = ..., message: _Optional[str] = ...) -> None: ...

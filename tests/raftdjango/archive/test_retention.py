@@ -1,0 +1,222 @@
+"""Merging and pruning keep every moment that is to be kept, wherever they are interrupted."""
+
+from __future__ import annotations
+
+import itertools
+import sqlite3
+from collections import deque
+from contextlib import closing, nullcontext
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from raftdjango.archive import ArchiveError, retention
+from raftdjango.archive import files as pieces
+from raftdjango.archive.writing import write_segment
+from raftdjango.entries import Barrier
+from raftdjango.fileio.locations import StorageLocation
+from raftdjango.node.archiving import maintenance
+from raftdjango.sql.schema import database_path
+from tests.raftdjango.archive.test_reader import add, at, flip_a_bit
+from tests.support.archive.storages import SlowListing
+from tests.support.archive.writing import ArchivedDatabase
+
+
+@pytest.fixture
+def directory(tmp_path):
+    return tmp_path / "archive"
+
+
+@pytest.fixture
+def source(directory, tmp_path):
+    with closing(ArchivedDatabase(directory, tmp_path / "db")) as source:
+        yield filled(source)
+
+
+def filled(source):
+    """Entry N is N - 2 seconds after the start. There are bases at 2, 8, 14 and 20."""
+    for _ in range(3):
+        for _ in range(3):
+            add(source, 2)
+        source.base()
+    source.timeline.refresh()
+    return source
+
+
+def merge(timeline, pause=lambda: None):
+    list(retention.merge(timeline, deque(retention.unmerged(timeline)), machine="n2", pause=pause))
+    timeline.refresh()
+
+
+def ranges(timeline):
+    timeline.refresh()
+    return [(each.first, each.last) for each in timeline.segments]
+
+
+def make_upkeep(source, *, kept_s=10**6):
+    copies = []
+
+    def confirmed_copy(pause):
+        copies.append(path := directory / "copy")
+        with closing(sqlite3.connect(path)) as copy:
+            source.connection.backup(copy)
+        return nullcontext((source.last.index, path))
+
+    directory = Path(database_path(source.connection)).parent
+    keeper = maintenance.Upkeep(
+        source.archive,
+        source.timeline.name,
+        files=SimpleNamespace(restores=list, confirmed_copy=confirmed_copy, directory=directory),
+        machine="n1",
+        kept_ms=1000 * kept_s,
+        pause=lambda: None,
+        check_space=lambda size: None,
+    )
+    return keeper, copies
+
+
+def run(keeper, source, cluster_ms=None):
+    keeper.run(
+        is_writer=True,
+        is_trusted=True,
+        cluster_ms=cluster_ms or source.last.cluster_ms,
+        base_after=0,
+    )
+
+
+def test_merging_leaves_few_files_with_the_same_entries(source, monkeypatch):
+    timeline = source.timeline
+    entries = list(timeline.entries(1, 20))
+    write_segment(timeline, entries[4:9], after_ms=entries[3].cluster_ms, machine="n3")
+    timeline.refresh()
+    monkeypatch.setattr(pieces, "SEGMENT_BYTES", 3000)
+    merge(timeline)
+    retention.delete_merged(timeline, lambda: None)
+    assert ranges(timeline) == [(1, 13), (14, 20), (19, 20)]
+    assert list(timeline.entries(1, 20)) == entries
+
+
+def test_nothing_is_deleted_for_a_merged_segment_that_is_damaged(source, directory):
+    timeline, before = source.timeline, ranges(source.timeline)
+    merge(timeline)
+    flip_a_bit(directory / timeline.listed(pieces.MERGED)[0].name)
+    retention.delete_merged(timeline, lambda: None)
+    assert ranges(timeline) == before
+
+
+def test_merging_goes_around_a_damaged_segment(source, directory):
+    timeline = source.timeline
+    flip_a_bit(directory / timeline.segments[2].name)
+    merge(timeline)
+    retention.delete_merged(timeline, lambda: None)
+    assert ranges(timeline) == [(1, 6), (9, 20), (19, 20)]
+
+
+def test_pruning_can_be_interrupted_anywhere(source):
+    for steps in itertools.count():
+        (timeline,) = source.archive.timelines()
+        allowed = iter(range(min(steps, 1)))
+        try:
+            retention.prune(timeline, lambda base: base.last <= 15, allowed.__next__)
+            break
+        except StopIteration:
+            assert source.archive.timelines()[0].bases_for(15)
+    assert steps > 5
+    assert [span[:2] for span in timeline.spans()] == [(14, 20)]
+    assert ranges(timeline) == [(13, 14), (15, 16), (17, 18), (19, 20)]
+
+
+def test_pruning_does_not_rely_on_a_damaged_base(source, directory):
+    timeline = source.timeline
+    flip_a_bit(directory / timeline.bases[2].name)
+    assert retention.prune(timeline, lambda base: base.last <= 15, lambda: None).last == 8
+    assert source.archive.timelines()[0].fetch_base(15, directory / "fetched") == 8
+
+
+@pytest.mark.parametrize(
+    ("clock_s", "cluster_s", "oldest"),
+    [(18, 0, 8), (10**8, 0, 8), (-(10**8), 0, 2), (18, 10**8, 8), (10**8, 10**8, 20)],
+)
+def test_a_base_is_old_only_by_both_clocks(source, monkeypatch, clock_s, cluster_s, oldest):
+    monkeypatch.setattr(maintenance, "unix_ms", lambda: at(clock_s))
+    keeper, _ = make_upkeep(source, kept_s=10)
+    run(keeper, source, source.last.cluster_ms + 1000 * cluster_s)
+    assert [span[:2] for span in source.archive.timelines()[0].spans()] == [(oldest, 20)]
+
+
+def test_another_cluster_is_never_pruned_however_long_it_is_quiet(
+    source, directory, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(maintenance, "unix_ms", lambda: at(1000))
+    later = ArchivedDatabase(directory, tmp_path / "later", cluster_id=b"\xaa", time_ms=at(60))
+    with closing(later):
+        keeper, _ = make_upkeep(later, kept_s=10)
+        run(keeper, later, 10**6)
+        assert source.archive.timelines()[0].spans()[0][:2] == (2, 20)
+
+
+def test_damage_that_cuts_off_the_present_gets_a_new_base(source, directory, monkeypatch):
+    monkeypatch.setattr(maintenance, "MERGE_COUNT", 5)
+    flip_a_bit(directory / add(source, 1).name)
+    add(source, 1)
+    keeper, copies = make_upkeep(source)
+    run(keeper, source)
+    assert (keeper.lacks_base, copies) == (True, [])
+    assert "its checksum is wrong" in keeper.damage[0]
+    run(keeper, source)
+    assert [span[:2] for span in keeper.spans] == [(2, 20), (22, 22)]
+    (directory / next(iter(keeper.timeline.unusable)).name).unlink()
+    run(keeper, source)
+    assert not keeper.damage
+
+
+def test_no_base_is_stored_under_the_entry_of_another_history(source):
+    mine = source.apply(Barrier())
+    theirs = replace(mine, cluster_ms=mine.cluster_ms + 1)
+    write_segment(source.timeline, [theirs], after_ms=source._after_ms, machine="n1")
+    keeper, _ = make_upkeep(source)
+    with pytest.raises(ArchiveError, match=r"entry 21 of .* is not this cluster's"):
+        run(keeper, source, 2 * maintenance.BASE_EVERY_MS)
+    assert source.archive.timelines()[0].bases[-1].last == 20
+
+
+def test_a_piece_that_has_gone_is_no_damage(source, directory):
+    keeper, _ = make_upkeep(source)
+    piece = add(source, 1)
+    content = (directory / piece.name).read_bytes()
+    (directory / piece.name).unlink()
+    assert not keeper.timeline.is_sound(piece)
+    (directory / piece.name).write_bytes(content)  # So the survey does not forget the piece.
+    run(keeper, source)
+    assert (list(keeper.timeline.unusable), keeper.damage) == ([piece], [])
+
+
+def test_a_slow_listing_causes_no_gap_and_no_work_twice(tmp_path, monkeypatch):
+    monkeypatch.setattr(maintenance, "MERGE_COUNT", 5)
+    storage = SlowListing()
+    with closing(ArchivedDatabase(StorageLocation("slow", storage), tmp_path / "db")) as source:
+        filled(source).apply(Barrier())
+        source.flush()
+        storage.settle()
+        keeper, copies = make_upkeep(source)
+        for _ in range(3):
+            run(keeper, source, 2 * maintenance.BASE_EVERY_MS)
+            assert len(list(source.archive.timelines()[0].entries(1, 21))) == 21
+        storage.settle()
+        run(keeper, source)
+        assert (ranges(source.timeline), len(copies)) == ([(1, 21), (21, 21)], 1)
+
+
+def test_a_storage_that_deletes_nothing_still_gets_bases(source, monkeypatch):
+    def refuse(name):
+        raise PermissionError("Access denied")
+
+    add(source, 1)
+    monkeypatch.setattr(maintenance, "unix_ms", lambda: at(1000))
+    monkeypatch.setattr(source.archive.place, "_delete", refuse)
+    keeper, copies = make_upkeep(source, kept_s=10)
+    with pytest.raises(ArchiveError, match=r"Cannot delete .*: Access denied"):
+        run(keeper, source, 10**6)
+    assert len(copies) == 1

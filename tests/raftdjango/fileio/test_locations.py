@@ -1,0 +1,372 @@
+"""The archive and backups work with the real classes of django-storages, as projects set them up.
+
+S3 is a real server. Google's and Azure's services are fakes.
+"""
+
+from __future__ import annotations
+
+import gc
+import json
+import sqlite3
+from collections import deque
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+from uuid import uuid4
+
+import pytest
+from django.core.files.base import ContentFile
+from django.core.files.storage import storages
+from django.core.management import CommandError
+
+from raftdjango.archive import open_archive, retention
+from raftdjango.archive.writing import open_private_location, write_segment
+from raftdjango.checks import check_archive
+from raftdjango.fileio.locations import open_storage
+from raftdjango.fileio.progress import no_progress
+from raftdjango.ops.backups.storage import downloaded, find_storage
+from raftdjango.ops.subcommands import backups
+from tests.raftdjango.applier.replica import sql
+from tests.raftdjango.ops.archives import Shop, contents_of
+from tests.raftdjango.ops.restore.test_as_of import raftctl
+from tests.support.archive.buckets import Azure, Google
+from tests.support.archive.s3 import BUCKET, S3Server
+from tests.support.harness import Cluster
+from tests.support.needs import find
+
+pytestmark = pytest.mark.filterwarnings(
+    "ignore:datetime.datetime.utcnow:DeprecationWarning",
+    "ignore:Please install grpcio-status",
+    "ignore:Unclosed file <tempfile.Spooled",
+)
+
+BACKENDS = {
+    "folder": "django.core.files.storage.FileSystemStorage",
+    "s3": "storages.backends.s3.S3Storage",
+    "google": "storages.backends.gcloud.GoogleCloudStorage",
+    "azure": "storages.backends.azure_storage.AzureStorage",
+}
+GZIP = {"gzip": True, "gzip_content_types": ["application/octet-stream", "application/vnd.sqlite3"]}
+NAME = "daily/mysite-2025-06-02.sqlite3"
+
+
+def case(kind: str, label: str = "", **options: Any) -> Any:
+    marks = [pytest.mark.needs("weed")] if kind == "s3" else []
+    label = label or "-".join(f"{name}={value}" for name, value in options.items())
+    return pytest.param((kind, options), marks=marks, id=f"{kind}-{label}")
+
+
+RACES = [
+    case("folder"),
+    case("folder", allow_overwrite=True),
+    *(case(kind, file_overwrite=each) for kind in ("s3", "google") for each in (True, False)),
+    *(case("azure", overwrite_files=each) for each in (True, False)),
+]
+USUAL = [
+    *RACES,
+    *(case(kind, location=each) for kind in list(BACKENDS)[1:] for each in ("", "a/b/", "default")),
+    case("azure", location="/a"),
+    case("s3", gzip=True),
+    case("s3", "gzip-all", **GZIP),
+    case(
+        "google",
+        "gzip-all",
+        **GZIP,
+        object_parameters={"content_type": GZIP["gzip_content_types"][0]},
+    ),
+    case("s3", bucket_name="versioned"),
+    case("s3", default_acl="private", querystring_auth=False, custom_domain="cdn.invalid"),
+    case(
+        "s3",
+        "own-key",
+        object_parameters={"SSECustomerAlgorithm": "AES256", "SSECustomerKey": "k" * 32},
+    ),
+    *(
+        case(kind, "cached", object_parameters={key: "max-age=86400"})
+        for kind, key in [
+            ("s3", "CacheControl"),
+            ("google", "cache_control"),
+            ("azure", "cache_control"),
+        ]
+    ),
+]
+
+
+@pytest.fixture(scope="module")
+def s3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
+    find("weed")
+    with closing(S3Server(tmp_path_factory.mktemp("buckets") / "s3")) as server:
+        server.launch()
+        for name in (BUCKET, "versioned"):
+            server.make_bucket(name)
+        server.storage(bucket_name="versioned").bucket.Versioning().enable()
+        yield server
+
+
+@pytest.fixture
+def place(request: Any, settings: Any, monkeypatch: Any, tmp_path: Path) -> Iterator[Any]:
+    """The storage "there", which is empty."""
+    kind, options = request.param
+    monkeypatch.setenv("NO_PROXY", "127.0.0.1")
+    if kind == "folder":
+        (tmp_path / "there").mkdir()
+        usual = {"location": tmp_path / "there"}
+    elif kind == "s3":
+        usual = request.getfixturevalue("s3").options | {"location": uuid4().hex}
+    else:
+        service = Google() if kind == "google" else Azure()
+        request.addfinalizer(service.close)
+        for name, value in service.environment.items():
+            monkeypatch.setenv(name, value)
+        usual = service.options | {"location": "site"}
+    there = {"BACKEND": BACKENDS[kind], "OPTIONS": usual | options}
+    settings.STORAGES = settings.STORAGES | {"there": there}
+    yield storages["there"]
+    gc.collect()  # django-storages leaves downloads open, of which no other test shall be warned.
+    if kind == "s3" and "location" in options:
+        for each in request.getfixturevalue("s3").storage().bucket.objects.all():
+            each.delete()
+
+
+@pytest.fixture
+def shop(tmp_path: Path, settings: Any, monkeypatch: Any) -> Iterator[Shop]:
+    """This machine has the shop's database, and its raftnode is down."""
+    with closing(Shop(tmp_path)) as shop:
+        nodes = {"n1": "http://127.0.0.1:1", "n2": "http://127.0.0.1:2"}
+        settings.RAFTDJANGO = {"DATA_DIR": tmp_path / "raft", "NODES": nodes}
+        monkeypatch.setattr(backups, "database_path", lambda alias: tmp_path / "source")
+        monkeypatch.setattr(backups, "check_not_diverged", lambda *_, **__: None)
+        shop.order(100)
+        yield shop
+
+
+def back_up(*more: str, name: str = NAME) -> dict[str, Any]:
+    return json.loads(raftctl("backup", "--storage", "there", name, "--json", "-v0", *more))
+
+
+def files() -> list[str]:
+    return open_storage("there").list("daily")[1]
+
+
+def stored(name: str = NAME) -> dict[str, list[Any]]:
+    with downloaded(find_storage("there"), name, no_progress) as path:
+        with closing(sqlite3.connect(path)) as connection:
+            assert connection.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
+        return contents_of(path)
+
+
+def once(monkeypatch: Any, owner: Any, method: str, when: str, act: Callable[[], object]) -> None:
+    """Have something happen just before or after the next call of a method."""
+    original = getattr(owner, method)
+
+    def wrapper(*arguments: Any, **options: Any) -> Any:
+        monkeypatch.setattr(owner, method, original)
+        if when == "before":
+            act()
+        result = original(*arguments, **options)
+        if when == "after":
+            act()
+        return result
+
+    monkeypatch.setattr(owner, method, wrapper)
+
+
+@pytest.mark.parametrize("place", USUAL, indirect=True)
+def test_the_archive_is_written_merged_pruned_and_backed_up(
+    place: Any, shop: Shop, settings: Any, tmp_path: Path
+) -> None:
+    settings.RAFTDJANGO |= {"ARCHIVE": "there"}
+    assert check_archive() == []
+    assert open_archive("default").names() == []
+    shop.timeline.place = open_private_location("there")
+    shop.base()
+    for _ in range(5):
+        shop.order()
+        shop.flush()
+    for _ in range(2):  # As after an answer that was lost.
+        write_segment(
+            shop.timeline, [shop.last], after_ms=shop.last.cluster_ms - 1000, machine="n1"
+        )
+    base = shop.base()
+    index = shop.order()
+    shop.flush()
+
+    (timeline,) = open_archive("default").timelines()
+    assert len(timeline.segments) >= 6
+    waiting = deque(retention.unmerged(timeline))
+    assert list(retention.merge(timeline, waiting, machine="n1", pause=lambda: None))
+    timeline.refresh()
+    retention.delete_merged(timeline, lambda: None)
+    assert retention.prune(timeline, lambda piece: True, lambda: None) == base
+    timeline.refresh()
+    assert (timeline.bases, len(timeline.segments)) == ([base], 2)
+    assert not timeline.is_sound(base._replace(name=f"{base.name}-gone"))
+
+    assert back_up("--as-of", "latest")["index"] == index
+    assert stored() == shop.states[index]
+    with pytest.raises(CommandError, match="there already"):
+        back_up()
+
+
+@pytest.mark.parametrize("place", [case(kind) for kind in BACKENDS], indirect=True)
+def test_a_backup_that_is_sent_in_parts(place: Any, shop: Shop) -> None:
+    shop.write(sql("CREATE TABLE large (data)"), sql("INSERT INTO large SELECT zeroblob(9000000)"))
+    assert back_up()["bytes"] > 9_000_000
+    assert len(stored()["large"][0][0]) == 9_000_000
+
+
+@pytest.mark.parametrize(
+    "place", [case(kind) for kind in BACKENDS] + [case("s3", gzip=True)], indirect=True
+)
+def test_unusual_names(place: Any, shop: Shop) -> None:
+    assert back_up(name="größe 100%+.db")["index"]
+    assert stored("größe 100%+.db") == shop.states[shop.last.index]
+    if hasattr(place, "base_location") or (hasattr(place, "endpoint_url") and not place.gzip):
+        assert back_up(name="daily/a.gz")["index"]
+    else:
+        with pytest.raises(CommandError, match="is not compressed"):
+            back_up(name="daily/a.gz")
+        assert files() == []
+
+
+@pytest.mark.parametrize("place", RACES, indirect=True)
+@pytest.mark.parametrize("moment", ["copied", "save", "_save"])
+def test_another_machine_is_quicker(place: Any, shop: Shop, monkeypatch: Any, moment: str) -> None:
+    def other() -> None:
+        shop.order()
+        told.append(back_up())
+
+    told: list[dict[str, Any]] = []
+    where = (backups, "back_up", "after") if moment == "copied" else (place, moment, "before")
+    once(monkeypatch, *where, other)
+    told.append(back_up())
+    assert [each["file"] for each in told] == [NAME, NAME]
+    assert files() == [Path(NAME).name]
+    last = [each["index"] for each in told if each["index"]][-1]
+    assert stored() == shop.states[last]
+    if moment == "copied" or hasattr(place, "base_location"):
+        assert told[1]["index"] is None
+
+
+BUCKETS = [case("s3"), case("google"), case("azure", overwrite_files=True)]
+
+
+def slow_machine(place: Any, shop: Shop, *more: str) -> Callable[[], object]:
+    """Return the last step of a backup that found the name unused long ago."""
+    shop.order()
+    back_up(*more, name="other")
+    with place.open("other") as file:
+        data = file.read()
+    shop.order()
+    return lambda: place.save(NAME, ContentFile(data))
+
+
+@pytest.mark.parametrize("place", BUCKETS, indirect=True)
+@pytest.mark.parametrize("method", ["_save", "_open"])
+def test_another_machine_replaces_the_file_before_it_is_checked(
+    place: Any, shop: Shop, monkeypatch: Any, method: str
+) -> None:
+    once(monkeypatch, place, method, "after", slow_machine(place, shop))
+    assert back_up()["file"] == NAME
+    assert files() == [Path(NAME).name]
+    assert stored() == stored("other")
+
+
+@pytest.mark.parametrize("place", [case("google")], indirect=True)
+def test_a_backup_of_something_else_stays_and_is_no_success(
+    place: Any, shop: Shop, monkeypatch: Any
+) -> None:
+    shop.flush()
+    earlier = ("--archive", str(shop.directory), "--as-of", str(shop.last.index))
+    once(monkeypatch, place, "_save", "after", slow_machine(place, shop, *earlier))
+    with pytest.raises(CommandError, match="there already"):
+        back_up()
+    assert stored() == stored("other")
+
+
+@pytest.mark.parametrize("place", [case("google")], indirect=True)
+@pytest.mark.parametrize("kept", [0, 30, -1, None])
+def test_its_own_damaged_file_is_deleted(
+    place: Any, shop: Shop, monkeypatch: Any, kept: int | None
+) -> None:
+    def damage() -> None:
+        with place.open(NAME) as file:
+            data = file.read()
+        # SQLite would not notice the other value.
+        place.save(NAME, ContentFile(data[:-1] + b"?" if kept is None else data[:kept]))
+
+    once(monkeypatch, place, "_save", "after", damage)
+    with pytest.raises(CommandError, match="damaged on its way, and is deleted"):
+        back_up()
+    assert files() == []
+    assert back_up()["index"]
+
+
+@pytest.mark.parametrize("place", [case("google")], indirect=True)
+@pytest.mark.parametrize("error", [OSError("No route"), KeyboardInterrupt()])
+def test_a_file_that_cannot_be_checked_stays(
+    place: Any, shop: Shop, monkeypatch: Any, error: BaseException
+) -> None:
+    """Another machine may have checked it, or it may be another machine's."""
+
+    def fail(*arguments: Any) -> None:
+        raise error
+
+    with monkeypatch.context() as patch:
+        patch.setattr(place, "_open", fail)
+        with pytest.raises(CommandError, match=r"not checked|stays there"):
+            back_up()
+    assert stored() == shop.states[shop.last.index]
+
+
+@pytest.mark.parametrize("place", [case("google")], indirect=True)
+def test_two_machines_share_the_work_of_all_databases(
+    place: Any, shop: Shop, monkeypatch: Any
+) -> None:
+    once(monkeypatch, backups, "back_up", "after", lambda: back_up("--all", name="daily"))
+    told = back_up("--all", name="daily")
+    assert len(told) > 1
+    assert files() == sorted(f"{alias}.sqlite3" for alias in told)
+
+
+@pytest.mark.parametrize("place", [case("folder")], indirect=True)
+def test_the_keys_of_shards_are_read_after_the_other_backups(
+    place: Any, shop: Shop, monkeypatch: Any
+) -> None:
+    def order() -> Iterator[str]:
+        yield "default"
+        assert files() == ["default.sqlite3"]
+        yield "other"
+
+    monkeypatch.setattr(backups, "backup_order", order)
+    assert list(back_up("--all", name="daily")) == ["default", "other"]
+
+
+@pytest.mark.parametrize("place", [case("s3", bucket_name="versioned")], indirect=True)
+def test_a_versioned_bucket_keeps_what_is_deleted(place: Any, shop: Shop) -> None:
+    """So the manual asks for a rule that removes it."""
+    back_up()
+    open_storage("there").delete(NAME)
+    assert files() == []
+    versions = place.bucket.object_versions.filter(Prefix=place.location)
+    assert any(each.size for each in versions)
+
+
+@pytest.mark.cluster
+@pytest.mark.needs("weed")
+def test_cron_on_three_machines(s3: S3Server, tmp_path: Path, monkeypatch: Any) -> None:
+    monkeypatch.setenv("ARCHIVE_S3", json.dumps(s3.options | {"location": "cron"}))
+    with Cluster(tmp_path, django_settings="tests.system.archive.settings") as cluster:
+        cluster.start_and_migrate()
+        names = [f"mysite-{day}.sqlite3" for day in (1, 2)]
+        for name in names:
+            command = ("raftctl", "backup", "--storage", "archive", name, "--timeout=60")
+            with ThreadPoolExecutor() as pool:
+                runs = [pool.submit(cluster.manage, each, *command) for each in cluster.running]
+            done = [each.result() for each in runs]
+            assert any(each.returncode == 0 for each in done), done
+            assert all("there already" in each.stderr for each in done if each.returncode), done
+        assert s3.storage(location="cron").listdir("") == ([], names)
+        cluster.raftctl("n1", "restore", "--storage", "archive", names[-1], "--yes")

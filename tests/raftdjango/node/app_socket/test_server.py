@@ -1,0 +1,410 @@
+"""The worker socket: what a worker may send, and what happens to what it may not."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import stat
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from typing import Self
+from unittest.mock import Mock
+
+import pytest
+import uvloop
+
+from raftdjango.entries import ApplyResultKind, Barrier, entry_pb2
+from raftdjango.node.app_socket import server
+from raftdjango.wire import application_pb2
+from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, command, insert, make_table
+from tests.support.waiting import await_until, wait_until
+
+NodeRefusal = application_pb2.Refusal
+
+
+class Raw:
+    """A connection that says anything."""
+
+    def __init__(self, node) -> None:
+        self.node = node
+        self.socket = socket.socket(socket.AF_UNIX)
+        self.socket.settimeout(NODE_TIMEOUT_S)
+        self.socket.connect(str(node.socket_path))
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.socket.close()
+
+    def send(self, request: application_pb2.Request) -> None:
+        data = request.SerializeToString()
+        self.socket.sendall(len(data).to_bytes(4, "big") + data)
+
+    def hello(self, **changes) -> application_pb2.Answer:
+        hello = {"version": 1, "group": GROUP, "database": str(self.node.database)}
+        hello["release"] = "9.0.0"
+        request = application_pb2.Request(sequence=1)
+        request.hello.CopyFrom(application_pb2.Hello(**{**hello, **changes}))
+        self.send(request)
+        return self.receive()
+
+    def receive(self) -> application_pb2.Answer:
+        size = int.from_bytes(self.read(4), "big")
+        return application_pb2.Answer.FromString(self.read(size))
+
+    def read(self, size: int) -> bytes:
+        data = b""
+        while len(data) < size:
+            more = self.socket.recv(size - len(data))
+            assert more, "closed"
+            data += more
+        return data
+
+    def is_closed(self) -> bool:
+        return self.socket.recv(1) == b""
+
+
+def refused(answer: application_pb2.Answer, reason: int) -> str:
+    assert answer.WhichOneof("body") == "refusal", answer
+    assert answer.refusal.reason == reason
+    return answer.refusal.message
+
+
+def assert_all_room_is_free(node, monkeypatch) -> None:
+    """A frame beyond the bound is read only while no other has room reserved."""
+    monkeypatch.setattr(server, "WORKER_INPUT_BYTES_MAX", 1)
+    with Raw(node) as raw:
+        raw.socket.sendall((1_000_000).to_bytes(4, "big") + b"\xff" * 1_000_000)
+        assert "no request" in refused(raw.receive(), NodeRefusal.MALFORMED)
+
+
+def test_a_welcome_tells_node_cluster_and_bound(node):
+    with Raw(node) as raw:
+        welcome = raw.hello().welcome
+        assert welcome.node_id == "n1"
+        assert welcome.cluster_id.hex() == node.status()["cluster_id"]
+        assert welcome.transaction_bytes_max == 64 * 1024 * 1024
+
+
+def test_the_socket_is_for_its_owner_only(node):
+    path = node.socket_path
+    assert stat.S_IMODE(path.stat().st_mode) == 0o600
+    assert stat.S_IMODE(path.parent.stat().st_mode) == 0o700
+
+
+@pytest.mark.parametrize(
+    ("changes", "words"),
+    [
+        ({"group": "other"}, "serves group 'default'"),
+        ({"database": "/elsewhere/db.sqlite3"}, "/elsewhere/db.sqlite3, the raftnode "),
+        ({"cluster_id": b"x" * 16}, "belongs to cluster 7878"),
+    ],
+)
+def test_another_database_is_refused_and_closed(node, changes, words):
+    with Raw(node) as raw:
+        assert words in refused(raw.hello(**changes), NodeRefusal.WRONG_DATABASE)
+        assert raw.is_closed()
+
+
+def test_another_name_of_the_same_file_is_no_mistake(node):
+    link = node.directory / "link.db"
+    link.symlink_to(node.database)
+    with Raw(node) as raw:
+        assert raw.hello(database=str(link)).WhichOneof("body") == "welcome"
+
+
+def test_another_version_is_told_to_restart(node):
+    with Raw(node) as raw:
+        assert "restart both" in refused(raw.hello(version=2), NodeRefusal.MALFORMED)
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        b"\x00\x00\x00\x05GET /",
+        b"GET / HTTP/1.1\r\n\r\n",
+        b"\xff\xff\xff\xff",
+        b"\x00\x00\x00\x00",
+        b"\x00\x00\x00\x02\x08\x01",
+    ],
+    ids=["no protobuf", "http", "huge", "empty", "no hello"],
+)
+def test_what_is_no_request_is_refused_and_closed(node, data):
+    with Raw(node) as raw:
+        raw.socket.sendall(data)
+        refused(raw.receive(), NodeRefusal.MALFORMED)
+        assert raw.is_closed()
+    assert node.client().refresh(timeout_s=NODE_TIMEOUT_S)
+
+
+@pytest.mark.parametrize("what", ["no command", "no id", "another's id", "no body"])
+def test_bytes_that_are_no_command_never_get_into_the_log(node, what):
+    """No node could apply them and none may skip them: the whole cluster would stand still."""
+    proposal_id, data = command(Barrier(), client=node.client())
+    ids = {"no id": b"", "another's id": b"x" * 24}
+    commands = {
+        "no command": b"no command at all",
+        "no body": entry_pb2.Command(proposal_id=proposal_id).SerializeToString(),
+    }
+    with Raw(node) as raw:
+        raw.hello()
+        request = application_pb2.Request(sequence=2, timeout_ms=1000)
+        request.propose.proposal_id = ids.get(what, proposal_id)
+        request.propose.command = commands.get(what, data)
+        raw.send(request)
+        refused(raw.receive(), NodeRefusal.MALFORMED)
+        assert raw.is_closed()
+    assert node.client().refresh(timeout_s=NODE_TIMEOUT_S)
+    assert node.status()["ready"]
+
+
+def _write_set(message: entry_pb2.Command) -> entry_pb2.WriteSet:
+    message.ClearField("barrier")
+    message.write_set.tables.add(name="thing", columns=["id", "name"], key=[0])
+    return message.write_set
+
+
+def _expires_never(message: entry_pb2.Command) -> None:
+    message.expires_at_ms = 2**64 - 1
+
+
+def _leases_nothing(message: entry_pb2.Command) -> None:
+    message.key_lease.table = "thing"
+
+
+def _names_no_table(message: entry_pb2.Command) -> None:
+    _write_set(message).operations.add(table=9)
+
+
+def _has_a_broken_row(message: entry_pb2.Command) -> None:
+    _write_set(message).operations.add(new=b"\xc1")
+
+
+def _is_of_a_newer_version(message: entry_pb2.Command) -> None:
+    message.MergeFromString(b"\xfa\x07\x01x")
+
+
+def _is_large_and_broken(message: entry_pb2.Command) -> None:
+    _write_set(message).operations.add(new=b"\xc1" * 2_000_000)
+
+
+@pytest.mark.parametrize(
+    "spoil",
+    [
+        _expires_never,
+        _leases_nothing,
+        _names_no_table,
+        _has_a_broken_row,
+        _is_of_a_newer_version,
+        _is_large_and_broken,
+    ],
+)
+def test_commands_that_no_node_could_decode_never_get_into_the_log(node, spoil):
+    proposal_id, data = command(Barrier(), client=node.client())
+    message = entry_pb2.Command.FromString(data)
+    spoil(message)
+    with Raw(node) as raw:
+        raw.hello()
+        request = application_pb2.Request(sequence=2, timeout_ms=1000)
+        request.propose.proposal_id = proposal_id
+        request.propose.command = message.SerializeToString()
+        raw.send(request)
+        refused(raw.receive(), NodeRefusal.MALFORMED)
+        assert raw.is_closed()
+    assert node.client().refresh(timeout_s=NODE_TIMEOUT_S)
+    assert node.status()["ready"]
+
+
+def test_requests_in_pieces_and_in_one_packet_are_understood(node):
+    with Raw(node) as raw:
+        raw.hello()
+        data = b""
+        for sequence in (2, 3, 4):
+            request = application_pb2.Request(sequence=sequence, timeout_ms=30_000)
+            request.refresh.SetInParent()
+            body = request.SerializeToString()
+            data += len(body).to_bytes(4, "big") + body
+        raw.socket.sendall(data[:3])
+        raw.socket.sendall(data[3:11])
+        raw.socket.sendall(data[11:])
+        assert {raw.receive().sequence for _ in range(3)} == {2, 3, 4}
+
+
+def test_a_large_command_goes_through(node):
+    client = node.client()
+    version = make_table(client)
+    text = "x" * 3_000_000
+    outcome = client.propose(
+        *command(insert(version, 1, text), client=client), timeout_s=NODE_TIMEOUT_S
+    )
+    assert outcome.verdict.kind is ApplyResultKind.APPLIED
+    assert node.rows() == [(1, text)]
+
+
+def test_large_frames_beyond_the_bound_wait_for_each_other(node, monkeypatch):
+    monkeypatch.setattr(server, "WORKER_INPUT_BYTES_MAX", 1_000_000)
+    client = node.client()
+    version = make_table(client)
+
+    def write(key: int) -> None:
+        own = node.client()
+        proposal = command(insert(version, key, "x" * 600_000), client=own)
+        own.propose(*proposal, timeout_s=NODE_TIMEOUT_S)
+
+    with ThreadPoolExecutor(6) as threads:
+        list(threads.map(write, range(1, 7)))
+    assert len(node.rows()) == 6
+    assert_all_room_is_free(node, monkeypatch)
+
+
+def test_a_large_frame_broken_off_gives_its_room_back(node, monkeypatch):
+    monkeypatch.setattr(server, "WORKER_INPUT_BYTES_MAX", 10_000_000)
+    client = node.client()
+    proposal = command(insert(make_table(client), 1, "x" * 300_000), client=client)
+    with ThreadPoolExecutor(1) as thread:
+        with Raw(node) as raw:
+            raw.hello()
+            # This is more than the socket's buffers take, so the node has begun to read the frame.
+            raw.socket.sendall((10_000_000).to_bytes(4, "big") + b"x" * 9_000_000)
+            waiting = thread.submit(client.propose, *proposal, timeout_s=NODE_TIMEOUT_S)
+            for _ in range(20):
+                node.client().refresh(timeout_s=NODE_TIMEOUT_S, by_entry=True)
+            assert node.rows() == []
+        assert waiting.result().verdict.kind is ApplyResultKind.APPLIED
+    assert_all_room_is_free(node, monkeypatch)
+
+
+def test_too_many_connections_are_refused_as_busy(node, monkeypatch):
+    with Raw(node) as first:
+        first.hello()
+        monkeypatch.setattr(server, "WORKER_CONNECTIONS_MAX", 1)
+        with Raw(node) as second:
+            refused(second.receive(), NodeRefusal.BUSY)
+
+
+def test_a_worker_that_goes_away_leaves_its_proposal_behind(node):
+    client = node.client()
+    version = make_table(client)
+    proposal_id, data = command(insert(version, 1, "orphan"), client=client)
+    with Raw(node) as raw:
+        raw.hello()
+        request = application_pb2.Request(sequence=2, timeout_ms=10_000)
+        request.propose.proposal_id = proposal_id
+        request.propose.command = data
+        raw.send(request)
+    wait_until(lambda: node.rows() == [(1, "orphan")], "the row")
+
+
+def _status_request(sequence: int) -> bytes:
+    request = application_pb2.Request(sequence=sequence)
+    request.get_status.SetInParent()
+    data = request.SerializeToString()
+    return len(data).to_bytes(4, "big") + data
+
+
+def test_a_worker_that_takes_no_answers_is_not_listened_to(node, monkeypatch):
+    """Else its answers would pile up in the node."""
+    answered_bytes, send = Counter(), server.Connection.answer
+
+    def count_and_send(connection, answer) -> None:
+        answered_bytes[connection] += answer.ByteSize()
+        send(connection, answer)
+
+    monkeypatch.setattr(server.Connection, "answer", count_and_send)
+    with Raw(node) as raw:
+        raw.hello()
+        raw.socket.setblocking(False)
+        sent, unsent, was_full = 0, b"", False
+        while sent < 100_000:
+            unsent = unsent or _status_request(sent + 2)
+            try:
+                unsent = unsent[raw.socket.send(unsent) :]
+            except BlockingIOError:
+                if was_full:
+                    break
+                node.status()  # Meanwhile the node reads every connection that it listens to.
+                was_full = True
+            else:
+                sent, was_full = sent + (not unsent), False
+        assert max(answered_bytes.values()) < 1_000_000
+        raw.socket.settimeout(NODE_TIMEOUT_S)
+        for sequence in range(2, sent + 2):
+            assert raw.receive().sequence == sequence
+        raw.socket.sendall(unsent or _status_request(sent + 2))
+        assert raw.receive().sequence == sent + 2
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_a_large_request_that_cannot_be_taken_is_not_left_waiting(node, monkeypatch):
+    with monkeypatch.context() as patch, Raw(node) as raw:
+        patch.setattr(server, "parse_large_frame", Mock(side_effect=MemoryError))
+        raw.hello()
+        raw.socket.sendall((300_000).to_bytes(4, "big") + b"x" * 300_000)
+        assert raw.is_closed()
+    assert_all_room_is_free(node, monkeypatch)
+
+
+def test_what_follows_a_large_frame_is_taken_after_it(node):
+    proposal_id, data = command(
+        insert(make_table(node.client()), 1, "x" * 100_000), client=node.client()
+    )
+    with Raw(node) as raw:
+        raw.hello()
+        request = application_pb2.Request(sequence=2, timeout_ms=10_000)
+        request.propose.proposal_id = proposal_id
+        request.propose.command = data
+        large = request.SerializeToString()
+        both = len(large).to_bytes(4, "big") + large + _status_request(3)
+        raw.socket.sendall(both[:-3])
+        raw.socket.sendall(both[-3:])
+        answers = {raw.receive().sequence: None for _ in range(2)}
+        assert set(answers) == {2, 3}
+
+
+@pytest.mark.parametrize("turns", range(1, 6))
+def test_a_worker_that_connects_during_a_stop_does_not_stay(tmp_path_factory, turns):
+    """It would go on asking a group that was given up, while its successor serves."""
+    path = tmp_path_factory.mktemp("c") / "s"
+
+    async def connections_left():
+        worker_socket = server.AppSocketServer(path, command_bytes_max=100, session=Mock())
+        worker_socket.start()
+        with socket.socket(socket.AF_UNIX) as worker:
+            worker.connect(str(path))
+            stopped = asyncio.Event()
+
+            def stop_after(left):
+                if left:
+                    asyncio.get_running_loop().call_soon(stop_after, left - 1)
+                else:
+                    worker_socket.stop()
+                    stopped.set()
+
+            stop_after(turns)
+            await stopped.wait()
+            for _ in range(20):
+                await asyncio.sleep(0.001)
+            return len(worker_socket)
+
+    assert uvloop.run(connections_left()) == 0
+
+
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
+def test_a_burst_of_refused_workers_takes_few_descriptors(tmp_path_factory, monkeypatch, run):
+    path, descriptors = tmp_path_factory.mktemp("c") / "s", []
+    monkeypatch.setattr(server, "is_reserved", lambda each: not descriptors.append(each))
+
+    async def burst():
+        worker_socket = server.AppSocketServer(path, command_bytes_max=100, session=Mock())
+        worker_socket.start()
+        with ExitStack() as workers:
+            for _ in range(100):
+                workers.enter_context(socket.socket(socket.AF_UNIX)).connect(str(path))
+            await await_until(lambda: len(descriptors) == 100, "the refusals")
+            worker_socket.stop()
+            await asyncio.sleep(0.01)
+
+    run(burst())
+    assert len(set(descriptors)) < 10

@@ -1,0 +1,203 @@
+"""A node with a damaged database leaves service, keeps the file aside, takes a copy and returns.
+
+`tests/system/cluster/test_healing.py` shows that Django's workers follow it to the new file.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from raftdjango.data_dir.corruption_report import report_corruption
+from raftdjango.entries import Compare
+from raftdjango.ops.backups.backup import back_up
+from raftdjango.ops.errors import OperationAborted
+from tests.support.harness import damage
+from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, command, member, run_sql
+from tests.support.node.notes import Notes, await_reason, form_with_notes
+from tests.support.simulated_nodes.cluster import Cluster
+from tests.support.simulated_nodes.commands import run_command
+from tests.support.waiting import wait_until
+
+
+@pytest.fixture
+def notes(cluster):
+    """All nodes have some notes, and a table `rare` with an index, which no write touches."""
+    cluster.version = run_sql(
+        cluster.client("n1"),
+        "CREATE TABLE rare (id INTEGER PRIMARY KEY, name TEXT)",
+        "CREATE INDEX by_name ON rare (name)",
+    )
+    notes = Notes(cluster, "n1")
+    notes.write(3)
+    cluster.settle()
+    return notes
+
+
+def await_healing(cluster, name: str) -> str:
+    """Wait until a node has healed and is ready. Return the line in its status."""
+    wait_until(lambda: "healed with a copy" in cluster.log_of(name), f"{name} to heal")
+    return cluster.await_ready(name)["healed"]
+
+
+def kept_files(healed: str) -> list[Path]:
+    return [Path(path) for path in healed.partition(" are kept as ")[2].split(" and ")]
+
+
+def overwrite_the_header(database: Path) -> None:
+    damage.overwrite_page(database, 1, bytes(100))
+
+
+def overwrite_the_schema(database: Path) -> None:
+    damage.write_at(database, 100, damage.GARBAGE[:1000])
+
+
+def cut_in_half(database: Path) -> None:
+    damage.truncate(database, database.stat().st_size // 2)
+
+
+def test_a_worker_reports_a_damaged_page(cluster, notes):
+    victim = cluster.followers()[0]
+    was = member(cluster.status(victim), victim)["member"]
+    damage.overwrite_root(cluster.database(victim), "rare")
+    report_corruption(cluster.settings(victim).group_dir(GROUP))
+    with notes.through(cluster.leader()).steadily():
+        healed = await_healing(cluster, victim)
+    assert "its database is damaged" in healed
+    (kept,) = kept_files(healed)
+    assert damage.GARBAGE in b"".join(p.read_bytes() for p in kept.parent.glob(f"{kept.name}*"))
+    assert member(cluster.status(victim), victim)["member"] == was
+    notes.assert_everywhere()
+
+
+def test_a_comparison_meets_damage_in_an_index_of_the_leader(cluster, notes):
+    victim, client = cluster.leader(), cluster.client(cluster.followers()[0])
+    damage.overwrite_root(cluster.database(victim), "by_name")
+    client.propose(*command(Compare(), client=client), timeout_s=NODE_TIMEOUT_S)
+    assert "its database is damaged" in await_healing(cluster, victim)
+    notes.assert_everywhere()
+    assert not any(cluster.status(name)["differs"] for name in cluster.names)
+
+
+def test_the_applier_meets_a_damaged_page(cluster, notes):
+    cluster.stop("n2")
+    damage.overwrite_root(cluster.database("n2"), "note")
+    notes.write()
+    cluster.start("n2")
+    assert "its database is damaged" in await_healing(cluster, "n2")
+    assert "Mend the cause" not in cluster.log_of("n2")
+    notes.assert_everywhere()
+
+
+def test_a_backup_meets_the_damage(cluster, notes, tmp_path):
+    database, target = cluster.database("n2"), tmp_path / "backup.sqlite3"
+    damage.overwrite_root(database, "rare")
+    with pytest.raises(OperationAborted, match="database is damaged"):
+        run_command(cluster["n2"], back_up, database, target, lambda done, total: None)
+    assert not target.exists()
+    await_healing(cluster, "n2")
+    notes.assert_everywhere()
+    assert run_command(cluster["n2"], back_up, database, target, lambda done, total: None)
+
+
+@pytest.mark.parametrize("ends", [("", "-wal", "-shm"), ("",), ("-wal",), ("-shm",)], ids=str)
+def test_files_are_deleted_while_the_node_runs(cluster, notes, ends):
+    for end in ends:
+        damage.beside(cluster.database("n1"), end).unlink()
+    assert "was deleted" in await_healing(cluster, "n1")
+    notes.write()
+    notes.assert_everywhere()
+
+
+@pytest.mark.parametrize("harm", [overwrite_the_header, overwrite_the_schema, cut_in_half])
+def test_the_start_finds_a_damaged_database(cluster, notes, harm):
+    database = cluster.database("n2")
+    cluster.stop("n2")
+    harm(database)
+    database.chmod(0o640)
+    damaged = database.read_bytes()
+    cluster.start("n2")
+    (kept,) = kept_files(await_healing(cluster, "n2"))
+    assert kept.read_bytes() == damaged
+    assert database.stat().st_mode & 0o777 == 0o640
+    assert kept.stat().st_mode & 0o777 == 0o600
+    notes.assert_everywhere()
+
+
+@pytest.mark.parametrize(
+    "harm", [Path.unlink, lambda path: damage.truncate(path, 0)], ids=["rm", "empty"]
+)
+def test_the_file_is_lost_while_the_node_is_down(cluster, notes, harm):
+    """A worker keeps SQLite's files beside it open, and the new database must not share them."""
+    cluster.kill("n2")
+    with closing(sqlite3.connect(cluster.database("n2"))) as worker:
+        assert worker.execute("SELECT count(*) FROM note").fetchall() == [(3,)]
+        harm(cluster.database("n2"))
+        notes.write()
+        cluster.start("n2").await_ready("n2")
+    assert "is lost" in cluster.log_of("n2")
+    notes.through("n2").write()
+    notes.assert_everywhere()
+
+
+def test_a_damaged_wal_leaves_pages_of_two_times(cluster, notes):
+    """SQLite drops the `-wal` from the damage on, although the file has those commits in part."""
+    cluster.stop("n2")  # That empties the `-wal`, which would else hide the page of `rare`.
+    cluster.start("n2")
+    notes.write()
+    cluster.settle()
+    database = cluster.database("n2")
+    wal = damage.beside(database, "-wal")
+    sound_bytes = wal.stat().st_size
+    run_sql(notes.client, "INSERT INTO rare (name) VALUES ('in the file already')")
+    cluster.settle()
+    cluster.kill("n2")
+    content = wal.read_bytes()
+    damage.checkpoint(database)
+    wal.write_bytes(content)
+    damage.flip_bit(wal, sound_bytes + 100)
+    cluster.start("n2")
+    assert "its database is damaged" in await_healing(cluster, "n2")
+    assert "its -wal file was damaged or removed" in cluster.log_of("n2")
+    notes.assert_everywhere()
+
+
+def test_the_sender_of_a_copy_does_not_pass_its_damage_on(cluster, notes):
+    """Two databases are damaged at once, and n3 asks n1 first. Their logs still make a majority."""
+    damage.overwrite_root(cluster.database("n1"), "rare")
+    cluster.stop("n3")
+    overwrite_the_header(cluster.database("n3"))
+    cluster.start("n3")
+    for name in ("n1", "n3"):
+        await_healing(cluster, name)
+    assert "for another node failed: its database is damaged" in cluster.log_of("n1")
+    assert cluster.log_of("n3").count("healed with a copy") == 1
+    notes.assert_everywhere()
+
+
+def test_the_only_node_writes_a_deleted_file_anew():
+    """It still has the file open."""
+    with Cluster(1) as cluster:
+        notes = form_with_notes(cluster)
+        notes.write()
+        cluster.lose_database("n1")
+        wait_until(lambda: cluster.log_of("n1").count("is ready at") == 2, "the file to be back")
+        notes.write()
+        notes.assert_everywhere()
+
+
+def test_the_only_node_keeps_a_damaged_file_and_says_what_to_do():
+    with Cluster(1) as cluster:
+        notes, database = form_with_notes(cluster), cluster.database("n1")
+        notes.write(2)
+        damage.overwrite_root(database, "note")
+        report_corruption(cluster.settings("n1").group_dir(GROUP))
+        assert "move that file away" in await_reason(cluster, "n1", "its database is damaged")
+        assert not list(cluster.directory.rglob("*.damaged*"))
+        cluster.stop("n1")
+        database.rename(cluster.directory / "away")
+        cluster.start()
+        notes.assert_everywhere()

@@ -1,0 +1,171 @@
+"""A child process reads a large database for a comparison, and the node does if the child cannot."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sqlite3
+import subprocess
+import sys
+from contextlib import closing
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from raftdjango.applier import open_database, open_snapshot
+from raftdjango.applier.digests import Digests, digests_of
+from raftdjango.node.database import integrity_check
+from raftdjango.node.database.integrity_check import Damaged, Examination, examine
+from raftdjango.sql import estimates
+from tests.support.waiting import wait_until
+
+NEVER_ENDS = (
+    "connection.execute('WITH n(n) AS (SELECT 1 UNION ALL SELECT n FROM n) SELECT max(n) FROM n')"
+)
+
+
+@pytest.fixture
+def path(tmp_path: Path) -> Path:
+    return tmp_path / "a ?#%41 é.db"
+
+
+@pytest.fixture(autouse=True)
+def writer(path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(integrity_check, "CHILD_FROM_BYTES", 0)
+    monkeypatch.setattr(integrity_check, "CHILD_START_S", 600)
+    with closing(open_database(path)) as connection:
+        connection.executescript("""
+            CREATE TABLE t (id integer NOT NULL PRIMARY KEY, name text NOT NULL, price real);
+            WITH n(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM n LIMIT 10000)
+            INSERT INTO t SELECT n, 'name ' || n, n / 3.0 FROM n;
+            CREATE INDEX reversed ON t (REVERSE(name));
+        """)
+        yield connection
+
+
+def digests_now(path: Path) -> Digests:
+    with closing(open_snapshot(path)) as connection:
+        return digests_of(connection)
+
+
+def child_that(does: str) -> str:
+    """Return the child's program with another last line."""
+    assert integrity_check._CHILD.endswith("\nexamine_for_parent(connection)\n")
+    return integrity_check._CHILD.replace("examine_for_parent(connection)", does)
+
+
+def test_the_child_reads_the_database_as_it_was(path: Path, writer: Any) -> None:
+    before, examination = digests_now(path), Examination(path)
+    writer.execute("DELETE FROM t WHERE id = 7")
+    with mock.patch.object(integrity_check, "examine", side_effect=AssertionError):
+        assert examination.run() == before != digests_now(path)
+    assert 0 < examination.progress[0] < examination.progress[1]
+
+
+@pytest.mark.parametrize("fault", ["is missing", "hangs", "is killed", "talks nonsense"])
+def test_the_node_does_the_work_of_a_child_that(
+    fault: str, path: Path, writer: Any, monkeypatch: pytest.MonkeyPatch, caplog: Any
+) -> None:
+    if fault == "is missing":
+        monkeypatch.setattr(sys, "executable", str(path.with_name("python")))
+    elif fault == "hangs":
+        monkeypatch.setattr(integrity_check, "CHILD_START_S", 0.01)
+        monkeypatch.setattr(integrity_check, "_CHILD", "input()")
+    else:
+        then = "os.kill(os.getpid(), 9)" if fault == "is killed" else "print('hello', flush=True)"
+        monkeypatch.setattr(integrity_check, "_CHILD", f"import os; os.write(1, b'+'); {then}")
+    before, examination = digests_now(path), Examination(path)
+    writer.execute("DELETE FROM t WHERE id = 7")
+    assert examination.run() == before
+    assert "The raftnode reads it instead" in caplog.text
+
+
+def test_the_child_checks_an_index_that_needs_djangos_functions(path: Path, writer: Any) -> None:
+    writer.create_function("REVERSE", 1, str, deterministic=True)
+    writer.execute("INSERT INTO t (name) VALUES ('ab')")
+    examination = Examination(path)
+    assert examination.run() == digests_now(path)
+    assert examination.stale_indexes == {"reversed"}
+
+
+def test_a_mismatch_in_a_plain_index_is_damage(path: Path, writer: Any) -> None:
+    writer.executescript("""
+        CREATE INDEX plain ON t (name);
+        PRAGMA writable_schema = ON;
+        UPDATE sqlite_master SET sql = replace(sql, '(name)', '(price)') WHERE name = 'plain';
+    """)
+    with pytest.raises(Damaged, match="missing from index plain"):
+        Examination(path).run()
+
+
+@pytest.mark.parametrize("has_child", [True, False])
+def test_work_that_is_stopped_ends(path: Path, monkeypatch: Any, has_child: bool) -> None:
+    monkeypatch.setattr(integrity_check, "CHILD_FROM_BYTES", 0 if has_child else 1 << 40)
+    monkeypatch.setattr(integrity_check, "_CHILD", child_that(NEVER_ENDS))
+    examination = Examination(path)
+
+    def find_corruption(connection: sqlite3.Connection, **options: Any) -> None:
+        examination.stop()
+        exec(NEVER_ENDS)
+
+    if has_child:
+        examination.stop()
+    monkeypatch.setattr(integrity_check, "find_corruption", find_corruption)
+    with pytest.raises(InterruptedError):
+        examination.run()
+
+
+def test_the_child_has_a_low_priority_and_ends_with_its_node(path: Path) -> None:
+    tell = "print(os.getpid(), os.getsid(0), os.nice(0), file=sys.stderr)"
+    program = child_that(
+        "from raftdjango.node.database import examining as e;"
+        f"e.examine = lambda connection, progress, stale: {tell} or {NEVER_ENDS};"
+        "examine_for_parent(connection)"
+    )
+    node = (
+        "import pathlib, sys; from raftdjango.node.database import examining as e;"
+        "e.CHILD_FROM_BYTES, e.CHILD_START_S, e._CHILD = 0, 600, sys.argv[1];"
+        "e.Examination(pathlib.Path(sys.argv[2])).run()"
+    )
+    command = [sys.executable, "-c", node, program, str(path)]
+    with subprocess.Popen(command, stderr=subprocess.PIPE) as process:
+        try:
+            pid, session, niceness = map(int, process.stderr.readline().split())
+        finally:
+            process.kill()
+
+    def has_ended() -> bool:
+        try:
+            return ") Z " in Path(f"/proc/{pid}/stat").read_text()
+        except (FileNotFoundError, ProcessLookupError):
+            return True
+
+    try:
+        wait_until(has_ended, "the end of the child")
+    except BaseException:
+        os.kill(pid, signal.SIGKILL)
+        raise
+    assert (session, niceness) == (pid, min(os.nice(0) + 10, 19))
+
+
+def test_no_digests_are_given_once_an_error_has_ended_the_snapshot(path: Path) -> None:
+    """SQLite rolls back after an error of the disk, which the estimate ignores."""
+    with (
+        mock.patch.object(
+            estimates, "_count_values", lambda connection: connection.rollback() or 0
+        ),
+        pytest.raises(OSError, match="transaction"),
+        closing(open_snapshot(path)) as connection,
+    ):
+        examine(connection, lambda done, total: None, set())
+
+
+def test_the_progress_is_near_the_truth(path: Path) -> None:
+    told: list[tuple[int, int]] = []
+    with closing(open_snapshot(path)) as connection:
+        examine(connection, lambda done, total: told.append((done, total)), set())
+    assert all(one[0] < next_one[0] < next_one[1] for one, next_one in pairwise(told))
+    assert 0.5 < told[-1][0] / told[0][1] < 2

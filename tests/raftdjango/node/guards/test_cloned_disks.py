@@ -1,0 +1,228 @@
+"""A copy of a member's disk never becomes part of its cluster, and a machine that moves does."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from raftdjango.node.errors import StartupError
+from raftdjango.node.link.calls import GetStatus
+from raftdjango.node.link.client import CallFailed
+from tests.support.node.members import ask, await_log, await_voters, expect, stored_members
+from tests.support.node.nodes import run_sql
+from tests.support.node.notes import Notes, await_reason, log_folder
+from tests.support.waiting import wait_until
+
+MEMBERS = "n1", "n2", "n3"
+STAGING = {name: f"http://staging-{name}" for name in MEMBERS}
+
+
+def copy_of(cluster, name, nodes=STAGING):
+    """Add a machine with a copy of a member's disk and this `NODES`, and return its name."""
+    network, copy = cluster.network, f"staging-{name}"
+    before = dict(network.machines)
+    cluster.add(copy, node_id=name, nodes=nodes).put_image(cluster[name].take_image())
+    network.machines |= before  # A copy of its settings does not give it the member's address.
+    return copy
+
+
+def readdress(cluster, name, nodes):
+    cluster[name].move(nodes[name])
+    cluster[name].settings = replace(cluster.settings(name), nodes=nodes)
+
+
+def refusal_of(cluster, name):
+    with pytest.raises(StartupError) as refusal:
+        cluster.start(name)
+    return str(refusal.value)
+
+
+def health(cluster, name="n1"):
+    return cluster.status(name)["health"]
+
+
+def addresses(cluster):
+    return {name: url for name, (url, _) in stored_members(cluster).items()}
+
+
+def test_staging_from_copied_disks_stops_and_production_only_warns(cluster):
+    notes = Notes(cluster, "n1")
+    with notes.steadily():
+        for name in MEMBERS:
+            why = refusal_of(cluster, copy_of(cluster, name))
+            assert f"a copy of {name}, which runs at http://{name}" in why
+            assert "manage.py raftctl clone" in why
+        warning = "A copy of n2 was started as http://staging-n2, and was turned away."
+        for name in MEMBERS:
+            wait_until(lambda n=name: warning in str(health(cluster, n)["problems"]), "a warning")
+    notes.assert_everywhere()
+    assert addresses(cluster) == {name: f"http://{name}" for name in MEMBERS}
+    wait_until(lambda: health(cluster)["state"] == "healthy", "the warning to end")
+
+
+@pytest.mark.parametrize("own_url", ["http://n2", "http://staging-n2"])
+def test_a_copy_stays_one_while_the_original_is_down(cluster, own_url):
+    copy = copy_of(cluster, "n2", cluster.urls | {"n2": own_url})
+    first = refusal_of(cluster, copy)
+    cluster.stop("n2")
+    assert refusal_of(cluster, copy) == first
+    with pytest.raises(CallFailed, match="is a copy, and calls no member"):
+        ask(cluster, "n1", GetStatus(), through=copy)
+
+
+def test_a_copy_takes_the_original_s_place_as_the_message_says(cluster):
+    Notes(cluster, "n1").write()
+    copy = copy_of(cluster, "n2", cluster.urls | {"n2": "http://staging-n2"})
+    assert "raftctl replace n2" in refusal_of(cluster, copy)
+    cluster.stop("n2")
+    expect(cluster, "n2", "http://n2")
+    cluster.lose_disk(copy)
+    cluster.start(copy).await_ready(copy)
+    await_voters(cluster, *MEMBERS)
+    cluster.assert_equal()
+
+
+def test_staging_is_refused_by_the_other_members_if_the_original_is_down(cluster):
+    copy = copy_of(cluster, "n2")
+    cluster.stop("n2")
+    why = refusal_of(cluster, copy)
+    assert "n1 of its cluster runs at http://n1" in why
+    assert "manage.py raftctl clone" in why
+
+    assert "keep the address of n1 in NODES" in why
+    cluster[copy].settings = replace(cluster.settings(copy), nodes=STAGING | {"n1": "http://n1"})
+    cluster.start(copy).await_ready(copy)
+    cluster.assert_equal()
+
+
+@pytest.mark.parametrize("damage", ["database", "log", "identity"])
+def test_a_damaged_copy_does_not_heal_into_the_original_s_place(cluster, damage):
+    copy = copy_of(cluster, "n2")
+    if damage == "database":
+        cluster.lose_database(copy)
+    else:
+        directory = log_folder(cluster, copy)
+        for path in (
+            directory.glob("*.wal") if damage == "log" else [directory.parent / "identity.json"]
+        ):
+            path.unlink()
+    assert "a copy of n2" in refusal_of(cluster, copy)
+
+
+def test_a_member_asks_the_original_before_it_lets_a_copy_heal(cluster):
+    leader = cluster.leader()
+    name, other = cluster.followers()
+    copy = copy_of(cluster, name, cluster.urls | {name: "http://staging"})
+    for path in log_folder(cluster, copy).glob("*.wal"):
+        path.unlink()
+    cluster.network.cut_between(name, copy)
+    cluster.network.cut_between(name, leader)
+    cluster.network.cut_between(copy, leader)
+    cluster.start(copy)
+    await_log(cluster, copy, f"{other} does not give this machine a place: this machine is a copy")
+    cluster.pass_time(20)
+    assert list(stored_members(cluster)) == list(MEMBERS)
+
+
+def test_members_refuse_a_copy_that_does_not_reach_the_original(cluster):
+    notes = Notes(cluster, "n1")
+    copy = copy_of(cluster, "n2", cluster.urls | {"n2": "http://staging-n2"})
+    cluster.network.cut_between("n2", copy)
+    with notes.steadily():
+        cluster.start(copy)
+        assert "raftctl clone" in await_reason(
+            cluster, copy, "a copy of n2, which runs at http://n2"
+        )
+        cluster.pass_time(10)
+    cluster.kill(copy)
+    notes.assert_everywhere()
+    assert addresses(cluster)["n2"] == "http://n2"
+
+
+def test_staging_that_began_out_of_reach_never_calls_production(cluster):
+    notes = Notes(cluster, "n1")
+    copies = [copy_of(cluster, name) for name in MEMBERS]
+    for copy in copies:
+        cluster.network.cut |= {(copy, name) for name in MEMBERS}
+    # The third stays down, so that the table of members keeps its address in production.
+    cluster.start(*copies[:2]).leader(*copies[:2])
+    run_sql(cluster.client(copies[0]), "INSERT INTO note VALUES (100, 'staging')")
+    cluster.network.mend()
+    crossing = []
+
+    def watch(sender, to, item):
+        if to and (sender in MEMBERS) != (to in MEMBERS):
+            crossing.append((sender, to, item))
+        return item
+
+    cluster.network.carry = cluster.network.carry_call = watch
+    with notes.steadily():
+        cluster.pass_time(5)
+        cluster.kill(*copies)
+        cluster.start(*copies[:2]).leader(*copies[:2])
+        cluster.pass_time(5)
+    assert not crossing
+    cluster.kill(*copies)
+    notes.assert_everywhere()
+
+
+@pytest.mark.parametrize("lists_n3", [False, True])
+def test_a_machine_that_joins_such_a_staging_site_learns_no_address_of_production(
+    cluster, lists_n3
+):
+    nodes = STAGING if lists_n3 else {name: STAGING[name] for name in ("n1", "n2")}
+    copies = [copy_of(cluster, name, nodes) for name in ("n1", "n2")]
+    cluster.network.cut |= {(copy, name) for copy in copies for name in MEMBERS}
+    cluster.start(*copies).leader(*copies)
+    cluster.network.mend()
+    cluster.add("staging-n4", node_id="n4", nodes=nodes | {"n4": "http://staging-n4"}, joins=True)
+    cluster.start("staging-n4").await_ready("staging-n4")
+    cluster.pass_time(10)
+    assert "http://n3" not in [row["address"] for row in cluster.status("staging-n4")["members"]]
+    cluster.assert_equal(*MEMBERS)
+    assert addresses(cluster) == {name: f"http://{name}" for name in MEMBERS}
+
+
+@pytest.mark.parametrize("change", ["NODES lists only itself", "TLS"])
+def test_a_member_that_has_rebooted_is_no_copy(cluster, change):
+    cluster.stop("n1")
+    cluster["n1"].put_image(cluster["n1"].take_image())
+    (cluster.data_dir("n1") / "whereabouts.json").unlink()  # Release 0.3 wrote none.
+    if change == "TLS":
+        nodes = {name: f"https://{name}" for name in MEMBERS}
+        cluster.network.machines[nodes["n1"]] = cluster["n1"]
+    else:
+        nodes = {"n1": "http://n1"}
+    cluster["n1"].settings = replace(cluster.settings("n1"), nodes=nodes)
+    cluster.start("n1").assert_equal()
+
+
+@pytest.mark.parametrize("are_aliases", [False, True], ids=["other addresses", "other names"])
+def test_all_machines_move_at_once_to_other_disks(cluster, are_aliases):
+    notes = Notes(cluster, "n1")
+    notes.write()
+    cluster.kill()
+    for name in MEMBERS:
+        cluster[name].put_image(cluster[name].take_image())
+        readdress(cluster, name, STAGING)
+        if are_aliases:
+            cluster.network.machines[f"http://{name}"] = cluster[name]
+    for name in MEMBERS:
+        cluster.start(name)
+    assert not any("A copy of" in cluster.log_of(name) for name in MEMBERS)
+    notes.through("n2").write()
+    notes.assert_everywhere()
+    wait_until(lambda: addresses(cluster) == STAGING, "the new addresses")
+
+
+def test_all_machines_get_new_addresses_one_after_the_other(cluster):
+    notes = Notes(cluster, "n1")
+    for name in MEMBERS:
+        cluster.stop(name)
+        readdress(cluster, name, STAGING)
+        cluster.start(name).await_ready(name)
+        notes.through(name).write()
+    notes.assert_everywhere()
+    wait_until(lambda: addresses(cluster) == STAGING, "the new addresses")
+    assert not any("A copy of" in cluster.log_of(name) for name in MEMBERS)

@@ -1,0 +1,177 @@
+"""Of two clusters that meet exactly one stays in service, and both say the same of it."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import combinations, product
+
+import pytest
+
+from raftdjango.data_dir.cluster_id import recovered_id
+from raftdjango.node.guards.precedence import describe_conflict, why_precedes
+from raftdjango.node.guards.split_brain import FIRST_ANSWERS_S, REMEMBER_S, SplitBrainGuard
+from raftdjango.node.link.calls import CompareClusters
+from raftdjango.node.link.old_peers import OldPeers
+from raftdjango.node.problems import Kind
+from raftdjango.node.replica.clusters import Lineage
+from raftdjango.system_tables.schema import AppliedState
+from raftdjango.wire.peer_pb2 import ClusterInfo
+from tests.support.node.loops import finish
+from tests.support.node.states import answer_calls, member_state
+from tests.support.simulated_nodes.clockwork import sleep
+
+X, Y = b"x" * 16, b"y" * 16
+
+
+def facts(cluster_id: bytes, machines: int = 1, **others) -> ClusterInfo:
+    given = {"applied_index": 100, "has_tables": True, "has_leader": True, "rows": 0} | others
+    return ClusterInfo(id=cluster_id, names=[f"n{n}" for n in range(machines)], **given)
+
+
+def test_exactly_one_of_any_two_precedes() -> None:
+    both = False, True
+    kinds = product((X, Y, recovered_id(X)), (1, 3), (5, 9), both, both, (0, 7))
+    clusters = [
+        facts(
+            each, machines, applied_index=index, has_tables=tables, wants_to_join=joins, rows=rows
+        )
+        for each, machines, index, tables, joins, rows in kinds
+    ]
+    for one, other in combinations(clusters, 2):
+        if one.id != other.id:
+            assert bool(why_precedes(one, other)) != bool(why_precedes(other, one))
+
+
+@pytest.mark.parametrize(
+    ("staying", "yielding", "why"),
+    [
+        (facts(recovered_id(X), rows=1), facts(X, 3, applied_index=900, rows=9), "recover"),
+        (facts(Y, rows=0), facts(X, 3, has_tables=False, rows=0), "only it has tables"),
+        (facts(Y, rows=2), facts(X, 3, applied_index=900, rows=1), "more rows"),
+        (facts(Y, rows=2), facts(recovered_id(X), rows=1), "more rows"),
+        (facts(Y, applied_index=101, rows=1), facts(X, 3, rows=1), "more entries"),
+        (facts(Y, rows=1), facts(X, applied_index=900, wants_to_join=True, rows=1), "--join"),
+    ],
+)
+def test_which_stays(staying: ClusterInfo, yielding: ClusterInfo, why: str) -> None:
+    assert why in why_precedes(staying, yielding)
+    text = describe_conflict(staying, yielding, "default")
+    assert ("raftctl backup" in text) == yielding.has_tables
+    assert ("nothing is lost" in text) != yielding.has_tables
+
+
+def test_a_node_that_may_be_behind_does_not_say_that_nothing_is_lost() -> None:
+    text = describe_conflict(facts(Y), facts(X, has_tables=False, has_leader=False), "default")
+    assert "may be behind" in text
+    assert "nothing is lost" not in text
+
+
+def test_the_advice_spares_the_other_databases_of_the_machines() -> None:
+    text = describe_conflict(facts(Y, 2), facts(X), "events")
+    assert "move their folder DATA_DIR/events and" in text
+    assert text.count("--database events FILE") == 2
+
+
+class Node:
+    """A member of the cluster X. The test answers its calls."""
+
+    def __init__(self, name: str = "a", members: str = "ab", nodes: str = "abc") -> None:
+        self.asked: dict[str, tuple[ClusterInfo, asyncio.Future]] = {}
+        self.state = state = member_state(name, members, nodes={n: f"http://{n}" for n in nodes})
+        state.cluster_id, state.applied_index = X, 100
+        state.leader, state.has_caught_up = "a", True
+        state.opened.applier.state = AppliedState(schema_version=1)
+        state.transport.is_admitted = lambda peer: peer in members
+        answer_calls(state, self._on_call)
+        self.problems = state.problems
+        self._others = SplitBrainGuard(state, wants_to_join=False)
+        state.tasks.start(self._others.run())
+
+    async def _on_call(self, peer: str, told: ClusterInfo) -> ClusterInfo | None:
+        self.asked[peer] = told, asyncio.Future()
+        return await self.asked[peer][1]
+
+    def answer(self, theirs: ClusterInfo) -> ClusterInfo:
+        return finish(self._others.handlers()[CompareClusters](CompareClusters(theirs), None))
+
+
+def test_a_sound_cluster_asks_nobody(loop) -> None:
+    node = Node(nodes="ab")
+    sleep(1)
+    assert not node.asked
+
+
+def test_only_a_cluster_with_a_leader_makes_another_yield_and_only_while_it_answers(loop) -> None:
+    node = Node()
+    node.answer(facts(Y, 3, has_leader=False, rows=9))
+    assert not node.problems[Kind.YIELDS]
+    assert "has no leader. Before you wipe either, save" in node.problems[Kind.OTHER_CLUSTER]
+    node.answer(facts(Y, 3, rows=9))
+    sleep(REMEMBER_S - 1)
+    node.answer(facts(Y, 3, has_leader=False, rows=9))
+    sleep(REMEMBER_S - 1)
+    assert node.problems[Kind.YIELDS], "an election there changes nothing"
+    sleep(2)
+    assert not node.problems[Kind.YIELDS]
+    assert not node.problems[Kind.OTHER_CLUSTER]
+
+
+def test_a_member_that_does_not_reach_the_other_cluster_is_told(loop) -> None:
+    first, second = Node("a"), Node("b")
+    first.answer(facts(Y, 3, rows=9))
+    sleep(1)
+    told, answered = first.asked["b"]
+    answer = second.answer(told)
+    assert "it has more rows" in second.problems[Kind.YIELDS]
+    answered.set_result(answer)
+    sleep(1)
+    assert "a" not in second.asked, "or the two would keep each other out of service for ever"
+
+
+@pytest.mark.parametrize("had_leader", [False, True])
+def test_a_verdict_is_reversed_at_once_only_if_the_node_was_behind(loop, had_leader: bool) -> None:
+    node = Node()
+    node.state.has_caught_up = had_leader
+    node.answer(facts(Y, 2, applied_index=101))
+    assert node.problems[Kind.YIELDS]
+    node.state.has_caught_up, node.state.applied_index = True, 102
+    node.answer(facts(Y, 2, applied_index=101))
+    assert bool(node.problems[Kind.YIELDS]) == had_leader
+
+
+def test_a_cluster_of_one_waits_for_the_first_answers_but_not_for_long(loop) -> None:
+    node = Node(members="a")
+    sleep(0)
+    node.asked["b"][1].set_result(None)
+    sleep(0)
+    assert "asks c whether" in node.problems[Kind.ASKS_FOR_OTHER_CLUSTERS]
+    sleep(FIRST_ANSWERS_S + 1)
+    assert not node.problems[Kind.ASKS_FOR_OTHER_CLUSTERS]
+
+
+def test_a_replica_may_go_over_only_to_a_later_recovery(tmp_path) -> None:
+    once = recovered_id(X)
+    twice, other = recovered_id(once), recovered_id(X)
+    ids = [X, Y, once, twice, other]
+    allowed = {
+        (mine, theirs)
+        for mine, theirs in product(ids, ids)
+        if mine != theirs and not Lineage(tmp_path).refusal(mine, theirs)
+    }
+    assert allowed == {(X, once), (X, other), (X, twice), (once, twice), (other, twice)}
+
+
+def test_a_cluster_that_is_too_old_to_count_its_rows_is_not_judged(loop) -> None:
+    node = Node()
+    node.answer(facts(Y, 3, applied_index=900, rows=None))
+    assert not node.problems[Kind.YIELDS]
+
+
+def test_a_machine_that_answers_with_a_supported_release_is_no_longer_called_old(loop) -> None:
+    node = Node()
+    old_peers = node.state.transport.old_peers = OldPeers("default")
+    old_peers.reject("c", "http://c")
+    sleep(1.5)
+    node.asked["c"][1].set_result(facts(Y))
+    sleep(0.1)
+    assert old_peers.faults == {}

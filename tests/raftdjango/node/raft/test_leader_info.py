@@ -1,0 +1,123 @@
+"""Which of the leaders' reports on the members a follower uses, and for how long."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from unittest import mock
+
+import pytest
+
+from raftcore import Role, Status
+from raftcore.status import MemberStatus
+from raftdjango.entries import FORMAT_VERSION
+from raftdjango.node.link.peers import Peers
+from raftdjango.node.members.info_exchange import Facts
+from raftdjango.node.raft.leader_info import facts_of, leader_facts
+from raftdjango.node.status.member import member_facts
+from tests.support.node.states import member_state
+from tests.support.simulated_nodes.clockwork import sleep
+
+LEADER = Status(
+    node_id="n1",
+    role=Role.LEADER,
+    term=4,
+    leader="n1",
+    commit_index=90,
+    applied_index=90,
+    last_index=100,
+    members=(
+        MemberStatus("n1", voter=True, match_index=95, last_contact_ms=0),
+        MemberStatus("n2", voter=True, match_index=90, last_contact_ms=20),
+        MemberStatus("n3", voter=False, match_index=0, last_contact_ms=None),
+    ),
+    transferring=False,
+)
+FOLLOWER = replace(
+    LEADER,
+    node_id="n2",
+    role=Role.FOLLOWER,
+    last_index=93,
+    members=(
+        MemberStatus("n1", voter=True, match_index=0, last_contact_ms=7),
+        MemberStatus("n2", voter=True, match_index=93, last_contact_ms=0),
+        MemberStatus("n3", voter=False, match_index=0, last_contact_ms=None),
+    ),
+)
+
+
+def test_leader_tells_the_others(loop) -> None:
+    state, raft = member_state("n1", ("n1", "n2", "n3")), mock.Mock()
+    state.role, state.level, state.core.status.return_value = Role.LEADER, FORMAT_VERSION, LEADER
+    raft.compaction.lead.return_value = 7
+    state.tasks.start(Facts(state, raft).run())
+    sleep(0)
+    expected = facts_of(LEADER)
+    expected.held, expected.level = 7, FORMAT_VERSION
+    told = [call.args for call in state.transport.send.call_args_list]
+    assert told == [("n2", expected), ("n3", expected)]
+
+
+def test_leader_believes_itself_at_once() -> None:
+    assert leader_facts(Peers(), LEADER) == (facts_of(LEADER), 0)
+
+
+@pytest.fixture
+def peers(loop) -> Peers:
+    """What a follower knows that has just heard the leader."""
+    peers = Peers()
+    peers.note("n1", facts_of(LEADER))
+    return peers
+
+
+def test_word_of_the_present_leader_ages(peers) -> None:
+    sleep(0.3)
+    assert leader_facts(peers, FOLLOWER) == (facts_of(LEADER), 300)
+
+
+def test_word_of_another_leader_or_term_counts_no_more(peers) -> None:
+    for changes in ({"leader": None}, {"leader": "n3"}, {"term": 5}, {"leader": None, "term": 5}):
+        assert leader_facts(peers, replace(FOLLOWER, **changes)) is None
+
+
+def test_late_word_of_a_deposed_leader_replaces_nothing(peers) -> None:
+    sleep(0.1)
+    peers.note("n3", facts_of(replace(LEADER, node_id="n3", leader="n3", term=3)))
+    sleep(0.1)
+    assert leader_facts(peers, FOLLOWER) == (facts_of(LEADER), 200)
+
+
+def test_rows_of_a_follower() -> None:
+    rows = {row["id"]: row for row in member_facts(FOLLOWER, {}, facts_of(LEADER), 300)}
+    found = {name: (row["match_index"], row["lag"], row["role"]) for name, row in rows.items()}
+    assert found == {
+        "n1": (100, 0, "leader"),
+        "n2": (90, 10, "follower"),
+        "n3": (None, None, None),
+    }, "n3 was never heard by this leader, which then knows nothing of it"
+    contacts = {name: row["last_contact_ms"] for name, row in rows.items()}
+    assert contacts == {"n1": 7, "n2": 0, "n3": None}
+    told = facts_of(LEADER)
+    told.members[2].last_contact_ms = 50
+    rows = {row["id"]: row for row in member_facts(FOLLOWER, {}, told, 300)}
+    n3 = rows["n3"]
+    assert (n3["last_contact_ms"], n3["lag"], n3["role"]) == (350, 100, "observer")
+    rows = {row["id"]: row for row in member_facts(replace(FOLLOWER, node_id="n3"), {}, told, 300)}
+    assert rows["n3"]["role"] == "observer", "as it sees itself"
+
+
+def test_a_new_leader_knows_nothing_of_a_member_that_it_has_not_heard() -> None:
+    rows = {row["id"]: row for row in member_facts(LEADER, {}, facts_of(LEADER), 0)}
+    n3 = rows["n3"]
+    assert (n3["role"], n3["match_index"], n3["lag"], n3["last_contact_ms"]) == (None,) * 4
+    assert (rows["n2"]["role"], rows["n2"]["lag"]) == ("follower", 10)
+
+
+def test_rows_of_a_follower_that_was_told_nothing() -> None:
+    rows = {row["id"]: row for row in member_facts(FOLLOWER, {}, None, 0)}
+    assert (rows["n1"]["role"], rows["n1"]["match_index"], rows["n1"]["lag"]) == (
+        "leader",
+        None,
+        None,
+    )
+    assert (rows["n2"]["match_index"], rows["n2"]["lag"]) == (93, None)
+    assert (rows["n3"]["role"], rows["n3"]["last_contact_ms"]) == (None, None)

@@ -19,7 +19,7 @@ from the layers below it:
     config, errors       settings and exceptions
     types                entries, memberships and snapshot metadata
 
-Three more parts serve drivers; the core does not depend on their implementation:
+Three more modules support drivers. The core does not depend on their implementation:
 
     starting             aligns the log with the newest snapshot before a core is created
     storage/             log and snapshot stores, on disk and in memory

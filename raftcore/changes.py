@@ -22,40 +22,39 @@ class AddLearner:
 
     id: NodeId
     witness: bool = False
-    """Whether the node is a witness, which stores no data either as a learner or later as a voter.
-    """
+    """Whether the node is a witness, which stores no command data as a learner or as a voter."""
 
 
 @dataclass(frozen=True, slots=True)
 class AddVoter:
-    """Promote a learner that has caught up to a voter, checking whether it is a witness.
+    """Promote a caught-up learner to voter, after checking that `witness` matches its type.
 
-    A node that is not yet a learner is refused, because a voter that lacks the log could keep the
-    cluster from committing (thesis §4.2.1).
+    The change is rejected if the node is not yet a learner, because a voter that does not have the
+    log could prevent the cluster from committing (thesis §4.2.1).
     """
 
     id: NodeId
     witness: bool = False
-    """Whether the learner is expected to be a witness. The change is refused on a mismatch."""
+    """Whether the learner is expected to be a witness. The change is rejected on a mismatch."""
 
 
 @dataclass(frozen=True, slots=True)
 class Promote:
-    """Promote a learner that has caught up to a voter, whether or not it is a witness."""
+    """Promote a caught-up learner to voter, whether or not it is a witness."""
 
     id: NodeId
 
 
 @dataclass(frozen=True, slots=True)
 class Demote:
-    """Make a voter a learner."""
+    """Demote a voter to learner."""
 
     id: NodeId
 
 
 @dataclass(frozen=True, slots=True)
 class Remove:
-    """Remove a member. Its id is never used again: a machine that returns is a new member."""
+    """Remove a member. Its id can never be reused, so the machine must rejoin under a new id."""
 
     id: NodeId
 
@@ -64,12 +63,12 @@ Change = AddLearner | AddVoter | Promote | Demote | Remove
 
 
 class JointMode(Enum):
-    """Whether a change goes through a joint configuration, and who ends that configuration."""
+    """Whether a change uses a joint configuration, and how that configuration ends."""
 
     AUTO = 1
-    """Use a joint configuration only if several voters change. The leader ends it by itself."""
+    """Use a joint configuration only if several voters change, and leave it automatically."""
     ALWAYS = 2
-    """Always use a joint configuration. The leader ends it by itself."""
+    """Always use a joint configuration, and leave it automatically."""
     EXPLICIT = 3
     """Always use a joint configuration, which lasts until the driver calls `RaftCore.leave_joint`.
     """
@@ -125,41 +124,41 @@ def _check_named(changes: Sequence[Change]) -> None:
 
 def after_joint(membership: Membership) -> Membership:
     """Return the membership that follows the joint configuration `membership`."""
-    gone = membership.voters_outgoing - membership.voters - membership.learners_next
+    departed = membership.voters_outgoing - membership.voters - membership.learners_next
     return Membership(
         voters=membership.voters,
         learners=membership.learners | membership.learners_next,
-        witnesses=membership.witnesses - gone,
-        removed=membership.removed | gone,
+        witnesses=membership.witnesses - departed,
+        removed=membership.removed | departed,
     )
 
 
 def _apply_change(
     membership: Membership, change: Change, caught_up: Callable[[NodeId], bool]
 ) -> Membership:
-    name, one = change.id, frozenset({change.id})
+    name, subject = change.id, frozenset({change.id})
     voters, learners, witnesses = membership.voters, membership.learners, membership.witnesses
     match change:
         case AddLearner():
             _check_new(membership, name)
-            witnesses |= one if change.witness else frozenset()
-            return replace(membership, learners=learners | one, witnesses=witnesses)
+            witnesses |= subject if change.witness else frozenset()
+            return replace(membership, learners=learners | subject, witnesses=witnesses)
         case AddVoter() | Promote():
             _check_learner(membership, change, caught_up)
-            return replace(membership, voters=voters | one, learners=learners - one)
+            return replace(membership, voters=voters | subject, learners=learners - subject)
         case Demote():
             if name not in voters:
                 raise ChangeRefused(
                     "unknown", f"{name!r} is not a voter of this cluster; name one."
                 )
-            return replace(membership, voters=voters - one, learners=learners | one)
+            return replace(membership, voters=voters - subject, learners=learners | subject)
     _check_known(membership, name)
     return replace(
         membership,
-        voters=voters - one,
-        learners=learners - one,
-        witnesses=witnesses - one,
-        removed=membership.removed | one,
+        voters=voters - subject,
+        learners=learners - subject,
+        witnesses=witnesses - subject,
+        removed=membership.removed | subject,
     )
 
 

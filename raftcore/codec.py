@@ -34,8 +34,7 @@ from raftcore.types import (
 __all__ = ["decode_membership", "decode_message", "encode_membership", "encode_message"]
 
 NUMBER_MAX = 2**63 - 1
-"""The largest index, term or time. It is SQLite's largest integer, so that each fits in a column.
-"""
+"""Maximum index, term or time. This is SQLite's largest integer, so values fit in a column."""
 
 _KINDS = {kind.value: kind for kind in EntryKind}
 _KNOWN_KINDS = frozenset(_KINDS)
@@ -46,7 +45,7 @@ _Parsed = TypeVar("_Parsed", bound=ProtobufMessage)
 
 
 def encode_membership(membership: Membership) -> bytes:
-    """Encode a membership as the data of a MEMBERSHIP entry. Equal memberships give equal bytes."""
+    """Encode a membership as the data of a MEMBERSHIP entry. The encoding is deterministic."""
     return _membership_out(membership).SerializeToString()
 
 
@@ -56,7 +55,7 @@ def decode_membership(data: bytes) -> Membership:
 
 
 def encode_snapshot_meta(meta: SnapshotMeta) -> bytes:
-    """Encode a snapshot's metadata for storage. Equal metadata gives equal bytes."""
+    """Encode a snapshot's metadata for storage. The encoding is deterministic."""
     return _snapshot_meta_out(meta).SerializeToString()
 
 
@@ -81,7 +80,7 @@ def decode_message(data: bytes) -> m.Message:
     parsed = _parse(pb.Message(), data)
     body = parsed.WhichOneof("body")
     if body is None:
-        raise Malformed("a message of no known kind")
+        raise Malformed("The message is of an unknown type.")
     if body == "append_entries":
         return _append_entries_in(parsed.append_entries)
     if body == "snapshot":
@@ -89,7 +88,7 @@ def decode_message(data: bytes) -> m.Message:
     kind = _FLAT_BY_BODY[body]
     values = kind.values(getattr(parsed, body))
     if max(compress(values, kind.numbers)) > NUMBER_MAX:
-        raise Malformed("a number out of range")
+        raise Malformed("The message contains a number that is out of range.")
     for node_id in compress(values, kind.node_ids):
         _node_id(node_id)
     return kind.message(*values)
@@ -109,7 +108,7 @@ def _membership_out(membership: Membership) -> pb.Membership:
 
 def _membership_in(parsed: pb.Membership) -> Membership:
     if not parsed.voters:
-        raise Malformed("a membership without voters")
+        raise Malformed("The membership has no voters.")
     membership = Membership(
         voters=_node_ids(parsed.voters),
         learners=_node_ids(parsed.learners),
@@ -120,12 +119,12 @@ def _membership_in(parsed: pb.Membership) -> Membership:
         removed=_node_ids(parsed.removed),
     )
     if membership.learners & quorum.voters(membership):
-        raise Malformed("a membership in which a node is voter and learner")
+        raise Malformed("The membership lists a node as both a voter and a learner.")
     if membership.removed & membership.members:
-        raise Malformed("a membership with a node that was removed")
+        raise Malformed("The membership lists a removed node as a member.")
     for half in (membership.voters, membership.voters_outgoing):
         if len(half & membership.witnesses) >= quorum.majority(len(half)):
-            raise Malformed("a membership with a majority of witnesses")
+            raise Malformed("A majority of the membership's voters are witnesses.")
     return membership
 
 
@@ -142,9 +141,9 @@ def _snapshot_meta_out(meta: SnapshotMeta) -> pb.SnapshotMeta:
 
 def _snapshot_meta_in(parsed: pb.SnapshotMeta) -> SnapshotMeta:
     if parsed.index == 0 or parsed.term == 0:
-        raise Malformed("a snapshot of nothing")
+        raise Malformed("The snapshot's index and term must not be 0.")
     if parsed.membership_index > parsed.index:
-        raise Malformed("a snapshot with a membership from behind it")
+        raise Malformed("The snapshot's membership index is greater than its last index.")
     return SnapshotMeta(
         index=_number(parsed.index),
         term=_number(parsed.term),
@@ -175,34 +174,47 @@ def _append_entries_out(message: m.AppendEntries) -> dict[str, Any]:
 def _append_entries_in(parsed: pb.AppendEntries) -> m.AppendEntries:
     term, prev, prev_term, commit, session, stable = numbers = _APPEND_NUMBERS(parsed)
     _number(max(numbers))
-    # Copy the repeated fields to lists. Iterating over one ends with an exception, which is slow.
+    # Copy the repeated fields to lists, because iterating over a repeated field ends with an
+    # exception, which is slow.
     terms, kinds, times, data = parsed.terms[:], parsed.kinds, parsed.times_ms[:], parsed.data[:]
     count = len(terms)
     if not len(times) == len(kinds) == len(data) == count:
-        raise Malformed("entries whose columns differ in length")
+        raise Malformed("The columns of the entries have different lengths.")
     if count:
-        if any(map(gt, (prev_term, *terms), terms)):
-            raise Malformed("entries whose terms decrease")
-        if terms[0] == 0 or max(times) > NUMBER_MAX or prev + count > NUMBER_MAX:
-            raise Malformed("an entry with a number out of range")
-        if not _KNOWN_KINDS.issuperset(kinds):
-            raise Malformed("an entry of no known kind")
-        if EntryKind.MEMBERSHIP in kinds:
-            _check_memberships(kinds, data)
+        _check_entry_columns(prev, prev_term, terms, kinds, times, data)
     if prev == 0 and prev_term:
-        raise Malformed("a term before the first entry")
+        raise Malformed("The previous log term must be 0 when the previous log index is 0.")
     if (terms[-1] if count else prev_term) > term:
-        raise Malformed("an entry of a later term than its leader's")
+        raise Malformed("An entry's term is greater than the leader's term.")
     indexes = range(prev + 1, prev + count + 1)
     entries = tuple(map(Entry, indexes, terms, map(_KINDS.__getitem__, kinds), times, data))
     leader = _node_id(parsed.leader)
     return m.AppendEntries(term, leader, prev, prev_term, entries, commit, session, stable)
 
 
+def _check_entry_columns(
+    prev_index: int,
+    prev_term: int,
+    terms: list[int],
+    kinds: bytes,
+    times: list[int],
+    data: list[bytes],
+) -> None:
+    """Raise `Malformed` unless the columns, which must not be empty, describe valid entries."""
+    if any(map(gt, (prev_term, *terms), terms)):
+        raise Malformed("The terms of the entries must not decrease.")
+    if terms[0] == 0 or max(times) > NUMBER_MAX or prev_index + len(terms) > NUMBER_MAX:
+        raise Malformed("An entry's index, term or time is out of range.")
+    if not _KNOWN_KINDS.issuperset(kinds):
+        raise Malformed("An entry is of an unknown kind.")
+    if EntryKind.MEMBERSHIP in kinds:
+        _check_memberships(kinds, data)
+
+
 def _check_memberships(kinds: bytes, data: Iterable[bytes]) -> None:
-    for kind, each in zip(kinds, data, strict=True):
+    for kind, entry_data in zip(kinds, data, strict=True):
         if kind == EntryKind.MEMBERSHIP:
-            decode_membership(each)
+            decode_membership(entry_data)
 
 
 def _snapshot_out(message: m.Snapshot) -> pb.Snapshot:
@@ -217,7 +229,7 @@ def _snapshot_out(message: m.Snapshot) -> pb.Snapshot:
 def _snapshot_in(parsed: pb.Snapshot) -> m.Snapshot:
     meta = _snapshot_meta_in(parsed.meta)
     if meta.term > _number(parsed.term):
-        raise Malformed("a snapshot of a later term than its leader's")
+        raise Malformed("The snapshot's term is greater than the leader's term.")
     return m.Snapshot(
         term=parsed.term,
         leader=_node_id(parsed.leader),
@@ -230,19 +242,19 @@ def _parse(target: _Parsed, data: bytes) -> _Parsed:
     try:
         target.ParseFromString(data)
     except DecodeError as error:
-        raise Malformed(f"not a {target.DESCRIPTOR.name}: {error}") from None
+        raise Malformed(f"The data is not a valid {target.DESCRIPTOR.name}: {error}") from None
     return target
 
 
 def _number(value: int) -> int:
     if value > NUMBER_MAX:
-        raise Malformed("a number out of range")
+        raise Malformed("The data contains a number that is out of range.")
     return value
 
 
 def _node_id(value: str) -> NodeId:
     if not 0 < len(value) <= NODE_ID_CHARACTERS_MAX:
-        raise Malformed("a node id that is empty or too long")
+        raise Malformed("A node id is empty or too long.")
     return value
 
 
@@ -278,8 +290,8 @@ class _FlatMessage:
             re.sub(r"(?<!^)(?=[A-Z])", "_", kind.__name__).lower(),
             names,
             attrgetter(*names),
-            tuple(each == "int" for each in types),
-            tuple(each == "NodeId" for each in types),
+            tuple(type_name == "int" for type_name in types),
+            tuple(type_name == "NodeId" for type_name in types),
         )
 
 

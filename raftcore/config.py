@@ -14,7 +14,7 @@ _TYPES: dict[object, tuple[type, ...]] = {"int": (int,), "bool": (bool,), "float
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """One node's settings. Times and limits may differ between nodes."""
+    """The settings of one node. Timeouts and limits may differ between nodes."""
 
     node_id: NodeId
 
@@ -29,29 +29,30 @@ class Config:
     """
 
     append_bytes_max: int = MIB
-    """The most bytes of entries in one AppendEntries. A larger entry is sent in a message of its
+    """Maximum size of the entries in one AppendEntries. A larger entry is sent in a message of its
     own.
     """
 
     inflight_max: int = 64
-    """The most unacknowledged AppendEntries messages that the leader sends to one follower."""
+    """Maximum number of unacknowledged AppendEntries messages per follower."""
 
     inflight_bytes_max: int = 8 * MIB
-    """The most unacknowledged bytes that the leader sends to one follower. One message is always
-    allowed, whatever its size.
+    """Maximum number of unacknowledged bytes per follower. One message is always allowed,
+    regardless of its size.
     """
 
     uncommitted_bytes_max: int = 64 * MIB
-    """The most bytes of uncommitted entries. Beyond this, the leader refuses proposals as busy."""
+    """Maximum size of the uncommitted entries. Beyond it, the leader rejects proposals as busy."""
 
     apply_bytes_max: int = 16 * MIB
-    """The most bytes of entries that the driver has received in `Apply` effects but not yet
+    """Maximum size of the entries that the driver has received in `Apply` effects but not yet
     reported as applied.
     """
 
     cache_bytes_max: int = 16 * MIB
-    """How many bytes of recent entries the core caches, so that replication seldom reads the disk.
-    Entries that are not yet durable, committed and applied stay in memory in any case.
+    """Maximum size of the cache of recent entries, which exists so that replication seldom reads
+    the disk. Entries that are not yet durable, committed and applied stay in memory regardless of
+    this limit.
     """
 
     write_stall_ms: int = 10_000
@@ -79,16 +80,16 @@ class Config:
     """
 
     reads_max: int = 16_384
-    """The most reads that may wait on this node. Beyond this, the node refuses reads as busy."""
+    """Maximum number of pending reads on this node. Further reads are rejected as busy."""
 
     lease_reads: bool = False
-    """Answer reads from a lease instead of a round of heartbeats (thesis §6.4.1).
+    """Whether to serve reads from a lease instead of a round of heartbeats (thesis §6.4.1).
 
     Reads then depend on clocks. They can be stale if the rates of two clocks differ by more than
     `clock_drift`, if a clock stops while its machine is suspended, or if the driver passes a time
-    that it read before it received the question. Every member needs this setting and the same
-    `election_timeout_ms`: only then do voters keep their promise, also after a restart, not to vote
-    for another node.
+    that it read before it received the read request. Every member needs this setting and the same
+    `election_timeout_ms`. Otherwise a voter could break its promise not to vote for another node,
+    for example after a restart.
     """
 
     clock_drift: float = 0.1
@@ -98,15 +99,16 @@ class Config:
     """
 
     snapshots: bool = False
-    """Whether the driver takes, sends and installs snapshots (paper §7) when the core asks. Without
-    snapshots the log is never compacted. Set this on all members or on none, and never switch it
-    off, because a follower that needs compacted entries can only get a snapshot. Such a witness
-    gets an `InstallSnapshot` even if this is off.
+    """Whether the driver takes, sends and installs snapshots (paper §7) when the core requests it.
+    Without snapshots, the log is never compacted. Enable this on all members or on none, and never
+    disable it again, because a follower that needs compacted entries can catch up only from a
+    snapshot. A witness that needs compacted entries receives an `InstallSnapshot` even if this
+    setting is off.
     """
 
     snapshot_log_bytes: int = 64 * MIB
-    """The core asks for a snapshot after this many bytes of applied entries. With 0 the core never
-    asks, and the driver decides when to take snapshots.
+    """Number of bytes of applied entries after which the core requests a snapshot. If this is 0,
+    the driver alone decides when to take snapshots.
     """
 
     snapshot_trailing_entries: int = 5_000
@@ -117,21 +119,27 @@ class Config:
     gather_ms: int = 0
     """How long a leader may delay messages that no commit depends on: updates of the commit index,
     and entries for followers outside the fastest majority. Those followers then write and apply
-    entries in batches, up to this much later. `RaftCore.hurry` exempts a member. With 0 the leader
-    delays nothing.
+    entries in batches, up to this much later. `RaftCore.hurry` exempts a member. A value of 0
+    disables the delay.
     """
 
     def __post_init__(self) -> None:
         if not is_node_id(self.node_id):
-            raise ValueError(f"node_id ({self.node_id!r}) is no text of 1 to 255 characters")
+            raise ValueError(f"node_id ({self.node_id!r}) must be a string of 1 to 255 characters.")
+        self._check_types()
+        self._check_ranges()
+
+    def _check_types(self) -> None:
         for field in fields(self)[1:]:
             value = getattr(self, field.name)
             if type(value) not in _TYPES[field.type]:
-                raise TypeError(f"{field.name} ({value!r}) has to be {field.type}")
+                raise TypeError(f"{field.name} ({value!r}) must be of type {field.type}.")
+
+    def _check_ranges(self) -> None:
         if not 0 < self.heartbeat_ms * 2 <= self.election_timeout_ms:
             raise ValueError(
                 f"heartbeat_ms ({self.heartbeat_ms}) must be positive and at most half of "
-                f"election_timeout_ms ({self.election_timeout_ms})"
+                f"election_timeout_ms ({self.election_timeout_ms})."
             )
         for name in (
             "append_bytes_max",
@@ -144,7 +152,7 @@ class Config:
             "reads_max",
         ):
             if getattr(self, name) < 1:
-                raise ValueError(f"{name} must be positive")
+                raise ValueError(f"{name} must be positive.")
         for name in (
             "priority",
             "gather_ms",
@@ -153,6 +161,8 @@ class Config:
             "snapshot_trailing_entries",
         ):
             if getattr(self, name) < 0:
-                raise ValueError(f"{name} ({getattr(self, name)}) must not be negative")
+                raise ValueError(f"{name} ({getattr(self, name)}) must not be negative.")
         if not 0 <= self.clock_drift < 1:
-            raise ValueError(f"clock_drift ({self.clock_drift}) must be at least 0 and below 1")
+            raise ValueError(
+                f"clock_drift ({self.clock_drift}) must be at least 0 and less than 1."
+            )

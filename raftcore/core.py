@@ -1,11 +1,11 @@
 """`RaftCore`, which takes inputs with the current time and returns effects.
 
 The core never waits, reads a clock or uses a socket. Its only I/O is to read older entries through
-the `LogReader`. The same inputs and random numbers always give the same effects.
+the `LogReader`. The same inputs and random numbers always produce the same effects.
 
-A driver passes each input as it comes, then takes the effects of all inputs at once. A thousand
-proposals and messages then cost one write and one message to each follower. `raftcore.effects` says
-what to do with the effects. After an `InvariantViolation` from any call, stop the node.
+A driver passes each input as it arrives, then takes the effects of all inputs at once. A thousand
+proposals and messages then cost one write and one message to each follower. `raftcore.effects`
+describes how to handle the effects. After an `InvariantViolation` from any call, stop the node.
 
 A proposal on the leader takes these steps:
 
@@ -20,7 +20,7 @@ A proposal on the leader takes these steps:
    disk.
 5. `take_effects` calls `ApplyState.take`, which returns the entry in an `Apply`. Followers learn
    the new commit index from the next message and do the same. In a cluster of three, a follower
-   whose clients wait does not need that message: see `early_commit.commit`.
+   with waiting clients does not need that message: see `early_commit.commit`.
 6. The driver calls `applied` when the state machine has applied the entry. Reads that waited for
    the entry can then proceed.
 """
@@ -188,7 +188,7 @@ class RaftCore:
 
     @property
     def announces_writes(self) -> bool:
-        """Whether `persisted` may make this leader send a message, even if it commits nothing."""
+        """Whether `persisted` may make this leader send a message even if nothing commits."""
         node, leader_state = self._node, self._node.leader_state
         return leader_state is not None and any(
             early_commit.is_wanted(node, progress) for progress in leader_state.progress.values()
@@ -218,7 +218,7 @@ class RaftCore:
     # ------------------------------------------------------------------ inputs
 
     def receive(self, message: Message, now_ms: int) -> None:
-        """Handle a message from a peer. Messages may come out of order, late or twice."""
+        """Handle a message from a peer. Messages may be reordered, delayed or duplicated."""
         handle = _HANDLERS.get(type(message))
         if handle is None:
             raise TypeError(f"{message!r} is no message: bytes are for codec.decode_message.")
@@ -227,7 +227,7 @@ class RaftCore:
             handle(self._node, message)
 
     def peer_gone(self, peer: NodeId, now_ms: int) -> None:
-        """Report that the process of `peer` seems to have ended.
+        """Report that the process of `peer` appears to have exited.
 
         If `peer` was the leader, this node campaigns without waiting for its election timeout. A
         false alarm is harmless.
@@ -236,12 +236,13 @@ class RaftCore:
         election.on_gone(self._node, peer)
 
     def hurry(self, member: NodeId, now_ms: int) -> None:
-        """Let `member` apply entries as early as possible for one election timeout, if this node
-        leads.
+        """If this node is the leader, let `member` apply entries as early as possible for one
+        election timeout.
 
         Call this when `member` forwards a proposal, since its clients then wait for it to apply the
         entry. The member is exempt from `Config.gather_ms`. If it forms a quorum with the leader,
-        it commits entries as soon as both have them on disk, which is before the leader knows.
+        it commits entries as soon as both have them on disk, before the leader learns that they are
+        committed.
         """
         self._advance(now_ms)
         batching.hurry(self._node, member)
@@ -302,8 +303,8 @@ class RaftCore:
     def transfer_leadership(self, to: NodeId | None, now_ms: int) -> None:
         """Transfer leadership to `to`, or to the voter with the longest log if `to` is None.
 
-        The leader refuses proposals until another node leads or an election timeout has passed. If
-        this raises `NotLeader` or `TransferRefused`, nothing has changed.
+        The leader rejects proposals until another node becomes leader or an election timeout has
+        passed. If this raises `NotLeader` or `TransferRefused`, nothing has changed.
         """
         self._advance(now_ms)
         transfer.start(self._node, to)
@@ -318,9 +319,9 @@ class RaftCore:
     ) -> tuple[int, int]:
         """Append the membership that results from `changes`, and return the entry's index and term.
 
-        The membership is in force at once, and final when an `Apply` has its entry. If `based_on`
-        is given, the change is refused unless that is the current `membership_index`. If this
-        raises `NotLeader` or `ChangeRefused`, nothing was appended.
+        The membership takes effect immediately, and is final once its entry appears in an `Apply`.
+        If `based_on` is given, the change is rejected unless it equals the current
+        `membership_index`. If this raises `NotLeader` or `ChangeRefused`, nothing was appended.
         """
         self._advance(now_ms)
         return reconfiguration.change(self._node, changes, joint, based_on)
@@ -353,8 +354,8 @@ class RaftCore:
     def snapshot_meta(self, index: int, size: int = 0) -> SnapshotMeta | None:
         """Return the metadata for a snapshot of the state machine at `index` (paper §7).
 
-        `index` must have been in an `Apply`. Return None if a newer snapshot already covers
-        `index`, which makes this snapshot useless.
+        `index` must already have appeared in an `Apply`. Return None if a newer snapshot already
+        covers `index`, which makes this snapshot useless.
         """
         return compaction.meta_of(self._node, index, size)
 
@@ -393,7 +394,9 @@ class RaftCore:
     # ------------------------------------------------------------------ effects
 
     def take_effects(self) -> list[Effect]:
-        """Return the effects of all inputs since the last call, in the order of their execution."""
+        """Return the effects of all inputs since the last call, in the order in which to execute
+        them.
+        """
         node = self._node
         leader_state, has_reads = node.leader_state, node.reads.active or node.reads.refused
         if has_reads:
@@ -413,11 +416,16 @@ class RaftCore:
         if has_reads:
             effects += node.reads.take(node.apply_state.applied_index)
         node.log.trim(node.apply_state.offered_index)
-        now = (node.role, node.current_term, node.leader)
-        if now != self._reported:
-            self._reported = now
-            effects.append(RoleChanged(*now))
+        self._report_role_change(effects)
         return effects
+
+    def _report_role_change(self, effects: list[Effect]) -> None:
+        """Append a `RoleChanged` if the role, term or leader has changed since the last report."""
+        node = self._node
+        current = (node.role, node.current_term, node.leader)
+        if current != self._reported:
+            self._reported = current
+            effects.append(RoleChanged(*current))
 
     def _advance(self, now_ms: int) -> None:
         if type(now_ms) is not int:

@@ -23,26 +23,26 @@ carry out the effects in order:
    never sent before it is on disk, while a leader sends entries in parallel with its own write
    (thesis §10.2.1). Messages may be lost, duplicated and reordered, but delivery in order is
    fastest.
-8. Pass a message that a peer sent for a `Send` to `core.receive`. Pass one that it sent for a
+8. Pass a message that a peer sent for a `Send` to `core.receive`, and a message that it sent for a
    `SendSnapshot` to `core.snapshot_arrived`. The effect decides this, not the message's type.
 9. Apply the `EntryKind.COMMAND` entries of an `Apply`, skip the others, and call
    `core.applied(index)`. A core returns each entry only once. Applying must not fail: a bad command
    is bad on every node, so return an error as its result.
-10. Each `core.read_index` gets one `ReadReady` or `ReadRefused`. After `ReadReady`, read the state
+10. Each `core.read_index` yields a `ReadReady` or `ReadRefused`. After `ReadReady`, read the state
     machine at that moment or later.
-11. Answer the client of a proposal. If an `Apply` has the proposal's index and term, return the
+11. Respond to the client of a proposal. If an `Apply` has the proposal's index and term, return the
     result. If it has that index with another term, the proposal is lost. If an `InstallSnapshot`
     skips the index (see `skipped_from`), the outcome is unknown.
 
-The core asks for snapshots only if `Config.snapshots` is on, which must then be so on every member,
-permanently. The driver stores the snapshots, makes each durable before reporting it, and always
-keeps the newest:
+The core requests snapshots only if `Config.snapshots` is enabled, and the setting must then stay
+enabled on every member. The driver stores the snapshots, makes each snapshot durable before
+reporting it, and always keeps the newest:
 
 12. On `TakeSnapshot`, take a snapshot of the state machine at the effect's index or later, and call
     `core.snapshot_taken` or `core.snapshot_failed`.
 13. On `SendSnapshot`, transfer the message and the snapshot that it names to the follower. Call
     `core.snapshot_sent` when everything has arrived, or when you give up. You may give up when
-    `RoleChanged` says that this node no longer leads.
+    `RoleChanged` reports that this node is no longer the leader.
 14. When a message and its snapshot have arrived completely and the snapshot is durable, call
     `core.snapshot_arrived`. If that returns False, you may delete the snapshot.
 15. On `InstallSnapshot`, replace first the log and then the state machine (a witness has none), and
@@ -85,8 +85,8 @@ class Send:
 
 @dataclass(frozen=True, slots=True)
 class Apply:
-    """Asks the driver to apply committed entries, which come in order, without gaps, and can be of
-    any kind.
+    """Asks the driver to apply committed entries. The entries are consecutive and can be of any
+    kind.
     """
 
     entries: tuple[Entry, ...]
@@ -125,8 +125,8 @@ class ReadRefused:
     """Tells the driver that a read cannot be served. It is always safe to retry the read.
 
     * "no leader": this node knows of no leader.
-    * "leader lost": the node that was asked no longer leads, or this node now follows another.
-    * "no answer": the leader was silent for an election timeout.
+    * "leader lost": the leader stepped down, or this node now follows a different leader.
+    * "no answer": the leader did not respond within an election timeout.
     * "busy": too many reads are waiting.
     * "witness": this node is a witness, and has no data to read.
     """
@@ -153,8 +153,8 @@ class Compact:
 
     meta: SnapshotMeta
     through: int
-    """The last index that the log may drop; the log may hold no entry that old. Later entries stay
-    for followers that lag.
+    """The last index that the log may drop. The log may already begin after this index. Later
+    entries are kept for lagging followers.
     """
 
 
@@ -183,9 +183,10 @@ class InstallSnapshot:
     meta: SnapshotMeta
     ticket: int
     skipped_from: int
-    """The first index that the snapshot skips: no `Apply` will have the entries from here to
-    `meta.index`. They are committed, but only the new state machine knows their results. For a
-    client that waits for one of them, look the result up there or report an unknown outcome.
+    """The first index that the snapshot skips. No `Apply` will contain the entries from this index
+    to `meta.index`. They are committed, but their results are available only from the new state
+    machine. If a client is waiting for such an entry, look up the result in the state machine or
+    report an unknown outcome.
     """
 
 

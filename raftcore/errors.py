@@ -5,6 +5,9 @@
 * If a peer sent invalid bytes, the codec raises `Malformed`.
 * If a safety property of the protocol is broken, whatever the cause, the core raises
   `InvariantViolation`, and the node must stop.
+
+Traces record the text of every error that a method of `RaftCore` raises, and a replay compares that
+text. Rewording such an error would make existing traces diverge.
 """
 
 from __future__ import annotations
@@ -15,15 +18,17 @@ from raftcore.types import NodeId
 
 
 class RaftError(Exception):
-    """Base of all errors of `raftcore`."""
+    """The base class of all `raftcore` errors."""
 
 
 class Refused(RaftError):
-    """The request is refused. Nothing has happened, and the caller may repeat it."""
+    """The request was rejected. It had no effect, so the caller may retry it."""
 
 
 class NotLeader(Refused):
-    """The request needs the leader, and this node is not the leader. Nothing was appended."""
+    """The request must be made on the leader, and this node is not the leader. Nothing was
+    appended.
+    """
 
     def __init__(self, leader: NodeId | None) -> None:
         self.leader = leader
@@ -84,7 +89,7 @@ ChangeRefusal = Literal[
 
 
 class ChangeRefused(Refused):
-    """The membership cannot be changed in the way asked for."""
+    """The membership cannot be changed as requested."""
 
     def __init__(self, reason: ChangeRefusal, text: str) -> None:
         self.reason = reason
@@ -102,8 +107,10 @@ class InvariantViolation(RaftError):
 
 
 class CommitContradicted(InvariantViolation):
-    """A leader has another entry where this node has committed one. The log is left as it was."""
+    """The leader's log conflicts with an entry that this node has committed. The local log is left
+    unchanged.
+    """
 
 
 class EntriesLost(InvariantViolation):
-    """The leader knows that this node has acknowledged entries which its log no longer has."""
+    """Entries that this node acknowledged to the leader are missing from its log."""

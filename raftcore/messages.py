@@ -65,11 +65,11 @@ class AppendEntries:
     leader_commit: int
     session: int
     """A number that the leader changes whenever it restarts replication to this follower. The
-    follower echoes it, so that the leader recognises late responses to earlier messages.
+    follower echoes it, so that the leader recognizes late responses to earlier messages.
     """
     leader_stable: int = 0
-    """An index up to which the leader's own log is durable, or 0. The follower may count that copy
-    (see `protocol.early_commit`).
+    """The index up to which the leader's own log is durable, or 0. The follower may count the
+    leader as a replica of these entries (see `protocol.early_commit`).
     """
 
 
@@ -84,11 +84,11 @@ class AppendEntriesResponse:
     leader's.
     """
     rejected_index: int = 0
-    """On failure: the `prev_log_index` that did not match."""
+    """On failure, the `prev_log_index` that did not match."""
     hint_index: int = 0
-    """On failure: the last index at which the logs may agree (paper §5.3, end)."""
+    """On failure, the last index at which the logs may match (end of paper §5.3)."""
     hint_term: int = 0
-    """On failure: the follower's term at `hint_index`."""
+    """On failure, the follower's term at `hint_index`."""
     witness: bool = False
     """Whether the follower is a witness, whose acknowledgement must not count as a copy of the
     data.
@@ -184,11 +184,13 @@ class ReadIndexResponse:
     leader: NodeId
     request: int
     granted: bool
-    """False if the node that was asked cannot confirm the read, usually because it is not the
-    leader.
+    """Whether the read was confirmed. If it was not, the usual reason is that the responding node
+    is not the leader.
     """
     index: int
-    """A committed index that no member's commit index exceeded when the request arrived."""
+    """The read index: a committed index that is at least as high as every member's commit index at
+    the time the request arrived.
+    """
 
 
 Message = (

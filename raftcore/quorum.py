@@ -83,7 +83,7 @@ def _majority_value(values: Iterable[int]) -> int:
 def _half_result(half: frozenset[NodeId], votes: Mapping[NodeId, bool]) -> VoteResult:
     needed = majority(len(half))
     granted = sum(votes.get(voter) is True for voter in half)
-    refused = sum(votes.get(voter) is False for voter in half)
+    denied = sum(votes.get(voter) is False for voter in half)
     if granted >= needed:
         return VoteResult.WON
-    return VoteResult.LOST if refused > len(half) - needed else VoteResult.PENDING
+    return VoteResult.LOST if denied > len(half) - needed else VoteResult.PENDING

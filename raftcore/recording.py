@@ -1,8 +1,8 @@
 """Records what a core does as a sequence of events, for `RaftCore(trace=...)`.
 
 The events cover everything that enters the core (inputs, log reads, random bits), everything that
-leaves it, and its state after each input. `raftcore.trace` replays what entered and checks that the
-rest comes out the same. A core without a trace has no hooks, so recording costs it nothing.
+leaves it, and its state after each input. `raftcore.trace` replays the inputs and checks that the
+outputs and states are the same. A core without a trace has no hooks, so it incurs no overhead.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ class LogChanged:
 
     name: str
     look: int
-    """The number of the read of this attribute that first saw the value, counted from 1."""
+    """Which read of this attribute first returned the value, counting from 1."""
     value: Any
 
 
@@ -152,6 +152,8 @@ class _Recorder:
             try:
                 value = method(*arguments, **keywords)
             except Exception as error:
+                # A replay compares the text of the error, so rewording an error that one of the
+                # core's methods raises would make existing traces diverge.
                 self._trace(Raised(type(error).__name__, str(error)))
                 raise
             if value is not None:
@@ -188,8 +190,8 @@ def _state_of(core: RaftCore) -> State:
         snapshot_index=log.snapshot_index,
         votes=tuple(sorted(node.votes.items())),
         followers=tuple(
-            (member, known.state.name, known.next_index, known.match_index)
-            for member, known in progress.items()
+            (member, follower.state.name, follower.next_index, follower.match_index)
+            for member, follower in progress.items()
         ),
     )
 
@@ -206,10 +208,10 @@ class _Log:
         value = getattr(self._log, name)
         if callable(value):
             return self._read(name, value)
-        looks, before = self._looks.get(name, (0, None))
-        self._looks[name] = (looks + 1, value)
-        if not looks or value != before:
-            self._trace(LogChanged(name, looks + 1, value))
+        read_count, previous_value = self._looks.get(name, (0, None))
+        self._looks[name] = (read_count + 1, value)
+        if not read_count or value != previous_value:
+            self._trace(LogChanged(name, read_count + 1, value))
         return value
 
     def _read(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
@@ -226,8 +228,8 @@ class _Log:
 
 
 class _Random(random.Random):
-    """A random generator that records what it draws from another, so that tracing does not change
-    the numbers.
+    """A random generator that delegates to another generator and records the results, so that
+    tracing does not change the numbers.
     """
 
     def __init__(self, rng: random.Random, trace: Trace) -> None:

@@ -1,8 +1,8 @@
 """Aligns a log with the newest snapshot at startup, before a core is created (paper §7).
 
 A process can crash after a snapshot is durable and before the log records it. The snapshot holds
-only committed entries, so it wins if the two disagree. The log keeps its later entries if they
-continue from the snapshot.
+only committed entries, so it takes precedence if the two disagree. The log keeps its later entries
+if they continue from the snapshot.
 """
 
 from __future__ import annotations

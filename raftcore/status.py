@@ -20,8 +20,8 @@ class MemberStatus:
     match_index: int
     """The last index known to be durable on the member, or 0 if this node cannot know it."""
     last_contact_ms: int | None
-    """The time since this node last heard from the member, or None if it has not in this term. It
-    is 0 for this node itself.
+    """The time since this node last heard from the member, or None if there has been no contact in
+    this term. The value is 0 for this node itself.
     """
     witness: bool = False
     """Whether the member is a witness, which stores no command data."""
@@ -46,7 +46,9 @@ class MemberStatus:
     under way or too many messages are in flight.
     """
     snapshot_index: int = 0
-    """The last index of the snapshot that is being sent to the member, or 0 if none is."""
+    """The last index of the snapshot that is being sent to the member, or 0 if no snapshot is being
+    sent.
+    """
     confirmed_ms: int | None = None
     """The time since the leader sent the newest heartbeat that the member has answered, or None if
     the member has answered none in this term.
@@ -73,7 +75,7 @@ class Status:
     stable_index: int = 0
     """The last index that is durable on this node's disk."""
     uncommitted_bytes: int = 0
-    """The size of the uncommitted entries. At `Config.uncommitted_bytes_max` the leader refuses
+    """The size of the uncommitted entries. At `Config.uncommitted_bytes_max` the leader rejects
     proposals.
     """
     memory_bytes: int = 0
@@ -89,7 +91,7 @@ class Status:
     `joining`, and one of the voters that are not `leaving`.
     """
     removed: tuple[NodeId, ...] = ()
-    """Former members. Their ids can never join again."""
+    """The ids of former members, which can never rejoin."""
     transfer_to: NodeId | None = None
     disk_waits_ms: int | None = None
     """The age of the oldest unfinished write, or None if all writes are finished."""
@@ -100,7 +102,7 @@ class Status:
     lease_ms: int | None = None
     """On a leader, the remaining time of its read lease, or None if it has no lease."""
     reads_pending: int = 0
-    """The number of reads begun on this node that are neither ready nor refused yet."""
+    """The number of reads begun on this node that have not yet been granted or rejected."""
     snapshot_index: int = 0
     """The last index that the newest snapshot covers, or 0 if there is no snapshot."""
     snapshot_behind_bytes: int = 0
@@ -110,7 +112,8 @@ class Status:
     snapshot_asked: bool = False
     """Whether the core has asked the driver for a snapshot and still awaits the result."""
     installing_index: int = 0
-    """The last index of the snapshot that this node is installing, or 0 if it is installing none.
+    """The last index of the snapshot that this node is installing, or 0 if no installation is in
+    progress.
     """
 
 
@@ -165,7 +168,7 @@ def _lease_ms(node: Node, leader_state: LeaderState) -> int | None:
 def _member(node: Node, member: NodeId) -> MemberStatus:
     membership, now_ms = node.membership, node.now_ms
     outgoing = membership.voters_outgoing
-    known = MemberStatus(
+    status = MemberStatus(
         id=member,
         voter=quorum.is_voter(membership, member),
         match_index=0,
@@ -175,13 +178,13 @@ def _member(node: Node, member: NodeId) -> MemberStatus:
         leaving=member in outgoing - membership.voters,
     )
     if member == node.node_id:
-        return replace(known, match_index=node.log.stable_index, last_contact_ms=0)
+        return replace(status, match_index=node.log.stable_index, last_contact_ms=0)
     progress = node.leader_state.progress.get(member) if node.leader_state is not None else None
     if progress is None:
         heard_ms = node.heard_leader_ms if member == node.leader else None
-        return replace(known, last_contact_ms=_since(heard_ms, now_ms))
+        return replace(status, last_contact_ms=_since(heard_ms, now_ms))
     return replace(
-        known,
+        status,
         match_index=progress.match_index,
         last_contact_ms=_since(progress.heard_ms, now_ms),
         state=progress.state.name.lower(),

@@ -80,7 +80,10 @@ class Divergence(RaftError):
         """The number of the first line that differs, counted from 1."""
         self.recorded = recorded
         self.replayed = replayed
-        super().__init__(f"Line {line} says\n    {recorded}\nand the replay did\n    {replayed}")
+        super().__init__(
+            f"The replay diverged at line {line}. The trace contains:\n    {recorded}\n"
+            f"The replay produced:\n    {replayed}"
+        )
 
 
 class TraceWriter:
@@ -104,14 +107,14 @@ def read(lines: Iterable[str]) -> Iterator[Event]:
         try:
             value = json.loads(line)
         except ValueError as error:
-            unfinished = TraceError(f"Line {number} is no event: {error}")
+            unfinished = TraceError(f"Line {number} is not a valid event: {error}")
             continue
         try:
             event = decode(value)
         except (ValueError, KeyError, TypeError) as error:
-            raise TraceError(f"Line {number} is no event: {error}") from error
+            raise TraceError(f"Line {number} is not a valid event: {error}") from error
         if not isinstance(event, Event):
-            raise TraceError(f"Line {number} is no event")
+            raise TraceError(f"Line {number} is not a valid event.")
         yield event
 
 
@@ -122,16 +125,16 @@ def replay(lines: Iterable[str]) -> RaftCore:
     """
     events = list(read(lines))
     if not events or not isinstance(events[0], Started):
-        raise TraceError("A trace begins with a start")
+        raise TraceError("The trace does not begin with a Started event.")
     if not any(isinstance(event, State) for event in events):
-        raise TraceError("The trace ends before the core was made")
+        raise TraceError("The trace ends before the core was created.")
     comparison = _Comparison(events)
-    past = _RecordedLog(events)
+    recorded_log = _RecordedLog(events)
     arguments = dict(events[0].arguments)
     core = RaftCore(
         arguments.pop("config"),
-        cast("LogReader", past),
-        rng=past.rng,
+        cast("LogReader", recorded_log),
+        rng=recorded_log.rng,
         trace=comparison,
         **arguments,
     )
@@ -141,7 +144,7 @@ def replay(lines: Iterable[str]) -> RaftCore:
                 getattr(core, event.name)(*event.arguments, **dict(event.keywords))
             except Divergence:
                 raise
-            except Exception:  # noqa: S112 - it is in the trace, and has been compared
+            except Exception:  # noqa: S112 - the error was already compared with the trace
                 continue
     comparison.end()
     return core
@@ -157,12 +160,12 @@ class _Comparison:
 
     def __call__(self, event: Event) -> None:
         if self._first is not None:
-            # Later events, such as the error passing through the core, only follow from the first
-            # divergence.
+            # Later events, such as the error propagating through the core, are only consequences of
+            # the first divergence.
             raise self._first
         number = self._next
         if number == len(self._events):
-            # The recorded process ended in the middle of an input.
+            # The recorded process exited in the middle of an input.
             return
         self._next += 1
         replayed, recorded = _text(event), _text(self._events[number])
@@ -171,7 +174,7 @@ class _Comparison:
             raise self._first
 
     def end(self) -> None:
-        """Raise an error unless every recorded event has happened."""
+        """Raise `Divergence` unless every recorded event has been replayed."""
         if self._next < len(self._events):
             raise Divergence(self._next + 1, _text(self._events[self._next]), "nothing")
 
@@ -195,17 +198,17 @@ class _RecordedLog:
     def __getattr__(self, name: str) -> Any:
         if name in self._methods:
             return self._read
-        looks, value = self._looks.get(name, (0, None))
+        read_count, value = self._looks.get(name, (0, None))
         changes = self._changes[name]
-        if changes and changes[0].look == looks + 1:
+        if changes and changes[0].look == read_count + 1:
             value = changes.popleft().value
-        self._looks[name] = (looks + 1, value)
+        self._looks[name] = (read_count + 1, value)
         return value
 
     def _read(self, *_arguments: Any) -> Any:
         # `_Comparison` checks that the method and its arguments are the recorded ones.
         if not self._reads:
-            raise ReplayedError("a read that was never made")
+            raise ReplayedError("The replay made a log read that is not in the trace.")
         event = self._reads.popleft()
         if isinstance(event, LogRead):
             return event.value
@@ -213,8 +216,8 @@ class _RecordedLog:
 
 
 class ReplayedError(Exception):
-    """The base of the errors that a replay raises in place of the log's recorded errors, under the
-    same type names.
+    """The base class of the errors that a replay raises in place of the log's recorded errors. Each
+    subclass has the name of the recorded error's type.
     """
 
 
@@ -247,8 +250,8 @@ _SCALARS = frozenset({int, str, bool, float, type(None)})
 
 
 def encode(value: Any) -> Any:
-    """Convert a value to JSON data. A type that JSON lacks becomes an object whose `is` names the
-    type.
+    """Convert a value to JSON data. A value of a non-JSON type becomes an object whose `is` key
+    names the type.
     """
     if type(value) in _SCALARS:
         return value
@@ -267,7 +270,7 @@ def encode(value: Any) -> Any:
 
 
 def decode(value: Any) -> Any:
-    """Reverse `encode`, except that lists come back as tuples."""
+    """Reverse `encode`, except that lists are returned as tuples."""
     if isinstance(value, list):
         return tuple(map(decode, value))
     if not isinstance(value, dict):

@@ -99,9 +99,9 @@ class HardState:
     current_term: int = 0
     voted_for: NodeId | None = None
     commit_index: int = field(default=0, compare=False)
-    """A lower bound of the commit index, which is written with every membership change. After a
-    restart, the state machine can apply the log up to here without a leader. That matters because
-    the node may need the new members in order to elect one.
+    """A lower bound on the commit index, which is written with every membership change. After a
+    restart, the state machine can apply the log up to this index without a leader. This matters
+    because the node may need to reach the new members before a leader can be elected.
     """
 
 
@@ -123,10 +123,10 @@ class Membership:
     witnesses: frozenset[NodeId] = frozenset()
     """The members that store no command data. A member never starts or stops being a witness."""
     auto_leave: bool = False
-    """Whether the leader ends the joint configuration by itself as soon as it is committed."""
+    """Whether the leader ends the joint configuration automatically as soon as it is committed."""
     removed: frozenset[NodeId] = frozenset()
-    """The ids of former members. These can never join again, since an id stands for one log and one
-    vote.
+    """The ids of former members. They can never rejoin, because an id identifies exactly one log
+    and one vote.
     """
 
     def __post_init__(self) -> None:
@@ -139,10 +139,14 @@ class Membership:
             self.removed,
         ):
             if not isinstance(ids, frozenset):
-                raise TypeError(f"A membership is made of frozensets of node ids, not of {ids!r}.")
+                raise TypeError(
+                    f"The fields of a Membership must be frozensets of ids, not {ids!r}."
+                )
             for name in ids:
                 if not is_node_id(name):
-                    raise ValueError(f"{name!r} is no node id: a text of 1 to 255 characters.")
+                    raise ValueError(
+                        f"{name!r} is not a valid node id. Use a string of 1 to 255 characters."
+                    )
 
     @property
     def joint(self) -> bool:

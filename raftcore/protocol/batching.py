@@ -2,9 +2,9 @@
 
 A message, a sync and a transaction cost a follower nearly the same for one entry as for ten. So the
 leader brings each follower fully up to date once per interval. In between, the follower gets no new
-commit index, and gets entries only if its last acknowledgement came in time to count for a commit.
-If one of these fast followers fails or slows down, another responds first after the next interval,
-and takes its place.
+commit index, and gets entries only if its last acknowledgement arrived in time to count for a
+commit. If one of these fast followers fails or slows down, another follower responds first after
+the next interval, and takes its place.
 
 Batching only delays messages, as a network may, so safety does not depend on it.
 """
@@ -39,7 +39,7 @@ def holds_back(node: Node, leader_state: LeaderState, progress: Progress) -> boo
 
 
 def hurry(node: Node, member: NodeId) -> None:
-    """Delay nothing for `member` for an election timeout, because its clients are waiting."""
+    """Suspend batching for `member` for one election timeout, because its clients are waiting."""
     if node.leader_state is not None and member in node.leader_state.progress:
         node.leader_state.progress[member].hurry_until_ms = (
             node.now_ms + node.config.election_timeout_ms

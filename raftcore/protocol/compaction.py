@@ -2,8 +2,8 @@
 
 "Each server takes snapshots independently, covering just the committed entries in its log." The
 core counts the bytes of applied entries, and asks the driver for one snapshot at a time. After a
-failure it asks again later. It also asks if the newest snapshot is damaged, which it infers when
-the state machine starts from an older one.
+failure it asks again later. It also asks if the newest snapshot is corrupt, which it infers when
+the state machine starts from an older snapshot.
 
 The log keeps some entries before the snapshot for followers that are slightly behind. While a
 snapshot is being sent to a follower, the log keeps all entries after that snapshot, since the
@@ -20,12 +20,12 @@ from raftcore.state import Node
 from raftcore.types import SnapshotMeta
 
 _RETRY_TIMEOUTS = 10
-"""How many election timeouts the core waits before it asks again for a snapshot that failed."""
+"""Number of election timeouts that the core waits before it retries a failed snapshot."""
 
 
 def start(node: Node) -> None:
-    """At startup, measure the log since the newest snapshot, and note whether that snapshot failed
-    to load.
+    """At startup, measure the log since the newest snapshot, and record whether that snapshot
+    failed to load.
     """
     if node.config.snapshots:
         node.apply_state.measure(node.log)
@@ -34,15 +34,16 @@ def start(node: Node) -> None:
 
 
 def ask(node: Node) -> None:
-    """Ask for a snapshot if the log has grown enough, or if the newest one is damaged."""
+    """Request a snapshot if the log has grown enough, or if the newest snapshot is corrupt."""
     config, compaction, apply_state = node.config, node.compaction, node.apply_state
     if not config.snapshots or not config.snapshot_log_bytes or compaction.asked:
         return
     covered = node.log.snapshot_index
-    # Replace a damaged snapshot only at a later index, or the new one would get the same name.
-    useless = 0 < covered == compaction.unusable_index < apply_state.applied_index
-    enough = apply_state.bytes_since_snapshot > config.snapshot_log_bytes or useless
-    if not enough or node.now_ms < compaction.due_ms:
+    # Replace a corrupt snapshot only at a later index. Otherwise the new snapshot would have the
+    # same name.
+    must_replace = 0 < covered == compaction.unusable_index < apply_state.applied_index
+    is_due = apply_state.bytes_since_snapshot > config.snapshot_log_bytes or must_replace
+    if not is_due or node.now_ms < compaction.due_ms:
         return
     if config.witness:
         # A witness has no state: the metadata is the whole snapshot.
@@ -61,7 +62,7 @@ def taken(node: Node, meta: SnapshotMeta, through: int | None) -> None:
         )
     node.compaction.asked = False
     if meta.index <= node.log.snapshot_index:
-        # The driver has installed a newer one meanwhile, or reported this one before.
+        # The driver has since installed a newer snapshot, or has already reported this snapshot.
         return
     if meta.index > node.apply_state.offered_index:
         raise InvariantViolation(
@@ -95,9 +96,9 @@ def meta_of(node: Node, index: int, size: int) -> SnapshotMeta | None:
         raise InvariantViolation(
             f"{index} applied, but {node.apply_state.offered_index} handed out"
         )
-    known = node.log.snapshot
-    if known is not None and index == known.index:
-        return known
+    newest = node.log.snapshot
+    if newest is not None and index == newest.index:
+        return newest
     if index <= node.log.snapshot_index:
         return None
     return replace(node.log.meta(index), size=size)

@@ -1,13 +1,13 @@
-"""A follower that forms a quorum with its leader commits without waiting for the leader's word.
+"""Lets a follower that forms a quorum with its leader commit without waiting for the leader.
 
 In a cluster of three, an entry on the disks of the leader and of one follower is committed. The
 leader learns that from the acknowledgement, and the follower would learn it a round trip after its
-own sync. Instead the leader says how far its own log is durable, and the follower counts the two
-copies itself.
+own sync. Instead, the leader reports how far its own log is durable, and the follower counts the
+two replicas itself.
 
-It counts as the leader would (paper §5.4.2), so the paper's proof holds: that proof rests on who
-stored the entry in which term, not on who counted. `docs/internals/early-commit.md` goes through
-the cases.
+The follower counts replicas as the leader would (paper §5.4.2), so the paper's proof still holds.
+That proof depends on which nodes stored the entry in which term, not on which node counted them.
+`docs/internals/early-commit.md` covers each case.
 
 A follower's commit index can thus be ahead of the leader's, which `reads` has to allow for.
 """
@@ -34,7 +34,7 @@ def is_possible(node: Node) -> bool:
 
 
 def on_append_entries(node: Node, message: AppendEntries) -> None:
-    """Note how far the leader's log is durable, and commit what both disks hold."""
+    """Record how far the leader's log is durable, and commit the entries that are on both disks."""
     node.leader_stable = max(node.leader_stable, (message.term, message.leader_stable))
     commit(node)
 
@@ -45,9 +45,11 @@ def commit(node: Node) -> None:
     index = min(leader_stable, log.stable_index)
     if (
         index > log.commit_index
-        # After a vote in a later term, this node's copy no longer counts for the earlier one.
+        # Once this node has voted in a later term, it no longer counts as a replica for the earlier
+        # term.
         and term == node.current_term
-        # Only this leader makes entries of its term, so this also proves that the two logs match.
+        # Only this leader creates entries in its term, so a matching term also proves that the two
+        # logs match.
         and log.term(index) == term
         and is_possible(node)
     ):
@@ -58,7 +60,7 @@ def commit(node: Node) -> None:
 
 
 def is_wanted(node: Node, progress: Progress) -> bool:
-    """Return whether this follower can commit early, and has clients that wait for it."""
+    """Return whether this follower can commit early, and has waiting clients."""
     return (
         progress.commits_early
         and node.now_ms < progress.hurry_until_ms
@@ -73,7 +75,7 @@ def is_due(node: Node, progress: Progress) -> bool:
 
 
 def announce(node: Node, leader_state: LeaderState, progress: Progress, covered: int) -> int:
-    """Return `leader_stable` for a message that ends at `covered`, and remember that it is sent."""
+    """Return `leader_stable` for a message whose last index is `covered`, and record it as sent."""
     if not is_wanted(node, progress):
         return 0
     progress.stable_sent = min(node.log.stable_index, covered)

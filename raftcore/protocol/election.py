@@ -1,12 +1,12 @@
 """Leader election (paper §5.2, §5.4.1) with a pre-vote (thesis §9.6).
 
-A pre-vote asks whether the node could win an election, and changes nothing on either side. So a
-node that was cut off returns without disturbing the others. Each voter counts once; this node's
-own vote counts when it is on its own disk.
+A pre-vote asks whether the node could win an election, and changes no state on either side. A node
+that was partitioned can therefore rejoin without disrupting the cluster. Each voter counts once,
+and this node's own vote counts only when it is durable.
 
-An election takes two syncs, the candidate's and then a voter's, which may be longer than any
-timeout. So a node starts and supports no further election while it writes its term or vote, and a
-candidate's votes still count during its next pre-vote.
+An election requires two syncs, first the candidate's and then a voter's, and these may take longer
+than any timeout. A node therefore neither starts nor supports another election while it is writing
+its term or vote, and the votes for a candidate still count during its next pre-vote.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from raftcore.state import Node
 from raftcore.types import NodeId, Role
 
 TERM_STEP_MAX = 1 << 20
-"""The most that one message can raise a node's term."""
+"""Maximum amount by which one message can increase a node's term."""
 
 
 def term_too_far_ahead(node: Node, term: int) -> bool:
     """If `term` is more than `TERM_STEP_MAX` ahead, advance by that step and return True.
 
     The caller then drops the message. Terms never decrease and have a maximum, so one message with
-    the maximum term would otherwise prevent all further elections. A node that really is so far
+    the maximum term would otherwise prevent all further elections. A node that really is that far
     behind catches up over several messages.
     """
     if term <= node.current_term + TERM_STEP_MAX:
@@ -42,7 +42,7 @@ def term_too_far_ahead(node: Node, term: int) -> bool:
 
 
 def on_timer(node: Node) -> None:
-    """On a node that does not lead, campaign if the election timeout has passed, or resend
+    """On a node that is not the leader, campaign if the election timeout has passed, or resend
     unanswered vote requests.
     """
     now_ms = node.now_ms
@@ -52,8 +52,8 @@ def on_timer(node: Node) -> None:
             return
         late_ms = now_ms - node.election_due_ms
         if late_ms >= node.config.heartbeat_ms and node.other_voters and not node.postponed:
-            # This node itself was suspended, and heartbeats may be unread. Draw another timeout,
-            # but only once, or a node that is always late would never campaign.
+            # This node itself was suspended, so heartbeats may be waiting to be read. Restart the
+            # timer, but only once. Otherwise a node that is always late would never campaign.
             node.reset_election_timer()
             node.postponed = True
             return
@@ -63,9 +63,9 @@ def on_timer(node: Node) -> None:
 
 
 def on_gone(node: Node, peer: NodeId) -> None:
-    """Campaign soon if `peer`, which the driver believes to have ended, is the leader.
+    """Campaign soon if `peer` is the leader, because the driver believes that it has exited.
 
-    If the driver is wrong, the other voters still hear from the leader and refuse the pre-vote.
+    If the driver is wrong, the other voters still hear from the leader and reject the pre-vote.
     """
     if peer != node.leader or node.role is not Role.FOLLOWER:
         return
@@ -74,8 +74,8 @@ def on_gone(node: Node, peer: NodeId) -> None:
         return
     # Voters campaign in the order of their ids, to avoid a split vote. Even the first waits
     # briefly, so that the others have noticed the failure too.
-    before = sum(voter < node.node_id for voter in node.other_voters if voter != peer)
-    due_ms = node.now_ms + node.config.heartbeat_ms * (1 + 8 * before) // 8
+    voters_ahead = sum(voter < node.node_id for voter in node.other_voters if voter != peer)
+    due_ms = node.now_ms + node.config.heartbeat_ms * (1 + 8 * voters_ahead) // 8
     if node.config.lease_reads:
         # The leader may still be alive and serve reads from its lease.
         due_ms = max(due_ms, node.promised_until_ms)
@@ -85,9 +85,9 @@ def on_gone(node: Node, peer: NodeId) -> None:
 def start_alone(node: Node) -> None:
     """At startup, schedule an immediate election if this node is the only voter.
 
-    There is one exception: the change that made it the only voter may be uncommitted. The leader of
-    that time may then still lead, and serve reads from a lease that depends on this node's promise
-    alone. So this node waits until its promise has expired.
+    There is one exception: the change that made this node the only voter may be uncommitted. The
+    previous leader may then still be active and serve reads from a lease that depends only on this
+    node's promise. In that case, this node waits until its promise has expired.
     """
     if not node.promotable or node.other_voters:
         return
@@ -131,9 +131,10 @@ def campaign(node: Node, *, transfer: bool = False) -> None:
 
 
 def on_state_durable(node: Node) -> None:
-    """If term and vote have become durable, count a candidate's vote for itself.
+    """Count a candidate's vote for itself once its term and vote have become durable.
 
-    After a slow write the election timeout begins anew, since only now do the others hear of it.
+    After a slow write, the election timer restarts, because the other nodes only now learn of the
+    new term or vote.
     """
     if node.state_changed_ms is None or not node.state_durable:
         return
@@ -141,7 +142,8 @@ def on_state_durable(node: Node) -> None:
     if took_ms >= node.config.heartbeat_ms and node.leader is None:
         node.reset_election_timer()
         if node.role is Role.CANDIDATE and node.election_due_ms is not None:
-            # The voters' disks may be as slow. Two candidates would else help each other too early.
+            # The voters' disks may be just as slow, so allow extra time. Otherwise two competing
+            # candidates would time out and support each other's next election too early.
             node.election_due_ms += min(took_ms, node.config.write_stall_ms)
     if node.role is Role.CANDIDATE:
         node.votes[node.node_id] = True
@@ -160,8 +162,10 @@ def on_pre_vote(node: Node, message: PreVote) -> None:
         and _up_to_date(node, message)
     )
     if granted and not node.state_durable:
-        return  # The answer would wait for the write, and be out of date. The candidate asks again.
-    # A refusal carries this node's own term, so that a candidate that is behind learns it.
+        # The response would be held until the write finishes, and would be stale by then. The
+        # candidate will retry.
+        return
+    # A rejection carries this node's own term, so that a candidate that is behind learns it.
     term = message.term if granted else node.current_term
     node.outbox.send(message.candidate, PreVoteResponse(term, node.node_id, granted))
 
@@ -178,7 +182,7 @@ def on_pre_vote_response(node: Node, message: PreVoteResponse) -> None:
 
 
 def on_request_vote(node: Node, message: RequestVote) -> None:
-    """Grant or refuse a candidate's request for this node's vote (paper §5.2, §5.4.1).
+    """Grant or deny a candidate's request for this node's vote (paper §5.2, §5.4.1).
 
     "If a server receives a RequestVote request within the minimum election timeout of hearing from
     a current leader, it does not update its term or grant its vote" (thesis §4.2.3), unless that
@@ -205,8 +209,8 @@ def on_request_vote(node: Node, message: RequestVote) -> None:
 
 
 def on_request_vote_response(node: Node, message: RequestVoteResponse) -> None:
-    """Count a voter's response, if this node has neither led nor followed since it campaigned in
-    that term.
+    """Count a voter's response, unless this node has become a leader or a follower since it
+    campaigned in that term.
     """
     if not node.answers_present_term(message.term):
         return
@@ -218,13 +222,13 @@ def on_request_vote_response(node: Node, message: RequestVoteResponse) -> None:
 def on_timeout_now(node: Node, message: TimeoutNow) -> None:
     """Campaign at once, because the leader is transferring leadership to this node.
 
-    The pre-vote is skipped, since voters that still hear from the leader would refuse it.
+    The pre-vote is skipped, since voters that still hear from the leader would reject it.
     """
     if message.term < node.current_term:
         return
     if message.term > node.current_term:
         node.become_follower(message.term, None)
-    # A leader has nothing to take over, and a candidate campaigns already.
+    # A leader has nothing to take over, and a candidate is already campaigning.
     if node.role is Role.FOLLOWER and node.promotable:
         campaign(node, transfer=True)
 
@@ -251,8 +255,8 @@ def _notify_if_removed(node: Node, candidate: NodeId) -> bool:
 
 
 def _ask(node: Node) -> None:
-    # Servers retry if there is no answer in time (paper §5.1). Voters that have answered are not
-    # asked again.
+    # Servers retry if they receive no response in time (paper §5.1). Voters that have already
+    # responded are skipped.
     node.resend_due_ms = node.now_ms + node.config.heartbeat_ms
     last = (node.log.last_index, node.log.last_term)
     answered = node.pre_votes if node.role is Role.PRE_CANDIDATE else node.votes
@@ -275,20 +279,21 @@ def _count_pre_votes(node: Node) -> None:
 
 def _count_votes(node: Node) -> None:
     if quorum.vote_result(node.membership, node.votes) is quorum.VoteResult.WON:
-        node.role = Role.CANDIDATE  # It may have begun the next pre-vote.
+        node.role = Role.CANDIDATE  # The node may have started its next pre-vote.
         leader.become_leader(node)
 
 
 def _up_to_date(node: Node, candidate: PreVote | RequestVote) -> bool:
     # "If the logs have last entries with different terms, then the log with the later term is more
     # up-to-date. If the logs end with the same term, then whichever log is longer" (paper §5.4.1).
-    theirs = (candidate.last_log_term, candidate.last_log_index)
-    return theirs >= (node.log.last_term, node.log.last_index)
+    candidate_last = (candidate.last_log_term, candidate.last_log_index)
+    return candidate_last >= (node.log.last_term, node.log.last_index)
 
 
 def _free_to_vote(node: Node, message: RequestVote) -> bool:
     if node.voted_for is not None or node.leader:
-        # If this term has a leader, the vote could elect no other, and would cost a write.
+        # If this term already has a leader, the vote could not elect another node and would only
+        # cost a write.
         return False
     return message.transfer or not _promised(node, message.candidate)
 
@@ -305,7 +310,7 @@ def _promised(node: Node, candidate: NodeId) -> bool:
 
 def _hears_leader(node: Node, candidate: NodeId) -> bool:
     # If the candidate is this node's own leader, it has evidently stepped down, so its recent
-    # heartbeats are no reason to refuse.
+    # heartbeats are not a reason to deny the vote.
     if node.role is Role.LEADER or _promised(node, candidate):
         return True
     if node.leader is None or node.leader == candidate or node.heard_leader_ms is None:

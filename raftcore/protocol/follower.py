@@ -15,8 +15,8 @@ from raftcore.types import NodeId
 
 
 def on_append_entries(node: Node, message: AppendEntries) -> None:
-    """Append the entries if their predecessor matches, or reject them with a hint where the logs
-    may agree.
+    """Append the entries if the preceding entry matches. Otherwise reject them, with a hint about
+    where the logs may match.
     """
     if message.term < node.current_term:
         # "Reply false if term < currentTerm", so that an earlier leader learns the current term.
@@ -94,8 +94,8 @@ def acknowledge(node: Node, message: AppendEntries | Snapshot, match_index: int)
     """Tell the leader that the logs match up to `match_index`, once this node's log is durable."""
     term, session, acknowledged_index = node.acknowledged
     if (term, session) == (message.term, message.session):
-        news = isinstance(message, Snapshot) or message.entries
-        if not news and match_index <= acknowledged_index:
+        has_payload = isinstance(message, Snapshot) or message.entries
+        if not has_payload and match_index <= acknowledged_index:
             # The message carried only a commit index, and the leader already knows this match.
             return
         acknowledged_index = max(acknowledged_index, match_index)

@@ -1,7 +1,7 @@
 """A leader's heartbeats, its read lease, and the checks that make it step down.
 
 A leader steps down when a majority has not responded for an election timeout ("check quorum",
-thesis §6.2). A partially connected leader would otherwise prevent the election of one that can
+thesis §6.2). A partially connected leader would otherwise prevent the election of a leader that can
 commit.
 """
 
@@ -49,11 +49,12 @@ def send_periodic(node: Node, leader_state: LeaderState) -> None:
 
 
 def record_response(leader_state: LeaderState, progress: Progress, sequence: int) -> bool:
-    """Record that a follower has answered heartbeat `sequence`, and return whether that heartbeat
-    was a periodic one.
+    """Record a follower's response to heartbeat `sequence`, and return whether that heartbeat was
+    periodic.
 
-    The contact is dated to when the heartbeat was sent, because a late response proves nothing
-    about a later time. A heartbeat sent for a read gets the time of the periodic one before it.
+    The time of contact is the time at which the heartbeat was sent, because a delayed response
+    proves nothing about any later time. A heartbeat that was sent for a read uses the time of the
+    preceding periodic heartbeat.
     """
     if sequence > leader_state.sequence:
         return False
@@ -99,12 +100,12 @@ def lease_until_ms(node: Node, leader_state: LeaderState) -> int | None:
         if member == node.node_id:
             return node.now_ms
         progress = leader_state.progress.get(member)
-        known_ms = progress.contact_ms if progress is not None else None
-        return _NEVER_MS if known_ms is None else known_ms
+        last_contact_ms = progress.contact_ms if progress is not None else None
+        return _NEVER_MS if last_contact_ms is None else last_contact_ms
 
-    given_ms = quorum.reached(node.membership, contact_ms)
-    lasts_ms = int((config.election_timeout_ms - 1) / (1 + config.clock_drift)) - 1
-    return None if given_ms == _NEVER_MS else given_ms + lasts_ms
+    granted_ms = quorum.reached(node.membership, contact_ms)
+    duration_ms = int((config.election_timeout_ms - 1) / (1 + config.clock_drift)) - 1
+    return None if granted_ms == _NEVER_MS else granted_ms + duration_ms
 
 
 def serve_reads(node: Node) -> None:
@@ -115,7 +116,7 @@ def serve_reads(node: Node) -> None:
     leader_state = node.leader_state
     if leader_state is None:
         return
-    reads.confirm(node, leader_state)  # A round may have waited for a commit.
+    reads.confirm(node, leader_state)  # A round may have been waiting for a commit.
     if not reads.may_serve(node):
         return
     until_ms = lease_until_ms(node, leader_state)
@@ -123,7 +124,7 @@ def serve_reads(node: Node) -> None:
     if until_ms is not None and node.now_ms < until_ms and not is_behind:
         reads.grant_waiting(node)
     elif not node.reads.rounds:
-        # One round at a time: a thousand reads a second must not cause a thousand heartbeats.
+        # Run one round at a time, so that a thousand reads do not cause a thousand heartbeats.
         send_heartbeats(node, leader_state)
 
 
@@ -148,8 +149,8 @@ def on_timer(node: Node, leader_state: LeaderState) -> None:
     config, now_ms = node.config, node.now_ms
     if now_ms < leader_state.heartbeat_due_ms:
         return
-    asleep = now_ms - leader_state.heartbeat_due_ms >= config.election_timeout_ms // 2
-    if asleep and not leader_state.grace_given:
+    was_suspended = now_ms - leader_state.heartbeat_due_ms >= config.election_timeout_ms // 2
+    if was_suspended and not leader_state.grace_given:
         # This process was suspended and sent no heartbeats, so the silence proves nothing. Give the
         # followers one more election timeout, but only once.
         leader_state.grace_given = True
@@ -165,10 +166,10 @@ def on_timer(node: Node, leader_state: LeaderState) -> None:
 
 
 def _commit_stalled(node: Node, leader_state: LeaderState) -> bool:
-    # Heartbeats are small and travel apart from entries, so entries may get lost although
-    # heartbeats arrive. The leader stays if any voter makes progress, since a slow follower would
-    # be no faster with another leader. It also stays while a voter receives a snapshot, since only
-    # the driver knows how long that may take.
+    # Heartbeats are small and are sent separately from entries, so entries may be lost even though
+    # heartbeats arrive. The leader does not step down if any voter makes progress, since a slow
+    # follower would be no faster under another leader. Nor does it step down while a voter is
+    # receiving a snapshot, since only the driver knows how long that may take.
     stall_ms, log = node.config.commit_stall_ms, node.log
     others = [
         leader_state.progress[voter]

@@ -21,8 +21,8 @@ from raftcore.state.progress import Progress, ProgressState
 from raftcore.types import Entry, EntryKind, NodeId, Role
 
 _DISK_READS_MAX = 2
-"""The most disk reads for one follower in one call of `replicate`. Each read blocks the driver's
-loop.
+"""Maximum number of disk reads per follower in one call to `replicate`. Each read blocks the
+driver's loop.
 """
 
 
@@ -71,7 +71,7 @@ def propose(node: Node, data: bytes) -> tuple[int, int]:
 
 
 def replicate(node: Node) -> None:
-    """Send every follower the entries that it lacks, as far as flow control allows."""
+    """Send every follower the entries that it is missing, as far as flow control allows."""
     leader_state = node.leader_state
     if leader_state is None:
         return
@@ -99,13 +99,13 @@ def on_append_entries_response(node: Node, message: AppendEntriesResponse) -> No
     leader_state = node.leader_state
     progress = leader_state.progress.get(message.follower)
     if progress is None or message.session < progress.first_session:
-        # The sender is not a member, or is an earlier incarnation of one and may have held entries
-        # that the current one lacks.
+        # The sender is not a member, or is an earlier incarnation of a member. An earlier
+        # incarnation may have held entries that the current incarnation does not have.
         return
     progress.heard_ms = node.now_ms
     if message.success and message.witness is not (message.follower in node.membership.witnesses):
-        # The follower and the membership disagree on whether it is a witness. A copy without data
-        # must not count as one with data.
+        # The follower and the membership disagree on whether it is a witness. A replica without the
+        # data must not be counted as a full replica.
         return
     if not message.success:
         _on_refusal(node, leader_state, progress, message)
@@ -137,11 +137,11 @@ def on_heartbeat_response(node: Node, message: HeartbeatResponse) -> None:
 
 
 def commit(node: Node) -> None:
-    """Raise the commit index as far as a quorum holds the log.
+    """Advance the commit index to the last entry that a quorum has stored.
 
     "If there exists an N such that N > commitIndex, a majority of matchIndex[i] >= N, and
-    log[N].term == currentTerm: set commitIndex = N" (paper, Figure 2; §5.4.2 says why only an entry
-    of its own term may be counted).
+    log[N].term == currentTerm: set commitIndex = N" (paper, Figure 2; §5.4.2 explains why only an
+    entry of its own term may be counted).
     """
     leader_state = node.leader_state
     if leader_state is None or node.log.commit_index == node.log.last_index:
@@ -178,7 +178,7 @@ def _send_updates(
     before = progress.next_index, progress.commit_sent
     _send_entries(node, leader_state, member, progress, through, committed)
     if progress.check_due:
-        # Use a new session, since a follower does not repeat an acknowledgement within one.
+        # Use a new session, since a follower does not repeat an acknowledgement within a session.
         progress.session = leader_state.next_session()
         _send(node, leader_state, member, progress, (), committed)
     elif progress.needs_commit_index(committed) or early_commit.is_due(node, progress):

@@ -13,7 +13,7 @@ across terms, because a transfer to a poorly connected voter ends the term witho
 the leader.
 
 A node with priority 0 lets others lead, but not indefinitely. Its log may be the longest, so that
-no other node can win its vote, or it may be the only one left. So after several election timeouts
+no other node can win its vote, or it may be the only node left. So after several election timeouts
 without a leader it campaigns like any node, and then transfers leadership to the first voter that
 has caught up.
 """
@@ -26,7 +26,9 @@ from raftcore.state import LeaderState, Node
 from raftcore.types import NodeId
 
 AHEAD_MAX = 2
-"""The most election timeouts that a node waits to let voters of higher priority campaign first."""
+"""Maximum number of election timeouts that a node waits so that voters with a higher priority can
+campaign first.
+"""
 SKIPPED_ELECTIONS_MAX = 4
 """How many election timeouts must pass without a leader before a node with priority 0 campaigns."""
 _LEADS_FIRST_TIMEOUTS = 4
@@ -41,16 +43,16 @@ def ahead(node: Node, leader_state: LeaderState) -> dict[NodeId, int]:
 
     A voter that is missing from the result does not delay its campaign.
     """
-    here = {
+    priorities = {
         member: progress.priority
         for member, progress in leader_state.progress.items()
         if _could_lead(node, member) and progress.in_contact(node.now_ms, node.config)
     }
-    if len(set(here.values())) < 2:
+    if len(set(priorities.values())) < 2:
         return {}
     return {
-        member: min(sum(other > priority for other in here.values()), AHEAD_MAX)
-        for member, priority in here.items()
+        member: min(sum(other > priority for other in priorities.values()), AHEAD_MAX)
+        for member, priority in priorities.items()
     }
 
 

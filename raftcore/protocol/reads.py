@@ -1,14 +1,15 @@
 """Linearizable reads that append nothing to the log (ReadIndex, thesis §6.4).
 
-The leader notes its commit index as the read index. A quorum then confirms that it is still the
+The leader records its commit index as the read index. A quorum then confirms that it is still the
 leader, by answering a heartbeat sent after the read began. Any state machine that has applied the
 read index may then serve the read. The heartbeat's number identifies such a round. The leader
 assigns that number itself, so a duplicated request cannot be mistaken for another. All reads that
 arrive during one round share the next.
 
-A follower may have committed entries that the leader has not (see `early_commit`), and told its
-clients so. The read index covers those too, and the round ends only when the leader has committed
-them. So no member ever waits for an index that the next leader's log may never reach.
+A follower may have committed entries that the leader has not (see `early_commit`), and reported
+them to its clients. The read index covers these entries too, and the round ends only when the
+leader has committed them. So no member ever waits for an index that the next leader's log may never
+reach.
 
 Followers and learners get the read index from the leader, with one `ReadIndex` request at a time
 for all their waiting reads. The request's number serves only to match the response. The module
@@ -41,7 +42,7 @@ def ask(node: Node) -> int:
 
 
 def on_read_index(node: Node, message: ReadIndex) -> None:
-    """Queue a member's request for a read index, or refuse it if this node cannot serve it."""
+    """Queue a member's request for a read index, or reject it if this node cannot serve it."""
     if message.term > node.current_term:
         node.become_follower(message.term, None)
     leader_state = node.leader_state
@@ -58,7 +59,9 @@ def on_read_index(node: Node, message: ReadIndex) -> None:
 
 
 def on_read_index_response(node: Node, message: ReadIndexResponse) -> None:
-    """Give the leader's read index to the reads that asked for it, or else refuse them."""
+    """Assign the leader's read index to the reads that requested it, or reject them if the leader
+    did not grant the request.
+    """
     if not node.answers_present_term(message.term):
         return
     reads, asked = node.reads, node.reads.asked
@@ -72,9 +75,7 @@ def on_read_index_response(node: Node, message: ReadIndexResponse) -> None:
 
 
 def ask_again(node: Node) -> None:
-    """Resend the outstanding `ReadIndex` request if it is a heartbeat interval old, as it may be
-    lost.
-    """
+    """Resend the pending `ReadIndex` request after a heartbeat interval, in case it was lost."""
     asked = node.reads.asked
     if asked is not None and node.now_ms - asked.sent_ms >= node.config.heartbeat_ms:
         asked.sent_ms = node.now_ms
@@ -82,7 +83,7 @@ def ask_again(node: Node) -> None:
 
 
 def next_timer(node: Node) -> int | None:
-    """Return when `on_timer` will next refuse a read, or None if no read can time out."""
+    """Return when `on_timer` will next reject a read, or None if no read can time out."""
     asked, given_up_ms = node.reads.asked, _given_up_ms(node)
     if asked is None or given_up_ms is None:
         return given_up_ms if asked is None else asked.deadline_ms
@@ -90,7 +91,7 @@ def next_timer(node: Node) -> int | None:
 
 
 def on_timer(node: Node) -> None:
-    """Refuse the reads that timed out waiting for a read index, or for that index to commit."""
+    """Reject the reads that timed out waiting for a read index, or for that index to commit."""
     asked, given_up_ms = node.reads.asked, _given_up_ms(node)
     if asked is not None and node.now_ms >= asked.deadline_ms:
         node.reads.asked = None
@@ -100,8 +101,8 @@ def on_timer(node: Node) -> None:
 
 
 def give_up(node: Node, reason: ReadRefusal) -> None:
-    """Refuse the reads whose index is not committed on this node, when no leader is left to report
-    the commit.
+    """Reject the reads whose index is not committed on this node, because there is no leader left
+    to report the commit.
     """
     confirmed, commit_index = node.reads.confirmed, node.log.commit_index
     while confirmed and confirmed[-1].index > commit_index:
@@ -119,7 +120,7 @@ def _given_up_ms(node: Node) -> int | None:
 
 
 def dispatch(node: Node) -> None:
-    """Refuse the reads that depended on a former leader. On a follower, ask the leader for a read
+    """Reject the reads that depended on a former leader. On a follower, ask the leader for a read
     index for the waiting reads.
     """
     reads = node.reads
@@ -133,7 +134,8 @@ def dispatch(node: Node) -> None:
 
 
 def may_serve(node: Node) -> bool:
-    """Return whether this node leads, has waiting reads, and has committed an entry of its term.
+    """Return whether this node is the leader, has waiting reads, and has committed an entry of its
+    term.
 
     "If the leader has not yet marked an entry from its current term committed, it waits until it
     has done so" (thesis §6.4). Before that it may not know which entries are committed.
@@ -184,9 +186,9 @@ def grant_waiting(node: Node) -> None:
     reads.waiting, reads.forwarded = [], {}
 
 
-def _grant(node: Node, index: int, here: list[int], forwarded: dict[NodeId, int]) -> None:
-    if here:
-        node.reads.confirmed.append(ConfirmedReads(index, here, node.now_ms))
+def _grant(node: Node, index: int, local_reads: list[int], forwarded: dict[NodeId, int]) -> None:
+    if local_reads:
+        node.reads.confirmed.append(ConfirmedReads(index, local_reads, node.now_ms))
     for follower, request in forwarded.items():
         _answer(node, follower, request, index)
 
@@ -200,8 +202,8 @@ def _end_earlier_terms(node: Node) -> None:
     reads.served_term = node.current_term
     for lost in reads.rounds:
         reads.refuse(lost.here, "leader lost")
-    for questions in (*(lost.forwarded for lost in reads.rounds), reads.forwarded):
-        for follower, request in questions.items():
+    for requests in (*(lost.forwarded for lost in reads.rounds), reads.forwarded):
+        for follower, request in requests.items():
             _answer(node, follower, request, None)
     reads.rounds.clear()
     reads.forwarded = {}

@@ -68,8 +68,9 @@ def follow_up(node: Node) -> None:
     if membership.joint:
         if not membership.auto_leave or log.term(log.commit_index) != node.current_term:
             return
-        # The leader appends this entry by itself, exempt from the limit on uncommitted bytes.
-        # During a transfer it waits: the next leader finds the joint configuration and leaves it.
+        # The leader appends this entry automatically, and the limit on uncommitted bytes does not
+        # apply. During a leadership transfer, leaving the joint configuration is left to the next
+        # leader.
         if leader_state.transfer is None:
             _append(node, leader_state, changes.after_joint(membership))
     elif not quorum.is_voter(membership, node.node_id):
@@ -107,13 +108,13 @@ def _append(node: Node, leader_state: LeaderState, membership: Membership) -> tu
 
 
 def _reconcile(node: Node, leader_state: LeaderState) -> None:
-    """Begin to send to new members, and stop sending to removed ones."""
-    known = leader_state.progress
+    """Start replicating to new members, and stop replicating to removed members."""
+    old_progress = leader_state.progress
     members = sorted(node.membership.members - {node.node_id})
-    leader_state.leaving += [member for member in known if member not in members]
+    leader_state.leaving += [member for member in old_progress if member not in members]
     next_index = node.log.last_index
     leader_state.progress = {
-        member: known.get(member) or Progress(next_index, leader_state.next_session())
+        member: old_progress.get(member) or Progress(next_index, leader_state.next_session())
         for member in members
     }
 

@@ -1,9 +1,9 @@
 """How a follower installs a snapshot (paper §7, Figure 13).
 
 A snapshot holds only committed entries, and every later leader has them (Leader Completeness,
-§5.4.3). So a follower may install it whatever its sender and term, and an election does not waste a
-transfer that took hours. The follower neither acknowledges the snapshot nor applies later entries
-until its new log is on disk.
+§5.4.3). So a follower may install it regardless of its sender and term, and an election does not
+waste a transfer that took hours. The follower neither acknowledges the snapshot nor applies later
+entries until its new log is on disk.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from raftcore.types import Role
 def arrived(node: Node, message: Snapshot) -> bool:
     """Handle a completely received snapshot, and return whether the node will install it."""
     meta, log = message.meta, node.log
-    present = message.term >= node.current_term
-    if not present:
+    is_current_term = message.term >= node.current_term
+    if not is_current_term:
         # "Reply immediately if term < currentTerm" (Figure 13).
         follower.refuse(node, message.leader, message.session)
     elif (message.term, message.leader) != (node.current_term, node.leader):
@@ -36,13 +36,13 @@ def arrived(node: Node, message: Snapshot) -> bool:
         wanted = False
     if wanted:
         _install(node, message)
-    if present:
+    if is_current_term:
         follower.acknowledge(node, message, log.commit_index)
     return wanted
 
 
 def on_snapshot(node: Node, message: Snapshot) -> None:
-    """On a witness, install a snapshot that came as an ordinary message, with only its metadata.
+    """On a witness, install a snapshot that arrived as an ordinary message, with only its metadata.
 
     The witness does so even if it never compacts its own log, because the leader no longer has the
     entries.
@@ -75,7 +75,8 @@ def _install(node: Node, message: Snapshot) -> None:
     node.compaction.effects.clear()
     node.clock.observe(meta.time_ms, node.now_ms)
     if node.role is not Role.FOLLOWER:
-        # A candidate's log has changed since it asked for votes.
+        # A candidate must abandon its election, because its log has changed since it requested
+        # votes.
         node.become_follower(node.current_term, None)
     node.installing = SnapshotInstall(meta, skipped_from)
     node.reset_election_timer()

@@ -49,7 +49,7 @@ def sent(node: Node, member: NodeId, message: Snapshot, *, ok: bool) -> None:
         or progress.state is not ProgressState.SNAPSHOT
         or (message.term, message.session) != (node.current_term, progress.session)
     ):
-        # The report is about a transfer of an earlier term, or one that has already ended.
+        # The report concerns a transfer from an earlier term, or a transfer that has already ended.
         return
     if ok:
         progress.probe(progress.snapshot_index + 1, leader_state.next_session())

@@ -1,6 +1,6 @@
 """Leadership transfer (thesis §3.10).
 
-The leader refuses proposals, brings the target's log up to date and tells it to campaign at once.
+The leader rejects proposals, brings the target's log up to date and tells it to campaign at once.
 If no other leader has appeared after an election timeout, the leader continues as before.
 """
 
@@ -44,7 +44,7 @@ def proceed(
 ) -> None:
     """Send TimeoutNow to `member` if it is the transfer's target and has the whole log.
 
-    The message is sent only once, unless `again` asks to repeat it in case it was lost.
+    The message is sent only once, unless `again` is true, which resends it in case it was lost.
     """
     transfer = leader_state.transfer
     if transfer is None or transfer.to != member or (transfer.asked and not again):
@@ -56,7 +56,7 @@ def proceed(
 
 
 def on_timer(node: Node, leader_state: LeaderState) -> None:
-    """Give up a transfer that takes too long, and accept proposals again."""
+    """Abort a transfer that has timed out, and accept proposals again."""
     if leader_state.transfer is not None and node.now_ms >= leader_state.transfer.deadline_ms:
         leader_state.transfer = None
 

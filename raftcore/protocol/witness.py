@@ -1,16 +1,16 @@
 """Witnesses: voters that store no data, so that two machines and a small third can form a cluster.
 
 A witness stores the index and term of every entry, so its vote and its acknowledgement mean the
-same as any voter's: it votes only for nodes that have every entry it knows. It cannot replicate
-data, so it never leads, and `changes` never lets witnesses form a majority. So every majority
-includes a voter with the data, and only a node with all of the data can win an election.
+same as any voter's: it votes only for nodes that have every entry in the witness's log. It cannot
+replicate data, so it never leads, and `changes` never lets witnesses form a majority. So every
+majority includes a voter with the data, and only a node with all of the data can win an election.
 
-That is safe, but does not keep the cluster available. If the leader tells the witness of an entry
-that only the leader holds, and then dies, no remaining node can win the witness's vote. So while
-the voters with data are working, the witness learns of an entry only after they have formed a
-quorum for it by themselves. Any single failure then leaves a node that can lead. If they form no
-quorum for an election timeout, the leader needs the witness in order to commit, and sends it all
-entries that are durable on some voter.
+That is safe, but does not keep the cluster available. If the leader sends the witness an entry that
+only the leader holds, and then fails, no remaining node can win the witness's vote. So while the
+voters with data are working, the witness learns of an entry only after they have formed a quorum
+for it by themselves. Any single failure then leaves a node that can lead. If they form no quorum
+for an election timeout, the leader needs the witness in order to commit, and sends it all entries
+that are durable on some voter.
 
 From then until the silent voter has caught up, the other voter with data must not fail. That second
 failure would lose no data, but no node could write until that voter is back.
@@ -60,13 +60,13 @@ def check_start(log: RaftLog, node_id: NodeId, *, witness: bool) -> None:
         len(half & membership.witnesses) >= quorum.majority(len(half))
         for half in quorum.halves(membership)
     ):
-        raise ValueError("Witnesses are a majority of the voters.")
+        raise ValueError("Witnesses must not be a majority of the voters.")
     if node_id in membership.members and witness is not (node_id in membership.witnesses):
-        kind = "a witness" if witness else "no witness"
+        kind = "a witness" if witness else "a regular member"
         raise InvariantViolation(
-            f"{node_id} is set up as {kind}, but its log says otherwise: what it is in this it "
-            "stays. Undo the setting, or let the machine come back as a new member, with a new "
-            "node id and empty files."
+            f"Node {node_id} is configured as {kind}, but the membership in its log disagrees. "
+            "A member cannot start or stop being a witness. Revert the setting, or add the "
+            "machine as a new member, with a new node id and an empty data directory."
         )
 
 

@@ -23,7 +23,7 @@ SHA256_BYTES = 32
 
 @dataclass(frozen=True, slots=True)
 class Chunk:
-    """One piece of a snapshot's content, with the information that identifies the snapshot."""
+    """One part of a snapshot's content, with the information that identifies the snapshot."""
 
     message: Snapshot
     """The core's message for this transfer. `message.meta.size` is the size of the whole snapshot.
@@ -45,8 +45,8 @@ class Verdict(IntEnum):
     DONE = 2
     """The receiver has the whole snapshot on disk, or no longer needs it."""
     BUSY = 3
-    """The receiver is busy with a newer snapshot or a later leader's, so the sender should retry
-    later.
+    """The receiver is busy with a newer snapshot or with a snapshot from a later leader, so the
+    sender should retry later.
     """
     FAILED = 4
     """The receiver could not write the snapshot, or the content did not match its digest."""
@@ -56,7 +56,7 @@ class Verdict(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Receipt:
-    """The answer to a chunk."""
+    """The receiver's acknowledgement of a chunk."""
 
     follower: NodeId
     term: int
@@ -87,16 +87,16 @@ def decode_chunk(data: bytes) -> Chunk:
     try:
         parsed = pb.Chunk.FromString(data)
     except DecodeError as error:
-        raise Malformed(f"not a chunk: {error}") from None
+        raise Malformed(f"The data is not a valid snapshot chunk: {error}") from None
     if _crc(parsed.message, parsed.sha256, parsed.offset, parsed.data) != parsed.crc:
-        raise Malformed("a chunk that is not what was sent")
+        raise Malformed("The snapshot chunk does not match its checksum.")
     message = decode_message(parsed.message)
     if not isinstance(message, Snapshot):
-        raise Malformed("a chunk of no snapshot")
+        raise Malformed("The chunk does not contain a Snapshot message.")
     if len(parsed.sha256) != SHA256_BYTES:
-        raise Malformed("a chunk without a digest")
+        raise Malformed("The chunk does not contain a valid SHA-256 digest.")
     if parsed.offset + len(parsed.data) > message.meta.size:
-        raise Malformed("a chunk from behind its snapshot's end")
+        raise Malformed("The chunk extends beyond the end of the snapshot.")
     return Chunk(message, parsed.sha256, parsed.offset, parsed.data)
 
 
@@ -122,13 +122,13 @@ def decode_receipt(data: bytes) -> Receipt:
     try:
         parsed = pb.Receipt.FromString(data)
     except DecodeError as error:
-        raise Malformed(f"not a receipt: {error}") from None
+        raise Malformed(f"The data is not a valid snapshot receipt: {error}") from None
     if not 0 < len(parsed.follower) <= NODE_ID_CHARACTERS_MAX:
-        raise Malformed("a receipt without a sender")
+        raise Malformed("The receipt does not contain a valid node id.")
     if parsed.verdict not in _VERDICTS:
-        raise Malformed("a receipt of no known verdict")
+        raise Malformed("The receipt contains an unknown result code.")
     if max(parsed.term, parsed.session, parsed.index, parsed.offset) > NUMBER_MAX:
-        raise Malformed("a receipt with a number out of range")
+        raise Malformed("The receipt contains a number that is out of range.")
     return Receipt(
         parsed.follower,
         parsed.term,

@@ -65,7 +65,7 @@ class _Unfinished:
 class SnapshotReceiver:
     """Receives the snapshots for one node.
 
-    An unfinished transfer is lost when the process ends, as are the store's unfinished files.
+    An unfinished transfer is lost when the process exits, as are the store's unfinished files.
     """
 
     def __init__(
@@ -86,53 +86,56 @@ class SnapshotReceiver:
     def receive(self, chunk: Chunk, now_ms: int, *, commit_index: int) -> Received:
         """Handle a chunk, and return the steps that the driver must take.
 
-        `commit_index` is the core's. A snapshot that does not reach beyond it is not needed, and is
-        reported as done.
+        `commit_index` is the core's commit index. A snapshot that does not reach beyond it is not
+        needed, and is reported as done.
         """
         message, meta = chunk.message, chunk.message.meta
         drop = self.forget_if_covered(commit_index)
-        if meta.index <= commit_index:
-            return Received(self._receipt(chunk, Verdict.DONE, meta.size), drop, arrived=message)
-        if (meta, chunk.sha256) == self._complete:
+        if self._is_redundant(chunk, commit_index):
             return Received(self._receipt(chunk, Verdict.DONE, meta.size), drop, arrived=message)
         if self._size_max is not None and meta.size > self._size_max:
             return Received(self._receipt(chunk, Verdict.REFUSED), drop)
-        known = self._unfinished
+        transfer = self._unfinished
         begin = None
-        if known is None or not known.is_of(chunk):
-            if known is not None and not self._may_be_replaced(known, message, now_ms):
+        if transfer is None or not transfer.is_of(chunk):
+            if transfer is not None and not self._may_be_replaced(transfer, message, now_ms):
                 return Received(self._receipt(chunk, Verdict.BUSY), drop)
-            drop = drop or known is not None
-            known = self._unfinished = _Unfinished(message, chunk.sha256, now_ms)
+            drop = drop or transfer is not None
+            transfer = self._unfinished = _Unfinished(message, chunk.sha256, now_ms)
             begin = meta
-        elif _rank(message) > _rank(known.message):
-            known.message = message
-        known.touched_ms = now_ms
-        return self._take(known, chunk, begin=begin, drop=drop)
+        elif _rank(message) > _rank(transfer.message):
+            transfer.message = message
+        transfer.touched_ms = now_ms
+        return self._take(transfer, chunk, begin=begin, drop=drop)
+
+    def _is_redundant(self, chunk: Chunk, commit_index: int) -> bool:
+        """Return whether the chunk's snapshot is already covered by the log or fully received."""
+        meta = chunk.message.meta
+        return meta.index <= commit_index or (meta, chunk.sha256) == self._complete
 
     def _take(
-        self, known: _Unfinished, chunk: Chunk, *, begin: SnapshotMeta | None, drop: bool
+        self, transfer: _Unfinished, chunk: Chunk, *, begin: SnapshotMeta | None, drop: bool
     ) -> Received:
         """Accept the chunk's data only if it starts exactly where the received data ends."""
-        write = chunk.data if chunk.offset == known.offset else b""
-        known.digest.update(write)
-        known.offset += len(write)
-        meta = known.message.meta
-        if known.offset < meta.size:
-            receipt = self._receipt(chunk, Verdict.MORE, known.offset)
+        write = chunk.data if chunk.offset == transfer.offset else b""
+        transfer.digest.update(write)
+        transfer.offset += len(write)
+        meta = transfer.message.meta
+        if transfer.offset < meta.size:
+            receipt = self._receipt(chunk, Verdict.MORE, transfer.offset)
             return Received(receipt, drop, begin, write)
         self._unfinished = None
-        if known.digest.digest() != known.sha256:
+        if transfer.digest.digest() != transfer.sha256:
             # If this chunk would have begun the snapshot, there is no writer to abort.
             drop = drop or begin is None
             return Received(self._receipt(chunk, Verdict.FAILED), drop)
-        self._complete = meta, known.sha256
+        self._complete = meta, transfer.sha256
         receipt = self._receipt(chunk, Verdict.DONE, meta.size)
-        return Received(receipt, drop, begin, write, commit=True, arrived=known.message)
+        return Received(receipt, drop, begin, write, commit=True, arrived=transfer.message)
 
-    def _may_be_replaced(self, known: _Unfinished, message: Snapshot, now_ms: int) -> bool:
-        idle = now_ms - known.touched_ms >= self._idle_ms
-        return idle or _rank(message) > _rank(known.message)
+    def _may_be_replaced(self, transfer: _Unfinished, message: Snapshot, now_ms: int) -> bool:
+        idle = now_ms - transfer.touched_ms >= self._idle_ms
+        return idle or _rank(message) > _rank(transfer.message)
 
     def failed(self, chunk: Chunk) -> Receipt:
         """Forget the transfer because the store failed or lost the snapshot, and return the receipt

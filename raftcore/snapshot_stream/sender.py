@@ -42,7 +42,7 @@ class SnapshotSender:
     ) -> None:
         """Prepare a transfer. `bytes_per_s` limits its rate, with bursts of one chunk."""
         if min(chunk_bytes, attempts_max) < 1 or (bytes_per_s is not None and bytes_per_s < 1):
-            raise ValueError("chunk_bytes, attempts_max and bytes_per_s must be positive")
+            raise ValueError("chunk_bytes, attempts_max and bytes_per_s must be positive.")
         self.message = message
         self._sha256 = sha256
         self._chunk_bytes = chunk_bytes
@@ -90,7 +90,9 @@ class SnapshotSender:
     def chunk(self, wanted: Wanted, data: bytes) -> Chunk:
         """Return the chunk for `data`, which the driver has read from the range `wanted`."""
         if len(data) != wanted.length:
-            raise ValueError(f"{len(data)} bytes instead of {wanted.length}")
+            raise ValueError(
+                f"Expected {wanted.length} bytes of snapshot data, but got {len(data)}."
+            )
         return Chunk(self.message, self._sha256, wanted.offset, data)
 
     def answered(self, receipt: Receipt, now_ms: int) -> bool:
@@ -98,8 +100,8 @@ class SnapshotSender:
         driver keeps waiting.
         """
         message = self.message
-        of = (receipt.term, receipt.session, receipt.index)
-        if of != (message.term, message.session, message.meta.index):
+        transfer_id = (receipt.term, receipt.session, receipt.index)
+        if transfer_id != (message.term, message.session, message.meta.index):
             return False
         if self.ok is None:
             self._in_flight = False
@@ -115,10 +117,10 @@ class SnapshotSender:
             self._received = None
             self._schedule_retry(now_ms)
         elif receipt.verdict is Verdict.MORE and receipt.offset < message.meta.size:
-            before, self._received = self._received, receipt.offset
-            if before is None:
+            previous_offset, self._received = self._received, receipt.offset
+            if previous_offset is None:
                 return
-            if receipt.offset > before:
+            if receipt.offset > previous_offset:
                 self._attempts = 0
             else:
                 self._schedule_retry(now_ms)

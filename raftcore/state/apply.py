@@ -26,7 +26,7 @@ class ApplyState:
         """
         self.bytes_since_snapshot = 0
         """The approximate size of the entries applied since the newest snapshot."""
-        # The last index and the bytes of each batch that has not been reported as applied.
+        # The last index and the size of each batch that has not yet been reported as applied.
         self._batches: deque[tuple[int, int]] = deque()
         self._bytes = 0
 

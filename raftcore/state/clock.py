@@ -10,7 +10,7 @@ from __future__ import annotations
 from raftcore.codec import NUMBER_MAX
 
 STEP_MAX_MS = 1 << 30
-"""The most that one heartbeat can advance a follower's cluster time: about twelve days."""
+"""Maximum amount by which one heartbeat can advance cluster time (about twelve days)."""
 
 
 class ClusterClock:
@@ -28,7 +28,7 @@ class ClusterClock:
         return min(self._value_ms + elapsed_ms, NUMBER_MAX) if elapsed_ms > 0 else self._value_ms
 
     def observe(self, value_ms: int, now_ms: int) -> None:
-        """Advance the clock to an entry's time stamp, if the stamp is later."""
+        """Advance the clock to an entry's timestamp, if that timestamp is later."""
         self._value_ms = max(value_ms, self.read(now_ms))
         self._at_ms = max(now_ms, self._at_ms)
 

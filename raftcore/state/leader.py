@@ -10,14 +10,14 @@ from raftcore.state.progress import Progress
 from raftcore.types import NodeId
 
 HEARTBEATS_REMEMBERED_MAX = 128
-"""How many periodic heartbeats the leader remembers the sending time of. Heartbeats sent for reads
-do not count towards this limit.
+"""Maximum number of periodic heartbeats whose send time the leader keeps. Heartbeats that are sent
+for reads do not count towards this limit.
 """
 
 
 @dataclass(slots=True)
 class Transfer:
-    """A leadership transfer under way (thesis §3.10)."""
+    """A leadership transfer in progress (thesis §3.10)."""
 
     to: NodeId
     deadline_ms: int
@@ -48,8 +48,8 @@ class LeaderState:
     """The number and sending time of each recent periodic heartbeat."""
     sessions: int = 0
     stable_sent: int = 0
-    """The highest `AppendEntries.leader_stable` sent to any follower, which may have committed that
-    far.
+    """The highest `AppendEntries.leader_stable` sent to any follower. A follower may have committed
+    entries up to this index.
     """
     gathered_due_ms: int | None = None
     """The time at which the leader must send the messages that `protocol.batching` has delayed."""

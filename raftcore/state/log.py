@@ -2,9 +2,9 @@
 
 The tail of the log is in memory, and older entries come from the `LogReader`. The tail holds every
 entry that is not yet durable, committed and handed to the driver in an `Apply`, plus a limited
-cache of other recent entries. Of the entry just before the first, which a snapshot covers, only the
-term is kept (paper §7). An attempt to truncate committed entries raises `InvariantViolation` (State
-Machine Safety, paper §5.4.3).
+cache of other recent entries. For the last compacted entry, only the term is kept (paper §7). An
+attempt to truncate committed entries raises `InvariantViolation` (State Machine Safety, paper
+§5.4.3).
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ if TYPE_CHECKING:
     from raftcore.storage.protocol import LogReader
 
 ENTRY_OVERHEAD_BYTES = 64
-"""The bytes that each entry counts for in addition to its data, so that empty entries also count
+"""The overhead that is added to the size of each entry's data, so that empty entries also count
 towards size limits.
 """
 
 
 def entry_size(entry: Entry) -> int:
-    """Return the size that an entry counts for in the core's byte limits."""
+    """Return the size of an entry for the purposes of the core's byte limits."""
     return len(entry.data) + ENTRY_OVERHEAD_BYTES
 
 
@@ -66,8 +66,9 @@ class RaftLog:
         snapshot = _checked_snapshot(reader)
         if not reader.first_index - 1 <= applied_index <= last_index:
             raise InvariantViolation(
-                f"Applied up to {applied_index}, but the log holds {reader.first_index} to "
-                f"{last_index}: one of the two was lost or restored."
+                f"The state machine has applied index {applied_index}, but the log contains "
+                f"entries {reader.first_index} to {last_index}. Either the state machine or the "
+                "log was lost or restored from an older copy."
             )
         self._reader = reader
         self._cache_bytes_max = cache_bytes_max
@@ -84,7 +85,7 @@ class RaftLog:
         """
         if snapshot is not None and 1 < reader.first_index <= snapshot.index:
             # The term before the oldest entry on disk is unknown, so that entry cannot be sent and
-            # serves only as a predecessor. Entry 1 is the exception, as it needs none.
+            # serves only as a predecessor. Entry 1 is the exception, because it has no predecessor.
             self.first_index += 1
         # The last index that the driver has been asked to write.
         self._offered = last_index
@@ -113,7 +114,7 @@ class RaftLog:
 
     @property
     def membership_index(self) -> int:
-        """The index of the latest membership's entry; 0 if it is not in the log."""
+        """The index of the entry that holds the latest membership, or 0 if there is none."""
         return self._memberships.index
 
     def memberships_that_may_count(self) -> list[Membership]:
@@ -146,7 +147,7 @@ class RaftLog:
         return self.snapshot.index if self.snapshot is not None else 0
 
     def meta(self, index: int) -> SnapshotMeta:
-        """Return the metadata for a snapshot at `index`, which must be after the last one."""
+        """Return the metadata for a snapshot at `index`, which must be after the last snapshot."""
         membership_index, membership = self._memberships.at(index)
         time_ms = self.entries(index, index, 1)[0].time_ms
         return SnapshotMeta(index, self.term(index), time_ms, membership, membership_index)
@@ -172,7 +173,7 @@ class RaftLog:
         if index > self.last_index:
             return False
         if index < self.first_index - 1:
-            # Only committed entries are compacted, and those are equal on all nodes.
+            # Only committed entries are compacted, and they are identical on all nodes.
             return True
         if self._terms.term(index) == term:
             return True
@@ -203,8 +204,8 @@ class RaftLog:
         return index >= self._tail_first
 
     def entries(self, first: int, last: int, bytes_max: int) -> tuple[Entry, ...]:
-        """Return the entries from `first` to at most `last` that fit in `bytes_max`, but at least
-        one.
+        """Return the entries from `first` to `last` that fit in `bytes_max`. At least one entry is
+        always returned.
         """
         start = first - self._tail_first
         if start < 0:
@@ -284,7 +285,7 @@ class RaftLog:
         """Record a snapshot up to `meta.index`, and drop the entries up to `through`.
 
         The entry at `meta.index` must be in the log and committed. The entries between `through`
-        and `meta.index` stay for followers that lag.
+        and `meta.index` are kept for lagging followers.
         """
         if not through <= meta.index <= self.commit_index or self.term(meta.index) != meta.term:
             raise InvariantViolation(
@@ -319,7 +320,7 @@ class RaftLog:
     # ------------------------------------------------------------------ disk
 
     def take_unwritten(self) -> tuple[Entry, ...]:
-        """Return the entries that have not been in a `Persist` yet, and mark them as handed out."""
+        """Return the entries that no `Persist` has included yet, and mark them as handed out."""
         if self._offered == self.last_index:
             return ()
         entries = tuple(self._tail[self._offered + 1 - self._tail_first :])
@@ -339,8 +340,8 @@ class RaftLog:
         if self._total - self._base <= self._cache_bytes_max:
             return
         # Shrink to three quarters of the limit, so that the list is not shifted for each entry.
-        enough = self._total - self._cache_bytes_max * 3 // 4
-        cut = min(bisect_right(self._ends, enough), applied_index + 1 - self._tail_first)
+        target_bytes = self._total - self._cache_bytes_max * 3 // 4
+        cut = min(bisect_right(self._ends, target_bytes), applied_index + 1 - self._tail_first)
         if cut > 0:
             self._base = self._ends[cut - 1]
             self._tail_first += cut
@@ -352,7 +353,7 @@ def _checked_snapshot(reader: LogReader) -> SnapshotMeta | None:
     snapshot = reader.snapshot
     if snapshot is not None and not reader.first_index - 1 <= snapshot.index <= reader.last_index:
         raise InvariantViolation(
-            f"The log holds {reader.first_index} to {reader.last_index}, and its snapshot ends at "
-            f"{snapshot.index}: what was between them is lost."
+            f"The log contains entries {reader.first_index} to {reader.last_index}, but its "
+            f"snapshot ends at index {snapshot.index}. The entries in between have been lost."
         )
     return snapshot

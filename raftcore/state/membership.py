@@ -53,8 +53,8 @@ class MembershipHistory:
 
     @property
     def previous(self) -> Membership:
-        """The membership that returns if the current one's entry is truncated. If the history has
-        only one membership, this is that membership.
+        """The membership that takes effect again if the current membership's entry is truncated. If
+        the history contains only one membership, this is the current membership.
         """
         return self._history[-2 if len(self._history) > 1 else -1][1]
 
@@ -70,8 +70,8 @@ class MembershipHistory:
         self.index, self.current = self._history[-1]
 
     def at(self, index: int) -> tuple[int, Membership]:
-        """Return the membership in force at `index`, as a pair of its entry's index and itself."""
-        return next(known for known in reversed(self._history) if known[0] <= index)
+        """Return the index and the value of the membership that is in force at `index`."""
+        return next(item for item in reversed(self._history) if item[0] <= index)
 
     def compact(self, index: int) -> None:
         """Drop the memberships that were already superseded at `index`."""
@@ -84,7 +84,7 @@ def _check_first(membership: Membership) -> None:
 
     A membership without voters is valid: such a node waits until a cluster adds it.
     """
-    if both := membership.voters & membership.learners:
-        raise ValueError(f"Voters and learners at once: {', '.join(sorted(both))}.")
-    if strangers := membership.witnesses - membership.members:
-        raise ValueError(f"Witnesses, but no members: {', '.join(sorted(strangers))}.")
+    if overlap := membership.voters & membership.learners:
+        raise ValueError(f"These nodes are both voters and learners: {', '.join(sorted(overlap))}.")
+    if non_members := membership.witnesses - membership.members:
+        raise ValueError(f"These witnesses are not members: {', '.join(sorted(non_members))}.")

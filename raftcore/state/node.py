@@ -1,6 +1,6 @@
 """One node's state (paper, Figure 2, "State"), and the changes of role that all rules share.
 
-The functions in `raftcore.protocol` decide what to do on which message or timer.
+The functions in `raftcore.protocol` handle the individual messages and timers.
 """
 
 from __future__ import annotations
@@ -35,7 +35,9 @@ class SnapshotInstall:
 
     meta: SnapshotMeta
     skipped_from: int
-    """The first index that the snapshot skips, so that the driver never gets it in an `Apply`."""
+    """The first index that the snapshot skips, and that the driver therefore never receives in an
+    `Apply`.
+    """
     handed_out: bool = False
 
 
@@ -114,7 +116,7 @@ class Node:
         if hard_state.current_term < log.last_term:
             raise InvariantViolation(
                 f"The log has entries of term {log.last_term}, but the term on disk is "
-                f"{hard_state.current_term}: the vote of that term is lost."
+                f"{hard_state.current_term}. The node's vote in the later term has been lost."
             )
         self.config = config
         self.node_id = config.node_id
@@ -132,7 +134,7 @@ class Node:
         log.commit_to(min(hard_state.commit_index, log.last_index))
         self._state_dirty = False
         self.state_changed_ms: int | None = None
-        """When the term or the vote last changed, until that is durable."""
+        """The time at which the term or vote last changed, or None once the change is durable."""
         self.role = Role.FOLLOWER
         self.leader: NodeId | None = None
         self.leader_state: LeaderState | None = None
@@ -148,14 +150,15 @@ class Node:
         self.acknowledged = (0, 0, 0)
         """The term, session and match index of the last acknowledgement sent to a leader."""
         self.leader_stable = (0, 0)
-        """The latest leader's term, and the index up to which it has called its own log durable."""
+        """The latest leader's term, and the index up to which it has reported its log as durable.
+        """
         self.removed = False
         """Whether a member has told this node that it was removed."""
         self.votes: dict[NodeId, bool] = {}
         """The responses to this node's current campaign, keyed by voter so that each counts once.
         """
         self.pre_votes: dict[NodeId, bool] = {}
-        """The same for its latest pre-vote."""
+        """The responses to this node's latest pre-vote, keyed by voter."""
         self.transfer_election = False
         self.resend_due_ms: int | None = None
         self.election_due_ms: int | None = None
@@ -163,13 +166,13 @@ class Node:
         """The time added to the election timeout, so that voters of higher priority campaign first.
         """
         self.skipped_elections = 0
-        """How many elections this node has skipped, because its priority is 0, since it last had a
-        leader.
+        """The number of elections that this node has skipped since it last had a leader. Only a
+        node with priority 0 skips elections.
         """
         self.offers: dict[NodeId, tuple[int, int]] = {}
-        """For each voter, how often (up to a limit) and when this node last offered it leadership
-        since that voter last led. A failed transfer may end the term, so a new term does not reset
-        this.
+        """For each voter, the number of times (up to a limit) that this node has offered it
+        leadership since that voter was last the leader, and the time of the last offer. A failed
+        transfer may end the term, so these values are kept across terms.
         """
         self.postponed = False
         """Whether the election has already been postponed once because this process was suspended.
@@ -223,8 +226,8 @@ class Node:
         """Become a follower in `term`, which is the current term or a later one.
 
         "If RPC request or response contains term T > currentTerm: set currentTerm = T, convert to
-        follower" (paper, Figure 2). A running election timer is not reset. A former leader has
-        none, and starts one.
+        follower" (paper, Figure 2). A running election timer is not reset. A former leader has no
+        election timer, so its timer is started.
         """
         if term < self.current_term:
             raise InvariantViolation(f"term {self.current_term} cannot fall to {term}")

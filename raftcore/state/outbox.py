@@ -26,7 +26,7 @@ class Outbox:
     def acknowledge(self, to: NodeId, message: AppendEntriesResponse) -> None:
         """Queue a follower's acknowledgement, which waits until its entries are durable as well.
 
-        Of consecutive acknowledgements in one session, only the one with the highest index is sent,
+        Consecutive acknowledgements in one session are merged. Only the highest index is sent,
         since it implies the others.
         """
         if self._acknowledgement is not None:

@@ -77,11 +77,13 @@ class Progress:
         self.commit_sent = 0
         """The commit index that the follower knows, provided that no message was lost."""
         self.commits_early = False
-        """Whether the follower has last said that it can use `AppendEntries.leader_stable`."""
+        """Whether the follower's last acknowledgement reported that it can use
+        `AppendEntries.leader_stable`.
+        """
         self.stable_sent = 0
-        """The last `AppendEntries.leader_stable` that the follower was sent."""
+        """The last `AppendEntries.leader_stable` that was sent to the follower."""
         self.came_late = False
-        """Whether the follower's last acknowledgement came after its entries were already
+        """Whether the follower's last acknowledgement arrived after its entries were already
         committed.
         """
         self.gather_until_ms = 0
@@ -148,8 +150,8 @@ class Progress:
         """Return whether an empty AppendEntries would raise the follower's commit index.
 
         The commit index counts only up to the last entry sent. While probing, the leader sends no
-        such message, since the next entries carry the commit index anyway. Nor does it tell a
-        follower what that follower finds out by itself.
+        such message, since the next entries carry the commit index anyway. The message is also
+        unnecessary if the follower can commit the entries early by itself.
         """
         commit_index = min(commit_index, self.next_index - 1)
         if self.commits_early and commit_index <= self.stable_sent:
@@ -157,15 +159,15 @@ class Progress:
         return self.state is ProgressState.REPLICATE and commit_index > self.commit_sent
 
     def acknowledged(self, match_index: int, first_index: int = 1) -> bool:
-        """Record that the follower holds the log up to `match_index`, and return whether that is an
-        advance.
+        """Record that the follower holds the log up to `match_index`, and return whether its match
+        index increased.
 
         The state SNAPSHOT ends as soon as the leader's log can continue from `match_index`, even if
         the follower got there without the snapshot and the driver has not reported the transfer.
         """
         self.silent_heartbeats = 0
         self.probe_sent = False
-        news = match_index > self.match_index
+        advanced = match_index > self.match_index
         self.match_index = max(self.match_index, match_index)
         while self._inflight and self._inflight[0][0] <= match_index:
             self._inflight_bytes -= self._inflight.popleft()[1]
@@ -176,7 +178,7 @@ class Progress:
             self.next_index = self.match_index + 1
         else:
             self.next_index = max(self.next_index, self.match_index + 1)
-        return news
+        return advanced
 
     def round(self, last_index: int, now_ms: int, config: Config) -> None:
         """Finish the follower's catch-up round if it has reached the target, and start the next.
@@ -208,13 +210,22 @@ class Progress:
         It must have responded recently and not be receiving a snapshot. Its last catch-up round,
         and the current one so far, must each have taken less than an election timeout.
         """
-        heard = self.heard_ms is not None and now_ms - self.heard_ms < config.election_timeout_ms
-        present = not self.round_target or now_ms - self.round_since_ms < config.election_timeout_ms
-        arriving = self.state is ProgressState.SNAPSHOT
-        return heard and self._last_round_short and present and not arriving
+        is_responsive = (
+            self.heard_ms is not None and now_ms - self.heard_ms < config.election_timeout_ms
+        )
+        current_round_short = (
+            not self.round_target or now_ms - self.round_since_ms < config.election_timeout_ms
+        )
+        receiving_snapshot = self.state is ProgressState.SNAPSHOT
+        return (
+            is_responsive
+            and self._last_round_short
+            and current_round_short
+            and not receiving_snapshot
+        )
 
     def refused(self, rejected_index: int) -> bool:
-        """Return whether a rejection in the current session tells the leader anything new about the
+        """Return whether a rejection in the current session contains new information about the
         follower's log.
         """
         if rejected_index <= self.match_index or self.state is ProgressState.SNAPSHOT:

@@ -1,4 +1,4 @@
-"""The state of linearizable reads that are neither ready nor refused yet (thesis §6.4)."""
+"""The state of linearizable reads that have not yet been granted or rejected (thesis §6.4)."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class PendingReads:
     """
     last_id: int = 0
     pending: int = 0
-    """The number of reads begun on this node that are neither ready nor refused yet."""
+    """The number of reads begun on this node that have not yet been granted or rejected."""
     waiting: list[int] = field(default_factory=list)
     """The ids of local reads that are not yet part of a heartbeat round or a `ReadIndex` request.
     """
@@ -89,7 +89,7 @@ class PendingReads:
         self.pending -= len(reads)
 
     def take(self, applied_index: int) -> list[ReadReady | ReadRefused]:
-        """Return effects for the reads that were refused or became ready since the last call."""
+        """Return effects for the reads that were rejected or became ready since the last call."""
         if not (self.refused or self.confirmed):
             return []
         outcomes: list[ReadReady | ReadRefused] = [*self.refused]

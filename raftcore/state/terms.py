@@ -41,7 +41,7 @@ class TermRuns:
 
     @property
     def last_term(self) -> int:
-        """The term of the last run; 0 when there is none."""
+        """The term of the last run, or 0 if there are no runs."""
         return self._terms[-1] if self._terms else 0
 
     def begin(self, index: int, term: int) -> None:
@@ -56,8 +56,8 @@ class TermRuns:
             self._terms.pop()
 
     def compact(self, through: int) -> None:
-        """Drop the terms before index `through`, which must be in the log. Its own term stays
-        known.
+        """Drop the terms before index `through`, which must be in the log. The term at `through` is
+        kept.
         """
         run = bisect_right(self._starts, through) - 1
         del self._starts[:run]

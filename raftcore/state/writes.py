@@ -31,13 +31,13 @@ class Writes:
         self.last_ticket = 0
         self._confirmed = 0
         self._state_ticket = 0
-        # This queue has no limit of its own. A leader refuses proposals long before it grows large.
+        # This queue has no limit of its own. A leader rejects proposals long before it grows large.
         self._pending: deque[_Write] = deque()
 
     def issue(self, last_index: int, *, with_state: bool, now_ms: int) -> int:
         """Return a ticket for a write of the entries up to `last_index`.
 
-        `with_state` says whether the write also changes the term or the vote.
+        `with_state` indicates whether the write also changes the term or the vote.
         """
         self.last_ticket += 1
         if with_state:
@@ -53,8 +53,8 @@ class Writes:
             write.last_index = min(write.last_index, first - 1)
 
     def confirm(self, ticket: int) -> int:
-        """Mark the writes up to `ticket` as durable, and return the last index that they cover, or
-        0.
+        """Mark the writes up to `ticket` as durable. Return the last index that they cover, or 0 if
+        they contain no entries.
         """
         if ticket > self.last_ticket:
             raise InvariantViolation(f"ticket {ticket} was never handed out")

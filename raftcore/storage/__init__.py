@@ -3,11 +3,11 @@
 protocol           the interfaces of a log store, and their threading rules
 wal                the log on disk: append, read, compact and reset
   log_index        finds the frame on disk that holds an entry
-  segment_folder   names, creates and removes segment files, and locks their folder
+  segment_folder   names, creates and removes segment files, and locks their directory
   segment, record  the format of segment files and their frames, and of a frame's payload
   contents         a summary of each full segment, which speeds up startup
-  log_base         the small file that says where a compacted log begins
-  recovery         reads the log at startup, and detects damage
+  log_base         the small file that records where a compacted log begins
+  recovery         reads the log at startup, and detects corruption
 memory             the log in memory
 entry_runs         argument checks that both logs share
 snapshots          the interface of a snapshot store, a store in memory, and `starting_point`

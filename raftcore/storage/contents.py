@@ -3,7 +3,7 @@
 Parsing a segment frame by frame costs far more than reading it. So when the log moves on to the
 next segment, it writes a small file with the full segment's part of the index and a checksum of its
 frames. Startup trusts that file only if the segment still has that checksum. If the checksum
-differs or the file is missing, startup parses the segment, which also locates any damage.
+differs or the file is missing, startup parses the segment, which also locates any corruption.
 """
 
 from __future__ import annotations

@@ -13,14 +13,16 @@ from pathlib import Path
 
 try:
     import fcntl
-except ImportError:  # Windows has no flock, so the driver must lock the folder itself.
+except ImportError:  # Windows has no flock, so the driver must lock the directory itself.
     fcntl = None  # type: ignore[assignment]
 
 _ZEROS = bytes(1 << 20)
 
 
 def _private(path: str, flags: int) -> int:
-    """Open a file that only its owner may read, if it is new: a log has all of the data."""
+    """Open a file. A new file is accessible only to its owner, because the log contains all the
+    data.
+    """
     return os.open(path, flags, 0o600)
 
 
@@ -32,12 +34,12 @@ class Disk:
         return io.FileIO(path, "r+")
 
     def noise(self, length: int) -> bytes:
-        """Return random bytes that no other program can predict."""
+        """Return cryptographically secure random bytes."""
         return os.urandom(length)
 
     def read(self, path: Path, offset: int = 0, length: int = -1) -> bytes:
-        """Read from a file that is opened for this call, so that readers share no file position
-        with the writer.
+        """Read part of a file. The file is opened for each call, so that readers do not share a
+        file position with the writer.
         """
         with io.FileIO(path, "r") as file:
             file.seek(offset)
@@ -76,14 +78,15 @@ class Disk:
             os.close(handle)
 
     def make_folder(self, folder: Path) -> None:
-        """Create a folder and its missing parents, and make their directory entries durable.
+        """Create a directory and its missing parents, and make their directory entries durable.
 
-        An existing folder is synced too, since the process that created it may have been killed
-        before its sync. Its ancestors need no sync, because a folder is only created once its
+        An existing directory is synced too, since the process that created it may have been killed
+        before its sync. Its ancestors need no sync, because a directory is only created once its
         parent is durable.
         """
         if folder.is_dir():
-            # If the parent folder cannot be read, another user has most likely made this one.
+            # If the parent directory is unreadable, another user most likely created this
+            # directory.
             with suppress(PermissionError):
                 self.sync_folder(folder.parent)
             return
@@ -94,8 +97,8 @@ class Disk:
     def create(self, path: Path, size: int) -> None:
         """Create a durable file of `size` zeros, which appears under its name only when complete.
 
-        The zeros are really written, since later syncs are cheapest if the file's blocks and size
-        do not change.
+        The zeros are written explicitly, since later syncs are cheapest if the file's blocks and
+        size do not change.
         """
         unfinished = path.with_suffix(".unfinished")
         try:
@@ -135,7 +138,7 @@ class Disk:
         path.unlink(missing_ok=True)
 
     def extend(self, path: Path, size: int) -> None:
-        """Make an existing file `size` long by adding zeros, durably."""
+        """Durably extend an existing file to `size` bytes by appending zeros."""
         with io.FileIO(path, "r+") as file:
             start = file.seek(0, io.SEEK_END)
             if start < size:

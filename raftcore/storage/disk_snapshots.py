@@ -2,13 +2,13 @@
 
     file = content | trailer (a `SnapshotEnd`) | magic, version, trailer length, trailer CRC
 
-A snapshot is written under a temporary name, synced and renamed, and then the folder is synced. So
-a file with a final name is always complete, and the next startup removes the temporary files that a
-crash left. The metadata comes last, so that a file written by a state machine can become a snapshot
-without being copied.
+A snapshot is written under a temporary name, synced and renamed, and then the directory is synced.
+So a file with a final name is always complete, and the next startup removes the temporary files
+that a crash left. The metadata comes last, so that a file written by a state machine can become a
+snapshot without being copied.
 
-Only one process may use a folder. The store takes no lock itself; if its folder is next to the
-log's, the log's lock protects both.
+Only one process may use a snapshot directory. The store does not acquire a lock itself. If its
+directory is next to the log's directory, the log's lock protects both.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ from raftcore.types import SnapshotMeta
 _VERSION = 1
 _MAGIC = b"RaftSNP\n"
 _TAIL = struct.Struct("<8sIII")
-_PIECE_BYTES = 1 << 20
+_BLOCK_BYTES = 1 << 20
 _SUFFIX = ".snapshot"
 _END_BYTES_MAX = 1 << 24
 
@@ -81,13 +81,14 @@ class DiskSnapshots:
         try:
             self._scan_folder()
         except OSError as error:
-            raise snapshot_failed(folder, "Looking for", error) from error
+            raise snapshot_failed(folder, "Searching for", error) from error
 
     def _scan_folder(self) -> None:
         self._disk.make_folder(self.folder)
         for unfinished in self.folder.glob("*.unfinished"):
             self._disk.remove(unfinished)
-        # A visible file name may not be durable yet, and the node relies on these from now on.
+        # A file name that is visible may not be durable yet, and from now on the node relies on
+        # these files.
         self._disk.sync_folder(self.folder)
         for path in self.folder.glob(f"*{_SUFFIX}"):
             index, _, term = path.stem.partition("-")
@@ -105,7 +106,7 @@ class DiskSnapshots:
         try:
             return _FileWriter(self, meta, path, io.FileIO(path, "x"), self._disk)
         except OSError as error:
-            raise snapshot_failed(self.folder, "Beginning", error) from error
+            raise snapshot_failed(self.folder, "Creating", error) from error
 
     def adopt(self, meta: SnapshotMeta, path: str | os.PathLike[str]) -> SnapshotMeta:
         """Move an existing file into the store as a snapshot, and return its metadata with the
@@ -129,16 +130,16 @@ class DiskSnapshots:
         try:
             file = io.FileIO(path, "r")
         except FileNotFoundError:
-            raise SnapshotMissing(f"There is no snapshot {path}.") from None
+            raise SnapshotMissing(f"The snapshot {path} does not exist.") from None
         except OSError as error:
             raise snapshot_failed(self.folder, "Opening", error) from error
         try:
             # Use only this open file from here on, since a commit may replace the file at `path`.
-            found, digest = _read_end(path, file, key)
-            check_offset(offset, found)
+            stored_meta, digest = _read_end(path, file, key)
+            check_offset(offset, stored_meta)
             identity = _identity(file)
             if self._checked.get(key) != identity:
-                _check(path, file, found.size, digest)
+                _check(path, file, stored_meta.size, digest)
                 self._checked[key] = identity
             file.seek(offset)
         except OSError as error:
@@ -147,7 +148,7 @@ class DiskSnapshots:
         except BaseException:
             file.close()
             raise
-        return _FileReader(path, file, found, digest, offset)
+        return _FileReader(path, file, stored_meta, digest, offset)
 
     def latest(self) -> SnapshotMeta | None:
         with self._lock:
@@ -177,20 +178,20 @@ class DiskSnapshots:
             with self._lock:
                 self._held[key_of(meta)] = meta
                 self._damaged.pop(key_of(meta), None)
-                gone = self._forget_oldest()
+                obsolete_keys = self._forget_oldest()
             # A leftover file is harmless, and the first commit after a restart removes it.
             with suppress(OSError):
-                for key in gone:
+                for key in obsolete_keys:
                     self._disk.remove(self._file(key))
 
     def _forget_oldest(self) -> list[Key]:
         held = sorted(self._held, reverse=True)
         oldest = held[: self._keep][-1]
-        gone = [*held[self._keep :], *(key for key in self._damaged if key < oldest)]
-        for key in gone:
-            for known in (self._held, self._damaged, self._checked):
-                known.pop(key, None)
-        return gone
+        obsolete_keys = [*held[self._keep :], *(key for key in self._damaged if key < oldest)]
+        for key in obsolete_keys:
+            for mapping in (self._held, self._damaged, self._checked):
+                mapping.pop(key, None)
+        return obsolete_keys
 
 
 class _FileWriter:
@@ -218,9 +219,9 @@ class _FileWriter:
     def hash_existing_content(self) -> None:
         """Hash and count the file's existing content, as if it had been passed to `write`."""
         try:
-            while piece := _read_all(self._open(), _PIECE_BYTES):
-                self._digest.update(piece)
-                self.offset += len(piece)
+            while block := _read_all(self._open(), _BLOCK_BYTES):
+                self._digest.update(block)
+                self.offset += len(block)
         except OSError as error:
             self.abort()
             raise snapshot_failed(self._store.folder, "Adopting", error) from error
@@ -251,7 +252,7 @@ class _FileWriter:
 
     def _open(self) -> io.FileIO:
         if self._file is None:
-            raise SnapshotFailed("This snapshot is not being written any more.")
+            raise SnapshotFailed("This snapshot has already been committed or aborted.")
         return self._file
 
 
@@ -339,9 +340,9 @@ def _identity(file: io.FileIO) -> tuple[int, ...]:
 def _check(path: Path, file: io.FileIO, size: int, digest: bytes) -> None:
     """Raise `SnapshotDamaged` unless the file's first `size` bytes have this SHA-256 digest."""
     file.seek(0)
-    found = hashlib.sha256()
-    while size and (piece := file.read(min(size, _PIECE_BYTES))):
-        found.update(piece)
-        size -= len(piece)
-    if found.digest() != digest:
+    actual = hashlib.sha256()
+    while size and (block := file.read(min(size, _BLOCK_BYTES))):
+        actual.update(block)
+        size -= len(block)
+    if actual.digest() != digest:
         raise SnapshotDamaged(str(path), "its content is not what was written")

@@ -14,10 +14,15 @@ def check_contiguous(entries: Sequence[Entry], first_index: int, last_index: int
     """
     first = entries[0].index
     if not first_index <= first <= last_index + 1:
-        raise ValueError(f"entry {first} does not continue a log of {first_index} to {last_index}")
+        raise ValueError(
+            f"Entry {first} does not continue the log, which contains entries {first_index} to "
+            f"{last_index}."
+        )
     for index, entry in enumerate(entries, first):
         if entry.index != index:
-            raise ValueError(f"entry {entry.index} stands where {index} belongs")
+            raise ValueError(
+                f"The entries are not consecutive: expected {index}, got {entry.index}."
+            )
     return first
 
 
@@ -27,13 +32,17 @@ def check_compaction(log: LogReader, meta: SnapshotMeta, through: int) -> None:
     """
     if not through <= meta.index <= log.last_index:
         raise ValueError(
-            f"a snapshot up to {meta.index} does not let entries up to {through} go "
-            f"from a log that ends at {log.last_index}"
+            f"Cannot compact the log through index {through} with a snapshot at index "
+            f"{meta.index}. The snapshot must cover the compacted entries and must not extend "
+            f"beyond the log's last index, {log.last_index}."
         )
     if log.snapshot is not None and meta.index < log.snapshot.index:
-        raise ValueError(f"the snapshot up to {log.snapshot.index} is newer than {meta.index}")
+        raise ValueError(
+            f"The log's snapshot at index {log.snapshot.index} is newer than the snapshot at "
+            f"index {meta.index}."
+        )
     if meta.index >= log.first_index and log.term(meta.index) != meta.term:
-        raise ValueError(f"the snapshot up to {meta.index} is of another log")
+        raise ValueError(f"The snapshot at index {meta.index} belongs to a different log.")
 
 
 def within_bytes(entries: Iterable[Entry], bytes_max: int) -> tuple[Entry, ...]:

@@ -1,4 +1,4 @@
-"""Errors of the log and snapshots on disk; each message says what to do."""
+"""Errors of the log and snapshot stores. Their messages tell the operator what to do."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from raftcore.errors import RaftError
 
 
 class StorageError(RaftError):
-    """The base of all errors of the log and snapshot stores."""
+    """The base class of all errors of the log and snapshot stores."""
 
 
 class LogDamaged(StorageError):
-    """The log on disk differs from what was written. No file was changed.
+    """The log on disk is corrupt. No file was modified.
 
     The log refuses to open, because a node that continued with the remaining entries would have
     forgotten votes and acknowledged entries.
@@ -21,9 +21,9 @@ class LogDamaged(StorageError):
 
     def __init__(self, path: Path, offset: int, what: str) -> None:
         super().__init__(
-            f"The Raft log is damaged: {path}, offset {offset}: {what}. The file was left as it "
-            "is. Check the disk. This node must not go on with what is left of its log: let it "
-            "come back as a new member, with a new node id and an empty data directory."
+            f"The Raft log is corrupt: {path}, offset {offset}: {what}. The file was not modified. "
+            "Check the disk. This node must not continue with the remainder of its log. Add it to "
+            "the cluster as a new member, with a new node id and an empty data directory."
         )
         self.path = path
         self.offset = offset
@@ -35,7 +35,7 @@ class LogLocked(StorageError):
 
     def __init__(self, folder: Path) -> None:
         super().__init__(
-            f"The Raft log in {folder} is in use by another process. Stop that one first."
+            f"The Raft log in {folder} is in use by another process. Stop that process first."
         )
         self.folder = folder
 
@@ -45,8 +45,8 @@ class LogVersionUnknown(StorageError):
 
     def __init__(self, found: int, known: int) -> None:
         super().__init__(
-            f"The Raft log has format version {found}; this program reads version {known}. "
-            "Start it with the version of the program that wrote it."
+            f"The Raft log has format version {found}, but this program supports version {known}. "
+            "Start the node with the version of the program that wrote the log."
         )
 
 
@@ -66,22 +66,22 @@ class SnapshotFailed(StorageError):
 
 
 class SnapshotMissing(StorageError):
-    """There is no such snapshot, or no usable one."""
+    """The requested snapshot does not exist, or no usable snapshot is available."""
 
 
 class SnapshotDamaged(StorageError):
-    """A snapshot's content differs from what was written. No file was changed.
+    """A snapshot is corrupt. No file was modified.
 
-    A node can start from an older snapshot only if the log continues from that one. Otherwise
+    A node can start from an older snapshot only if the log continues from that snapshot. Otherwise
     entries would be missing, and the state machine would go back in time.
     """
 
     def __init__(self, name: str, what: str) -> None:
         super().__init__(
-            f"The snapshot {name} is damaged: {what}. The file was left as it is. Check the disk. "
-            "A node that starts goes on from an older snapshot and takes a new one; only where "
-            "none reaches the log it must come back as a new member, with a new node id and an "
-            "empty data directory."
+            f"The snapshot {name} is corrupt: {what}. The file was not modified. Check the disk. "
+            "At startup, the node falls back to an older snapshot and takes a new one. If the log "
+            "does not continue from any older snapshot, add the node to the cluster as a new "
+            "member, with a new node id and an empty data directory."
         )
         self.name = name
         self.what = what
@@ -95,16 +95,16 @@ def snapshot_failed(folder: Path, doing: str, error: OSError) -> SnapshotFailed:
 def log_failed(folder: Path, doing: str, error: OSError) -> LogFailed:
     """Return the `LogFailed` for a failed file operation, with advice for the operator."""
     return LogFailed(
-        f"The Raft log in {folder} cannot go on: {doing} failed ({error}). {advice(error)}"
+        f"The Raft log in {folder} is unusable because {doing} failed ({error}). {advice(error)}"
     )
 
 
 def advice(error: OSError) -> str:
     """Return a sentence that tells the operator what to do about an `OSError`."""
     if error.errno in {errno.ENOSPC, errno.EDQUOT}:
-        return "The disk is full: make room there, and start the node again if it has ended."
+        return "The disk is full. Free some space, and restart the node if it has exited."
     if error.errno == errno.EFBIG:
-        return "Raise this process's limit for the size of a file and start the node again."
+        return "Raise the file size limit of this process and restart the node."
     if error.errno in {errno.EACCES, errno.EPERM, errno.EROFS}:
-        return "Make the folder writable for this user and start the node again."
-    return "Check the disk and start the node again: it goes on from what is there."
+        return "Make the directory writable by this user and restart the node."
+    return "Check the disk and restart the node. It will resume from the data on disk."

@@ -1,8 +1,9 @@
-"""The file `base`, which says where the log begins after a compaction or a snapshot installation.
+"""The file `base`, which records where the log begins after a compaction or a snapshot
+installation.
 
 The file is written under a temporary name and renamed, so either the old or the new version exists
-completely. Segments before the one that it names are obsolete, even if they still exist. They are
-removed only after the new file is durable.
+completely. Segments before the segment that it names are obsolete, even if they still exist. They
+are removed only after the new file is durable.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ class Span:
     offset: int
     length: int
     skip: int
-    """The number of entries in the frame before the first wanted one."""
+    """The number of entries in the frame before the first requested entry."""
     count: int
 
 
@@ -90,10 +90,10 @@ class LogIndex:
             del self._terms[position:]
             del self._memberships[bisect_left(self._memberships, first) :]
         self._terms.extend(terms)
-        found = kinds.find(EntryKind.MEMBERSHIP)
-        while found >= 0:
-            self._memberships.append(first + found)
-            found = kinds.find(EntryKind.MEMBERSHIP, found + 1)
+        offset = kinds.find(EntryKind.MEMBERSHIP)
+        while offset >= 0:
+            self._memberships.append(first + offset)
+            offset = kinds.find(EntryKind.MEMBERSHIP, offset + 1)
 
     def add_frame(self, first: int, segment: int, offset: int, length: int) -> None:
         """Record the position of a new frame, whose first entry has index `first`."""
@@ -182,19 +182,19 @@ class LogIndex:
 
         The result is in log order, and has as many frames as fit in `bytes_max`, but at least one.
         """
-        found: list[Span] = []
+        spans: list[Span] = []
         frame = bisect_right(self._frame_first, first) - 1
         while first <= last:
             length = self._frame_total[frame] - self._total(frame - 1)
             bytes_max -= length
-            if found and bytes_max < 0:
+            if spans and bytes_max < 0:
                 break
             begin = self._frame_first[frame]
             following = frame + 1
             stop = last + 1
             if following < len(self._frame_first):
                 stop = min(stop, self._frame_first[following])
-            found.append(
+            spans.append(
                 Span(
                     self._frame_segment[frame],
                     self._frame_offset[frame],
@@ -205,12 +205,13 @@ class LogIndex:
             )
             first = stop
             frame = following
-        return found
+        return spans
 
 
 def check_range(first: int, last: int, first_index: int, last_index: int) -> None:
     """Raise `IndexError` unless both ends are within the log and in order."""
     if not first_index <= first <= last <= last_index:
         raise IndexError(
-            f"entries {first} to {last} of a log that holds {first_index} to {last_index}"
+            f"Cannot read entries {first} to {last}. The log contains entries {first_index} to "
+            f"{last_index}."
         )

@@ -1,4 +1,4 @@
-"""A log in memory, which behaves like the log on disk but is lost when the process ends."""
+"""A log in memory, which behaves like the log on disk but is lost when the process exits."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ class MemoryLog:
 
     def membership_indexes(self) -> list[int]:
         """Return the indexes of the MEMBERSHIP entries, in order."""
-        return [one.index for one in self._entries if one.kind is EntryKind.MEMBERSHIP]
+        return [entry.index for entry in self._entries if entry.kind is EntryKind.MEMBERSHIP]
 
     def entries(self, first: int, last: int, bytes_max: int) -> tuple[Entry, ...]:
         """Return the entries from `first` to `last` that fit in `bytes_max`, but at least one."""
@@ -66,7 +66,9 @@ class MemoryLog:
 
     def bytes_after(self, index: int) -> int:
         """Return the size of the data of the entries after `index`."""
-        return sum(len(one.data) for one in self._entries[max(index + 1 - self._first_index, 0) :])
+        return sum(
+            len(entry.data) for entry in self._entries[max(index + 1 - self._first_index, 0) :]
+        )
 
     def append(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
         """Store the hard state and entries; see `LogStore.append`."""
@@ -102,9 +104,9 @@ class MemoryLog:
         return True
 
     def close(self) -> None:
-        """Refuse writes from now on."""
+        """Close the log, so that further writes raise `LogFailed`."""
         self._closed = True
 
     def _check_open(self) -> None:
         if self._closed:
-            raise LogFailed("The log was closed.")
+            raise LogFailed("The log is closed.")

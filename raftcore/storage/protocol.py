@@ -1,7 +1,7 @@
 """The interfaces that a log store must implement.
 
 The core only reads the log, through `LogReader`. The driver writes it through `LogStore`, whose
-docstring has the threading rules.
+docstring describes the threading rules.
 """
 
 from __future__ import annotations
@@ -44,15 +44,15 @@ class LogReader(Protocol):
         """
 
     def entries(self, first: int, last: int, bytes_max: int) -> tuple[Entry, ...]:
-        """Return the entries from `first` to `last` inclusive that fit in `bytes_max`, but at least
-        one.
+        """Return the entries from `first` to `last` inclusive that fit in `bytes_max`. At least one
+        entry is always returned.
         """
 
     def bytes_after(self, index: int) -> int:
         """Return the approximate size of the entries after `index`, not counting compacted ones.
 
-        The core uses this to decide when to take a snapshot. It must be cheap, and never far too
-        low.
+        The core uses this to decide when to take a snapshot. It must be cheap, and must not greatly
+        underestimate the size.
         """
 
 
@@ -67,7 +67,7 @@ class LogStore(LogReader, Protocol):
 
     @property
     def hard_state(self) -> HardState:
-        """The hard state written last."""
+        """The most recently written hard state."""
 
     def append(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
         """Store the hard state, if given, and the entries. Both are durable after `sync`.
@@ -80,8 +80,8 @@ class LogStore(LogReader, Protocol):
         """Record `meta` as the log's snapshot, and allow the entries up to `through` to be dropped.
 
         `meta` must be a snapshot of this log, with `through <= meta.index <= last_index`. The store
-        decides how many entries it really drops, possibly none, but it keeps all after `through`. A
-        crash may leave the log as it was before the call.
+        decides how many entries it actually drops, possibly none, but it keeps all entries after
+        `through`. A crash may leave the log as it was before the call.
         """
 
     def reset(self, meta: SnapshotMeta) -> None:
@@ -92,7 +92,9 @@ class LogStore(LogReader, Protocol):
         """
 
     def sync(self) -> None:
-        """Make all that was appended durable. After a failure every later call raises."""
+        """Make everything appended so far durable. After a failure, every later call raises an
+        error.
+        """
 
     def has_room(self, data_bytes: int) -> bool:
         """Return whether entries with this much data fit in the space already allocated. If not,
@@ -100,4 +102,4 @@ class LogStore(LogReader, Protocol):
         """
 
     def close(self) -> None:
-        """Release files; nothing may be called afterwards."""
+        """Close the log's files. No other method may be called afterwards."""

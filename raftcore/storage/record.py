@@ -35,12 +35,12 @@ def encode_record(hard_state: HardState | None, entries: Sequence[Entry]) -> lis
     )
     if hard_state is not None:
         record.hard_state.CopyFrom(hard_state_out(hard_state))
-    pieces = [record.SerializeToString()]
+    parts = [record.SerializeToString()]
     if large:
         # Protobuf parses concatenated messages as one, and `data` is the record's last field.
         for entry in entries:
-            pieces += (_DATA_TAG + _varint(len(entry.data)), entry.data)
-    return pieces
+            parts += (_DATA_TAG + _varint(len(entry.data)), entry.data)
+    return parts
 
 
 def _varint(number: int) -> bytes:

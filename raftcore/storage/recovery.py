@@ -1,4 +1,4 @@
-"""Reads the log at startup, repairs a torn last write, and refuses a damaged log.
+"""Reads the log at startup, repairs a torn last write, and rejects a corrupt log.
 
 A full segment is checked against its table of contents (see `contents`). The last segment, and any
 segment without a valid table, is parsed frame by frame.
@@ -97,8 +97,9 @@ class Recovered:
 
 
 def recover(folder: SegmentFolder, disk: Disk) -> Recovered:
-    """Read all segments and repair a torn last write. If this raises `LogDamaged`, no file was
-    changed.
+    """Read all segments and repair a torn last write.
+
+    If this raises `LogDamaged`, no file was modified.
     """
     base = read_base(folder.base, disk)
     state = Recovered.from_base(base)
@@ -106,21 +107,10 @@ def recover(folder: SegmentFolder, disk: Disk) -> Recovered:
     not_begun = _not_begun(folder.segment(sequences[-1]), disk) if sequences else None
     if not_begun is not None:
         sequences.pop()
-    content = b""
-    without_contents: dict[int, Contents] = {}
-    for sequence in sequences:
-        content = disk.read(folder.segment(sequence))
-        header = _check_header(folder, sequence, content, state)
-        state.segments[sequence] = Segment(header)
-        state.sequence = sequence
-        full = sequence != sequences[-1]
-        if not (full and _load_contents(folder.contents(sequence), content, state, disk)):
-            _replay(folder.segment(sequence), content, state)
-            if full:
-                without_contents[sequence] = state.contents()
+    content, without_contents = _read_segments(folder, sequences, state, disk)
     torn = bool(sequences) and _has_torn_tail(folder.segment(sequences[-1]), content, state)
-    # Change nothing until everything is read, so that damaged files stay as they are. Sync the
-    # folder, because a visible file name may not be durable yet. That includes the preallocated
+    # Change nothing until everything is read, so that corrupt files are left untouched. Sync the
+    # directory, because a visible file name may not be durable yet. That includes the preallocated
     # next segment, whose name is not synced again later.
     disk.sync_folder(folder.path)
     if base is not None:
@@ -136,6 +126,29 @@ def recover(folder: SegmentFolder, disk: Disk) -> Recovered:
     if not_begun:
         _wipe(folder.segment(state.sequence + 1), not_begun, 0, disk)
     return state
+
+
+def _read_segments(
+    folder: SegmentFolder, sequences: list[int], state: Recovered, disk: Disk
+) -> tuple[bytes, dict[int, Contents]]:
+    """Add the segments to `state`, in order.
+
+    Return the content of the last segment, and a new table of contents for each full segment that
+    had no valid table.
+    """
+    content = b""
+    without_contents: dict[int, Contents] = {}
+    for sequence in sequences:
+        content = disk.read(folder.segment(sequence))
+        header = _check_header(folder, sequence, content, state)
+        state.segments[sequence] = Segment(header)
+        state.sequence = sequence
+        full = sequence != sequences[-1]
+        if not (full and _load_contents(folder.contents(sequence), content, state, disk)):
+            _replay(folder.segment(sequence), content, state)
+            if full:
+                without_contents[sequence] = state.contents()
+    return content, without_contents
 
 
 def _sequences_in_use(folder: SegmentFolder, base: Base | None) -> list[int]:
@@ -157,7 +170,7 @@ def _sequences_in_use(folder: SegmentFolder, base: Base | None) -> list[int]:
 def _make_durable(path: Path, content: bytes, start: int, disk: Disk) -> None:
     """Write the last frame again, unchanged, and sync it.
 
-    The frame is readable, but may not be on disk. The process may have ended before its sync, or
+    The frame is readable, but may not be on disk. The process may have exited before its sync, or
     the sync may have failed, after which many kernels treat the pages as written. From now on this
     node relies on the frame, so it must survive a power failure.
     """
@@ -169,8 +182,8 @@ def _make_durable(path: Path, content: bytes, start: int, disk: Disk) -> None:
 def _not_begun(path: Path, disk: Disk) -> bytes | None:
     """Return None if the segment has a valid header, and otherwise the bytes written to it so far.
 
-    Such a segment was only preallocated, and is empty or has a torn header. Nothing is lost with
-    it, because a header is durable before the first frame is written.
+    A segment without a valid header was only preallocated, and is empty or has a torn header. It
+    contains no entries, because a header is durable before the first frame is written.
     """
     content = disk.read(path)
     if decode_header(content) is not None:
@@ -189,7 +202,7 @@ def _check_header(folder: SegmentFolder, sequence: int, content: bytes, state: R
         raise LogDamaged(path, 0, f"this is segment {header.sequence}")
     gap = state.anchored and header.first_index > state.index.last_index + 1
     if header.chain != state.chain or gap:
-        # The previous segment ends too early or is missing. Report the damage there.
+        # The previous segment ends too early or is missing. Report the corruption in that segment.
         if state.segments:
             path, offset = folder.segment(state.sequence), state.offset
             raise LogDamaged(path, offset, "a record that was written here is damaged or missing")
@@ -261,10 +274,10 @@ def _has_torn_tail(path: Path, content: bytes, state: Recovered) -> bool:
     offset, seal = state.offset, state.segments[state.sequence].header.seal
     if is_zero(content, offset):
         return False
-    follower = frame_follows(content, offset, seal)
-    if follower is not None:
-        what = f"the record here is not what was written, and a later one stands at {follower}"
-        raise LogDamaged(path, offset, what)
+    next_frame = frame_follows(content, offset, seal)
+    if next_frame is not None:
+        problem = f"the record here is not what was written, and a later one stands at {next_frame}"
+        raise LogDamaged(path, offset, problem)
     if not looks_torn(content, offset, seal):
         raise LogDamaged(path, offset, "the last record was complete and is not what was written")
     return True
@@ -276,9 +289,9 @@ def _wipe(path: Path, content: bytes, offset: int, disk: Disk) -> None:
     Otherwise a shorter new frame could later be followed by the remains of the torn write.
     """
     torn = content[offset : written_bytes(content)]
-    kept = path.with_name(f"{path.stem}.torn-at-{offset}")
-    disk.create(kept, len(torn))
-    for target, at, data in ((kept, 0, torn), (path, offset, bytes(len(torn)))):
+    saved_path = path.with_name(f"{path.stem}.torn-at-{offset}")
+    disk.create(saved_path, len(torn))
+    for target, position, data in ((saved_path, 0, torn), (path, offset, bytes(len(torn)))):
         with disk.open(target) as file:
-            disk.write(file, data, at)
+            disk.write(file, data, position)
             disk.sync(file)

@@ -1,4 +1,4 @@
-"""The format of a segment file, and how to tell a torn write from damage.
+"""The format of a segment file, and how a torn write is distinguished from corruption.
 
     segment = header, zeros up to byte 512, frame, frame, ..., zeros
     header  = magic, version, sequence, first index, chain, seal
@@ -10,10 +10,10 @@ moved or replaced unnoticed. `check` covers only the frame's head, so that the l
 even if the payload is incomplete.
 
 One sync makes one frame durable, and the next frame is written only after that sync has returned.
-So an invalid frame that is followed by another was once durable, and has been damaged. An invalid
+So an invalid frame that is followed by another was once durable, and has been corrupted. An invalid
 last frame may be a write torn by a power failure: then one of its sectors still holds the
 preallocated zeros, or its end byte is missing. Without such a sign the frame was complete and has
-changed since. That also counts as damage, because its entries may have been acknowledged.
+changed since. That also counts as corruption, because its entries may have been acknowledged.
 
 For this test to work, no valid frame may contain a sector of zeros. If a payload has that many
 zeros in a row, the log masks it by XOR with bytes derived from the segment's random salt, and marks
@@ -51,13 +51,16 @@ _FRAME = struct.Struct("<4sIIII")
 _COVERED = struct.Struct("<4sII")
 _CHECKED = struct.Struct("<4sIII")
 _CHECK_MARK = 0x01000000
-"""Keeps the last byte of a frame's head from being zero, so that an incomplete head is
-recognised."""
+"""A bit that makes the last byte of a frame's head nonzero, so that an incomplete head can be
+detected.
+"""
 _END = b"\xa5"
 _MASKED_END = b"\x5a"
 _ZERO_SECTOR = bytes(SECTOR_BYTES)
 _ZEROS = bytes(1 << 16)
-"""Long runs of zeros are compared with this in place, which is many times faster than a copy."""
+"""A block of zeros against which long runs are compared in place, which is many times faster than
+copying them.
+"""
 _MASK_STEP_BYTES = 1 << 18
 """How many bytes are masked in one step, a multiple of the mask's length. Larger steps would hold
 the GIL too long.
@@ -71,13 +74,13 @@ class Seal:
     """The random values that distinguish one segment's frames from any other bytes."""
 
     mark: bytes
-    """The four bytes that start each frame. None of them is zero, so that a partly written mark is
-    recognised.
+    """The four bytes that start each frame. None of them is zero, so that a partly written mark can
+    be detected.
     """
     salt: bytes
     """Eight random bytes that go into each frame's `check`. Format version 1 has no salt."""
     masks: bool = True
-    """Whether payloads with a sector of zeros are masked, which is so from format version 3 on."""
+    """Whether payloads with a sector of zeros are masked, as they are since format version 3."""
 
     @classmethod
     def drawn(cls, noise: bytes) -> Seal:
@@ -115,7 +118,7 @@ class Header:
 
     sequence: int
     first_index: int
-    """The index of the next entry to be written at the time when the segment was begun."""
+    """The index of the next entry that was to be written when the segment was started."""
     chain: int
     """The CRC of the previous segment's last frame, which links the two segments."""
     seal: Seal
@@ -133,7 +136,8 @@ def decode_header(content: bytes) -> Header | None:
     if len(content) < HEADER_BYTES:
         return None
     magic, version, sequence, first_index, chain = _SEGMENT.unpack_from(content)
-    # Later versions must keep the CRC here, so that they can be told from a damaged header.
+    # Later versions must keep the CRC here, so that they can be distinguished from a corrupt
+    # header.
     size = _SEGMENT.size + (0 if version == 1 else SEAL_BYTES)
     (check,) = _CHECK.unpack_from(content, size)
     if magic != _SEGMENT_MAGIC or zlib.crc32(content[:size]) != check:
@@ -155,8 +159,8 @@ def encode_frame(
     """
     covered = _COVERED.pack(seal.mark, sum(map(len, payload)), previous)
     crc = zlib.crc32(covered)
-    for piece in payload:
-        crc = zlib.crc32(piece, crc)
+    for part in payload:
+        crc = zlib.crc32(part, crc)
     checked = covered + _CHECK.pack(crc)
     check = _CHECK.pack(seal.check(checked, offset))
     frame = b"".join((checked, check, *payload, _END))
@@ -204,8 +208,8 @@ def frame_follows(content: bytes, offset: int, seal: Seal) -> int | None:
     """Return the offset of a frame that follows the invalid frame at `offset`, or None if none
     does.
 
-    `content` is the whole segment. The later frame need not be complete: that it was begun proves
-    that the earlier one was durable.
+    `content` is the whole segment. The later frame need not be complete. The fact that it was
+    started proves that the earlier frame was durable.
     """
     end = _frame_end(content, offset, seal)
     if end is not None:

@@ -1,4 +1,4 @@
-"""The log's folder: names, creates and removes segment files, and locks out other processes."""
+"""Manages the log's directory: names, creates and removes segment files, and holds the lock."""
 
 from __future__ import annotations
 
@@ -14,9 +14,10 @@ from raftcore.storage.segment import Header
 
 FIRST_SEQUENCE = 1
 FIRST_SEGMENT_BYTES = 128 << 10
-"""Each segment is four times as large as the one before, up to the log's `segment_bytes`.
+"""The size of the first segment. Each later segment is four times as large as its predecessor, up
+to the log's `segment_bytes`.
 
-So a log that is hardly used takes little space.
+This way, a log that is rarely used takes up little space.
 """
 _SUFFIX = ".wal"
 
@@ -41,7 +42,7 @@ class SegmentFolder:
         self._lock: io.FileIO | None = None
 
     def take(self) -> None:
-        """Create the folder if necessary and lock it. Raise `LogLocked` if another process holds
+        """Create the directory if necessary and lock it. Raise `LogLocked` if another process holds
         the lock.
         """
         self._disk.make_folder(self.path)
@@ -61,7 +62,7 @@ class SegmentFolder:
 
     @property
     def base(self) -> Path:
-        """The path of the file that says where a compacted log begins."""
+        """The path of the file that records where a compacted log begins."""
         return self.path / "base"
 
     def sequences(self) -> list[int]:
@@ -113,7 +114,7 @@ class SegmentFolder:
         return path
 
     def _planned_bytes(self, sequence: int) -> int:
-        earlier = min(sequence - FIRST_SEQUENCE, 16)  # No segment needs more steps than these.
+        earlier = min(sequence - FIRST_SEQUENCE, 16)  # Larger shifts are never needed.
         return min(self._segment_bytes, FIRST_SEGMENT_BYTES << 2 * earlier)
 
     def remove_before(self, sequence: int) -> None:
@@ -166,7 +167,7 @@ class SegmentFolder:
             self._preparing = None
 
     def close(self) -> None:
-        """Wait for the preallocation thread, and release the folder's lock."""
+        """Wait for the preallocation thread, and release the directory lock."""
         self._wait()
         if self._lock is not None:
             self._lock.close()

@@ -17,8 +17,8 @@ from raftcore.storage.protocol import LogReader
 from raftcore.types import SnapshotMeta
 
 KEEP = 3
-"""How many snapshots a store keeps by default. Three covers the one that the log continues from,
-plus one taken and one received since, which the log may not have recorded yet.
+"""The default number of snapshots that a store keeps: the snapshot from which the log continues,
+plus one taken and one received since then, which the log may not have recorded yet.
 """
 
 Key = tuple[int, int]
@@ -38,8 +38,8 @@ class SnapshotWriter(Protocol):
     def commit(self) -> SnapshotMeta:
         """Make the snapshot durable and visible, and return its metadata with the size filled in.
 
-        Raise `SnapshotFailed` if that fails, or if the metadata passed to `begin` stated another
-        size.
+        Raise `SnapshotFailed` if that fails, or if the metadata passed to `begin` stated a
+        different size.
         """
 
     def abort(self) -> None:
@@ -61,7 +61,7 @@ class SnapshotReader(Protocol):
         """Return the next `length` bytes, or fewer if the content ends first."""
 
     def close(self) -> None:
-        """Release files."""
+        """Close the snapshot's file."""
 
 
 class SnapshotStore(Protocol):
@@ -88,18 +88,19 @@ class SnapshotStore(Protocol):
         """
 
     def snapshots(self) -> list[SnapshotMeta]:
-        """Return the metadata of all snapshots for which it is readable, newest first."""
+        """Return the metadata of all snapshots whose metadata is readable, newest first."""
 
 
 def starting_point(
     store: SnapshotStore, log: LogReader, *, witness: bool = False
 ) -> tuple[SnapshotMeta | None, list[SnapshotDamaged]]:
-    """Return the snapshot to start a state machine from, and the errors of damaged ones skipped.
+    """Return the snapshot to start a state machine from, and an error for each corrupt snapshot
+    that was skipped.
 
     The result is the newest intact snapshot from which the log continues. It is None if there is no
     such snapshot but the log goes back to the first entry. Otherwise entries would be missing, and
     this raises `SnapshotDamaged` or `SnapshotMissing`. Pass the result to `raftcore.align`, and
-    report damaged snapshots to the operator, who has to check the disk.
+    report corrupt snapshots to the operator, who has to check the disk.
 
     A witness stores no snapshots, so its result is the metadata recorded in its log.
     """
@@ -124,9 +125,10 @@ def starting_point(
     if damaged:
         raise damaged[0]
     raise SnapshotMissing(
-        f"The log begins at {log.first_index}, and no snapshot reaches that far: one of the two "
-        "was lost or restored. Bring it back, or let this node come back as a new member, with a "
-        "new node id and empty files."
+        f"The log begins at index {log.first_index}, but no snapshot covers the earlier entries. "
+        "Either the log or the snapshots were lost or restored from a different copy. Restore the "
+        "matching files, or add this node to the cluster as a new member, with a new node id and "
+        "an empty data directory."
     )
 
 
@@ -136,15 +138,17 @@ def key_of(meta: SnapshotMeta) -> Key:
 
 def check_keep(keep: int) -> int:
     if keep < 1:
-        raise ValueError(f"keep ({keep}) must be positive")
+        raise ValueError(f"keep ({keep}) must be positive.")
     return keep
 
 
 def finished(meta: SnapshotMeta, size: int) -> SnapshotMeta:
-    """Return `meta` with the size filled in. Raise `SnapshotFailed` if it has another size."""
+    """Return `meta` with the size filled in. Raise `SnapshotFailed` if `meta` states a different
+    size.
+    """
     if meta.size not in (0, size):
         raise SnapshotFailed(
-            f"The snapshot up to {meta.index} has {size} bytes instead of {meta.size}."
+            f"The snapshot at index {meta.index} has {size} bytes instead of {meta.size}."
         )
     return replace(meta, size=size)
 
@@ -161,11 +165,11 @@ class MemorySnapshots:
         return _MemoryWriter(self, meta)
 
     def open(self, meta: SnapshotMeta, offset: int = 0) -> SnapshotReader:
-        found = self._held.get(key_of(meta))
-        if found is None:
-            raise SnapshotMissing(f"There is no snapshot up to {meta.index}, term {meta.term}.")
-        check_offset(offset, found[0])
-        return _MemoryReader(*found, offset)
+        stored = self._held.get(key_of(meta))
+        if stored is None:
+            raise SnapshotMissing(f"There is no snapshot at index {meta.index}, term {meta.term}.")
+        check_offset(offset, stored[0])
+        return _MemoryReader(*stored, offset)
 
     def latest(self) -> SnapshotMeta | None:
         return next(iter(self.snapshots()), None)
@@ -183,7 +187,7 @@ class MemorySnapshots:
 
 def check_offset(offset: int, meta: SnapshotMeta) -> None:
     if not 0 <= offset <= meta.size:
-        raise ValueError(f"offset {offset} of a snapshot of {meta.size} bytes")
+        raise ValueError(f"Offset {offset} is outside the snapshot, which has {meta.size} bytes.")
 
 
 class _MemoryWriter:
@@ -209,7 +213,7 @@ class _MemoryWriter:
 
     def _open(self) -> bytearray:
         if self._content is None:
-            raise SnapshotFailed("This snapshot is not being written any more.")
+            raise SnapshotFailed("This snapshot has already been committed or aborted.")
         return self._content
 
 

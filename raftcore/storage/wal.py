@@ -4,11 +4,11 @@ A sync writes everything appended since the last sync as one frame. The log neve
 data. To replace conflicting entries it appends the replacement, so after a crash the log has either
 the old entries or the new ones.
 
-Compaction removes whole segments. A small file, the base, says where the log begins. Once a new
+Compaction removes whole segments. A small file, the base, records where the log begins. Once a new
 base is durable, the segments before it are obsolete and are removed. A compaction does not hold the
 log's lock while it waits for the disk.
 
-The docstring of `LogStore` has the threading rules.
+The docstring of `LogStore` describes the threading rules.
 """
 
 from __future__ import annotations
@@ -49,8 +49,10 @@ from raftcore.types import Entry, HardState, SnapshotMeta, columns
 
 SEGMENT_BYTES = 16 << 20
 FRAME_DATA_BYTES_MAX = 4 << 20
-"""A batch with more data than this becomes several frames, each synced before the next; an entry is
-never divided. This limits how much must be read to get one entry."""
+"""Maximum size of the data in one frame. A larger batch is split into several frames, each of which
+is synced before the next, but an entry is never split. This limits how much must be read to
+retrieve one entry.
+"""
 
 FRAME_MARGIN_BYTES = 4 * 1024
 """A generous estimate of the bytes that a frame with few entries needs in addition to their data.
@@ -69,7 +71,7 @@ class WriteAheadLog:
         share.
         """
         self._base_lock = threading.Lock()
-        """The lock that keeps `compact`, `reset` and `close` from running at the same time."""
+        """The lock that prevents `compact`, `reset` and `close` from running concurrently."""
         self._snapshot = state.snapshot
         self._index = state.index
         self._hard_state = self._framed_state = state.hard_state
@@ -152,10 +154,10 @@ class WriteAheadLog:
 
     @property
     def position(self) -> tuple[int, int]:
-        """The segment and the offset up to which the log is durable. Only the writer may ask.
+        """The segment and offset up to which the log is durable. Only the writer may read this.
 
-        It never falls, not even in a crash, so a driver that notes it can tell a log that has lost
-        its end from a torn write.
+        The position never decreases, even after a crash. A driver that records it can therefore
+        distinguish a truncated log from a torn write.
         """
         return self._sequence, self._offset
 
@@ -253,7 +255,8 @@ class WriteAheadLog:
         hard_state = self._hard_state if self._hard_state_pending else None
         payload = encode_record(hard_state, entries)
         if self._offset + FRAME_OVERHEAD_BYTES + sum(map(len, payload)) > self._size:
-            # Each segment begins with the hard state, so that it does not need the ones before.
+            # Each segment begins with the hard state, so that it does not depend on earlier
+            # segments.
             payload = encode_record(self._hard_state, entries)
             self._begin_segment(HEADER_BYTES + FRAME_OVERHEAD_BYTES + sum(map(len, payload)))
         file = self._open_file()
@@ -290,8 +293,8 @@ class WriteAheadLog:
     def _contents(self) -> Contents | None:
         """Return the current segment's table of contents, or None if it cannot be derived now.
 
-        That is so while a replacement of entries is pending, because the index in memory then
-        differs from what the segment holds.
+        It cannot be derived while a replacement of entries is pending, because the index in memory
+        then differs from what the segment holds.
         """
         with self._lock:
             segment = self._segments.get(self._sequence)
@@ -319,15 +322,16 @@ class WriteAheadLog:
                 if segment is None:
                     segment = self._replacing or self._sequence
                 header = self._segments[segment].header
-                # A pending hard state may commit entries in whose place the disk has older ones.
+                # Use the hard state that is on disk. The commit index of a pending hard state may
+                # cover entries that have not yet replaced older entries on disk.
                 base = Base(meta, first_index, segment, header.chain, self._framed_state)
             unfinished = self._folder.base.with_suffix(".unfinished")
             try:
                 self._disk.put(unfinished, base.encode())
             except OSError as error:
                 raise LogNotCompacted(
-                    f"The Raft log in {self._folder.path} could not be compacted and goes on as it "
-                    f"was ({error}). {advice(error)}"
+                    f"The Raft log in {self._folder.path} could not be compacted ({error}). It is "
+                    f"unchanged and still usable. {advice(error)}"
                 ) from error
             with self._fatal_on_error("compacting it"):
                 self._disk.rename(unfinished, self._folder.base)
@@ -339,10 +343,11 @@ class WriteAheadLog:
 
     def reset(self, meta: SnapshotMeta) -> None:
         """Replace the whole log with a snapshot, durably; see `LogStore.reset`."""
-        with self._base_lock, self._fatal_on_error("putting a snapshot in its place"):
+        with self._base_lock, self._fatal_on_error("replacing it with a snapshot"):
             self._check_alive()
             following = self._sequence + 1
-            # Create the segment before the base names it, so that its absence always means damage.
+            # Create the segment before the base names it, so that its absence always indicates
+            # corruption.
             self._folder.make(following)
             base = Base(meta, meta.index + 1, following, self._chain, self._hard_state)
             unfinished = self._folder.base.with_suffix(".unfinished")
@@ -381,7 +386,7 @@ class WriteAheadLog:
 
     def _open_file(self) -> io.FileIO:
         if self._file is None:
-            raise LogFailed("The log was closed.")
+            raise LogFailed("The log is closed.")
         return self._file
 
     def _check_alive(self) -> None:
@@ -390,7 +395,7 @@ class WriteAheadLog:
         self._open_file()
 
     def close(self) -> None:
-        """Release files. What was appended and not synced is dropped."""
+        """Close the log's files. Anything that was appended but not synced is discarded."""
         with self._base_lock:
             if self._file is not None:
                 self._file.close()

@@ -115,10 +115,13 @@ ABC = pb.Membership(voters=["a", "b", "c"])
 @pytest.mark.parametrize(
     ("meta", "says"),
     [
-        (pb.SnapshotMeta(term=1, membership=ABC), "nothing"),
-        (pb.SnapshotMeta(index=1, membership=ABC), "nothing"),
-        (pb.SnapshotMeta(index=1, term=1), "without voters"),
-        (pb.SnapshotMeta(index=1, term=1, membership=ABC, membership_index=2), "behind"),
+        (pb.SnapshotMeta(term=1, membership=ABC), "must not be 0"),
+        (pb.SnapshotMeta(index=1, membership=ABC), "must not be 0"),
+        (pb.SnapshotMeta(index=1, term=1), "no voters"),
+        (
+            pb.SnapshotMeta(index=1, term=1, membership=ABC, membership_index=2),
+            "membership index is greater",
+        ),
         (pb.SnapshotMeta(index=2**63, term=1, membership=ABC), "out of range"),
         (pb.SnapshotMeta(index=1, term=1, membership=ABC, size=2**63), "out of range"),
     ],
@@ -131,7 +134,7 @@ def test_what_no_snapshot_can_stand_for_is_malformed(meta, says):
 def test_a_snapshot_of_a_later_term_than_its_leaders_is_malformed():
     meta = pb.SnapshotMeta(index=1, term=2, membership=ABC)
     message = pb.Message(snapshot=pb.Snapshot(term=1, leader="a", session=1, meta=meta))
-    with pytest.raises(Malformed, match="later term"):
+    with pytest.raises(Malformed, match="greater than the leader"):
         decode_message(message.SerializeToString())
 
 
@@ -171,10 +174,13 @@ def test_any_bytes_are_a_membership_or_malformed(data):
 @pytest.mark.parametrize(
     ("membership", "says"),
     [
-        (pb.Membership(learners=["a"]), "without voters"),
+        (pb.Membership(learners=["a"]), "no voters"),
         (pb.Membership(voters=["a", ""]), "node id"),
-        (pb.Membership(voters=["a"], learners=["a"]), "voter and learner"),
-        (pb.Membership(voters=["a"], voters_outgoing=["b"], learners=["b"]), "voter and learner"),
+        (pb.Membership(voters=["a"], learners=["a"]), "both a voter and a learner"),
+        (
+            pb.Membership(voters=["a"], voters_outgoing=["b"], learners=["b"]),
+            "both a voter and a learner",
+        ),
         (pb.Membership(voters=["a", "b"], removed=["b"]), "removed"),
         (pb.Membership(voters=["a", "b", "c"], witnesses=["b", "c"]), "witnesses"),
         (pb.Membership(voters=["a"], voters_outgoing=["b"], witnesses=["b"]), "witnesses"),

@@ -107,15 +107,18 @@ def test_a_membership_is_made_of_frozensets(ids):
 
 
 def test_a_membership_names_nodes():
-    with pytest.raises(ValueError, match="'' is no node id"):
+    with pytest.raises(ValueError, match="'' is not a valid node id"):
         Membership(frozenset({"n1", ""}))
 
 
 @pytest.mark.parametrize(
     ("membership", "text"),
     [
-        (Membership(frozenset({"n1", "n2"}), learners=frozenset({"n2"})), "at once: n2"),
-        (Membership(frozenset({"n1", "n2"}), witnesses=frozenset({"n3"})), "no members: n3"),
+        (
+            Membership(frozenset({"n1", "n2"}), learners=frozenset({"n2"})),
+            "both voters and learners: n2",
+        ),
+        (Membership(frozenset({"n1", "n2"}), witnesses=frozenset({"n3"})), "not members: n3"),
     ],
 )
 def test_a_cluster_begins_with_each_node_as_one_thing(membership, text):
@@ -140,7 +143,7 @@ def test_a_node_that_knows_no_member_waits():
     ],
 )
 def test_a_setting_is_of_its_type(settings):
-    with pytest.raises(TypeError, match=rf"{next(iter(settings))} \(.*\) has to be"):
+    with pytest.raises(TypeError, match=rf"{next(iter(settings))} \(.*\) must be of type"):
         Config("n1", **settings)
 
 

@@ -161,7 +161,7 @@ def test_a_last_line_that_was_not_finished_is_left_out():
         replay(text[:end].splitlines())
     lines = text.splitlines()
     lines[-2] = lines[-2][:-1]
-    with pytest.raises(TraceError, match=f"Line {len(lines) - 1} is no event"):
+    with pytest.raises(TraceError, match=f"Line {len(lines) - 1} is not a valid event"):
         replay(lines)
 
 
@@ -282,5 +282,5 @@ def test_a_read_that_was_never_made_is_found():
         session = node.core._node.leader_state.progress[name].session
         node.receive(AppendEntriesResponse(3, name, session, False, 0, 3, 0, 0))
     del tape[line_of(tape, "LogRead", last=True)]
-    with pytest.raises(Divergence, match="never made"):
+    with pytest.raises(Divergence, match="not in the trace"):
         replay(tape)

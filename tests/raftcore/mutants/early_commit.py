@@ -69,7 +69,7 @@ EDITS = (
     (
         "a round that waited for a commit is forgotten",
         "protocol/heartbeats.py",
-        "    reads.confirm(node, leader_state)  # A round may have waited for a commit.\n",
+        "    reads.confirm(node, leader_state)  # A round may have been waiting for a commit.\n",
         "",
     ),
     (

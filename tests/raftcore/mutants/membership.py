@@ -152,7 +152,7 @@ TESTED = (
         37,
         "the id of a removed node is used again",
         "changes.py",
-        "        removed=membership.removed | gone,\n",
+        "        removed=membership.removed | departed,\n",
         "        removed=membership.removed,\n",
         "test_changes.py",
         "scenarios/test_scenarios.py",

@@ -145,8 +145,8 @@ SIMULATED = (
         (
             (
                 "protocol/election.py",
-                "    return theirs >= (node.log.last_term, node.log.last_index)",
-                "    return theirs[1] >= node.log.last_index",
+                "    return candidate_last >= (node.log.last_term, node.log.last_index)",
+                "    return candidate_last[1] >= node.log.last_index",
             ),
         ),
     ),
@@ -156,8 +156,8 @@ SIMULATED = (
         (
             (
                 "protocol/election.py",
-                "    return theirs >= (node.log.last_term, node.log.last_index)",
-                "    return bool(theirs)",
+                "    return candidate_last >= (node.log.last_term, node.log.last_index)",
+                "    return bool(candidate_last)",
             ),
         ),
     ),

@@ -57,8 +57,8 @@ TESTED = (
         62,
         "a lease lasts as long as the promise it rests on",
         "protocol/heartbeats.py",
-        "    lasts_ms = int((config.election_timeout_ms - 1) / (1 + config.clock_drift)) - 1\n",
-        "    lasts_ms = config.election_timeout_ms\n",
+        "    duration_ms = int((config.election_timeout_ms - 1) / (1 + config.clock_drift)) - 1\n",
+        "    duration_ms = config.election_timeout_ms\n",
         "protocol/test_reads_lease.py",
     ),
     tested(

@@ -12,8 +12,9 @@ TESTED = (
         3,
         "last index and term are compared independently",
         "protocol/election.py",
-        "    return theirs >= (node.log.last_term, node.log.last_index)",
-        "    return theirs[0] >= node.log.last_term and theirs[1] >= node.log.last_index",
+        "    return candidate_last >= (node.log.last_term, node.log.last_index)",
+        "    return candidate_last[0] >= node.log.last_term"
+        " and candidate_last[1] >= node.log.last_index",
         "protocol/test_paper_election.py",
     ),
     tested(

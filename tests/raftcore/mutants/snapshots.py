@@ -9,8 +9,8 @@ TESTED = (
         46,
         "a damaged snapshot is the newest until the log has grown",
         "protocol/compaction.py",
-        "    useless = 0 < covered == compaction.unusable_index < apply_state.applied_index\n",
-        "    useless = covered < 0\n",
+        "    must_replace = 0 < covered == compaction.unusable_index < apply_state.applied_index\n",
+        "    must_replace = covered < 0\n",
         "protocol/test_snapshots_restart.py",
     ),
     tested(
@@ -25,7 +25,7 @@ TESTED = (
         22,
         "what was compacted is a conflict",
         "state/log.py",
-        "            # Only committed entries are compacted, and those are equal on all nodes.\n"
+        "            # Only committed entries are compacted, and they are identical on all nodes.\n"
         "            return True\n",
         "            return False\n",
         "protocol/test_snapshots_restart.py",

@@ -121,7 +121,7 @@ def test_a_log_with_a_gap_refuses_to_start():
 
     disk = Gap()
     disk.reset(meta(5))
-    with pytest.raises(InvariantViolation, match="between them is lost"):
+    with pytest.raises(InvariantViolation, match="in between have been lost"):
         start("a", disk, "abc", 5, **ON)
 
 

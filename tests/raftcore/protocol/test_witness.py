@@ -166,7 +166,7 @@ def test_it_has_nothing_to_read():
 
 def test_what_a_node_is_in_this_it_stays():
     disk = witness().disk
-    with pytest.raises(InvariantViolation, match="no witness"):
+    with pytest.raises(InvariantViolation, match="as a regular member"):
         start("w", disk, "abw")
     with pytest.raises(InvariantViolation, match="a witness"):
         founders = entry(1, 1, encode_membership(of("abw")), AS_MEMBERS)

@@ -48,8 +48,8 @@ def test_a_chunk_changed_anywhere_is_not_taken() -> None:
 @pytest.mark.parametrize(
     ("wrong", "why"),
     [
-        (replace(CHUNK, offset=901), "behind its snapshot's end"),
-        (replace(CHUNK, sha256=b"short"), "without a digest"),
+        (replace(CHUNK, offset=901), "beyond the end of the snapshot"),
+        (replace(CHUNK, sha256=b"short"), "valid SHA-256 digest"),
     ],
 )
 def test_a_chunk_that_fits_no_snapshot_is_malformed(wrong, why: str) -> None:
@@ -61,7 +61,7 @@ def test_a_chunk_of_another_message_is_malformed() -> None:
     other = encode_message(TimeoutNow(5, "n1"))
     crc = chunk._crc(other, bytes(32), 0, b"")
     data = pb.Chunk(message=other, sha256=bytes(32), crc=crc).SerializeToString()
-    with pytest.raises(Malformed, match="no snapshot"):
+    with pytest.raises(Malformed, match="not contain a Snapshot"):
         decode_chunk(data)
 
 
@@ -74,10 +74,10 @@ def test_what_is_no_protobuf_is_malformed(decode) -> None:
 @pytest.mark.parametrize(
     ("wrong", "why"),
     [
-        ({"follower": ""}, "without a sender"),
-        ({"follower": "n" * 256}, "without a sender"),
-        ({"verdict": 0}, "verdict"),
-        ({"verdict": 6}, "verdict"),
+        ({"follower": ""}, "valid node id"),
+        ({"follower": "n" * 256}, "valid node id"),
+        ({"verdict": 0}, "unknown result code"),
+        ({"verdict": 6}, "unknown result code"),
         ({"term": NUMBER_MAX + 1}, "range"),
         ({"offset": NUMBER_MAX + 1}, "range"),
     ],

@@ -191,7 +191,7 @@ def test_receipts_for_something_else_are_dropped(sender, term, session, index) -
 
 
 def test_other_data_than_was_wanted_is_refused(sender: SnapshotSender) -> None:
-    with pytest.raises(ValueError, match="99 bytes instead of 100"):
+    with pytest.raises(ValueError, match=r"Expected 100 bytes .* got 99"):
         sender.chunk(Wanted(0, 100), bytes(99))
 
 

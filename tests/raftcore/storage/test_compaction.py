@@ -93,7 +93,12 @@ def test_memberships_that_have_gone_are_not_told_of(log: LogStore) -> None:
 
 @pytest.mark.parametrize(
     ("index", "term", "through", "why"),
-    [(11, 1, 5, "ends at 10"), (5, 1, 6, "up to 6"), (6, 2, 4, "another log"), (4, 1, 4, "newer")],
+    [
+        (11, 1, 5, "last index, 10"),
+        (5, 1, 6, "through index 6"),
+        (6, 2, 4, "different log"),
+        (4, 1, 4, "newer"),
+    ],
 )
 def test_a_snapshot_of_something_else_is_refused(
     log: LogStore, index: int, term: int, through: int, why: str
@@ -108,7 +113,7 @@ def test_a_snapshot_of_something_else_is_refused(
 def test_an_entry_that_has_gone_cannot_be_replaced(log: LogStore) -> None:
     write(log, run(1, 10))
     log.compact(snapshot(8), 5)
-    with pytest.raises(ValueError, match="entry 5"):
+    with pytest.raises(ValueError, match="Entry 5"):
         log.append(None, run(5, 6, term=2))
 
 

@@ -290,7 +290,7 @@ def failing_log(folder: Path, operation: str, number: int) -> tuple[WriteAheadLo
 def test_a_compaction_that_finds_no_room_changes_nothing(tmp_path: Path, operation: str) -> None:
     log, _disk = failing_log(tmp_path, operation, errno.ENOSPC)
     with closing(log):
-        with pytest.raises(LogNotCompacted, match="make room"):
+        with pytest.raises(LogNotCompacted, match="Free some space"):
             log.compact(snapshot(5), 4)
         assert (log.first_index, log.snapshot) == (1, None)
         assert not list(tmp_path.glob("*.unfinished"))
@@ -319,9 +319,9 @@ def test_a_base_that_may_be_there_or_not_is_final(tmp_path: Path, operation: str
 def test_a_reset_that_fails_is_final_and_loses_nothing(tmp_path: Path, operation: str) -> None:
     log, _disk = failing_log(tmp_path, operation, errno.ENOSPC)
     log.append(HardState(9, "n3"), [])
-    with pytest.raises(LogFailed, match="make room"):
+    with pytest.raises(LogFailed, match="Free some space"):
         log.reset(snapshot(30))
-    with pytest.raises(LogFailed, match="a snapshot in its place failed"):
+    with pytest.raises(LogFailed, match="replacing it with a snapshot failed"):
         log.sync()
     log.close()
     with closing(open_log(tmp_path)) as again:
@@ -377,7 +377,7 @@ def test_a_read_that_was_overtaken_is_an_index_error(tmp_path: Path) -> None:
         for index in range(1, 7):
             write(log, [entry(index, data=bytes(1700))])
         disk.log = log
-        with pytest.raises(IndexError, match="holds 5 to 6"):
+        with pytest.raises(IndexError, match="contains entries 5 to 6"):
             log.entries(2, 3, 10_000)
 
 

@@ -102,7 +102,7 @@ def test_the_term_of_what_is_not_there_is_an_index_error(log: LogStore, index: i
 @pytest.mark.parametrize("entries", [[entry(5)], [entry(0)], [entry(4), entry(6)]])
 def test_a_gap_is_refused_and_nothing_is_taken(log: LogStore, entries: list[Entry]) -> None:
     write(log, run(1, 3))
-    with pytest.raises(ValueError, match="entry"):
+    with pytest.raises(ValueError, match=r"does not continue|not consecutive"):
         log.append(None, entries)
     assert content(log) == run(1, 3)
 

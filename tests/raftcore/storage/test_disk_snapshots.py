@@ -205,11 +205,11 @@ def test_a_full_disk_is_told_and_nothing_half_is_left(tmp_path: Path, operation:
     before = files(tmp_path)
     disk.arm()
     writer = store.begin(meta(9))
-    with pytest.raises(SnapshotFailed, match="make room") as caught:
+    with pytest.raises(SnapshotFailed, match="Free some space") as caught:
         writer.write(b"newer")
         writer.commit()
     assert str(tmp_path) in str(caught.value)
-    with pytest.raises(SnapshotFailed, match="not being written"):
+    with pytest.raises(SnapshotFailed, match="already been committed or aborted"):
         writer.write(b"more")
     assert store.latest() == meta(5, size=5)
     if operation != "sync_folder":  # then it has its name, whole, but perhaps not for long
@@ -225,7 +225,7 @@ def test_the_end_may_find_no_room_either(tmp_path: Path) -> None:
     writer = store.begin(meta(9))
     writer.write(b"newer")
     disk.arm()
-    with pytest.raises(SnapshotFailed, match="make room"):
+    with pytest.raises(SnapshotFailed, match="Free some space"):
         writer.commit()
     assert files(tmp_path) == {}
 
@@ -259,7 +259,7 @@ def test_a_folder_that_cannot_be_used_is_told(tmp_path: Path) -> None:
         open_store(tmp_path / "file" / "snapshots")
     store = open_store(tmp_path / "gone")
     (tmp_path / "gone").rmdir()
-    with pytest.raises(SnapshotFailed, match="Beginning"):
+    with pytest.raises(SnapshotFailed, match="Creating"):
         store.begin(meta(4))
 
 

@@ -23,9 +23,9 @@ from tests.raftcore.storage.logs import open_log
 @pytest.mark.parametrize(
     ("number", "advice"),
     [
-        (errno.ENOSPC, "make room"),
-        (errno.EDQUOT, "make room"),
-        (errno.EFBIG, "limit for the size of a file"),
+        (errno.ENOSPC, "Free some space"),
+        (errno.EDQUOT, "Free some space"),
+        (errno.EFBIG, "file size limit"),
         (errno.EACCES, "writable"),
         (errno.EROFS, "writable"),
         (errno.EIO, "Check the disk"),

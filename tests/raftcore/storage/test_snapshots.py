@@ -88,7 +88,7 @@ def test_a_snapshot_is_read_from_any_offset_on(store: SnapshotStore) -> None:
     for offset in (0, 1, 50, 99, 100):
         assert taken(store, kept, offset) == bytes(range(offset, 100))
     for offset in (-1, 101):
-        with pytest.raises(ValueError, match="offset"):
+        with pytest.raises(ValueError, match="Offset"):
             store.open(kept, offset)
 
 
@@ -104,7 +104,7 @@ def test_a_snapshot_cannot_be_read_before_it_is_committed(tmp_path: Path) -> Non
         writer.abort()
         assert store.latest() is None
         for refused in (lambda writer=writer: writer.write(b"x"), writer.commit):
-            with pytest.raises(SnapshotFailed, match="not being written"):
+            with pytest.raises(SnapshotFailed, match="already been committed or aborted"):
                 refused()
     assert not list(tmp_path.iterdir())
 
@@ -205,10 +205,10 @@ def test_a_start_takes_the_newest_unless_the_log_has_a_gap_behind_it(store: Snap
     log.append(None, run(1, 10))
     assert starting_point(store, log) == (None, [])
     log.compact(snapshot(6), 5)
-    with pytest.raises(SnapshotMissing, match="begins at 6"):
+    with pytest.raises(SnapshotMissing, match="begins at index 6"):
         starting_point(store, log)
     put(store, meta(4), b"too old")
-    with pytest.raises(SnapshotMissing, match="begins at 6"):
+    with pytest.raises(SnapshotMissing, match="begins at index 6"):
         starting_point(store, log)
     put(store, meta(5), b"just fits")
     assert starting_point(store, log) == (meta(5, size=9), [])

@@ -185,7 +185,7 @@ def test_a_full_disk_is_told_with_folder_and_remedy(tmp_path: Path) -> None:
     write(log, [entry(1, data=bytes(2000))])
     disk.arm()
     log.append(None, [entry(2, data=bytes(2000))])
-    with pytest.raises(LogFailed, match="make room") as caught:
+    with pytest.raises(LogFailed, match="Free some space") as caught:
         log.sync()
     assert str(tmp_path) in str(caught.value)
     log.close()
@@ -197,7 +197,7 @@ def test_a_full_disk_is_told_with_folder_and_remedy(tmp_path: Path) -> None:
 def test_a_full_disk_at_the_first_start_is_told(tmp_path: Path) -> None:
     disk = FailingDisk("create", OSError(errno.ENOSPC, "No space left on device"))
     disk.arm()
-    with pytest.raises(LogFailed, match="make room"):
+    with pytest.raises(LogFailed, match="Free some space"):
         open_log(tmp_path / "new", disk)
     open_log(tmp_path / "new").close()
 

@@ -79,7 +79,7 @@ def test_a_node_without_room_loses_nothing(bare_cluster: Cluster) -> None:
     cluster.start("n1", "n2")
     cluster.start("n3", file_bytes_max=FIRST_SEGMENT_BYTES - 1)
     assert cluster.nodes["n3"].wait(TIMEOUT_S) == 1
-    assert "n3/raft/default/log cannot go on: opening it failed" in cluster.log_of("n3")
+    assert "n3/raft/default/log is unusable because opening it failed" in cluster.log_of("n3")
 
     cluster.start("n3", file_bytes_max=SEGMENT_BYTES)
     cluster.leader()
@@ -99,7 +99,7 @@ def test_a_node_without_room_loses_nothing(bare_cluster: Cluster) -> None:
 
     writer.call("large_block", "too large for a segment", 17, MIB)
     assert cluster.nodes["n3"].wait(TIMEOUT_S) == 1
-    assert "n3/raft/default/log cannot go on: writing failed" in cluster.log_of("n3")
+    assert "n3/raft/default/log is unusable because writing failed" in cluster.log_of("n3")
     writer.call("create_item", "after")
 
     cluster.start("n3")

@@ -125,7 +125,7 @@ class QueuedTaskAdmin(ReadOnlyAdmin):
 
     def has_delete_permission(self, request: HttpRequest, obj: Any = None) -> bool:
         """Deny deleting a task that has begun, because that would not stop it."""
-        has_begun = obj is not None and obj.state in cancelling.BEGUN
+        has_begun = obj is not None and obj.state in cancelling.STARTED_STATES
         return not has_begun and super().has_delete_permission(request, obj)
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[QueuedTask]:

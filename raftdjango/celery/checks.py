@@ -10,7 +10,7 @@ from django.conf import settings
 from django.core.checks import CheckMessage, Tags, register
 
 from raftdjango.celery import patches
-from raftdjango.celery.broker import broker_alias, foreign_options, not_replicated
+from raftdjango.celery.broker import broker_alias, describe_invalid_alias, foreign_options
 from raftdjango.checks.messages import error, warning
 from raftdjango.conf import replicated_aliases
 
@@ -22,7 +22,9 @@ LOSSY_TRANSPORTS = frozenset({"filesystem", "memory", "sqla", "sqlalchemy"})
 def check_broker(**kwargs: Any) -> list[CheckMessage]:
     """Refuse a wrong database (E082). Unless `DEBUG` is on, warn of a lossy broker (W081)."""
     if (alias := broker_alias()) is not None:
-        return [] if alias in replicated_aliases() else [error("E082", *not_replicated(alias))]
+        return (
+            [] if alias in replicated_aliases() else [error("E082", *describe_invalid_alias(alias))]
+        )
     if settings.DEBUG:
         return []
     transport = current_app.connection_for_write().transport_cls

@@ -23,7 +23,7 @@ from django_celery_results.backends.database import DatabaseBackend, trigger_cal
 from django_celery_results.models import ChordCounter, TaskResult
 
 from raftdjango.celery.broker.sending import current_batch
-from raftdjango.celery.broker.worker import ThisProcess, defers
+from raftdjango.celery.broker.worker import ThisProcess, defer_until_task_ends
 from raftdjango.exceptions import (
     ClusterUnavailable,
     CommitUncertain,
@@ -84,7 +84,7 @@ class ResultBackend(DatabaseBackend):  # type: ignore[misc]
             batch.add_write(record, size)
         elif not _is_in_transaction():
             (patiently if ThisProcess.is_worker else record)()
-        elif not defers(body.options, patiently):
+        elif not defer_until_task_ends(body.options, patiently):
             record()
 
     def on_chord_part_return(self, request: Any, state: Any, result: Any, **kwargs: Any) -> None:

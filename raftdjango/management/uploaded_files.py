@@ -8,7 +8,7 @@ from django.core.management import CommandError
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from raftdjango.checks.storages import databases_of_storages
-from raftdjango.storage.tables import FILES, PIECES, UNUSED
+from raftdjango.storage.tables import CHUNK_TABLE, FILE_TABLE, UNUSED_TABLE
 
 
 def file_databases() -> set[str]:
@@ -27,5 +27,7 @@ def refuse_if_only_files(alias: str, advice: str) -> None:
 def delete_all(alias: str, style: Any) -> None:
     """Delete the uploaded files of all buckets in a database."""
     connection = connections[alias]
-    if tables := sorted({FILES, PIECES, UNUSED} & {*connection.introspection.table_names()}):
+    if tables := sorted(
+        {FILE_TABLE, CHUNK_TABLE, UNUSED_TABLE} & {*connection.introspection.table_names()}
+    ):
         connection.ops.execute_sql_flush(connection.ops.sql_flush(style, tables))

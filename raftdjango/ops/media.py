@@ -15,7 +15,7 @@ from raftdjango.consistency import linearizable
 from raftdjango.fileio.durable import replacing
 from raftdjango.fileio.progress import no_progress
 from raftdjango.fileio.transfer import digest_of
-from raftdjango.storage.bucket import normalized
+from raftdjango.storage.bucket import normalize_name
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -55,7 +55,7 @@ def import_folder(directory: Path, bucket: Bucket, *, overwrite: bool) -> Iterat
 def _import_file(path: Path, name: str, bucket: Bucket, *, overwrite: bool) -> Outcome:
     if path.is_symlink() or not path.is_file():
         raise LeftOut("it is a link or a special file; copy what it stands for in its place")
-    if normalized(name) != name:
+    if normalize_name(name) != name:
         raise LeftOut("a name in the storage cannot have a backslash")
     if bucket.exists(name):
         if bucket.find(name).sha256 == digest_of(path, no_progress).hex():

@@ -1,4 +1,4 @@
-"""Keeps uploaded files in a replicated database, so that they survive the loss of a machine."""
+"""A Django storage that keeps uploads in a replicated database to survive machine failures."""
 
 from raftdjango.storage.backend import ReplicatedStorage
 from raftdjango.storage.views import serve

@@ -1,4 +1,4 @@
-"""`ReplicatedStorage`: Django's storage API on a `Bucket`."""
+"""`ReplicatedStorage`, which implements Django's storage API on top of a `Bucket`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from django.core.files.storage import Storage
 from django.utils.deconstruct import deconstructible
 from django.utils.encoding import filepath_to_uri
 
-from raftdjango.storage.bucket import Bucket, normalized
+from raftdjango.storage.bucket import Bucket, normalize_name
 from raftdjango.storage.files import StoredFile
 from raftdjango.storage.public import PublicPrefixes
 
@@ -24,20 +24,20 @@ if TYPE_CHECKING:
 SIZE_MAX = 2 * 1024**3
 
 _max_length: ContextVar[int | None] = ContextVar("max_length", default=None)
-"""The argument of the running `save()`, which Django does not pass on to `_save()`."""
+"""The `max_length` argument of the current `save()` call. Django doesn't pass it to `_save()`."""
 
 
 @deconstructible(path="raftdjango.storage.ReplicatedStorage")
 class ReplicatedStorage(Storage):
-    """A storage whose files are on a majority of the machines once they are saved.
+    """A storage that replicates each saved file to a majority of the machines.
 
-    Storages with the same `database` keep their files apart by `bucket`. `size_max` is the size of
-    the largest file. `base_url` and `allow_overwrite` are those of Django's `FileSystemStorage`.
-    `public_prefixes` lists the directories that `PublicFilesMiddleware` serves to anybody.
+    `bucket` separates the files of storages that share a `database`. `size_max` is the maximum
+    file size in bytes. `base_url` and `allow_overwrite` work as in Django's `FileSystemStorage`.
+    `public_prefixes` lists the directories that `PublicFilesMiddleware` serves to everyone.
     """
 
     _is_replicated = True
-    """Tells backups and the archive that they would be lost together with the cluster here."""
+    """Marks this storage as unsafe for backups and archives, which must outlive the cluster."""
 
     def __init__(
         self,
@@ -50,18 +50,24 @@ class ReplicatedStorage(Storage):
         public_prefixes: Sequence[str] = (),
     ) -> None:
         self._bucket = partial(Bucket, database, bucket, size_max)
-        self._base_url = base_url if base_url is None else base_url.removesuffix("/") + "/"
+        self._base_url = None if base_url is None else base_url.removesuffix("/") + "/"
         self._allow_overwrite = allow_overwrite
         self._public_prefixes = PublicPrefixes(public_prefixes)
 
     def _open(self, name: str, mode: str = "rb") -> StoredFile:
-        name, bucket = normalized(name), self._bucket()
+        name = normalize_name(name)
+        bucket = self._bucket()
+
+        def current_content_id() -> str | None:
+            file = bucket.tables.find(name)
+            return None if file is None else file.content
+
         return StoredFile(
             name,
             mode,
             read=lambda: bucket.read(bucket.find(name)),
             save=lambda draft: bucket.store(name, File(draft, name)),
-            version=lambda: (file := bucket.tables.find(name)) and file.content,
+            get_version=current_content_id,
         )
 
     def exists(self, name: str) -> bool:
@@ -77,10 +83,10 @@ class ReplicatedStorage(Storage):
         return self._bucket().find(name).size
 
     def get_created_time(self, name: str) -> datetime:
-        return _datetime(self._bucket().find(name).created)
+        return _to_datetime(self._bucket().find(name).created)
 
     def get_modified_time(self, name: str) -> datetime:
-        return _datetime(self._bucket().find(name).modified)
+        return _to_datetime(self._bucket().find(name).modified)
 
     @property
     def base_url(self) -> str | None:
@@ -89,7 +95,7 @@ class ReplicatedStorage(Storage):
     def url(self, name: str | None) -> str:
         if self.base_url is None:
             raise ValueError("This file is not accessible via a URL.")
-        # Quoting also hides a colon, after which `urljoin` would take the name for a whole URL.
+        # Quoting also escapes colons, which could make `urljoin()` treat the name as a full URL.
         return urljoin(self.base_url, (filepath_to_uri(name) or "").lstrip("/"))
 
     def is_name_available(self, name: str, max_length: int | None = None) -> bool:
@@ -103,7 +109,7 @@ class ReplicatedStorage(Storage):
         return super().get_alternative_name(file_root, file_ext)
 
     def save(self, name: str | None, content: IO[Any], max_length: int | None = None) -> str:
-        """Save a file under a free name, and return that name once a majority has the file."""
+        """Save a file under an available name, and return that name once the file is replicated."""
         token = _max_length.set(max_length)
         try:
             return super().save(name, content, max_length)
@@ -111,23 +117,23 @@ class ReplicatedStorage(Storage):
             _max_length.reset(token)
 
     def _save(self, name: str, content: File[Any]) -> str:
-        free_name = partial(self.get_available_name, max_length=_max_length.get())
-        return self._bucket().store(
-            name, content, free_name=None if self._allow_overwrite else free_name
-        )
+        get_available_name = None
+        if not self._allow_overwrite:
+            get_available_name = partial(self.get_available_name, max_length=_max_length.get())
+        return self._bucket().store(name, content, get_available_name=get_available_name)
 
 
 def bucket_of(storage: Storage | None) -> Bucket | None:
-    """Return the files of a `ReplicatedStorage`, or None for another storage."""
+    """Return the bucket of a `ReplicatedStorage`, or None for any other storage."""
     return storage._bucket() if isinstance(storage, ReplicatedStorage) else None
 
 
 def public_prefixes_of(storage: Storage) -> PublicPrefixes:
-    """Return the public prefixes of a storage. Only a `ReplicatedStorage` can have any."""
+    """Return a storage's public prefixes, which are empty unless it is a `ReplicatedStorage`."""
     if isinstance(storage, ReplicatedStorage):
         return storage._public_prefixes
     return PublicPrefixes(())
 
 
-def _datetime(timestamp: float) -> datetime:
+def _to_datetime(timestamp: float) -> datetime:
     return datetime.fromtimestamp(timestamp, UTC if settings.USE_TZ else None)

@@ -1,4 +1,4 @@
-"""Reads and writes the files of one bucket, with the errors that a disk would give."""
+"""Reads and writes the files of one bucket, raising the same errors as a file system."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ if TYPE_CHECKING:
 
     from django.core.files import File
 
-PIECE_BYTES = 256 * 1024
+CHUNK_BYTES = 256 * 1024
 TRANSACTION_BYTES = 4 * 1024 * 1024
-"""How much of a file one transaction carries, unless `TRANSACTION_BYTES_MAX` demands less."""
+"""Maximum amount of file data per transaction. A low `TRANSACTION_BYTES_MAX` reduces it further."""
 NAME_MAX = 1024
 
 
@@ -36,7 +36,7 @@ class Bucket:
     def __init__(self, database: str, name: str, size_max: int) -> None:
         if database not in replicated_aliases():
             raise ImproperlyConfigured(
-                f"ReplicatedStorage needs a replicated database {database!r}. "
+                f"ReplicatedStorage requires a replicated database named {database!r}. "
                 + how_to_add_database(database)
             )
         self.database = database
@@ -44,163 +44,193 @@ class Bucket:
         self.tables = FileTables(database, name)
         self._size_max = size_max
 
-    # -- reading -------------------------------------------------------------------------------
+    # -- Reading -------------------------------------------------------------------------------
 
     def find(self, name: str) -> FileRow:
         """Return a file's row, or raise `FileNotFoundError` or `IsADirectoryError`."""
-        name, tables = normalized(name), self.tables
-        if file := tables.confirmed(partial(tables.find, name)):
+        name = normalize_name(name)
+        if file := self.tables.read_confirming_miss(partial(self.tables.find, name)):
             return file
-        number = errno.EISDIR if not name or tables.is_directory(name) else errno.ENOENT
-        raise OSError(number, os.strerror(number), name)
+        is_directory = not name or self.tables.is_directory(name)
+        error_code = errno.EISDIR if is_directory else errno.ENOENT
+        raise OSError(error_code, os.strerror(error_code), name)
 
     def read(self, file: FileRow) -> IO[bytes]:
-        """Return a binary file object with the content of a file that was found."""
+        """Open a file returned by `find()` for reading in binary mode."""
         return io.BufferedReader(ContentReader(self.tables, file))
 
     def exists(self, name: str) -> bool:
-        """Return whether a file or a folder has this name."""
-        name, tables = normalized(name), self.tables
-        return not name or tables.confirmed(lambda: _is_taken(tables, name))
+        """Return whether a file or directory with the given name exists."""
+        name = normalize_name(name)
+        if not name:
+            return True
+        return self.tables.read_confirming_miss(lambda: _name_exists(self.tables, name))
 
     def listdir(self, path: str) -> tuple[list[str], list[str]]:
-        """Return the folders and files in a folder. A folder exists only while it has files."""
-        directory, tables = normalized(path), self.tables
-        names = tables.confirmed(lambda: list(tables.names(directory, recursive=False)))
-        if not names:
-            _check_no_file(tables, directory)
-        names = [name.removeprefix(f"{directory}/") for name in names]
-        directories = [name[:-1] for name in names if name.endswith("/")]
-        return directories, [name for name in names if not name.endswith("/")]
+        """Return the subdirectories and the files in a directory.
 
-    # -- writing -------------------------------------------------------------------------------
+        Directories are implicit: a directory exists only as long as it contains files.
+        """
+        directory = normalize_name(path)
+        paths = self.tables.read_confirming_miss(
+            lambda: list(self.tables.names(directory, recursive=False))
+        )
+        if not paths:
+            _check_not_a_file(self.tables, directory)
+        names = [entry.removeprefix(f"{directory}/") for entry in paths]
+        directories = [name[:-1] for name in names if name.endswith("/")]
+        files = [name for name in names if not name.endswith("/")]
+        return directories, files
+
+    # -- Writing -------------------------------------------------------------------------------
 
     def store(
         self,
         name: str,
         content: File[Any],
         *,
-        free_name: Callable[[str], str] | None = None,
+        get_available_name: Callable[[str], str] | None = None,
         modified: float | None = None,
     ) -> str:
-        """Save a file, and return its name. Without `free_name` it replaces one of that name.
+        """Save a file and return its name.
 
-        Each transaction carries a few pieces, and the last one also makes the file visible.
+        If `get_available_name` is None, an existing file with the same name is replaced. The data
+        is written in batches of chunks, one transaction per batch. The last transaction also makes
+        the file visible.
         """
-        name, tables = normalized(name), self.tables
-        with suppress(AttributeError):  # A stream does not know its size.
+        name = normalize_name(name)
+        with suppress(AttributeError):  # The size of a stream is not known in advance.
             self._check_size(name, content.size or 0)
-        identity, digest, size = os.urandom(16).hex(), hashlib.sha256(), 0
-        for pieces, is_last in _batches(content.chunks()):
-            start, size = size, size + sum(map(len, pieces))
+        content_id = os.urandom(16).hex()
+        digest = hashlib.sha256()
+        size = 0
+        for chunks, is_last in _split_into_batches(content.chunks()):
+            start = size
+            size += sum(map(len, chunks))
             self._check_size(name, size)
-            for piece in pieces:
-                digest.update(piece)
-            self._clear_some()
-            add_pieces = partial(tables.add_pieces, identity, start, pieces)
+            for chunk in chunks:
+                digest.update(chunk)
+            self._purge_unused()
+            add_chunks = partial(self.tables.add_chunks, content_id, start, chunks)
             if not is_last:
-                tables.write(add_pieces)
-        stamp = now() if modified is None else modified
-        file = FileRow(name, identity, size, digest.hexdigest(), stamp, stamp)
+                self.tables.write(add_chunks)
+        timestamp = now() if modified is None else modified
+        file = FileRow(
+            name=name,
+            content=content_id,
+            size=size,
+            sha256=digest.hexdigest(),
+            created=timestamp,
+            modified=timestamp,
+        )
 
-        def finish() -> str:
-            add_pieces()
-            return self._add_file(file, free_name)
+        def write_last_batch() -> str:
+            add_chunks()
+            return self._add_file(file, get_available_name)
 
-        return tables.write(finish)
+        return self.tables.write(write_last_batch)
 
-    def _add_file(self, file: FileRow, free_name: Callable[[str], str] | None) -> str:
-        tables = self.tables
-        _check_no_file(tables, posixpath.dirname(file.name))
-        if free_name is not None:
-            # Another upload may have taken the name while this one was under way.
-            file = file._replace(name=free_name(file.name))
-        elif former := tables.find(file.name):
-            tables.remove_file(former)
-            file = file._replace(created=former.created)
-        elif not file.name or tables.is_directory(file.name):
+    def _add_file(self, file: FileRow, get_available_name: Callable[[str], str] | None) -> str:
+        _check_not_a_file(self.tables, posixpath.dirname(file.name))
+        if get_available_name is not None:
+            # A concurrent upload may have taken the name since it was last checked.
+            file = file._replace(name=get_available_name(file.name))
+        elif existing_file := self.tables.find(file.name):
+            self.tables.remove_file(existing_file)
+            file = file._replace(created=existing_file.created)
+        elif not file.name or self.tables.is_directory(file.name):
             raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), file.name)
-        tables.add_file(file)
+        self.tables.add_file(file)
         return file.name
 
     def _check_size(self, name: str, size: int) -> None:
         if size > self._size_max:
             raise OSError(
                 errno.EFBIG,
-                f"Nothing was saved: the file is larger than the storage's size_max of "
+                "The file was not saved because it exceeds the storage's size_max of "
                 f"{self._size_max:,} bytes",
                 name,
             )
 
     def delete(self, name: str) -> None:
-        """Delete a file, if there is one. As on a disk, a folder with files is not deleted."""
+        """Delete a file if it exists. Raise `OSError` if `name` is a non-empty directory."""
         if not name:
             raise ValueError("The name must be given to delete().")
-        name, tables = normalized(name), self.tables
+        name = normalize_name(name)
 
         def remove() -> None:
-            if file := tables.find(name):
-                tables.remove_file(file)
-            elif tables.is_directory(name):
+            if file := self.tables.find(name):
+                self.tables.remove_file(file)
+            elif self.tables.is_directory(name):
                 raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY), name)
 
         if self.exists(name):
-            self._clear_some()
-            tables.write(remove)
+            self._purge_unused()
+            self.tables.write(remove)
 
-    def _clear_some(self) -> None:
-        """Clear more than a transaction adds, so that the database needs no scheduled job."""
+    def _purge_unused(self) -> None:
+        """Purge a batch of unused chunks before a write.
+
+        A purge can delete more chunks than a write adds, so no scheduled cleanup job is needed.
+        """
         if not connections[self.database].in_atomic_block:
-            with suppress(CommitUncertain):  # Nothing depends on it.
-                self.tables.clear_some()
+            with suppress(CommitUncertain):  # The write doesn't depend on the purge's outcome.
+                self.tables.purge_batch()
 
 
-def normalized(name: str | os.PathLike[str]) -> str:
-    """Return the one spelling of a name, or "" for the top folder. Refuse one outside of it."""
-    text = os.fspath(name).replace("\\", "/")
-    path = posixpath.normpath(text)
+def normalize_name(name: str | os.PathLike[str]) -> str:
+    """Return the canonical form of a file name, or "" for the root directory.
+
+    Raise `SuspiciousFileOperation` if the name is invalid or points outside the storage.
+    """
+    raw_name = os.fspath(name).replace("\\", "/")
+    path = posixpath.normpath(raw_name)
     if path.startswith(("/", "../")) or path == "..":
-        raise SuspiciousFileOperation(f"The name {text!r} leads out of the storage.")
+        raise SuspiciousFileOperation(f"The path {raw_name!r} is located outside of the storage.")
     if len(path) > NAME_MAX or path.encode(errors="ignore").decode() != path or "\0" in path:
         raise SuspiciousFileOperation(
-            f"{text[:NAME_MAX]!r} cannot be the name of a file: that is text of at most "
-            f"{NAME_MAX} characters."
+            f"{raw_name[:NAME_MAX]!r} is not a valid file name. A name must be valid Unicode, "
+            f"contain no null characters and be at most {NAME_MAX} characters long."
         )
     return "" if path == "." else path
 
 
-def _is_taken(tables: FileTables, name: str) -> bool:
+def _name_exists(tables: FileTables, name: str) -> bool:
     return tables.find(name) is not None or tables.is_directory(name)
 
 
-def _check_no_file(tables: FileTables, directory: str) -> None:
-    """Raise `FileExistsError` if a file has the name of this folder, or of one above it."""
+def _check_not_a_file(tables: FileTables, directory: str) -> None:
+    """Raise `FileExistsError` if `directory` or any of its parents is a file."""
     while directory:
         if tables.find(directory):
-            raise FileExistsError(errno.EEXIST, "This is a file, and no folder", directory)
+            raise FileExistsError(errno.EEXIST, "The path is a file, not a directory", directory)
         directory = posixpath.dirname(directory)
 
 
-def _batches(chunks: Iterable[bytes | str]) -> Iterator[tuple[list[bytes], bool]]:
-    """Yield the pieces for each transaction, and whether it is the last. There is at least one."""
+def _split_into_batches(source: Iterable[bytes | str]) -> Iterator[tuple[list[bytes], bool]]:
+    """Yield `(chunks, is_last)` for each transaction. An empty file yields one empty batch."""
     batch_bytes = min(TRANSACTION_BYTES, get_settings().transaction_bytes_max // 2)
-    piece_bytes = min(PIECE_BYTES, batch_bytes)
-    pieces: list[bytes] = []
-    for piece in _pieces(chunks, piece_bytes):
-        if len(pieces) == batch_bytes // piece_bytes:
-            yield pieces, False
-            pieces = []
-        pieces.append(piece)
-    yield pieces, True
+    chunk_bytes = min(CHUNK_BYTES, batch_bytes)
+    chunks: list[bytes] = []
+    for chunk in _rechunk(source, chunk_bytes):
+        if len(chunks) == batch_bytes // chunk_bytes:
+            yield chunks, False
+            chunks = []
+        chunks.append(chunk)
+    yield chunks, True
 
 
-def _pieces(chunks: Iterable[bytes | str], size: int) -> Iterator[bytes]:
-    """Cut chunks of any size into pieces of this one. An upload in memory is a single chunk."""
-    rest = b""
-    for chunk in chunks:
-        data = rest + (chunk.encode() if isinstance(chunk, str) else chunk)
-        whole = len(data) - len(data) % size
-        yield from (data[start : start + size] for start in range(0, whole, size))
-        rest = data[whole:]
-    if rest:
-        yield rest
+def _rechunk(source: Iterable[bytes | str], chunk_bytes: int) -> Iterator[bytes]:
+    """Yield the data from `source` in chunks of `chunk_bytes`. The last chunk may be shorter.
+
+    Django's chunks can have any size. For example, an in-memory upload is a single chunk.
+    """
+    remainder = b""
+    for chunk in source:
+        data = remainder + (chunk.encode() if isinstance(chunk, str) else chunk)
+        end = len(data) - len(data) % chunk_bytes
+        for start in range(0, end, chunk_bytes):
+            yield data[start : start + chunk_bytes]
+        remainder = data[end:]
+    if remainder:
+        yield remainder

@@ -26,13 +26,17 @@ logger = logging.getLogger("raftdjango.storage")
 
 
 class ContentReader(io.RawIOBase):
-    """Reads a file as it was when it was opened. It keeps one piece, and no transaction open."""
+    """Reads the version of a file that was current when the file was opened.
+
+    The reader caches one chunk at a time and does not keep a transaction open.
+    """
 
     def __init__(self, tables: FileTables, file: FileRow) -> None:
         self._tables = tables
         self._file = file
         self._position = 0
-        self._start, self._piece = 0, b""
+        self._chunk_start = 0
+        self._chunk = b""
 
     def readable(self) -> bool:
         return True
@@ -41,8 +45,10 @@ class ContentReader(io.RawIOBase):
         return True
 
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        position = offset + (0, self._position, self._file.size)[whence]
-        if position < 0:  # As on a disk. By this error `zipfile` tells that a file is too short.
+        origins = (0, self._position, self._file.size)  # SEEK_SET, SEEK_CUR, SEEK_END
+        position = origins[whence] + offset
+        if position < 0:
+            # Raise the same error as a regular file. `zipfile` relies on it to detect short files.
             raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
         self._position = position
         return position
@@ -50,51 +56,65 @@ class ContentReader(io.RawIOBase):
     def readinto(self, buffer: WriteableBuffer) -> int:
         if self._position >= self._file.size:
             return 0
-        if not 0 <= self._position - self._start < len(self._piece):
-            self._start, self._piece = self._tables.piece_at(self._file.content, self._position)
-        target, offset = memoryview(buffer).cast("B"), self._position - self._start
-        if offset >= len(self._piece):
-            raise OSError(f"{self._file.name} was deleted or replaced long after it was opened.")
-        part = memoryview(self._piece)[offset : offset + len(target)]
-        target[: len(part)] = part
-        self._position += len(part)
-        return len(part)
+        if not 0 <= self._position - self._chunk_start < len(self._chunk):
+            self._chunk_start, self._chunk = self._tables.chunk_at(
+                self._file.content, self._position
+            )
+        target = memoryview(buffer).cast("B")
+        offset = self._position - self._chunk_start
+        if offset >= len(self._chunk):
+            raise OSError(
+                f"Cannot read {self._file.name} because it was deleted or replaced after it was "
+                "opened, and its old content is no longer available."
+            )
+        data = memoryview(self._chunk)[offset : offset + len(target)]
+        target[: len(data)] = data
+        self._position += len(data)
+        return len(data)
 
 
 class Draft(io.BufferedRandom):
-    """The temporary file of a mode that writes. Like any file, it closes itself when it is dropped.
+    """The local temporary file behind a `StoredFile` that is open for writing.
 
-    That can be after its `StoredFile` is gone, as in `storage.open(name, "w").write(text)`.
+    Like any file object, a draft is closed when its last reference is dropped. This can happen
+    after the `StoredFile` has been destroyed, as in `storage.open(name, "w").write(text)`, so the
+    draft is able to save itself.
     """
 
     def __init__(self, name: str, mode: str, save: Callable[[IO[bytes]], object]) -> None:
-        raw: Any = TemporaryFile(mode, buffering=0)  # noqa: SIM115 - `close()` closes it
+        raw: Any = TemporaryFile(mode, buffering=0)  # noqa: SIM115 - closed by `close()`
         super().__init__(raw)
-        self._name, self._save, self._process = name, save, os.getpid()
-        # The garbage collector calls this before `close()`, which then saves nothing: a collection
-        # may have interrupted any of the backend's work.
-        self._unsaved = weakref.finalize(self, _report, name, self._process, "")
+        self._name = name
+        self._save = save
+        self._pid = os.getpid()
+        # The cyclic garbage collector runs this finalizer before it calls `close()`, which then
+        # skips the save. Saving would be unsafe, because a collection can interrupt the database
+        # backend at any point.
+        self._finalizer = weakref.finalize(self, _log_unsaved, name, self._pid)
 
-    def end(self) -> bool:
-        """Keep `close()` from saving. Return whether it would have."""
-        return self._unsaved.detach() is not None
+    def disable_autosave(self) -> bool:
+        """Prevent `close()` from saving the draft. Return whether autosave was still enabled."""
+        return self._finalizer.detach() is not None
 
     def close(self) -> None:
-        """Save a draft that its `StoredFile` has not closed. Nobody may be there for an error."""
+        """Close the draft, saving it first unless autosave has been disabled.
+
+        Errors are logged instead of raised, because there may be no caller to handle them.
+        """
         try:
-            if self.end() and self._process == os.getpid():
+            if self.disable_autosave() and self._pid == os.getpid():
                 self.seek(0)
                 self._save(self)
         except Exception as error:
-            _report(self._name, self._process, f" ({error})")
+            _log_unsaved(self._name, self._pid, str(error))
         finally:
             super().close()
 
 
 class StoredFile(File):  # type: ignore[type-arg]
-    """A file of a `ReplicatedStorage`.
+    """An open file in a `ReplicatedStorage`.
 
-    In a mode that writes, it is a `Draft` on this machine, which `close()` saves.
+    In a writable mode, changes are made to a local `Draft`, which `close()` saves to the storage.
     """
 
     def __init__(
@@ -104,47 +124,66 @@ class StoredFile(File):  # type: ignore[type-arg]
         *,
         read: Callable[[], IO[bytes]],
         save: Callable[[IO[bytes]], object],
-        version: Callable[[], object],
+        get_version: Callable[[], object],
     ) -> None:
-        """`read` opens the stored file, or raises `FileNotFoundError`. `version` identifies it."""
-        self._version = version
+        """Open the file.
+
+        `read` opens the stored content or raises `FileNotFoundError`. `save` replaces the stored
+        content. `get_version` returns a value that changes when the file is replaced or deleted.
+        """
+        self._get_version = get_version
         self._read = read
         self._save = save
         self.name = name
         self._size = 0
-        """The size at the last `close()`."""
+        """The size of the file when it was last closed."""
         self._open(mode)
         super().__init__(self.file, name)
         self.mode = mode
 
-    def _open(self, mode: str, *text_options: Any) -> None:
+    def _open(
+        self,
+        mode: str,
+        encoding: str | None = None,
+        errors: str | None = None,
+        newline: str | None = None,
+    ) -> None:
         if mode.replace("b", "").replace("t", "").replace("+", "") not in {"r", "w", "a"}:
-            raise ValueError(f"{mode!r} is no mode of a stored file. Use r, w or a, with b or +.")
-        if "b" in mode and any(each is not None for each in text_options):
-            raise ValueError("A binary mode takes no encoding, errors or newline.")
-        is_draft = "r" not in mode or "+" in mode
-        binary = self._draft(mode) if is_draft else self._read()
-        encoding, *others = text_options or [None]
-        self.file = (
-            binary if "b" in mode else io.TextIOWrapper(binary, encoding or "utf-8", *others)
-        )
-        self._binary, self.mode = binary, mode
+            raise ValueError(
+                f"Invalid mode {mode!r}. Use 'r', 'w' or 'a', optionally combined with 'b' or '+'."
+            )
+        if "b" in mode and (encoding, errors, newline) != (None, None, None):
+            raise ValueError("Binary mode does not accept an encoding, errors or newline argument.")
+        is_writable = "r" not in mode or "+" in mode
+        binary = self._create_draft(mode) if is_writable else self._read()
+        if "b" in mode:
+            self.file = binary
+        else:
+            self.file = io.TextIOWrapper(binary, encoding or "utf-8", errors, newline)
+        self._binary = binary
+        self.mode = mode
 
-    def _draft(self, mode: str) -> Draft:
-        save, version, opened = self._save, self._version, object()
-        with suppress(SynchronousOnlyOperation):  # Async code may open a file, but not close it.
-            opened = version()
+    def _create_draft(self, mode: str) -> Draft:
+        # `autosave()` must not refer to `self`, because that would create a reference cycle.
+        save = self._save
+        get_version = self._get_version
+        # Async code may open a file but cannot query its version. In that case, this sentinel
+        # never matches, so the draft is not saved automatically.
+        version_at_open = object()
+        with suppress(SynchronousOnlyOperation):
+            version_at_open = get_version()
 
-        def save_late(draft: IO[bytes]) -> None:
-            # A traceback can keep a half-written draft until after the next attempt.
-            if version() != opened:
-                raise OSError("the stored file may have changed since")
+        def autosave(draft: IO[bytes]) -> None:
+            # A traceback can keep a half-written draft alive until after a retry has saved the
+            # file. The stale draft must not overwrite the newer version.
+            if get_version() != version_at_open:
+                raise OSError("The stored file may have changed since it was opened.")
             save(draft)
 
         with ExitStack() as on_error:
-            draft = Draft(str(self.name), "a+b" if "a" in mode else "w+b", save_late)
+            draft = Draft(str(self.name), "a+b" if "a" in mode else "w+b", autosave)
             on_error.enter_context(draft)
-            on_error.callback(draft.end)
+            on_error.callback(draft.disable_autosave)
             if "w" not in mode:
                 with suppress(FileNotFoundError) if "a" in mode else nullcontext():
                     shutil.copyfileobj(self._read(), draft)
@@ -155,7 +194,7 @@ class StoredFile(File):  # type: ignore[type-arg]
 
     @property
     def size(self) -> int:
-        """The number of bytes. Django's would look for a local file of this name."""
+        """The size in bytes. Django's implementation would look for a local file with this name."""
         if self.closed:
             return self._size
         self.flush()
@@ -164,7 +203,8 @@ class StoredFile(File):  # type: ignore[type-arg]
         self._binary.seek(position)
         return size
 
-    def open(  # type: ignore[override]  # There is no descriptor for `closefd` or `opener`.
+    # `closefd` and `opener` are not supported because there is no file descriptor.
+    def open(  # type: ignore[override]
         self,
         mode: str | None = None,
         buffering: int = -1,
@@ -172,44 +212,54 @@ class StoredFile(File):  # type: ignore[type-arg]
         errors: str | None = None,
         newline: str | None = None,
     ) -> Self:
-        """Rewind the file, or open it anew if it is closed or is to be opened in another way."""
-        text_options = encoding, errors, newline
-        if self.closed or mode not in {None, self.mode} or text_options != (None, None, None):
+        """Rewind the file, or reopen it if it is closed or a new mode or text option is given."""
+        has_text_options = (encoding, errors, newline) != (None, None, None)
+        if self.closed or mode not in {None, self.mode} or has_text_options:
             self.close()
-            self._open(mode or self.mode, *text_options)
+            self._open(mode or self.mode, encoding, errors, newline)
         else:
             self.seek(0)
         return self
 
     def close(self) -> None:
-        """Close the file, and save it if its mode writes."""
+        """Close the file, saving it if it was opened for writing."""
         if self.closed:
             return
-        is_to_be_saved = self._end_draft()
+        needs_saving = self._disable_autosave()
         try:
             self._size = self.size
-            if is_to_be_saved:
+            if needs_saving:
                 self._binary.seek(0)
                 self._save(self._binary)
         finally:
             super().close()
 
     def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
-        """Close the file. After an exception, leave the stored one as it was."""
+        """Close the file. If the block raised an exception, discard the changes."""
         if error_type is not None:
-            self._end_draft()
+            self._disable_autosave()
         self.close()
 
-    def _end_draft(self) -> bool:
-        """Return whether there was a draft that is neither saved nor given up."""
-        return isinstance(self._binary, Draft) and self._binary.end()
+    def _disable_autosave(self) -> bool:
+        """Disable the draft's autosave. Return False if there is no draft left to save."""
+        return isinstance(self._binary, Draft) and self._binary.disable_autosave()
 
 
-def _report(name: str, process: int, reason: str) -> None:
-    if process == os.getpid():
+def _log_unsaved(name: str, pid: int, error: str | None = None) -> None:
+    """Log that a draft was lost, unless this process only inherited the draft through a fork."""
+    if pid != os.getpid():
+        return
+    if error is None:
         logger.error(
-            "Nothing was saved to %r%s: the file was opened for writing, and its close() was never "
-            "called. Write it in a block of `with storage.open(...)`.",
+            "Nothing was saved to %r because the file was opened for writing but never closed. "
+            "Write to it inside a `with storage.open(...)` block.",
             name,
-            reason,
+        )
+    else:
+        logger.error(
+            "Nothing was saved to %r because the file was opened for writing but never closed. "
+            "Write to it inside a `with storage.open(...)` block. An attempt to save it "
+            "automatically failed: %s",
+            name,
+            error,
         )

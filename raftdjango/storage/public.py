@@ -1,4 +1,4 @@
-"""Decides which files of a `ReplicatedStorage` anybody may download."""
+"""Determines which files in a `ReplicatedStorage` can be downloaded without authentication."""
 
 from __future__ import annotations
 
@@ -7,53 +7,57 @@ from typing import Any
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured, SuspiciousFileOperation
 
-from raftdjango.storage.bucket import normalized
+from raftdjango.storage.bucket import normalize_name
 
 OPTION = "public_prefixes"
 WHOLE_STORAGE = "/"
 
 
 class PublicPrefixes:
-    """The directories of a storage whose files are public. `name in prefixes` tests a file name."""
+    """The public directories of a storage. Use `name in prefixes` to check if a file is public."""
 
     def __init__(self, prefixes: object) -> None:
-        # A string would be read as a list of characters, one of which is probably "/".
+        # A string would be treated as a list of characters, and a "/" among them would make the
+        # whole storage public.
         if not isinstance(prefixes, list | tuple):
             raise ImproperlyConfigured(
                 f'{OPTION} must be a list of directories, such as ["avatars/"], not {prefixes!r}.'
             )
         self.is_whole_storage = WHOLE_STORAGE in prefixes
         self._directories = tuple(
-            _directory(prefix) for prefix in prefixes if prefix != WHOLE_STORAGE
+            _clean_prefix(prefix) for prefix in prefixes if prefix != WHOLE_STORAGE
         )
 
     def __contains__(self, name: str) -> bool:
-        """Return whether a file is public. A name such as "public/../private/a" never is."""
+        """Return whether a file is public.
+
+        Non-canonical names, such as "public/../private/a", are never public.
+        """
         if not _is_canonical(name):
             return False
         return self.is_whole_storage or name.startswith(self._directories)
 
 
 def aliases_with_public_prefixes() -> list[str]:
-    """Return the aliases in `STORAGES` that list public prefixes, without loading any storage."""
+    """Return the `STORAGES` aliases that have public prefixes, without loading any storage."""
     storages: dict[str, Any] = settings.STORAGES
     return [
         alias for alias, config in storages.items() if (config.get("OPTIONS") or {}).get(OPTION)
     ]
 
 
-def _directory(prefix: object) -> str:
-    """Return a prefix with a final slash, so that "pub" does not match "public-keys/a"."""
+def _clean_prefix(prefix: object) -> str:
+    """Validate a prefix and add a trailing slash, so that "pub" doesn't match "public-keys/a"."""
     if not isinstance(prefix, str) or not _is_canonical(prefix.removesuffix("/")):
         raise ImproperlyConfigured(
-            f"{OPTION} contains {prefix!r}, which is not a directory relative to the root of the "
-            'storage, such as "avatars/".'
+            f"{OPTION} contains the invalid entry {prefix!r}. Each entry must be a directory "
+            'relative to the root of the storage, such as "avatars/".'
         )
     return prefix.removesuffix("/") + "/"
 
 
 def _is_canonical(name: str) -> bool:
     try:
-        return bool(name) and normalized(name) == name
+        return bool(name) and normalize_name(name) == name
     except SuspiciousFileOperation:
         return False

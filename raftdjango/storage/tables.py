@@ -1,10 +1,11 @@
-"""Stores files in three tables, which the first write creates.
+"""Stores files in three tables, which are created on the first write.
 
-A file is a name for a *content*, which is a series of pieces and never changes. A content without a
-name is listed as unused: it is still being uploaded, or its file was deleted. It is cleared after
-`UNUSED_S`. So a killed upload leaves nothing visible, and a download outlasts the file's deletion.
+Each file row maps a name to a *content id*, which identifies an immutable sequence of chunks.
+Content that no file refers to is listed as unused, either because it is still being uploaded or
+because its file was deleted. Unused content is purged after `UNUSED_RETENTION_S`. As a result, an
+interrupted upload is never visible, and a download can finish even if the file is deleted.
 
-The tables are no models, so that the database needs neither a router nor `migrate`.
+The tables are not Django models, so the database needs neither a router nor `migrate`.
 """
 
 from __future__ import annotations
@@ -23,19 +24,23 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-UNUSED_S = 3600
-"""An unused content is cleared this long after its last piece was written or its file deleted."""
-CLEARED_PIECES_MAX = 32
-"""How many pieces one transaction clears."""
-LIST_ROWS = 1000
+UNUSED_RETENTION_S = 3600
+"""How long unused content is kept after its last chunk was written or its file was deleted."""
+PURGE_CHUNKS_MAX = 32
+"""Maximum number of chunks purged per transaction."""
+LIST_PAGE_ROWS = 1000
+"""Number of names fetched per query when listing a directory."""
 AFTER_SLASH = "0"
-"""The next character. `folder + AFTER_SLASH` sorts just after all names in that folder."""
-FILES, PIECES, UNUSED = "raft_file", "raft_file_piece", "raft_file_unused"
+"""The character after "/". `directory + AFTER_SLASH` sorts after every path in the directory."""
+FILE_TABLE = "raft_file"
+CHUNK_TABLE = "raft_file_piece"
+UNUSED_TABLE = "raft_file_unused"
 SCHEMA = (
     """CREATE TABLE IF NOT EXISTS raft_file_piece (
         content text NOT NULL, start integer NOT NULL, data blob NOT NULL,
         PRIMARY KEY (content, start))""",
-    # An upload goes on only if `size` is what it has written, which clearing and a restore change.
+    # An upload continues only if `size` matches the number of bytes that it has written. This
+    # detects chunks that were removed by a purge or a restore during the upload.
     """CREATE TABLE IF NOT EXISTS raft_file_unused (
         content text NOT NULL PRIMARY KEY, size integer, clear_after real NOT NULL)""",
     "CREATE INDEX IF NOT EXISTS raft_file_unused_due ON raft_file_unused (clear_after)",
@@ -48,7 +53,10 @@ SCHEMA = (
 
 
 class FileRow(NamedTuple):
-    """One file. Its times are Unix times."""
+    """A row of `raft_file`. The field names must match the column names.
+
+    `content` is the content id. `created` and `modified` are Unix timestamps.
+    """
 
     name: str
     content: str
@@ -59,181 +67,214 @@ class FileRow(NamedTuple):
 
 
 class FileTables:
-    """The files of one bucket in one replicated database. Names are normalized already."""
+    """SQL access to the files of one bucket. All methods expect normalized file names."""
 
     def __init__(self, alias: str, bucket: str) -> None:
         self._alias = alias
         self._bucket = bucket
 
-    # -- reading -------------------------------------------------------------------------------
+    # -- Reading -------------------------------------------------------------------------------
 
     def find(self, name: str) -> FileRow | None:
-        """Return the file of this name, or None."""
-        sql = f"SELECT {', '.join(FileRow._fields)} FROM raft_file WHERE bucket = %s AND name = %s"  # noqa: S608
+        """Return the file with the given name, or None if it doesn't exist."""
+        columns = ", ".join(FileRow._fields)
+        sql = f"SELECT {columns} FROM raft_file WHERE bucket = %s AND name = %s"  # noqa: S608
         rows = self._select(sql, self._bucket, name)
         return FileRow(*rows[0]) if rows else None
 
     def is_directory(self, name: str) -> bool:
-        """Return whether any file is in this folder, or below it."""
-        return bool(self._names(name, first="", limit=1))
+        """Return whether the directory `name` or any of its subdirectories contains a file."""
+        return bool(self._fetch_names(name, start_at="", limit=1))
 
     def names(self, directory: str, *, recursive: bool) -> Iterator[str]:
-        """Yield the files in a folder, and unless `recursive`, its folders with a final slash."""
-        first, depth = "", len(directory) + bool(directory)
-        while names := self._names(directory, first=first, limit=LIST_ROWS):
-            for name in names:
-                if name < first:
-                    continue
-                if recursive or (slash := name.find("/", depth)) < 0:
+        """Yield the paths of the files in a directory.
+
+        If `recursive` is false, yield each subdirectory with a trailing slash instead of its files.
+        """
+        start_at = ""
+        prefix_length = len(directory) + 1 if directory else 0
+        while page := self._fetch_names(directory, start_at=start_at, limit=LIST_PAGE_ROWS):
+            for name in page:
+                if name < start_at:
+                    continue  # The file is in a subdirectory that has already been yielded.
+                slash_index = name.find("/", prefix_length)
+                if recursive or slash_index < 0:
                     yield name
-                    first = f"{name}\x01"
+                    start_at = f"{name}\x01"
                 else:
-                    yield name[: slash + 1]
-                    first = name[:slash] + AFTER_SLASH
+                    yield name[: slash_index + 1]
+                    start_at = name[:slash_index] + AFTER_SLASH
 
-    def _names(self, directory: str, *, first: str, limit: int) -> list[str]:
+    def _fetch_names(self, directory: str, *, start_at: str, limit: int) -> list[str]:
         sql = "SELECT name FROM raft_file WHERE bucket = %s AND name >= %s"
-        values = [self._bucket, max(first, f"{directory}/") if directory else first]
         if directory:
-            sql, values = f"{sql} AND name < %s", [*values, directory + AFTER_SLASH]
-        return [name for (name,) in self._select(f"{sql} ORDER BY name LIMIT {limit}", *values)]
+            sql += " AND name < %s"
+            bounds = [max(start_at, f"{directory}/"), directory + AFTER_SLASH]
+        else:
+            bounds = [start_at]
+        rows = self._select(f"{sql} ORDER BY name LIMIT {limit}", self._bucket, *bounds)
+        return [name for (name,) in rows]
 
-    def piece_at(self, content: str, position: int) -> tuple[int, bytes]:
-        """Return the start and the data of the last piece that begins at or before a position."""
+    def chunk_at(self, content_id: str, position: int) -> tuple[int, bytes]:
+        """Return the offset and data of the last chunk that starts at or before `position`."""
         rows = self._select(
             "SELECT start, data FROM raft_file_piece WHERE content = %s AND start <= %s "
             "ORDER BY start DESC LIMIT 1",
-            content,
+            content_id,
             position,
         )
         return rows[0] if rows else (0, b"")
 
-    def confirmed(self, look: Callable[[], T]) -> T:
-        """Return what `look` finds. Before it reports nothing, make sure that this is no old news.
+    def read_confirming_miss(self, lookup: Callable[[], T]) -> T:
+        """Return the result of `lookup`, repeating it as a linearizable read if it finds nothing.
 
-        Another machine may have saved the file a moment ago, and the row that names it may be in
-        another database, which this machine has applied sooner.
+        A miss may be stale. Another machine may have just saved the file, and the row that refers
+        to the file may be in a different database that is more up to date on this machine. The
+        lookup is not repeated inside a transaction.
         """
-        if (found := look()) or connections[self._alias].in_atomic_block:
-            return found
+        result = lookup()
+        if result or connections[self._alias].in_atomic_block:
+            return result
         with linearizable(self._alias):
-            return look()
+            return lookup()
 
-    def _select(self, sql: str, *values: Any) -> list[Any]:
-        return self._execute(sql, *values) if self._exist() else []
+    def _select(self, sql: str, *params: Any) -> list[Any]:
+        """Run a query, or return no rows if the tables have not been created yet."""
+        return self._fetch_all(sql, *params) if self._tables_exist() else []
 
-    def _exist(self) -> bool:
-        return bool(self._execute("SELECT 1 FROM sqlite_master WHERE name = 'raft_file'"))
+    def _tables_exist(self) -> bool:
+        return bool(self._fetch_all("SELECT 1 FROM sqlite_master WHERE name = 'raft_file'"))
 
-    def _execute(self, sql: str, *values: Any) -> list[Any]:
+    def _fetch_all(self, sql: str, *params: Any) -> list[Any]:
         with connections[self._alias].cursor() as cursor:
-            cursor.execute(sql, values)
+            cursor.execute(sql, params)
             return list(cursor.fetchall())
 
-    def _change(self, sql: str, *values: Any) -> int:
-        """Execute a statement, and return the number of rows that it has changed."""
+    def _execute(self, sql: str, *params: Any) -> int:
+        """Execute a statement and return the number of affected rows."""
         with connections[self._alias].cursor() as cursor:
-            cursor.execute(sql, values)
+            cursor.execute(sql, params)
             return int(cursor.rowcount)
 
-    # -- writing: all methods but `write` are called inside of it ---------------------------------
+    # -- Writing -------------------------------------------------------------------------------
 
-    def write(self, change: Callable[[], T]) -> T:
-        """Run `change` in a transaction of its own, or as a part of the one that is open."""
-        if not self._exist():
-            self._atomically(lambda: [self._change(sql) for sql in SCHEMA])
-        return self._atomically(change)
+    def write(self, operation: Callable[[], T]) -> T:
+        """Run `operation` in a new transaction, or in a savepoint if a transaction is open.
 
-    def _atomically(self, change: Callable[[], T]) -> T:
+        `add_chunks()`, `add_file()` and `remove_file()` must be called from such an operation.
+        """
+        if not self._tables_exist():
+            self._run_atomically(self._create_tables)
+        return self._run_atomically(operation)
+
+    def _create_tables(self) -> None:
+        for sql in SCHEMA:
+            self._execute(sql)
+
+    def _run_atomically(self, operation: Callable[[], T]) -> T:
         if connections[self._alias].in_atomic_block:
             with transaction.atomic(self._alias):
-                return change()
-        return atomic_retry(self._alias)(change)()
+                return operation()
+        return atomic_retry(self._alias)(operation)()
 
-    def add_pieces(self, content: str, start: int, pieces: Sequence[bytes]) -> None:
-        """Append to a content, which begins if `start` is 0. Raise `OSError` if it is cleared."""
-        if not start:
-            self._release(content, 0)
-        if not self._change(
-            "UPDATE raft_file_unused SET size = %s, clear_after = %s WHERE content = %s AND size = %s",
-            start + sum(map(len, pieces)),
-            now() + UNUSED_S,
-            content,
+    def add_chunks(self, content_id: str, start: int, chunks: Sequence[bytes]) -> None:
+        """Append chunks to an upload at offset `start`. An offset of 0 starts a new upload.
+
+        Raise `OSError` if a purge or a restore has removed any of the earlier chunks.
+        """
+        if start == 0:
+            self._mark_unused(content_id, 0)
+        updated_count = self._execute(
+            "UPDATE raft_file_unused SET size = %s, clear_after = %s "
+            "WHERE content = %s AND size = %s",
+            start + sum(map(len, chunks)),
+            now() + UNUSED_RETENTION_S,
+            content_id,
             start,
-        ):
+        )
+        if not updated_count:
             raise OSError(
-                f"Nothing was saved: the upload paused for more than {UNUSED_S} seconds, or the "
-                "database was restored meanwhile. Save the file again."
+                "The file was not saved because the upload stalled for more than "
+                f"{UNUSED_RETENTION_S} seconds or the database was restored during the upload. "
+                "Save the file again."
             )
         rows = []
-        for piece in pieces:
-            rows.append((content, start, piece))
-            start += len(piece)
-        # Unlike `execute`, this keeps no parameters in `connection.queries` under DEBUG.
+        for chunk in chunks:
+            rows.append((content_id, start, chunk))
+            start += len(chunk)
+        # Unlike `execute()`, `executemany()` doesn't keep its parameters in `connection.queries`
+        # when DEBUG is on.
         with connections[self._alias].cursor() as cursor:
             cursor.executemany("INSERT INTO raft_file_piece VALUES (%s, %s, %s)", rows)
 
     def add_file(self, file: FileRow) -> None:
-        """Give a content its name, in the transaction that has added its last pieces."""
-        self._unlist(file.content)
-        values = self._bucket, *file
-        self._change("INSERT INTO raft_file VALUES (%s, %s, %s, %s, %s, %s, %s)", *values)
+        """Make an upload visible. Call this in the transaction that adds the last chunks."""
+        self._unmark_unused(file.content)
+        sql = "INSERT INTO raft_file VALUES (%s, %s, %s, %s, %s, %s, %s)"
+        self._execute(sql, self._bucket, *file)
 
     def remove_file(self, file: FileRow) -> None:
-        """Delete a file's name, and leave its content to be cleared."""
+        """Delete a file's row and mark its content as unused, to be purged later."""
         sql = "DELETE FROM raft_file WHERE bucket = %s AND name = %s"
-        self._change(sql, self._bucket, file.name)
-        self._unlist(file.content)  # See `_clear`.
-        self._release(file.content, file.size)
+        self._execute(sql, self._bucket, file.name)
+        # The content of a restored file may still be marked as unused. See `_purge()`.
+        self._unmark_unused(file.content)
+        self._mark_unused(file.content, file.size)
 
-    def _release(self, content: str, size: int) -> None:
+    def _mark_unused(self, content_id: str, size: int) -> None:
         sql = "INSERT INTO raft_file_unused VALUES (%s, %s, %s)"
-        self._change(sql, content, size, now() + UNUSED_S)
+        self._execute(sql, content_id, size, now() + UNUSED_RETENTION_S)
 
-    def _unlist(self, content: str) -> None:
-        self._change("DELETE FROM raft_file_unused WHERE content = %s", content)
+    def _unmark_unused(self, content_id: str) -> None:
+        self._execute("DELETE FROM raft_file_unused WHERE content = %s", content_id)
 
-    # -- clearing ------------------------------------------------------------------------------
+    # -- Purging -------------------------------------------------------------------------------
 
-    def clear_some(self) -> bool:
-        """Delete some pieces that are due, of any bucket. Return False if there are none."""
-        due = partial(
+    def purge_batch(self) -> bool:
+        """Delete a batch of expired chunks from any bucket. Return False if nothing has expired."""
+        select_expired = partial(
             self._select,
-            "SELECT content FROM raft_file_unused WHERE clear_after < %s ORDER BY clear_after LIMIT %s",
+            "SELECT content FROM raft_file_unused WHERE clear_after < %s "
+            "ORDER BY clear_after LIMIT %s",
             now(),
-            CLEARED_PIECES_MAX,
+            PURGE_CHUNKS_MAX,
         )
-        if not due():
+        if not select_expired():
             return False
-        self.write(lambda: self._clear([content for (content,) in due()]))
+        self.write(lambda: self._purge([content_id for (content_id,) in select_expired()]))
         return True
 
-    def _clear(self, contents: Sequence[str]) -> None:
-        left = CLEARED_PIECES_MAX
-        for content in contents:
-            # `restore --missing-rows` brings a file back, and leaves its content listed as unused.
-            if self._execute("SELECT 1 FROM raft_file WHERE content = %s", content):
-                self._unlist(content)
+    def _purge(self, content_ids: Sequence[str]) -> None:
+        chunk_budget = PURGE_CHUNKS_MAX
+        for content_id in content_ids:
+            # `restore --missing-rows` can restore a file while its content is marked as unused.
+            if self._fetch_all("SELECT 1 FROM raft_file WHERE content = %s", content_id):
+                self._unmark_unused(content_id)
                 continue
-            left -= self._change(
+            chunk_budget -= self._execute(
                 "DELETE FROM raft_file_piece WHERE content = %s AND start IN ("
                 "SELECT start FROM raft_file_piece WHERE content = %s ORDER BY start LIMIT %s)",
-                content,
-                content,
-                left,
+                content_id,
+                content_id,
+                chunk_budget,
             )
-            if not left:
+            if not chunk_budget:
+                # The content may be only partly purged. Clear its size so that a stalled upload
+                # cannot resume.
                 sql = "UPDATE raft_file_unused SET size = NULL WHERE content = %s"
-                self._change(sql, content)
+                self._execute(sql, content_id)
                 return
-            self._unlist(content)
+            self._unmark_unused(content_id)
 
 
-def shown_name(bucket: str, name: str) -> str:
-    """Return what commands call a file."""
+def display_name(bucket: str, name: str) -> str:
+    """Format a file name for command output, including the bucket unless it is the default."""
     return name if bucket == "default" else f"{name} (bucket {bucket})"
 
 
 def now() -> float:
-    """Return the Unix time. A wrong clock can fail an upload or a download, but not harm a file."""
+    """Return the current Unix time.
+
+    An incorrect clock can make an upload or a download fail, but cannot corrupt a stored file.
+    """
     return time.time()  # noqa: TID251

@@ -1,11 +1,17 @@
-"""The cluster as Celery's broker: `raftdjango://`, or `raftdjango://ALIAS`.
+"""A Celery broker that stores its queues in a replicated database.
 
-* `queues.py` has the operations on the table of messages, and `notices.py` those on broadcasts.
-* `transport.py` is what kombu calls, and `sending.py` writes the messages of a sender.
-* `holder.py` is the thread that takes messages for a worker, and writes what becomes of them.
-* `cancelling.py` deletes the tasks that are revoked or cancelled.
-* `leases.py` finds the workers that have died, and `probation.py` the messages that killed them.
-* `gate.py` lets a task begin only when the table says so, and `worker.py` puts it into a worker.
+The broker URL is `raftdjango://`, or `raftdjango://ALIAS` to select the database.
+
+* `transport.py` implements kombu's transport interface.
+* `queues.py` reads and writes queued messages, and `notices.py` does the same for broadcasts.
+* `sending.py` batches outgoing messages and retries failed writes.
+* `holder.py` runs the thread that prefetches a worker's messages and records their outcomes.
+* `gate.py` delays each task until its row has been marked as started.
+* `worker.py` installs the gate in a Celery worker.
+* `leases.py` detects dead workers, and `probation.py` detects messages that crash workers.
+* `cancelling.py` deletes revoked and cancelled tasks.
+* `command.py` implements `celery queues`.
+* `foreign_options.py` finds settings that only apply to other brokers.
 """
 
 from __future__ import annotations
@@ -23,7 +29,7 @@ PREFIX = f"{SCHEME}://"
 
 
 def register() -> None:
-    """Make the URL known to kombu."""
+    """Register the `raftdjango://` URL scheme with kombu."""
     TRANSPORT_ALIASES[SCHEME] = _load_transport  # type: ignore[assignment]
 
 
@@ -32,14 +38,14 @@ def _load_transport() -> Any:
     from django.apps import apps
 
     if not apps.ready and not apps.loading:
-        django.setup()  # `celery inspect` and the like do not do that.
+        django.setup()  # Commands such as `celery inspect` don't set up Django themselves.
     return import_string("raftdjango.celery.broker.transport.Transport")
 
 
 def broker_alias(url: str | None = None) -> str | None:
-    """Return the database that a broker's URL names, or None for another kind of broker.
+    """Return the database alias for a broker URL, or None if the URL is for another broker.
 
-    The default is the URL of the project's Celery app.
+    `url` defaults to the broker URL of the current Celery app.
     """
     from django.db import router
 
@@ -51,10 +57,11 @@ def broker_alias(url: str | None = None) -> str | None:
     return url.removeprefix(PREFIX).strip("/") or str(router.db_for_write(Message))
 
 
-def not_replicated(alias: str) -> tuple[str, str]:
-    """Return the problem and the advice for a URL that names the wrong database."""
-    urls = ", ".join(PREFIX + each for each in replicated_aliases())
+def describe_invalid_alias(alias: str) -> tuple[str, str]:
+    """Return the error message and hint for a broker URL whose database is not replicated."""
+    urls = ", ".join(PREFIX + replicated_alias for replicated_alias in replicated_aliases())
     return (
-        f"Celery's broker is the database {alias!r}, which is not a replicated one in DATABASES.",
+        f"The Celery broker URL refers to {alias!r}, which is not a replicated database in "
+        "DATABASES.",
         f"Set CELERY_BROKER_URL to one of: {urls}",
     )

@@ -1,12 +1,12 @@
-"""Cancels tasks that have not begun, for `revoke()`, the admin and `celery queues --cancel`.
+"""Cancellation of tasks that have not started, for `revoke()`, the admin and `celery queues`.
 
-Celery keeps revocations only in its workers' memory, so a revoked task runs after all if the
-workers restart before it is due. Here its row is deleted instead. That also stops a prefetched
-task, because a worker starts a task only after it has marked the row as running.
+Celery keeps revocations only in the workers' memory, so a revoked task still runs if the workers
+restart before it is due. This broker deletes the task's row instead. Deleting the row also stops a
+prefetched task, because a worker starts a task only after it has marked the row as running.
 
-No worker will see a deleted task, so the cancelling process does what a worker does when it
-discards a revoked one: it stores the state `REVOKED`, tells the task's chord, and sends the signal
-`task_revoked`.
+Since no worker ever sees a deleted task, the cancelling process performs the steps that a worker
+would perform when discarding a revoked task: it stores the `REVOKED` state, notifies the task's
+chord and sends the `task_revoked` signal.
 """
 
 # mypy: allow-untyped-calls
@@ -44,67 +44,73 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.celery")
 
-BEGUN = (QueuedTask.State.RUNNING, QueuedTask.State.STARTING)
-BATCH = 100
-"""The most tasks that one transaction cancels, so that other writers do not wait long."""
+STARTED_STATES = (QueuedTask.State.RUNNING, QueuedTask.State.STARTING)
+BATCH_SIZE = 100
+"""Maximum number of tasks cancelled per transaction, to avoid blocking other writers for long."""
 BATCH_BYTES = 1_000_000
-"""A transaction takes no further task once its messages add up to this many bytes."""
+"""Total payload size at which no more tasks are added to a cancellation transaction."""
 
 
 def cancellable(rows: QuerySet[QueuedTask]) -> QuerySet[QueuedTask]:
-    """Return the rows whose tasks have not begun."""
-    return rows.exclude(state__in=BEGUN)
+    """Return the rows whose tasks have not started."""
+    return rows.exclude(state__in=STARTED_STATES)
 
 
 def cancel(app: Celery, rows: QuerySet[QueuedTask], *, until: float = math.inf) -> int:
-    """Cancel the tasks among `rows` that have not begun, and return their number.
+    """Cancel the tasks in `rows` that have not started, and return how many were cancelled.
 
-    Stop after the first batch that ends later than `until`, a time of `time.monotonic()`.
+    `until` is a `time.monotonic()` deadline, which is checked after each batch.
     """
     keys = list(cancellable(rows).order_by().values_list("pk", flat=True))
-    cancelled = 0
-    for start in range(0, len(keys), BATCH):
-        batch = set(keys[start : start + BATCH])
-        while batch and (deleted := _cancel_some(app, rows.db, batch)):
-            cancelled += len(deleted)
-            batch -= deleted
+    cancelled_count = 0
+    for start in range(0, len(keys), BATCH_SIZE):
+        batch = set(keys[start : start + BATCH_SIZE])
+        while batch:
+            deleted_keys = _cancel_batch(app, rows.db, batch)
+            if not deleted_keys:
+                break
+            cancelled_count += len(deleted_keys)
+            batch -= deleted_keys
         if time.monotonic() > until:
             break
-    return cancelled
+    return cancelled_count
 
 
-def _cancel_some(app: Celery, using: str, keys: set[int]) -> set[int]:
-    """Cancel as many of these tasks as fit into one transaction, and return their keys."""
+def _cancel_batch(app: Celery, using: str, keys: set[int]) -> set[int]:
+    """Cancel as many of the given tasks as fit in one transaction, and return their keys."""
     table = QueuedTask.objects.using(using)
-    chosen: set[int] = set()
-    total = 0
+    selected_keys: set[int] = set()
+    total_bytes = 0
     with transaction.atomic(using):
-        _take_write_lock(using)
-        for key, size in cancellable(table.filter(pk__in=keys)).values_list(
-            "pk", Length("payload")
-        ):
-            if total < BATCH_BYTES:
-                chosen.add(key)
-                total += size
-        rows = table.filter(pk__in=chosen)
-        requests = [_request_of(app, payload) for payload in rows.values_list("payload", flat=True)]
+        _acquire_write_lock(using)
+        candidates = cancellable(table.filter(pk__in=keys))
+        for key, size in candidates.values_list("pk", Length("payload")):
+            if total_bytes < BATCH_BYTES:
+                selected_keys.add(key)
+                total_bytes += size
+        rows = table.filter(pk__in=selected_keys)
+        payloads = rows.values_list("payload", flat=True)
+        requests = [_build_request(app, payload) for payload in payloads]
         rows.delete()
-        transaction.on_commit(partial(_announce, app, list(filter(None, requests))), using)
-    return chosen
+        transaction.on_commit(partial(_report_revoked, app, list(filter(None, requests))), using)
+    return selected_keys
 
 
-def _take_write_lock(using: str) -> None:
-    """Take the write lock, after which this machine shows every task that was sent earlier."""
+def _acquire_write_lock(using: str) -> None:
+    """Acquire the write lock, which makes all previously sent tasks visible on this machine."""
     replication_of(connections[using]).transaction.take_lock()
 
 
 # -- revoke() ------------------------------------------------------------------------------------
 
 
-def revocation(
+def parse_revocation(
     app: Celery, using: str, exchange: str, message: Mapping[str, Any]
 ) -> Callable[[], None] | None:
-    """If a message tells workers to revoke tasks, return a function that cancels those tasks."""
+    """Return a function that cancels the tasks revoked by `message`.
+
+    Return None if the message is not a revoke or terminate command.
+    """
     if exchange != f"{app.conf.control_exchange}.pidbox":
         return None
     content_type = message["content-type"]
@@ -113,40 +119,50 @@ def revocation(
     )
     arguments = command.get("arguments") or {}
     if command.get("method") in {"revoke", "terminate"}:
-        return partial(_revoke_ids, app, using, list(maybe_list(arguments.get("task_id")) or ()))
+        task_ids = list(maybe_list(arguments.get("task_id")) or ())
+        return partial(_revoke_by_id, app, using, task_ids)
     if command.get("method") == "revoke_by_stamped_headers":
-        return partial(_revoke_stamped, app, using, arguments.get("headers") or {})
+        return partial(_revoke_by_stamps, app, using, arguments.get("headers") or {})
     return None
 
 
-def _revoke_ids(app: Celery, using: str, task_ids: Sequence[str]) -> None:
+def _revoke_by_id(app: Celery, using: str, task_ids: Sequence[str]) -> None:
     task_ids = [str(task_id) for task_id in task_ids if task_id]
-    for start in range(0, len(task_ids), BATCH):
-        batch = task_ids[start : start + BATCH]
-        # Tasks move from an outbox to the queues, so this order cannot miss one on its way.
-        for alias in {router.db_for_write(Message), current.chosen()} & {*replicated_aliases()}:
-            _cancel_unsent(app, str(alias), batch)
+    for start in range(0, len(task_ids), BATCH_SIZE):
+        batch = task_ids[start : start + BATCH_SIZE]
+        # Tasks move from the outbox to the queues. Check the outboxes first so that a task that
+        # moves in the meantime is not missed.
+        outbox_aliases = {router.db_for_write(Message), current.chosen()}
+        for alias in outbox_aliases & set(replicated_aliases()):
+            _cancel_in_outbox(app, str(alias), batch)
         _catch_up(using)
         cancel(app, QueuedTask.objects.using(using).filter(task_id__in=batch))
 
 
 def _catch_up(using: str) -> None:
-    """Wait for the tasks that other processes have just sent, or are committing."""
+    """Wait until tasks that other processes have sent or are committing are visible locally."""
     with transaction.atomic(using):
-        _take_write_lock(using)
+        _acquire_write_lock(using)
 
 
-def _cancel_unsent(app: Celery, using: str, task_ids: Sequence[str]) -> None:
-    """Delete tasks from an outbox. A canvas stays, because its id stands for only a part of it."""
+def _cancel_in_outbox(app: Celery, using: str, task_ids: Sequence[str]) -> None:
+    """Delete the given tasks from an outbox.
+
+    A canvas is not deleted, because its task id identifies only part of the canvas.
+    """
     outbox = Message.objects.using(using)
-    for key, stored in list(outbox.filter(task_id__in=task_ids).values_list("pk", "signature")):
-        signature = loads(stored)
-        if not signature.get("subtask_type") and outbox.filter(pk=key).delete()[0]:
+    rows = list(outbox.filter(task_id__in=task_ids).values_list("pk", "signature"))
+    for key, signature_json in rows:
+        signature = loads(signature_json)
+        if signature.get("subtask_type"):
+            continue
+        deleted_count, _ = outbox.filter(pk=key).delete()
+        if deleted_count:
             request = Context(id=signature["options"]["task_id"], task=signature["task"])
-            transaction.on_commit(partial(_announce, app, [request]), using)
+            transaction.on_commit(partial(_report_revoked, app, [request]), using)
 
 
-def _revoke_stamped(app: Celery, using: str, stamps: Mapping[str, Any] | list[str]) -> None:
+def _revoke_by_stamps(app: Celery, using: str, stamps: Mapping[str, Any] | list[str]) -> None:
     if isinstance(stamps, list):  # The command line passes ["name=value", ...].
         stamps = dict(stamp.split("=")[:2] for stamp in stamps)
     _catch_up(using)
@@ -155,23 +171,30 @@ def _revoke_stamped(app: Celery, using: str, stamps: Mapping[str, Any] | list[st
     for name, values in stamps.items():
         candidates = table.filter(payload__contains=dumps(name)).values_list("pk", "payload")
         for key, payload in candidates.iterator():
-            found = (loads(payload)["headers"].get("stamps") or {}).get(name)
-            if found is not None and any(
-                stamp in maybe_list(values) for stamp in maybe_list(found)
-            ):
+            if _has_stamp(payload, name, values):
                 keys.append(key)
-    for start in range(0, len(keys), BATCH):
-        cancel(app, table.filter(pk__in=keys[start : start + BATCH]))
+    for start in range(0, len(keys), BATCH_SIZE):
+        cancel(app, table.filter(pk__in=keys[start : start + BATCH_SIZE]))
 
 
-# -- telling Celery ------------------------------------------------------------------------------
+def _has_stamp(payload: str, name: str, values: Any) -> bool:
+    """Return whether the message's stamp `name` has any of the given values."""
+    stamps = loads(payload)["headers"].get("stamps") or {}
+    stamped_values = stamps.get(name)
+    if stamped_values is None:
+        return False
+    return any(value in maybe_list(values) for value in maybe_list(stamped_values))
 
 
-def _request_of(app: Celery, payload: str) -> Context | None:
-    """Return the request that a worker would build from a message, or None if it is no task."""
+# -- Reporting cancelled tasks to Celery ---------------------------------------------------------
+
+
+def _build_request(app: Celery, payload: str) -> Context | None:
+    """Build the request context for a task message, or return None if it is not a task."""
     try:
         message = loads(payload)
-        headers, properties = message["headers"], message["properties"]
+        headers = message["headers"]
+        properties = message["properties"]
         request = Context(
             headers,
             task=headers["task"],
@@ -184,8 +207,8 @@ def _request_of(app: Celery, payload: str) -> Context | None:
     if request.group:
         try:
             request.update(chord=_decode_body(app, message)[2].get("chord"))
-        except Exception as error:  # A message that cannot be read must still be cancellable.
-            logger.warning("The message of the task %s cannot be read: %r", request.id, error)
+        except Exception as error:  # A message that cannot be decoded must still be cancellable.
+            logger.warning("Could not decode the message body of task %s: %r", request.id, error)
     return request
 
 
@@ -199,14 +222,14 @@ def _decode_body(app: Celery, message: Mapping[str, Any]) -> Any:
     )
 
 
-def _announce(app: Celery, requests: Sequence[Context]) -> None:
-    """Record that tasks were revoked, so that nobody waits for their results forever."""
+def _report_revoked(app: Celery, requests: Sequence[Context]) -> None:
+    """Mark tasks as revoked so that callers don't wait for their results forever."""
     try:
         _store_results(app, requests)
     except Exception:
         logger.exception(
-            "These tasks were cancelled, but the result backend could not mark them as revoked, so "
-            "their results stay pending: %s",
+            "The following tasks were cancelled, but their results will remain pending because "
+            "the result backend could not mark them as revoked: %s",
             ", ".join(str(request.id) for request in requests),
         )
     for request in requests:
@@ -215,7 +238,8 @@ def _announce(app: Celery, requests: Sequence[Context]) -> None:
 
 
 def _store_results(app: Celery, requests: Sequence[Context]) -> None:
-    # With results in a database, one commit serves the whole batch. A chord needs its own.
+    # With a database result backend, store the whole batch in one transaction. Tasks that belong
+    # to a chord are the exception: each needs its own commit.
     model = getattr(app.backend, "TaskModel", None)
     with transaction.atomic(router.db_for_write(model)) if model else nullcontext():
         for request in requests:
@@ -229,9 +253,9 @@ def _store_results(app: Celery, requests: Sequence[Context]) -> None:
 def _mark_as_revoked(app: Celery, request: Context) -> None:
     task = app.tasks.get(request.task)
     backend = task.backend if task else app.backend
-    keeps_results = backend.persistent and not isinstance(backend, DisabledBackend)
-    if keeps_results and backend.get_state(request.id) in READY_STATES:
-        return  # A dead-lettered task may have failed already, and keeps its error.
+    stores_results = backend.persistent and not isinstance(backend, DisabledBackend)
+    if stores_results and backend.get_state(request.id) in READY_STATES:
+        return  # A dead-lettered task may already have failed. Don't overwrite its error.
     stores_errors = (
         task.store_errors_even_if_ignored if task else app.conf.task_store_errors_even_if_ignored
     )

@@ -1,4 +1,4 @@
-"""Finds the settings that a project has kept from another broker, and that have no effect here."""
+"""Detection of settings that are left over from another broker and that this broker ignores."""
 
 from __future__ import annotations
 
@@ -9,12 +9,21 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 PRIORITY_OPTIONS = frozenset({"priority_steps", "queue_order_strategy", "sep"})
-"""The transport options that show that a project uses the priorities of Redis."""
+"""Transport options that indicate that a project uses Redis priorities."""
 GENERAL_OPTIONS = frozenset(
-    {"body_encoding", "deadletter_queue", "callback", "errback", "connect_retries_timeout"}
-    | {"max_retries", "interval_start", "interval_step", "interval_max"}
+    {
+        "body_encoding",
+        "callback",
+        "connect_retries_timeout",
+        "deadletter_queue",
+        "errback",
+        "interval_max",
+        "interval_start",
+        "interval_step",
+        "max_retries",
+    }
 )
-"""The transport options that kombu itself reads, whatever the broker."""
+"""Transport options that kombu itself reads, regardless of the broker."""
 IGNORED_SETTINGS = {
     "broker_failover_strategy": (None, "round-robin"),
     "broker_login_method": (None,),
@@ -23,37 +32,41 @@ IGNORED_SETTINGS = {
     "task_default_queue_type": (None, "classic"),
     "worker_disable_prefetch": (None, False),
 }
-"""Celery's settings for other brokers, each with the values that ask for nothing."""
+"""Celery settings that only apply to other brokers, mapped to the values that need no warning."""
 IGNORED_QUEUE_OPTIONS = ("expires", "max_length", "max_length_bytes", "message_ttl")
 HARMLESS_QUEUE_ARGUMENTS = frozenset({"x-max-priority"})
-"""Every queue has priorities here, in the same order as on RabbitMQ."""
+"""Queue arguments that need no warning. All queues support priorities, ordered as in RabbitMQ."""
 
 
 def redis_priority_options(conf: Any) -> list[str]:
-    """Return the transport options that configure the priorities of Redis."""
+    """Return the names of the configured transport options that control Redis priorities."""
     return sorted(PRIORITY_OPTIONS.intersection(conf.broker_transport_options or ()))
 
 
 def ignored_options(conf: Any) -> Iterator[str]:
-    """Yield a description of each other option that this broker ignores."""
+    """Yield a description of each ignored option, except for the Redis priority options."""
     for name in conf.broker_transport_options or ():
         if name not in GENERAL_OPTIONS | PRIORITY_OPTIONS:
             yield f"{name} in broker_transport_options"
     for name, neutral_values in IGNORED_SETTINGS.items():
         if conf.get(name) not in neutral_values:
             yield name
-    for queue, options in _queues(conf.task_queues or ()):
-        names = [name for name in IGNORED_QUEUE_OPTIONS if options.get(name) is not None]
-        names += options.get("queue_arguments") or ()
-        names += options.get("consumer_arguments") or ()
-        for name in names:
-            if name not in HARMLESS_QUEUE_ARGUMENTS:
-                yield f"{name} of the queue {queue!r}"
+    for queue, options in _iter_queues(conf.task_queues or ()):
+        for name in _ignored_queue_options(options):
+            yield f"{name} on queue {queue!r}"
 
 
-def _queues(task_queues: Any) -> Iterator[tuple[str, Mapping[str, Any]]]:
-    """Yield each queue's name and options. The setting is a list of queues, or a dictionary."""
+def _ignored_queue_options(options: Mapping[str, Any]) -> list[str]:
+    names = [name for name in IGNORED_QUEUE_OPTIONS if options.get(name) is not None]
+    names += options.get("queue_arguments") or ()
+    names += options.get("consumer_arguments") or ()
+    return [name for name in names if name not in HARMLESS_QUEUE_ARGUMENTS]
+
+
+def _iter_queues(task_queues: Any) -> Iterator[tuple[str, Mapping[str, Any]]]:
+    """Yield the name and options of each queue in `task_queues`, which is a list or a dict."""
     if not isinstance(task_queues, Mapping):
         task_queues = {getattr(queue, "name", queue): queue for queue in task_queues}
     for name, queue in task_queues.items():
-        yield name, queue if isinstance(queue, Mapping) else getattr(queue, "__dict__", {})
+        options = queue if isinstance(queue, Mapping) else getattr(queue, "__dict__", {})
+        yield name, options

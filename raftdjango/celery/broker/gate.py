@@ -1,7 +1,9 @@
-"""Lets a task go to the pool only when a process is free, and its row says that it has begun.
+"""Admission control between a Celery worker's consumer and its pool.
 
-Celery itself starts a task first, and tells the broker later or never. With the gate, a task that
-is only prefetched is never blamed for a death, and never runs here after another worker has got it.
+The gate submits a task to the pool only when a pool process is free and the task's row has been
+marked as started. By default, Celery starts a task first and informs the broker later, if at all.
+Reversing that order gives two guarantees: a task that was merely prefetched is never blamed for a
+worker's death, and a prefetched task never starts here after another worker has taken it over.
 """
 
 from __future__ import annotations
@@ -17,27 +19,35 @@ from celery.exceptions import Reject, TaskRevokedError
 from celery.worker import state
 
 from raftdjango.celery.broker import probation
-from raftdjango.celery.broker.holder import End
+from raftdjango.celery.broker.holder import Disposition
 from raftdjango.celery.broker.queues import State
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from concurrent.futures import Future
 
-    from raftdjango.celery.broker.holder import Held, Holder
+    from raftdjango.celery.broker.holder import HeldMessage, Holder
 
 logger = logging.getLogger("raftdjango.celery")
 
 SUSPECT_DEATHS = 2
-"""Tasks with this many deaths run one at a time, so that a task that crashes its worker does not
-get the others dead-lettered too.
+"""Number of process deaths after which a task is suspected of crashing its worker.
+
+Suspect tasks run one at a time, so that the culprit does not get the others dead-lettered too.
 """
 DROPPED_S = 1.0
-"""A task that has left the pool of a closed channel is acknowledged within this time, or never."""
+"""Time to wait for Celery to acknowledge a task that left the pool after the channel was closed.
+
+If no acknowledgment arrives in this time, Celery is assumed to have dropped the task.
+"""
 
 
 class Gate:
-    """The gate of one holder. `choose` runs in the holder's thread, the rest in the worker's."""
+    """Decides when the tasks prefetched by a `Holder` may start.
+
+    `select_tasks()` and `revoked_ids()` run in the holder's thread. The other public methods run
+    in the worker's main thread.
+    """
 
     def __init__(
         self,
@@ -47,35 +57,41 @@ class Gate:
         has_crashed: Callable[[], bool] = lambda: False,
     ) -> None:
         self._has_crashed = has_crashed
-        """Returns whether the worker is exiting because of an error."""
-        self._holder, self._pool, self._run = holder, pool, run
-        self._waiting: dict[Held, Any] = {}
-        self._passed: dict[Held, Any] = {}
-        """Celery's requests, until they go to the pool, and from then on."""
-        self._left_at: dict[Held, float] = {}
+        """A callable that returns whether the worker is exiting because of an error."""
+        self._holder = holder
+        self._pool = pool
+        self._run = run
+        self._waiting: dict[HeldMessage, Any] = {}
+        """Celery requests that have not been submitted to the pool yet."""
+        self._submitted: dict[HeldMessage, Any] = {}
+        """Celery requests that have been submitted to the pool."""
+        self._left_pool_at: dict[HeldMessage, float] = {}
         self._lock = threading.Lock()
 
-    def add(self, held: Held, request: Any) -> None:
-        """Take a request that Celery wants to run."""
-        acknowledge, on_failure = request.acknowledge, request.on_failure
+    def add(self, held: HeldMessage, request: Any) -> None:
+        """Queue a Celery request until it may start, and install hooks to observe its outcome."""
+        acknowledge = request.acknowledge
+        on_failure = request.on_failure
         execute = request.execute_using_pool
 
         def acknowledge_now() -> None:
-            # Celery's own waits for the main thread, which may be busy with a task or the shutdown.
-            self._holder.end(held, End.FINISHED)
+            # Celery defers acknowledgments to the main thread, which may be busy running a task
+            # or shutting down, so notify the holder directly.
+            self._holder.settle(held, Disposition.FINISHED)
             acknowledge()
 
-        def note_failure(info: Any, *args: Any, **kwargs: Any) -> Any:
+        def record_failure(info: Any, *args: Any, **kwargs: Any) -> Any:
             error = getattr(info.exception, "exc", info.exception)
-            held.reason, held.was_refused = repr(error), isinstance(error, Reject)
+            held.reason = repr(error)
+            held.raised_reject = isinstance(error, Reject)
             return on_failure(info, *args, **kwargs)
 
-        def note_crash(future: Future[None]) -> None:
-            # A thread tells nobody of a result that it cannot store.
+        def reject_on_error(future: Future[None]) -> None:
+            # If the thread pool fails to store a result, the error is only visible on the future.
             if not future.cancelled() and (error := future.exception()):
                 held.reason = held.reason or repr(error)
                 state.task_ready(request)
-                self._holder.end(held, End.REJECTED)
+                self._holder.settle(held, Disposition.REJECTED)
 
         def execute_and_watch(pool: Any) -> None:
             try:
@@ -83,114 +99,150 @@ class Gate:
             except TaskRevokedError:
                 raise
             except BaseException as error:
-                self._count_death(held, request, error)
+                self._record_crash(held, request, error)
                 raise
             if future := getattr(result, "f", None):
-                future.add_done_callback(note_crash)
+                future.add_done_callback(reject_on_error)
 
         request.acknowledge = acknowledge_now
-        request.on_failure = partial(self._handle_outcome, held, request, note_failure)
+        request.on_failure = partial(self._handle_outcome, held, request, record_failure)
         request.on_success = partial(self._handle_outcome, held, request, request.on_success)
         request.execute_using_pool = execute_and_watch
         if request.chord:
-            # Celery 5.7 takes a stored result for the end of a task, but the callback comes later.
+            # Celery 5.7 considers a task finished once its result is stored, but at that point
+            # the chord's callback has not been sent yet.
             request._success_was_stored = lambda: False
         with self._lock:
             self._waiting[held] = request
-        self._holder.hurry()
+        self._holder.notify()
 
     def _handle_outcome(
-        self, held: Held, request: Any, handler: Callable[..., Any], outcome: Any, **kwargs: Any
+        self,
+        held: HeldMessage,
+        request: Any,
+        handler: Callable[..., Any],
+        outcome: Any,
+        **kwargs: Any,
     ) -> None:
-        """Call Celery's handler of a task's outcome, and count a death if the handler raises.
+        """Call Celery's success or failure handler, and record a crash if the handler raises.
 
-        It raises after a `MemoryError`, and after `sys.exit()` in a pool without child processes.
-        Celery would then exit or forget the task, without acknowledging or rejecting it.
+        The handler raises after a `MemoryError`, or after `sys.exit()` in a pool without child
+        processes. Celery would then exit or forget the task without acknowledging or rejecting it.
         """
         try:
             handler(outcome, **kwargs)
         except Exception as error:
             cause = outcome.exception if isinstance(outcome, ExceptionInfo) else error
             cause = getattr(cause, "exc", cause)
-            logger.error("The task %s %s crashed: %r", request.name, request.id, cause)
-            self._count_death(held, request, cause)
+            logger.error("Task %s[%s] crashed: %r", request.name, request.id, cause)
+            self._record_crash(held, request, cause)
         except BaseException as error:
-            self._count_death(held, request, error)
+            self._record_crash(held, request, error)
             raise
 
-    def _count_death(self, held: Held, request: Any, error: BaseException) -> None:
+    def _record_crash(self, held: HeldMessage, request: Any, error: BaseException) -> None:
         held.reason = held.reason or repr(error)
         state.task_ready(request)
-        self._holder.end(held, End.RETURNED if _is_terminating() else End.DIED)
+        self._holder.settle(held, Disposition.RETURNED if _is_terminating() else Disposition.DIED)
 
-    def choose(self) -> None:
-        """Choose a task for each free process. A worker that stops gives back those that wait."""
+    def select_tasks(self) -> None:
+        """Select a waiting task for each free pool process.
+
+        If the worker is shutting down, return the waiting tasks to their queues instead.
+        """
         if _is_stopping():
             self._holder.queues = []
         with self._lock:
-            for held in self._waiting:
-                if held.queue not in self._holder.queues:
-                    held.end = held.end or End.RETURNED
-            waiting = {held: each for held, each in self._waiting.items() if not held.end}
-            busy = {held for held in waiting if held.state != State.TAKEN} | self._running()
+            waiting = self._startable_requests()
+            busy = {held for held in waiting if held.state != State.TAKEN} | self._poll_running()
         if not waiting:
-            return  # A pool that has stopped cannot tell its size.
-        if probation.is_under_way(self._holder.messages()):
-            return
-        # A pool of greenlets counts only those that are at work.
-        size = max(self._pool.num_processes or 1, self._pool.limit if self._pool.is_green else 0)
+            return  # Don't query the pool size, which is unavailable once the pool has stopped.
+        if not probation.is_in_progress(self._holder.messages()):
+            self._fill_pool(waiting, busy)
+
+    def _startable_requests(self) -> dict[HeldMessage, Any]:
+        """Give up waiting tasks whose queue is no longer consumed, and return the remainder."""
+        for held in self._waiting:
+            if held.queue not in self._holder.queues:
+                held.set_disposition(Disposition.RETURNED)
+        return {
+            held: request for held, request in self._waiting.items() if held.disposition is None
+        }
+
+    def _fill_pool(self, waiting: dict[HeldMessage, Any], busy: set[HeldMessage]) -> None:
+        """Mark waiting tasks to be started until every pool process is busy."""
+        pool_size = self._pool_size()
         for held, request in waiting.items():
-            if len(busy) >= size:
+            if len(busy) >= pool_size:
                 break
-            if held not in busy and not (_is_suspect(held) and any(map(_is_suspect, busy))):
-                held.state = State.RUNNING if request.task.acks_late else State.STARTING
-                busy.add(held)
+            if held in busy:
+                continue
+            if _is_suspect(held) and any(map(_is_suspect, busy)):
+                continue
+            held.state = State.RUNNING if request.task.acks_late else State.STARTING
+            busy.add(held)
+
+    def _pool_size(self) -> int:
+        size: int = self._pool.num_processes or 1
+        if self._pool.is_green:
+            # In a greenlet pool, `num_processes` counts only the active greenlets.
+            size = max(size, self._pool.limit)
+        return size
 
     def revoked_ids(self) -> list[str]:
-        """Return the task ids whose revocation this worker remembers."""
+        """Return the ids in this worker's in-memory set of revoked tasks."""
         return [str(task_id) for task_id in state.revoked]
 
-    def _running(self) -> set[Held]:
+    def _poll_running(self) -> set[HeldMessage]:
+        """Return the messages whose tasks are still in the pool, and clean up after the others."""
         running = set()
-        for held, request in self._passed.copy().items():
+        for held, request in self._submitted.copy().items():
             if request in state.reserved_requests or request in state.active_requests:
                 running.add(held)
-            elif held.end:
-                del self._passed[held]
-                self._left_at.pop(held, None)
+            elif held.disposition is not None:
+                del self._submitted[held]
+                self._left_pool_at.pop(held, None)
             elif self._holder.is_closed:
                 now = time.monotonic()
-                if now - self._left_at.setdefault(held, now) > DROPPED_S:
-                    self._end_dropped(held)
+                if now - self._left_pool_at.setdefault(held, now) > DROPPED_S:
+                    self._settle_dropped(held)
         return running
 
-    def _end_dropped(self, held: Held) -> None:
-        """Decide on a task that an exiting worker has neither acknowledged nor rejected."""
-        has_failed = bool(held.reason) and not held.was_refused
+    def _settle_dropped(self, held: HeldMessage) -> None:
+        """Settle a task that an exiting worker has neither acknowledged nor rejected."""
+        has_failed = bool(held.reason) and not held.raised_reject
         if _is_terminating() or not (has_failed or self._has_crashed()):
-            held.end = End.RETURNED  # For example, Celery cancels tasks at a cold shutdown.
+            # The task is not at fault. For example, Celery cancels tasks during a cold shutdown.
+            held.disposition = Disposition.RETURNED
         else:
-            # The task may be the cause, and would then stop each worker in turn.
-            held.reason = held.reason or "Its worker exited with an error"
-            held.end = End.DIED
+            # The task may have caused the exit. Count a death so that it cannot keep crashing
+            # one worker after another.
+            held.reason = held.reason or "The worker exited with an error."
+            held.disposition = Disposition.DIED
 
-    def open(self) -> None:
-        """Send the tasks to the pool that may begin, and forget those that are gone."""
+    def dispatch(self) -> None:
+        """Submit tasks whose start has been committed to the pool, and discard settled tasks."""
         for held, request in list(self._waiting.items()):
             with self._lock:
-                if may_run := held.has_begun and not held.end and not _is_stopping():
-                    self._passed[held] = request
-                if may_run or held.end:
+                may_run = held.has_started and held.disposition is None and not _is_stopping()
+                if may_run:
+                    self._submitted[held] = request
+                if may_run or held.disposition is not None:
                     del self._waiting[held]
             if may_run:
                 self._run(request)
             elif held not in self._waiting:
-                state.reserved_requests.discard(request)
-                if state.requests.get(request.id) is request:
-                    del state.requests[request.id]
+                _forget_request(request)
 
 
-def _is_suspect(held: Held) -> bool:
+def _forget_request(request: Any) -> None:
+    """Remove a request that will not run from Celery's worker state."""
+    state.reserved_requests.discard(request)
+    if state.requests.get(request.id) is request:
+        del state.requests[request.id]
+
+
+def _is_suspect(held: HeldMessage) -> bool:
     return held.deaths >= SUSPECT_DEATHS
 
 
@@ -199,10 +251,10 @@ def _is_stopping() -> bool:
 
 
 def _is_terminating() -> bool:
-    """Return whether the worker was told to shut down without waiting for its tasks."""
+    """Return whether the worker is in a cold shutdown, which does not wait for running tasks."""
     return _is_set(state.should_terminate)
 
 
 def _is_set(flag: int | None) -> bool:
-    """Celery sets its shutdown flags to the exit code, which may be 0."""
+    """Return whether a Celery shutdown flag is set. Its value is an exit code, which may be 0."""
     return flag is not None and flag is not False

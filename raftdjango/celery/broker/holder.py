@@ -1,12 +1,12 @@
-"""What a worker holds of the queues, and the transaction that keeps the table in step with it.
+"""Tracks the messages that a worker holds, and keeps the queue table in sync with them.
 
-One transaction writes all that has happened since the last: acknowledgements, tasks that are to
-begin, the lease, and the next messages to take. It ends by reading which rows are the holder's. So
-an uncertain commit, a lost lease and a restore need no code of their own: the next transaction
-finds what is true.
+A single transaction writes everything that has happened since the previous transaction:
+acknowledgments, tasks that are about to start, the lease renewal and newly prefetched messages. It
+finishes by reading back which rows belong to the holder. An uncertain commit, a lost lease or a
+restore therefore needs no special handling, because the next transaction reads the actual state.
 
-A thread of its own does this, so that a lease is renewed whatever the worker's threads are doing.
-It never gives up, and so Celery never sees its broker fail.
+These transactions run in a dedicated thread, so the lease is renewed even while the worker's other
+threads are busy. The thread retries indefinitely, so Celery never sees a broker failure.
 """
 
 from __future__ import annotations
@@ -32,250 +32,329 @@ from raftdjango.exceptions import TransactionTooLarge
 from raftdjango.transaction import transaction_mode
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Collection
 
     from raftdjango.celery.broker.gate import Gate
+    from raftdjango.celery.broker.queues import MessageKey
     from raftdjango.celery.models import Notice
 
 logger = logging.getLogger("raftdjango.celery")
 
 QUICK_POLL_S = 0.001
-"""The pause after a transaction, when a task may be about to end. It grows to `POLL_S`."""
+"""Polling interval right after a transaction, when a task may be about to finish.
+
+The interval backs off to `POLL_S` while there is nothing to write.
+"""
 ERROR_PAUSE_S = 0.5
 REVOKED_POLL_S = 10.0
-"""The interval at which a worker looks for scheduled tasks that it knows to be revoked."""
+"""Interval between checks for scheduled tasks that are in the worker's set of revoked tasks."""
 HELD_MAX = 1000
+"""Prefetch limit if the channel sets none, and maximum number of messages settled per commit."""
 REASON_MAX = 1000
-"""An error may quote any amount of data, and a transaction that is too large would never commit."""
-NOTICES_MAX = 10_000
-"""While nothing can be written, older events and replies than this many are dropped."""
+"""Maximum length of a stored error text.
 
-_forking = threading.RLock()
-"""A child that is forked while another thread uses SQLite cannot open the database."""
+An exception can contain any amount of data, and an oversized transaction would never commit.
+"""
+NOTICES_MAX = 10_000
+"""Maximum number of events and replies to buffer during an outage. The oldest are dropped first."""
+
+_fork_lock = threading.RLock()
+"""Prevents forking while a holder uses SQLite, which would leave the child unable to open it."""
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(
-        before=_forking.acquire, after_in_parent=_forking.release, after_in_child=_forking.release
+        before=_fork_lock.acquire,
+        after_in_parent=_fork_lock.release,
+        after_in_child=_fork_lock.release,
     )
 
 
-class End(Enum):
-    """What becomes of a message that its worker is done with."""
+class Disposition(Enum):
+    """What to do with a message once the worker is done with it."""
 
     FINISHED = auto()
+    """Delete the message."""
     RETURNED = auto()
+    """Return the message to its queue."""
     REJECTED = auto()
+    """Dead-letter the message."""
     DIED = auto()
+    """Requeue or dead-letter the message, as decided by `queues.handle_death()`."""
 
 
 @dataclass(eq=False)
-class Held:
-    """A message that was taken."""
+class HeldMessage:
+    """A message that a holder has prefetched."""
 
-    key: queues.Key
+    key: MessageKey
     queue: str
     deaths: int
     redelivered: bool
     payload: str
     probation: Probation | None = None
     state: int = queues.State.TAKEN
-    """What the row is to say."""
-    has_begun: bool = False
-    """Whether the row has said that the task runs, so that the pool may have it."""
+    """The desired state of the row, which may not have been committed yet."""
+    has_started: bool = False
+    """Whether the row has been marked as started, which allows the task to enter the pool."""
     is_lost: bool = False
-    """Whether the row is no longer this holder's."""
-    end: End | None = None
+    """Whether the row no longer belongs to this holder."""
+    disposition: Disposition | None = None
     reason: str = ""
-    """The error that the task has ended with, if any."""
-    was_refused: bool = False
-    """Whether that error is Celery's `Reject`, which the task has raised itself."""
+    """A description of the error that the task failed with, if any."""
+    raised_reject: bool = False
+    """Whether the task failed by raising Celery's `Reject` exception."""
+
+    def set_disposition(self, disposition: Disposition) -> None:
+        """Set the disposition unless it is already set."""
+        if self.disposition is None:
+            self.disposition = disposition
 
 
 class Holder:
-    """Takes messages for one channel. `step` is for one thread, the rest for any."""
+    """Prefetches and settles the messages of one channel.
+
+    Only one thread may call `step()`. The other public methods can be called from any thread.
+    """
 
     def __init__(
         self, using: str, wake: Callable[[], None], clock: Callable[[], float] = time.monotonic
     ) -> None:
-        self.using, self._wake, self._clock = using, wake, clock
+        self.using = using
+        self._wake_consumer = wake
+        self._clock = clock
         self.name = f"{socket.gethostname()} (process {os.getpid()}, {os.urandom(4).hex()})"
         self.queues: list[str] = []
-        self.limit = 0
-        """How many unacknowledged messages the channel wants. 0 stands for `HELD_MAX`."""
+        self.prefetch_limit = 0
+        """Maximum number of unacknowledged messages. If 0, `HELD_MAX` is used."""
         self.gate: Gate | None = None
-        self.held: dict[queues.Key, Held] = {}
-        self.arrived: deque[Held] = deque()
-        """The messages that the channel has yet to deliver."""
+        self.held: dict[MessageKey, HeldMessage] = {}
+        self.undelivered: deque[HeldMessage] = deque()
+        """Prefetched messages that the channel has not yet delivered to a consumer."""
         self.notices: deque[Notice] = deque(maxlen=NOTICES_MAX)
+        self.is_closed = False
         self._leases = Leases(using, self.name, clock)
-        self._revoked: list[queues.Key] = []
-        """The scheduled messages that the next transaction takes, for Celery to discard them."""
+        self._revoked_keys: list[MessageKey] = []
+        """Revoked scheduled messages to prefetch early so that Celery can discard them."""
         self._revoked_poll_at = 0.0
-        self._written_at, self._turn = -POLL_S, 0
-        self._is_unsure = self.is_closed = False
-        self._hurry = threading.Event()
+        self._written_at = -POLL_S
+        self._rotation = 0
+        """Round-robin counter that determines which queue is read first."""
+        self._is_commit_uncertain = False
+        self._work_available = threading.Event()
         self._thread = threading.Thread(target=self._run, name="raftdjango-broker", daemon=True)
 
     def start(self) -> None:
-        """Start the thread."""
+        """Start the background thread."""
         self._thread.start()
 
-    def hurry(self) -> None:
-        """Have the thread look at once for something to write."""
-        self._hurry.set()
+    def notify(self) -> None:
+        """Wake the background thread so that it checks for pending writes immediately."""
+        self._work_available.set()
 
-    def end(self, held: Held, end: End) -> None:
-        """Say what is to become of a message. The first word counts."""
-        held.end = held.end or end
-        self.hurry()
+    def settle(self, held: HeldMessage, disposition: Disposition) -> None:
+        """Record what to do with a message. Only the first disposition takes effect."""
+        held.set_disposition(disposition)
+        self.notify()
 
-    def note_decoded(self, held: Held) -> None:
-        """Record that the worker has survived decoding a message."""
+    def mark_decoded(self, held: HeldMessage) -> None:
+        """Record that a message was decoded without crashing the worker."""
         if held.probation is Probation.DECODING:
             held.probation = Probation.PASSED
-            self.hurry()
+            self.notify()
 
     def cancel(self, queue: str) -> None:
-        """Stop taking from a queue. Its messages go back unless their tasks have begun."""
+        """Stop consuming from a queue. Its messages are requeued unless they have started."""
         self.queues = [name for name in self.queues if name != queue]
-        self.hurry()
+        self.notify()
 
     def close(self) -> None:
-        """Let the thread end when the last message has ended."""
-        self.queues, self.is_closed = [], True
-        self.hurry()
+        """Stop prefetching, and let the thread exit once all held messages are settled."""
+        self.queues = []
+        self.is_closed = True
+        self.notify()
 
     def join(self, timeout_s: float) -> bool:
-        """Wait for the thread to end, and return whether it has."""
+        """Wait for the background thread to exit. Return False on timeout."""
         self._thread.join(timeout_s)
         return not self._thread.is_alive()
 
-    def owes(self) -> bool:
-        """Return whether an acknowledgement is still to be written."""
-        return any(held.end is End.FINISHED for held in self.messages())
+    def has_pending_acks(self) -> bool:
+        """Return whether any acknowledgment has not been committed yet."""
+        return any(held.disposition is Disposition.FINISHED for held in self.messages())
 
-    def messages(self) -> list[Held]:
-        """Return the messages that are held."""
+    def messages(self) -> list[HeldMessage]:
+        """Return a list of the held messages that is safe to iterate over in any thread."""
         return list(self.held.copy().values())
 
     def _run(self) -> None:
-        pause_s, has_warned = QUICK_POLL_S, False
-        while not self.is_closed or self.held or self.notices or self._is_unsure:
-            self._hurry.wait(pause_s)
-            self._hurry.clear()
+        pause_s = QUICK_POLL_S
+        has_warned = False
+        while self._should_keep_running():
+            self._work_available.wait(pause_s)
+            self._work_available.clear()
             try:
-                with _forking:
+                with _fork_lock:
                     has_written = self.step()
             except Exception as error:
                 if not has_warned:
                     logger.warning(
-                        "This worker cannot write to its broker, and waits until it can: %s",
+                        "This worker cannot write to its broker and will keep retrying: %s",
                         error,
                         exc_info=not isinstance(error, Error),
                     )
                 has_warned = True
-                if isinstance(error, TransactionTooLarge):
-                    self.notices.clear()  # A huge reply must not hold up the tasks for ever.
-                with _forking:
-                    connections[self.using].close()
-                time.sleep(ERROR_PAUSE_S)
+                self._prepare_retry(error)
                 continue
             if has_written and has_warned:
                 has_warned = False
                 logger.warning("This worker can write to its broker again.")
             pause_s = QUICK_POLL_S if has_written else min(1.5 * pause_s, POLL_S)
-        with _forking:
+        self._close_connection()
+
+    def _should_keep_running(self) -> bool:
+        return bool(not self.is_closed or self.held or self.notices or self._is_commit_uncertain)
+
+    def _prepare_retry(self, error: Exception) -> None:
+        if isinstance(error, TransactionTooLarge):
+            # Drop the pending notices so that an oversized reply cannot block tasks forever.
+            self.notices.clear()
+        self._close_connection()
+        time.sleep(ERROR_PAUSE_S)
+
+    def _close_connection(self) -> None:
+        with _fork_lock:
             connections[self.using].close()
 
     def step(self) -> bool:
-        """Write what is due, and return whether anything was."""
+        """Commit the pending changes if a write is due. Return whether a transaction was run."""
         if self.gate is not None:
-            self.gate.choose()
+            self.gate.select_tasks()
             self._find_revoked(self.gate)
-        for held in self.messages():
-            if held.queue not in self.queues and held.state == queues.State.TAKEN:
-                held.end = held.end or End.RETURNED
-        if not self._is_due():
+        self._release_unwanted()
+        if not self._is_write_due():
             return False
-        self._is_unsure = True
+        self._is_commit_uncertain = True
         with transaction_mode("IMMEDIATE", self.using), transaction.atomic(self.using):
             replication_of(connections[self.using]).transaction.take_lock()
             if self.gate is not None:
-                self.gate.choose()  # More tasks have ended during the wait for the lock.
-            ended = self._write_ends()
+                # More tasks may have finished while this thread was waiting for the lock.
+                self.gate.select_tasks()
+            settled = self._write_dispositions()
             passed, to_decode = self._write_probations()
-            states, new = self._write_holdings(ended)
-            posted = list(self.notices.copy())[: notices.BATCH]
-            if posted:
-                notices.post(self.using, posted)
-        self._is_unsure, self._written_at = False, self._clock()
-        for _ in posted:
+            row_states, new_messages = self._write_holdings(settled)
+            posted_notices = list(self.notices.copy())[: notices.BATCH_SIZE]
+            if posted_notices:
+                notices.post(self.using, posted_notices)
+        self._is_commit_uncertain = False
+        self._written_at = self._clock()
+        for _ in posted_notices:
             self.notices.popleft()
-        self._revoked = []
-        self._learn(ended, states, new)
+        self._revoked_keys = []
+        self._reconcile(settled, row_states, new_messages)
         self._advance_probations(passed, to_decode)
-        self._wake()
+        self._wake_consumer()
         return True
 
     def _find_revoked(self, gate: Gate) -> None:
-        """Look for delayed tasks that were sent after their revocation, such as a retry.
+        """Look for scheduled tasks that were sent after they were revoked, such as retries.
 
-        `revoke()` could not delete them, and the workers may forget the revocation before they are
-        due. So this worker takes them now, and Celery discards them, as it does with Redis.
+        `revoke()` could not delete these tasks, and the workers may forget the revocation before
+        the tasks are due. Prefetching them now lets Celery discard them, as it does with Redis.
         """
         if self._clock() >= self._revoked_poll_at:
             self._revoked_poll_at = self._clock() + REVOKED_POLL_S
-            self._revoked = queues.scheduled_among(self.using, self.queues, gate.revoked_ids())
+            self._revoked_keys = queues.find_scheduled(self.using, self.queues, gate.revoked_ids())
 
-    def _is_due(self) -> bool:
-        """Tasks begin at once. The rest waits a moment, to share a transaction with them."""
-        if self._revoked or self._passed_probation() or probation.next_to_decode(self.messages()):
+    def _release_unwanted(self) -> None:
+        """Mark prefetched messages for requeueing if their queue is no longer consumed."""
+        for held in self.messages():
+            if held.queue not in self.queues and held.state == queues.State.TAKEN:
+                held.set_disposition(Disposition.RETURNED)
+
+    def _is_write_due(self) -> bool:
+        """Return whether to run a transaction now.
+
+        Task starts are written immediately. While prefetched tasks are waiting, routine writes
+        are delayed by up to `POLL_S` so that they can share a transaction with the next start.
+        """
+        if self._revoked_keys or self._has_probation_writes():
             return True
-        unbegun = [held for held in self.messages() if not held.has_begun and not held.end]
-        if self._is_unsure or any(held.state != queues.State.TAKEN for held in unbegun):
+        unstarted = self._unstarted_messages()
+        if self._is_commit_uncertain or any(held.state != queues.State.TAKEN for held in unstarted):
             return True
-        if unbegun and self._clock() - self._written_at < POLL_S:
+        if unstarted and self._clock() - self._written_at < POLL_S:
             return False
+        return self._has_routine_writes()
+
+    def _unstarted_messages(self) -> list[HeldMessage]:
+        return [
+            held for held in self.messages() if not held.has_started and held.disposition is None
+        ]
+
+    def _has_probation_writes(self) -> bool:
+        if self._passed_probation():
+            return True
+        return probation.next_to_decode(self.messages()) is not None
+
+    def _has_routine_writes(self) -> bool:
+        is_holding = any(not held.is_lost for held in self.messages())
         return (
-            self._leases.need_writing(is_holding=any(not held.is_lost for held in self.messages()))
+            self._leases.needs_write(is_holding=is_holding)
             or bool(self.notices)
-            or any(held.end for held in self.messages())
-            or (self._room() > 0 and queues.has_work(self.using, self.queues))
+            or any(held.disposition is not None for held in self.messages())
+            or (self._free_slots() > 0 and queues.has_work(self.using, self.queues))
         )
 
-    def _room(self) -> int:
+    def _free_slots(self) -> int:
+        """Return how many more messages may be prefetched."""
         if not self.queues:
             return 0
-        return (self.limit or HELD_MAX) - sum(not held.end for held in self.messages())
+        limit = self.prefetch_limit or HELD_MAX
+        return limit - sum(held.disposition is None for held in self.messages())
 
-    def _write_ends(self) -> list[Held]:
-        ended = [held for held in self.messages() if held.end][:HELD_MAX]
-        keys = defaultdict(list)
-        for held in ended:
-            died_decoding = held.probation is Probation.DECODING and held.end is End.DIED
+    def _write_dispositions(self) -> list[HeldMessage]:
+        """Delete, requeue or dead-letter the settled messages, and return them."""
+        settled = [held for held in self.messages() if held.disposition is not None][:HELD_MAX]
+        keys_by_outcome = defaultdict(list)
+        for held in settled:
+            died_decoding = (
+                held.probation is Probation.DECODING and held.disposition is Disposition.DIED
+            )
             if held.probation is not None and not died_decoding:
                 probation.withdraw_death(self.using, self.name, held)
-            keys[held.end, "" if held.end is End.FINISHED else held.reason[:REASON_MAX]].append(
-                held.key
-            )
-        for (end, reason), each in keys.items():
-            if end is End.FINISHED:
-                queues.finish(self.using, each)
-                continue
-            rows = queues.own(self.using, self.name, each)
-            if end is End.RETURNED:
-                queues.give_back(rows)
-            elif end is End.DIED:
-                queues.bury(rows, reason or "It exceeded its time limit")
-            else:
-                explanation = reason or "It does not know the task, or cannot read the message"
-                queues.dead_letter(rows, f"The worker {self.name} rejected it: {explanation}.")
-        return ended
+            reason = "" if held.disposition is Disposition.FINISHED else held.reason[:REASON_MAX]
+            keys_by_outcome[held.disposition, reason].append(held.key)
+        for (disposition, reason), keys in keys_by_outcome.items():
+            self._write_disposition(disposition, reason, keys)
+        return settled
 
-    def _passed_probation(self) -> list[Held]:
+    def _write_disposition(
+        self, disposition: Disposition | None, reason: str, keys: list[MessageKey]
+    ) -> None:
+        if disposition is Disposition.FINISHED:
+            queues.acknowledge(self.using, keys)
+            return
+        rows = queues.still_held_by(self.using, self.name, keys)
+        if disposition is Disposition.RETURNED:
+            queues.requeue(rows)
+        elif disposition is Disposition.DIED:
+            queues.handle_death(rows, reason or "The task exceeded its time limit.")
+        elif reason:
+            queues.dead_letter(rows, f"Worker {self.name} rejected the task: {reason}")
+        else:
+            queues.dead_letter(
+                rows,
+                f"Worker {self.name} rejected the task because the task is not registered or its "
+                "message could not be decoded.",
+            )
+
+    def _passed_probation(self) -> list[HeldMessage]:
         return [held for held in self.messages() if held.probation is Probation.PASSED]
 
-    def _write_probations(self) -> tuple[list[Held], Held | None]:
-        """Return the messages whose probation ends with this transaction, and the next to decode."""
+    def _write_probations(self) -> tuple[list[HeldMessage], HeldMessage | None]:
+        """Update the death counts of the messages on probation.
+
+        Return the messages that have passed probation, and the next message to decode, if any.
+        """
         to_decode = probation.next_to_decode(self.messages())
         if to_decode is not None:
             probation.count_death(self.using, self.name, to_decode)
@@ -284,49 +363,71 @@ class Holder:
             probation.withdraw_death(self.using, self.name, held)
         return passed, to_decode
 
-    def _advance_probations(self, passed: list[Held], to_decode: Held | None) -> None:
+    def _advance_probations(self, passed: list[HeldMessage], to_decode: HeldMessage | None) -> None:
         for held in passed:
             held.probation = None
         if to_decode is not None:
             to_decode.probation = Probation.DECODING
-            self.arrived.append(to_decode)
+            self.undelivered.append(to_decode)
 
-    def _write_holdings(self, ended: list[Held]) -> tuple[dict[queues.Key, int], list[Held]]:
-        """Begin and take messages. Return the states of the holder's rows, and the new messages."""
-        kept = {held.key: held for held in set(self.messages()) - set(ended)}
+    def _write_holdings(
+        self, settled: list[HeldMessage]
+    ) -> tuple[dict[MessageKey, int], list[HeldMessage]]:
+        """Mark the selected tasks as started, prefetch more messages and update the lease.
+
+        Return the state of each row that belongs to this holder, and the new messages.
+        """
+        remaining = {held.key: held for held in set(self.messages()) - set(settled)}
         for state in (queues.State.RUNNING, queues.State.STARTING):
-            if keys := [key for key, held in kept.items() if held.state == state]:
-                queues.begin(self.using, self.name, keys, state)
-        names, self._turn = self.queues, self._turn + 1
-        if names and (room := self._room()) > 0:
-            first = self._turn % len(names)
-            queues.take(self.using, self.name, names[first:] + names[:first], room)
-        if self._revoked:
-            queues.take_early(self.using, self.name, self._revoked)
-        mine = queues.held_by(self.using, self.name)
-        states = {(pk, tag): state for pk, tag, state in mine.values_list("pk", "tag", "state")}
-        new = []
-        if unknown := states.keys() - kept.keys():
-            rows = queues.own(self.using, self.name, unknown).order_by("-priority", "pk")
-            columns = ("pk", "tag", "error", "queue", "deaths", "redelivered", "payload")
-            for pk, tag, error, *fields in rows.values_list(*columns):
-                held = Held((pk, tag), *fields)
-                if error == queues.PREFETCHED_AT_DEATH and self.gate is not None:
-                    held.probation = Probation.WAITING
-                new.append(held)
-        self._leases.write(is_holding=bool(states))
-        return states, new
+            if keys := [key for key, held in remaining.items() if held.state == state]:
+                queues.mark_started(self.using, self.name, keys, state)
+        self._prefetch()
+        rows = queues.held_by(self.using, self.name).values_list("pk", "tag", "state")
+        row_states = {(pk, tag): state for pk, tag, state in rows}
+        new_keys = row_states.keys() - remaining.keys()
+        new_messages = self._load_messages(new_keys) if new_keys else []
+        self._leases.write(is_holding=bool(row_states))
+        return row_states, new_messages
 
-    def _learn(self, ended: list[Held], states: dict[queues.Key, int], new: list[Held]) -> None:
-        """Take note of what the committed transaction has found."""
-        for held in ended:
+    def _prefetch(self) -> None:
+        queue_names = self.queues
+        self._rotation += 1
+        if queue_names and (free_slots := self._free_slots()) > 0:
+            first = self._rotation % len(queue_names)
+            rotated_names = queue_names[first:] + queue_names[:first]
+            queues.prefetch(self.using, self.name, rotated_names, free_slots)
+        if self._revoked_keys:
+            queues.prefetch_scheduled(self.using, self.name, self._revoked_keys)
+
+    def _load_messages(self, keys: Collection[MessageKey]) -> list[HeldMessage]:
+        rows = queues.still_held_by(self.using, self.name, keys).order_by("-priority", "pk")
+        columns = ("pk", "tag", "error", "queue", "deaths", "redelivered", "payload")
+        messages = []
+        for pk, tag, error, queue, deaths, redelivered, payload in rows.values_list(*columns):
+            held = HeldMessage((pk, tag), queue, deaths, redelivered, payload)
+            if error == queues.PREFETCHED_AT_DEATH and self.gate is not None:
+                held.probation = Probation.WAITING
+            messages.append(held)
+        return messages
+
+    def _reconcile(
+        self,
+        settled: list[HeldMessage],
+        row_states: dict[MessageKey, int],
+        new_messages: list[HeldMessage],
+    ) -> None:
+        """Update the in-memory state to match the rows read by the committed transaction."""
+        for held in settled:
             del self.held[held.key]
         for held in self.messages():
-            held.is_lost = held.key not in states
-            if held.is_lost and not held.has_begun and not held.end:
-                held.end = End.RETURNED
-                del self.held[held.key]
-            elif states.get(held.key) == held.state != queues.State.TAKEN:
-                held.has_begun = True
-        self.held.update((held.key, held) for held in new)
-        self.arrived.extend(held for held in new if held.probation is None)
+            self._reconcile_message(held, row_states.get(held.key))
+        self.held.update((held.key, held) for held in new_messages)
+        self.undelivered.extend(held for held in new_messages if held.probation is None)
+
+    def _reconcile_message(self, held: HeldMessage, row_state: int | None) -> None:
+        held.is_lost = row_state is None
+        if held.is_lost and not held.has_started and held.disposition is None:
+            held.disposition = Disposition.RETURNED
+            del self.held[held.key]
+        elif row_state == held.state and row_state != queues.State.TAKEN:
+            held.has_started = True

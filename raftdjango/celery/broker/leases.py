@@ -1,16 +1,17 @@
-"""Finds the workers that have died, and returns their messages to the queues.
+"""Detects dead workers and returns their messages to the queues.
 
-A worker has a lease while it holds messages, and renews it. The lease does not end at a time, as
-that of a named lock does: after an outage or a long migration, all leases would have ended at once.
-Instead the other workers count the renewals that it misses. Each count is a write, and so proves
-that the holder could have written too. No two clocks are compared.
+A worker has a lease for as long as it holds messages, and renews the lease periodically. Unlike the
+lease of a named lock, it has no expiry time, because all leases would then expire at once after an
+outage or a long migration. Instead, the other workers count the renewals that the holder misses.
+Recording a miss is itself a write, which proves that the cluster was accepting writes at the time.
+Clocks on different machines are never compared.
 """
 
 from __future__ import annotations
 
 import logging
 import time
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from django.db.models import F
 
@@ -24,62 +25,87 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.celery")
 
 RENEW_S = 2.0
+"""Interval between lease renewals."""
 MISSED_S = 4.0
-"""A lease that has not changed for this long has missed a renewal."""
+"""Time after which an unchanged lease counts as having missed a renewal."""
 MISSED_MAX = 5
-"""The holder counts as dead at this many, which is after 20 seconds."""
+"""Number of consecutive missed renewals (20 seconds) after which a worker is considered dead."""
 
-Seen = tuple[str, int, int]
-"""A row of `WorkerLease`."""
+
+class LeaseRow(NamedTuple):
+    """The column values of a `WorkerLease` row."""
+
+    holder: str
+    renewals: int
+    missed: int
 
 
 class Leases:
-    """One holder's lease, and what it has seen of all leases."""
+    """Maintains the lease of one holder and monitors the leases of all other holders."""
 
     def __init__(
         self, using: str, holder: str, clock: Callable[[], float] = time.monotonic
     ) -> None:
-        self._using, self._holder, self._clock = using, holder, clock
+        self._using = using
+        self._holder = holder
+        self._clock = clock
         self._rows = WorkerLease.objects.using(using)
-        self._since: dict[Seen, float] = {}
+        self._unchanged_since: dict[LeaseRow, float] = {}
 
-    def need_writing(self, *, is_holding: bool) -> bool:
-        """Look at the local database, and return whether `write` has something to do."""
-        return bool(self._due()) or is_holding != self._exists()
+    def needs_write(self, *, is_holding: bool) -> bool:
+        """Return whether `write()` has anything to do, according to the local database."""
+        return bool(self._poll_due_leases()) or is_holding != self._has_lease()
 
     def write(self, *, is_holding: bool) -> None:
-        """Count the misses of others, and keep this holder's lease. Call it under the write lock."""
-        due = self._due()
-        for holder, _, missed in due:
-            if holder != self._holder:
-                self._count_miss(holder, missed + 1)
+        """Record other holders' missed renewals, and create, renew or delete this holder's lease.
+
+        The caller must hold the write lock.
+        """
+        due_leases = self._poll_due_leases()
+        for lease in due_leases:
+            if lease.holder != self._holder:
+                self._record_miss(lease.holder, lease.missed + 1)
         if not is_holding:
-            if self._exists():
+            if self._has_lease():
                 self._rows.filter(pk=self._holder).delete()
-        elif not self._exists():
+        elif not self._has_lease():
             self._rows.create(holder=self._holder)
-        elif any(holder == self._holder for holder, *_ in due):
+        elif any(lease.holder == self._holder for lease in due_leases):
             self._rows.filter(pk=self._holder).update(renewals=F("renewals") + 1, missed=0)
 
-    def _exists(self) -> bool:
-        return any(holder == self._holder for holder, *_ in self._since)
+    def _has_lease(self) -> bool:
+        return any(lease.holder == self._holder for lease in self._unchanged_since)
 
-    def _due(self) -> list[Seen]:
+    def _poll_due_leases(self) -> list[LeaseRow]:
+        """Read all leases, and return the leases that are due for a renewal or a recorded miss."""
         with local_database(self._using) as database:
-            sql = f"SELECT holder, renewals, missed FROM {WorkerLease._meta.db_table}"  # noqa: S608
+            table = WorkerLease._meta.db_table
+            sql = f"SELECT holder, renewals, missed FROM {table}"  # noqa: S608
             rows = database.execute(sql).fetchall()
         now = self._clock()
-        self._since = {row: self._since.get(row, now) for row in rows}
+        self._unchanged_since = {
+            lease: self._unchanged_since.get(lease, now) for lease in map(LeaseRow._make, rows)
+        }
         return [
-            row
-            for row, since in self._since.items()
-            if now - since >= (MISSED_S if row[0] != self._holder else 0 if row[2] else RENEW_S)
+            lease
+            for lease, since in self._unchanged_since.items()
+            if now - since >= self._due_after_s(lease)
         ]
 
-    def _count_miss(self, holder: str, missed: int) -> None:
+    def _due_after_s(self, lease: LeaseRow) -> float:
+        if lease.holder != self._holder:
+            return MISSED_S
+        if lease.missed:
+            return 0  # Another worker has already recorded a miss, so renew immediately.
+        return RENEW_S
+
+    def _record_miss(self, holder: str, missed: int) -> None:
         if missed < MISSED_MAX:
             self._rows.filter(pk=holder).update(missed=missed)
             return
-        logger.warning("The worker %s has stopped answering. Others take its tasks.", holder)
-        queues.bury(queues.held_by(self._using, holder), f"The worker {holder} stopped answering")
+        logger.warning(
+            "Worker %s has stopped responding. Other workers will take over its tasks.", holder
+        )
+        rows = queues.held_by(self._using, holder)
+        queues.handle_death(rows, f"Worker {holder} stopped responding.")
         self._rows.filter(pk=holder).delete()

@@ -1,13 +1,14 @@
-"""Finds a message that kills its worker while it is decoded, for example by exhausting memory.
+"""Detects poison messages that crash a worker during decoding, for example by exhausting memory.
 
-Celery decodes a message as soon as it is prefetched, and a prefetched task is not blamed for its
-worker's death. Such a message would therefore kill every worker in turn.
+Celery decodes a message as soon as it is prefetched, but a task that was merely prefetched is not
+blamed for its worker's death. A poison message would therefore crash one worker after another.
 
-So the messages that a dead worker had prefetched are on probation. The next worker decodes them one
-at a time, and commits a death for each *before* it does so. If it survives, it withdraws that death.
-It starts no task meanwhile, because that task's crash would be blamed on the message.
+To prevent this, the messages that a dead worker had prefetched are put on probation. The next
+worker decodes them one at a time, and commits an incremented death count *before* decoding each
+message. If the worker survives, it restores the previous count. It starts no tasks during
+probation, because a crash caused by such a task would be blamed on the message being decoded.
 
-The writes set absolute values, so they can be repeated after an uncertain commit.
+The updates set absolute values, so they are safe to repeat after an uncertain commit.
 """
 
 from __future__ import annotations
@@ -20,41 +21,41 @@ from raftdjango.celery.broker import queues
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from raftdjango.celery.broker.holder import Held
+    from raftdjango.celery.broker.holder import HeldMessage
 
 
 class Probation(Enum):
-    """How far a message on probation has come."""
+    """The stage that a message on probation has reached."""
 
     WAITING = auto()
     DECODING = auto()
-    """The death is committed, and the channel may deliver the message."""
+    """The incremented death count has been committed, so the channel may deliver the message."""
     PASSED = auto()
-    """The message is decoded, and the death has yet to be withdrawn."""
+    """The message has been decoded, but its death count has not been restored yet."""
 
 
-def is_under_way(messages: Iterable[Held]) -> bool:
-    """Return whether a message on probation has yet to be decoded."""
+def is_in_progress(messages: Iterable[HeldMessage]) -> bool:
+    """Return whether any message on probation has yet to be decoded."""
     return any(
-        held.probation in {Probation.WAITING, Probation.DECODING} and not held.end
+        held.probation in {Probation.WAITING, Probation.DECODING} and held.disposition is None
         for held in messages
     )
 
 
-def next_to_decode(messages: Iterable[Held]) -> Held | None:
-    """Return the first message that waits for its probation, unless another is being decoded."""
-    live = [held for held in messages if not held.end]
-    if any(held.probation is Probation.DECODING for held in live):
+def next_to_decode(messages: Iterable[HeldMessage]) -> HeldMessage | None:
+    """Return the next message on probation, or None if none is waiting or one is being decoded."""
+    unsettled = [held for held in messages if held.disposition is None]
+    if any(held.probation is Probation.DECODING for held in unsettled):
         return None
-    return next((held for held in live if held.probation is Probation.WAITING), None)
+    return next((held for held in unsettled if held.probation is Probation.WAITING), None)
 
 
-def count_death(using: str, holder: str, held: Held) -> None:
-    """Count a death for a message that is about to be decoded."""
-    queues.own(using, holder, [held.key]).update(deaths=held.deaths + 1)
+def count_death(using: str, holder: str, held: HeldMessage) -> None:
+    """Increment the death count of a message that is about to be decoded."""
+    queues.still_held_by(using, holder, [held.key]).update(deaths=held.deaths + 1)
 
 
-def withdraw_death(using: str, holder: str, held: Held) -> None:
-    """Undo `count_death`. A message that has not been decoded stays on probation."""
+def withdraw_death(using: str, holder: str, held: HeldMessage) -> None:
+    """Undo `count_death()`. A message that has not been decoded remains on probation."""
     error = "" if held.probation is Probation.PASSED else queues.PREFETCHED_AT_DEATH
-    queues.own(using, holder, [held.key]).update(deaths=held.deaths, error=error)
+    queues.still_held_by(using, holder, [held.key]).update(deaths=held.deaths, error=error)

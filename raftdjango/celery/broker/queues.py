@@ -1,9 +1,12 @@
-"""The broker's queues, as operations on the rows of `QueuedTask`.
+"""Queue operations on the `QueuedTask` table.
+
+A message moves through these states, where ASIDE means dead-lettered:
 
     SCHEDULED -> READY -> TAKEN -> RUNNING or STARTING -> deleted, READY again, or ASIDE
 
-An operation that a worker calls may be repeated, since the worker cannot always know whether its
-transaction was committed. None reads more of a queue than it changes.
+The operations that a worker calls are safe to repeat, because a worker cannot always know whether
+its transaction was committed. They read only the rows that they change, so their cost does not
+depend on the length of the queue.
 """
 
 from __future__ import annotations
@@ -33,31 +36,35 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.celery")
 
 State = QueuedTask.State
-Key = tuple[int, str]
-"""The primary key and the tag of a message."""
+MessageKey = tuple[int, str]
+"""A message's primary key and tag. The tag is needed because a restore can reuse primary keys."""
 
 TABLE = QueuedTask._meta.db_table
-BATCH = 200
-"""The most messages that one transaction takes, or finds to be due."""
+BATCH_SIZE = 200
+"""Maximum number of messages that one transaction prefetches or moves from SCHEDULED to READY."""
 DEATHS_MAX = 4
-"""A task is dead-lettered when the process that ran it has died this often."""
+"""A task is dead-lettered after the process running it has died this many times."""
 PREFETCHED_AT_DEATH = "A worker died after it had prefetched this task."
-"""The `error` of a waiting message that must pass `probation.py`."""
+"""Value of `QueuedTask.error` that puts a waiting message on probation (see `probation.py`).
+
+Do not reword this text. It is stored in the table, and workers compare it for equality.
+"""
 PRIORITY_MAX = 255
-HELD = (State.TAKEN, State.RUNNING, State.STARTING)
+HELD_STATES = (State.TAKEN, State.RUNNING, State.STARTING)
 
 
 def send_again(rows: QuerySet[QueuedTask]) -> int:
-    """Return the dead-lettered tasks among `rows` to their queues, and count them.
+    """Requeue the dead-lettered tasks in `rows`, and return how many were requeued.
 
-    A task whose ETA is still ahead, as after `restore --hold-tasks`, is scheduled again.
+    A task whose ETA is still in the future is scheduled again. This can happen after
+    `restore --hold-tasks`.
     """
     now = timezone.now()
     keys = list(rows.filter(state=State.ASIDE).order_by().values_list("pk", flat=True))
     count = 0
-    for start in range(0, len(keys), BATCH):
-        batch = _rows(rows.db).filter(pk__in=keys[start : start + BATCH])
-        # Excluding the other states keeps SQLite from preferring their index to the primary key.
+    for start in range(0, len(keys), BATCH_SIZE):
+        batch = _rows(rows.db).filter(pk__in=keys[start : start + BATCH_SIZE])
+        # With filter() instead of exclude(), SQLite would use the state index, not the primary key.
         count += batch.exclude(state__lt=State.ASIDE).update(
             state=Case(When(due_at__gt=now, then=State.SCHEDULED), default=State.READY),
             due_at=Greatest("due_at", Value(now)),
@@ -68,27 +75,29 @@ def send_again(rows: QuerySet[QueuedTask]) -> int:
 
 
 def put(using: str, queue: str, message: dict[str, Any], *, expires_ms: int | None = None) -> None:
-    """Add one of kombu's messages to a queue."""
+    """Add a kombu message to a queue."""
     row = build(queue, message)
     row.expires_ms = expires_ms
     row.save(force_insert=True, using=using)
 
 
 def put_all(using: str, rows: list[QueuedTask]) -> None:
-    """Add many rows of `build` to their queues, in order."""
+    """Bulk-insert rows created by `build()`, preserving their order."""
     for row in rows:
-        row.pk = None  # A transaction that was rolled back may have set it.
-    _rows(using).bulk_create(rows, batch_size=BATCH)
+        row.pk = None  # An earlier attempt that was rolled back may have set the primary key.
+    _rows(using).bulk_create(rows, batch_size=BATCH_SIZE)
 
 
 def build(queue: str, message: dict[str, Any]) -> QueuedTask:
-    """Return the unsaved row for one of kombu's messages."""
-    headers, now = message["headers"], timezone.now()
-    due_at = _eta(headers) or now
+    """Return an unsaved `QueuedTask` for a kombu message."""
+    headers = message["headers"]
+    now = timezone.now()
+    due_at = _parse_eta(headers) or now
+    priority = int(message["properties"].get("priority") or 0)
     return QueuedTask(
         queue=queue,
         state=State.SCHEDULED if due_at > now else State.READY,
-        priority=max(0, min(int(message["properties"].get("priority") or 0), PRIORITY_MAX)),
+        priority=max(0, min(priority, PRIORITY_MAX)),
         task=headers.get("task") or "",
         task_id=headers.get("id") or "",
         due_at=max(due_at, now),
@@ -97,110 +106,120 @@ def build(queue: str, message: dict[str, Any]) -> QueuedTask:
     )
 
 
-def _eta(headers: dict[str, Any]) -> datetime | None:
+def _parse_eta(headers: dict[str, Any]) -> datetime | None:
     try:
         eta: datetime = maybe_make_aware(maybe_iso8601(headers["eta"])).astimezone()
         return eta if settings.USE_TZ else timezone.make_naive(eta)
     except (AttributeError, KeyError, TypeError, ValueError, OverflowError):
-        return None  # Celery's worker reads the header too, and reports a wrong one.
+        return None  # The worker parses the header again and reports it if it is invalid.
 
 
 def waiting(using: str, queue: str) -> QuerySet[QueuedTask]:
-    """Return the messages of a queue that no worker has, and that are not dead-lettered."""
+    """Return the messages in a queue that are neither held by a worker nor dead-lettered."""
     return _rows(using).filter(state__in=(State.SCHEDULED, State.READY), queue=queue)
 
 
-def has_work(using: str, names: Sequence[str]) -> bool:
-    """Return whether `take` is worth a transaction. Idle workers ask this all the time."""
+def has_work(using: str, queue_names: Sequence[str]) -> bool:
+    """Return whether any of the queues has a message that is ready or due.
+
+    Idle workers poll this constantly, so it queries the local database without a transaction.
+    """
     now = connections[using].ops.adapt_datetimefield_value(timezone.now())
-    rows = f"SELECT 1 FROM {TABLE} WHERE queue IN ({', '.join('?' * len(names))}) AND state ="  # noqa: S608
-    sql = f"{rows} {State.READY} UNION ALL {rows} {State.SCHEDULED} AND due_at <= ? LIMIT 1"
+    placeholders = ", ".join("?" * len(queue_names))
+    select = f"SELECT 1 FROM {TABLE} WHERE queue IN ({placeholders}) AND state ="  # noqa: S608
+    sql = f"{select} {State.READY} UNION ALL {select} {State.SCHEDULED} AND due_at <= ? LIMIT 1"
     with local_database(using) as database:
-        found = database.execute(sql, (*names, *names, now))
-        return bool(found.fetchall())
+        cursor = database.execute(sql, (*queue_names, *queue_names, now))
+        return bool(cursor.fetchall())
 
 
-def scheduled_among(using: str, names: Sequence[str], task_ids: Sequence[str]) -> list[Key]:
-    """Return up to `BATCH` scheduled messages of these queues that have one of these task ids."""
-    keys: list[Key] = []
-    for start in range(0, len(task_ids), BATCH):
-        batch = task_ids[start : start + BATCH]
+def find_scheduled(
+    using: str, queue_names: Sequence[str], task_ids: Sequence[str]
+) -> list[MessageKey]:
+    """Return the keys of up to `BATCH_SIZE` scheduled messages with the given queues and ids."""
+    keys: list[MessageKey] = []
+    for start in range(0, len(task_ids), BATCH_SIZE):
+        batch = task_ids[start : start + BATCH_SIZE]
         sql = (
             f"SELECT id, tag, queue, state FROM {TABLE}"  # noqa: S608
             f" WHERE task_id IN ({', '.join('?' * len(batch))})"
         )
         with local_database(using) as database:
             for pk, tag, queue, state in database.execute(sql, batch).fetchall():
-                if state == State.SCHEDULED and queue in names:
+                if state == State.SCHEDULED and queue in queue_names:
                     keys.append((pk, tag))
-    return keys[:BATCH]
+    return keys[:BATCH_SIZE]
 
 
-# -- under the write lock ------------------------------------------------------------------------
+# -- Operations that require the write lock ------------------------------------------------------
 
 
-def take(using: str, holder: str, names: Sequence[str], count: int) -> None:
-    """Give a holder up to `count` messages, from each of these queues in turn."""
-    if keys := _next(using, names, min(count, BATCH)):
+def prefetch(using: str, holder: str, queue_names: Sequence[str], count: int) -> None:
+    """Assign up to `count` messages to a holder, reading the queues in round-robin order."""
+    if keys := _next_ready(using, queue_names, min(count, BATCH_SIZE)):
         _rows(using).filter(pk__in=keys).update(state=State.TAKEN, holder=holder)
 
 
-def take_early(using: str, holder: str, keys: Collection[Key]) -> None:
-    """Give a holder these scheduled messages, although they are not due."""
-    # Excluding the other states keeps SQLite from preferring their index to the primary key.
+def prefetch_scheduled(using: str, holder: str, keys: Collection[MessageKey]) -> None:
+    """Assign the given scheduled messages to a holder even though they are not due yet."""
+    # With filter() instead of exclude(), SQLite would use the state index, not the primary key.
     scheduled = _with_keys(using, keys).exclude(state__gt=State.SCHEDULED)
     scheduled.update(state=State.TAKEN, holder=holder)
 
 
 def pop(using: str, queue: str) -> str | None:
-    """Delete the next message of a queue, and return its payload."""
-    row = _rows(using).filter(pk__in=_next(using, [queue], 1))
+    """Delete the next message in a queue and return its payload, or None if no message is due."""
+    row = _rows(using).filter(pk__in=_next_ready(using, [queue], 1))
     payload = row.values_list("payload", flat=True).first()
     row.delete()
     return payload
 
 
-def _next(using: str, names: Sequence[str], count: int) -> list[int]:
-    due = _rows(using).filter(state=State.SCHEDULED, queue__in=names, due_at__lte=timezone.now())
-    if keys := list(due.values_list("pk", flat=True)[:BATCH]):
-        _rows(using).filter(pk__in=keys).update(state=State.READY)
+def _next_ready(using: str, queue_names: Sequence[str], count: int) -> list[int]:
+    """Mark due messages as ready, and return the primary keys of the next `count` messages."""
+    due = _rows(using).filter(
+        state=State.SCHEDULED, queue__in=queue_names, due_at__lte=timezone.now()
+    )
+    if due_keys := list(due.values_list("pk", flat=True)[:BATCH_SIZE]):
+        _rows(using).filter(pk__in=due_keys).update(state=State.READY)
     ready = _rows(using).filter(state=State.READY).order_by("-priority", "pk")
-    heads = [ready.filter(queue=name).values_list("pk", flat=True)[:count] for name in names]
-    return list(islice((key for turn in zip_longest(*heads) for key in turn if key), count))
+    heads = [ready.filter(queue=name).values_list("pk", flat=True)[:count] for name in queue_names]
+    interleaved_keys = (key for keys in zip_longest(*heads) for key in keys if key)
+    return list(islice(interleaved_keys, count))
 
 
 def held_by(using: str, holder: str) -> QuerySet[QueuedTask]:
-    """Return the messages that a holder has taken."""
-    return _rows(using).filter(state__in=HELD, holder=holder)
+    """Return the messages that are assigned to a holder."""
+    return _rows(using).filter(state__in=HELD_STATES, holder=holder)
 
 
-def begin(using: str, holder: str, keys: Collection[Key], state: int) -> None:
-    """Mark tasks as begun. Take back those that have returned to their queue meanwhile."""
-    mine = _with_keys(using, keys).filter(holder__in=(holder, ""))
-    mine.exclude(state__in=(state, State.ASIDE)).update(state=state, holder=holder)
+def mark_started(using: str, holder: str, keys: Collection[MessageKey], state: int) -> None:
+    """Mark tasks as started, reclaiming any that have been requeued in the meantime."""
+    claimable = _with_keys(using, keys).filter(holder__in=(holder, ""))
+    claimable.exclude(state__in=(state, State.ASIDE)).update(state=state, holder=holder)
 
 
-def finish(using: str, keys: Collection[Key]) -> None:
-    """Delete messages, whoever has them now: their tasks have run."""
+def acknowledge(using: str, keys: Collection[MessageKey]) -> None:
+    """Delete acknowledged messages, even if another worker has taken them over."""
     _with_keys(using, keys).delete()
 
 
-def own(using: str, holder: str, keys: Collection[Key]) -> QuerySet[QueuedTask]:
-    """Return those of the messages that the holder still has."""
+def still_held_by(using: str, holder: str, keys: Collection[MessageKey]) -> QuerySet[QueuedTask]:
+    """Return the messages in `keys` that are still assigned to the holder."""
     return _with_keys(using, keys).filter(holder=holder)
 
 
-def give_back(rows: QuerySet[QueuedTask]) -> None:
-    """Return held messages to their places in their queues."""
+def requeue(rows: QuerySet[QueuedTask]) -> None:
+    """Return held messages to their original positions in their queues."""
     rows.update(state=State.READY, holder="", redelivered=True)
 
 
 def dead_letter(rows: QuerySet[QueuedTask], reason: str, **changes: Any) -> None:
-    """Keep held messages from all workers, until an operator sends them again."""
+    """Dead-letter held messages, so that no worker receives them until an operator resends them."""
     for task, task_id in rows.values_list("task", "task_id"):
         logger.error(
-            "The task %s %s is dead-lettered. %s To run it, choose 'Send again' in the admin's "
-            "'Queued tasks'.",
+            "Task %s[%s] was dead-lettered. To run it, select it under 'Queued tasks' in the admin "
+            "and choose 'Send again'. Reason: %s",
             task,
             task_id,
             reason,
@@ -208,34 +227,36 @@ def dead_letter(rows: QuerySet[QueuedTask], reason: str, **changes: Any) -> None
     rows.update(state=State.ASIDE, holder="", redelivered=True, error=reason, **changes)
 
 
-def bury(rows: QuerySet[QueuedTask], how: str) -> None:
-    """Deal with held messages whose process has died.
+def handle_death(rows: QuerySet[QueuedTask], cause: str) -> None:
+    """Requeue or dead-letter the messages that were held by a process that died.
 
-    This counts a death only for tasks that had begun. If the process was decoding a message on
-    probation, that death was counted in advance.
+    Only running tasks have their death count incremented. If the process was decoding a message on
+    probation, that message's count was incremented in advance.
+
+    `cause` is either a complete sentence or the `repr()` of an exception.
     """
     prefetched = rows.filter(state=State.TAKEN)
     dead_letter(
         prefetched.filter(deaths__gte=DEATHS_MAX),
-        f"Workers have died repeatedly while decoding its message. The last time: {how}.",
+        f"Workers repeatedly died while decoding this task's message. Most recent cause: {cause}",
     )
     prefetched.update(error=PREFETCHED_AT_DEATH)
     dead_letter(
         rows.filter(state=State.STARTING),
-        f"{how} just as the task began. It may have run, and without acks_late it must not run "
-        "twice.",
+        "The worker process died just as this task was starting, so the task may have run. It was "
+        f"not redelivered because a task without acks_late must not run twice. Cause: {cause}",
     )
     running = rows.filter(state=State.RUNNING)
     dead_letter(
         running.filter(deaths__gte=DEATHS_MAX - 1),
-        f"The process that ran it has died {DEATHS_MAX} times. The last time: {how}.",
+        f"The process running this task died {DEATHS_MAX} times. Most recent cause: {cause}",
         deaths=DEATHS_MAX,
     )
     running.update(deaths=F("deaths") + 1)
-    give_back(rows)
+    requeue(rows)
 
 
-def _with_keys(using: str, keys: Collection[Key]) -> QuerySet[QueuedTask]:
+def _with_keys(using: str, keys: Collection[MessageKey]) -> QuerySet[QueuedTask]:
     return _rows(using).filter(pk__in=[pk for pk, _ in keys], tag__in=[tag for _, tag in keys])
 
 

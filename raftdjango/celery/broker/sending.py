@@ -1,11 +1,12 @@
-"""Writes a sender's messages: patiently in a worker, and those of one canvas together.
+"""Writes outgoing messages, with retries in workers and with one transaction per canvas.
 
-Celery publishes the tasks of a group one by one, so a failure would leave some of them queued. A
-`Batch` collects them in memory and then writes them in one transaction. The write lock is therefore
-not held while Celery serializes the tasks, or while the caller's generator produces them.
+Celery publishes the tasks of a group one by one, so a failure could leave only some of them queued.
+A `Batch` collects the tasks in memory and then writes them in one transaction. This way, the write
+lock is not held while Celery serializes the tasks or while the caller's generator produces them.
 
-Two kinds of group need several transactions. One is too large for a single transaction. The other
-comes from a generator that blocks: Celery promises to start its first tasks meanwhile.
+A group needs more than one transaction in two cases: if it is too large for a single transaction,
+or if its tasks come from a generator that blocks. In the latter case, Celery guarantees that the
+first tasks start while the generator is still blocked.
 """
 
 from __future__ import annotations
@@ -35,15 +36,19 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.celery")
 
 ERROR_PAUSE_S = 0.5
-RESOLVE_S = 3600.0
+RESOLVE_TIMEOUT_S = 3600.0
+"""Timeout for determining the outcome of an uncertain commit."""
 BLOCKED_S = 1.0
-"""If a generator takes this long to produce one task, its group is sent task by task."""
-ROW_BYTES = 1000
-"""A generous estimate of what a row adds to a transaction, apart from its payload."""
+"""If a generator takes this long to produce a task, the group's tasks are sent one at a time."""
+ROW_OVERHEAD_BYTES = 1000
+"""A generous estimate of the size that a row adds to a transaction, excluding its payload."""
 
 
-def write_patiently(using: str, write: Callable[[], None]) -> None:
-    """In a worker, wait for the cluster: Celery drops a retry or a chain that it cannot send."""
+def write_with_retry(using: str, write: Callable[[], None]) -> None:
+    """Call `write`. In a worker and outside a transaction, retry until the cluster is available.
+
+    This is necessary because Celery drops a retry or the rest of a chain if it cannot be sent.
+    """
     if not ThisProcess.is_worker or connections[using].in_atomic_block:
         write()
         return
@@ -51,90 +56,102 @@ def write_patiently(using: str, write: Callable[[], None]) -> None:
         try:
             write()
         except (ClusterUnavailable, CommitUncertain) as error:
-            logger.warning("This worker cannot send a message, and waits: %s", error)
-            if isinstance(error, CommitUncertain) and _was_written(using, error):
+            logger.warning(
+                "This worker cannot send a message and is waiting for the cluster: %s", error
+            )
+            if isinstance(error, CommitUncertain) and _was_committed(using, error):
                 return
             time.sleep(ERROR_PAUSE_S)
         else:
             return
 
 
-def _was_written(using: str, error: CommitUncertain) -> bool:
-    """Wait for the outcome. If the cluster has forgotten it, twice is better than never."""
+def _was_committed(using: str, error: CommitUncertain) -> bool:
+    """Wait for the outcome of an uncertain commit, and return whether it succeeded.
+
+    Return False if the cluster no longer knows the outcome, because sending a message twice is
+    better than losing it.
+    """
     while True:
         with suppress(Error):
             replication_of(connections[using]).refresh()
-            if (outcome := error.resolve(RESOLVE_S)) is None:
-                replication_of(connections[using]).refresh()  # No new outage, then.
+            outcome = error.resolve(RESOLVE_TIMEOUT_S)
+            if outcome is None:
+                # If another outage is why the outcome is unknown, this raises and the loop retries.
+                replication_of(connections[using]).refresh()
             return bool(outcome)
         time.sleep(ERROR_PAUSE_S)
 
 
-class Row(NamedTuple):
-    """A row that a batch has yet to write."""
+class PendingRow(NamedTuple):
+    """A row that has been added to a batch but not written yet."""
 
     write: Callable[[], None]
-    """Writes this row on its own."""
+    """A callable that writes this row individually."""
     size: int
     task: QueuedTask | None = None
-    """The row itself, if it can be inserted in bulk with the other tasks."""
+    """The model instance, if the row can be bulk-inserted with the other tasks."""
 
 
 class Batch:
-    """The rows of one canvas, until they are written."""
+    """Collects the rows of one canvas so that they can be written together."""
 
     def __init__(self, using: str) -> None:
         self.using = using
         self.after_commit: list[Callable[[], None]] = []
-        """What must follow the rows, such as the events that report the tasks as sent."""
+        """Callbacks to run after the rows are committed, for example to post task-sent events."""
         self.tasks_written = 0
-        self._rows: list[Row] = []
+        self._rows: list[PendingRow] = []
         self.is_streaming = False
         """Whether each task is written as soon as it is added."""
         self.is_closed = False
-        """Whether its block has ended. A copied context, as of an asyncio task, can outlive it."""
+        """Whether the `batched()` block has exited.
+
+        A copied context, such as that of an asyncio task, can still refer to the batch afterward.
+        """
 
     def add_task(self, queue: str, message: dict[str, Any]) -> None:
-        """Add one of kombu's messages."""
+        """Add a kombu message to the batch."""
         task = queues.build(queue, message)
         put = partial(queues.put, self.using, queue, message)
-        self._rows.append(Row(put, len(task.payload) + ROW_BYTES, task))
+        self._rows.append(PendingRow(put, len(task.payload) + ROW_OVERHEAD_BYTES, task))
         if self.is_streaming:
             self.flush()
 
     def add_write(self, write: Callable[[], None], payload_bytes: int) -> None:
-        """Have `write` called in the batch's transaction."""
-        self._rows.append(Row(write, payload_bytes + ROW_BYTES))
+        """Schedule `write` to be called in the batch's transaction."""
+        self._rows.append(PendingRow(write, payload_bytes + ROW_OVERHEAD_BYTES))
 
     @outside_event_loop
     def flush(self) -> None:
-        """Write the rows that have been collected."""
+        """Write the collected rows, and then run the `after_commit` callbacks."""
         transactions = self._split()
         callbacks = self.after_commit
         self._rows = []
         self.after_commit = []
         for rows in transactions:
-            write_patiently(self.using, partial(self._write_rows, rows))
+            write_with_retry(self.using, partial(self._write_rows, rows))
             self.tasks_written += sum(row.task is not None for row in rows)
         for callback in callbacks:
             callback()
 
-    def _split(self) -> list[list[Row]]:
-        """Divide the rows among as few transactions as the size limit allows."""
+    def _split(self) -> list[list[PendingRow]]:
+        """Split the rows into as few transactions as the size limit allows."""
         limit = replication_of(connections[self.using]).client.transaction_bytes_max
-        if any(row.size - ROW_BYTES > limit for row in self._rows):
-            return [self._rows]  # That row can never be written, so the others must not be either.
-        transactions: list[list[Row]] = []
-        room = 0
+        if any(row.size - ROW_OVERHEAD_BYTES > limit for row in self._rows):
+            # An oversized row can never be written. Use one transaction so that all rows fail.
+            return [self._rows]
+        transactions: list[list[PendingRow]] = []
+        free_bytes = 0
         for row in self._rows:
-            if row.size > room:
+            if row.size > free_bytes:
                 transactions.append([])
-                room = limit
+                free_bytes = limit
             transactions[-1].append(row)
-            room -= row.size
+            free_bytes -= row.size
         return transactions
 
-    def _write_rows(self, rows: list[Row]) -> None:
+    def _write_rows(self, rows: list[PendingRow]) -> None:
         @atomic_retry(using=self.using, exclusive_after=0)
         def write_all() -> None:
             for row in rows:
@@ -143,7 +160,7 @@ class Batch:
             queues.put_all(self.using, [row.task for row in rows if row.task is not None])
 
         if len(rows) == 1:
-            rows[0].write()  # A single row is written atomically anyway.
+            rows[0].write()  # A single write is atomic without an explicit transaction.
         else:
             write_all()
 
@@ -152,7 +169,7 @@ _batch: ContextVar[Batch | None] = ContextVar("raftdjango_celery_batch", default
 
 
 @contextmanager
-def _collecting(batch: Batch | None) -> Iterator[None]:
+def _use_batch(batch: Batch | None) -> Iterator[None]:
     token = _batch.set(batch)
     try:
         yield
@@ -167,7 +184,7 @@ def _is_in_transaction(using: str) -> bool:
 
 
 def current_batch(using: str) -> Batch | None:
-    """Return the batch that collects the caller's writes to this database, if there is one."""
+    """Return the batch that is collecting writes to the given database, or None."""
     batch = _batch.get()
     if batch is None or batch.is_closed or batch.using != using or _is_in_transaction(using):
         return None
@@ -175,20 +192,22 @@ def current_batch(using: str) -> Batch | None:
 
 
 @contextmanager
-def together(using: str | None) -> Iterator[Batch | None]:
-    """Write the messages that the block sends when it ends, or none of them if it raises.
+def batched(using: str | None) -> Iterator[Batch | None]:
+    """Collect the messages sent in the block and write them on exit, unless the block raises.
 
-    Inside a transaction of that database there is no batch, since they commit together anyway.
+    Yield None if `using` is None or if that database is in a transaction, in which case the
+    messages are committed together anyway.
     """
     if using is None or _is_in_transaction(using):
         yield None
         return
-    if (outer := current_batch(using)) is not None:
-        yield outer
+    outer_batch = current_batch(using)
+    if outer_batch is not None:
+        yield outer_batch
         return
     batch = Batch(using)
     try:
-        with _collecting(batch):
+        with _use_batch(batch):
             yield batch
         batch.flush()
     except (ClusterUnavailable, CommitUncertain) as error:
@@ -196,14 +215,14 @@ def together(using: str | None) -> Iterator[Batch | None]:
             raise
         raise CommitUncertain(
             f"The first {batch.tasks_written} tasks of the group were queued, but the cluster "
-            "failed before the rest were confirmed. If you send the group again, those tasks will "
-            "run twice."
+            "became unavailable before the rest were confirmed. If you send the group again, the "
+            "tasks that were already queued will run twice."
         ) from error
     finally:
         batch.is_closed = True
 
 
-def _broker_of(canvas: Any) -> str | None:
+def _broker_alias_for(canvas: Any) -> str | None:
     conf = canvas.app.conf
     if conf.task_always_eager or not conf.broker_write_url:
         return None
@@ -211,7 +230,7 @@ def _broker_of(canvas: Any) -> str | None:
 
 
 class WatchedTasks:
-    """Stands in for the tasks that a group takes from a generator, and notices if that blocks."""
+    """Wraps a group's task generator, and switches the batch to streaming if it blocks."""
 
     def __init__(self, tasks: Any, batch: Batch) -> None:
         self._tasks = tasks
@@ -226,36 +245,39 @@ class WatchedTasks:
     def __iter__(self) -> Iterator[Any]:
         remaining = iter(self._tasks)
         while True:
-            began = time.monotonic()
-            with _collecting(None):  # What the generator sends itself is not part of the group.
+            started_at = time.monotonic()
+            # Tasks that the generator sends directly are not part of the group.
+            with _use_batch(None):
                 task = next(remaining, None)
             if task is None:
                 return
-            if time.monotonic() - began >= BLOCKED_S:
+            if time.monotonic() - started_at >= BLOCKED_S:
                 self._batch.is_streaming = True
                 self._batch.flush()
             yield task
 
 
 def _is_lazy(tasks: Any) -> bool:
-    """Celery wraps a generator in a subclass of `UserList`, which remembers what it has read."""
+    """Return whether `tasks` is a generator, which Celery wraps in a caching `UserList`."""
     return isinstance(tasks, UserList)
 
 
 @contextmanager
 def _canvas_batch(canvas: Any) -> Iterator[Batch | None]:
-    """Begin the batch of a group or chord. Celery reads a generator's first tasks in advance."""
+    """Open a batch for a group or chord."""
     tasks = getattr(canvas.tasks, "tasks", canvas.tasks)  # A chord's header may be a group.
-    began = time.monotonic()
-    has_blocked = _is_lazy(tasks) and bool(tasks) and time.monotonic() - began >= BLOCKED_S
-    with together(_broker_of(canvas)) as batch:
+    # Celery reads the first tasks of a generator in advance, so `WatchedTasks` would not see the
+    # generator block on them. Trigger that read here, with bool(), and time it.
+    started_at = time.monotonic()
+    has_blocked = _is_lazy(tasks) and bool(tasks) and time.monotonic() - started_at >= BLOCKED_S
+    with batched(_broker_alias_for(canvas)) as batch:
         if batch is not None and has_blocked:
             batch.is_streaming = True
         yield batch
 
 
 def batch_group(apply_async: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap `group.apply_async()`, which also sends chunks and the header of a chord."""
+    """Wrap `group.apply_async()` in a batch. This also covers `chunks()` and chord headers."""
 
     @wraps(apply_async)
     def send(group: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -273,7 +295,7 @@ def batch_group(apply_async: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def batch_chord(apply_async: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap `chord.apply_async()`, so that what waits for the header is written together with it."""
+    """Wrap `chord.apply_async()` so that the callback is recorded together with the header."""
 
     @wraps(apply_async)
     def send(chord: Any, /, *args: Any, **kwargs: Any) -> Any:

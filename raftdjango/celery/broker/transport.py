@@ -1,12 +1,12 @@
-"""kombu's transport and channel for `raftdjango://`.
+"""The kombu transport and channel for `raftdjango://`.
 
-Exchanges and bindings exist only in the process that declares them. A message for a shared queue
-becomes a row of `queues.py`. A *private* queue, which ends with its listener, has no rows: it
-receives the `notices.py` that its bindings match.
+Exchanges and bindings exist only in the process that declares them. A message for a shared queue is
+stored as a row (see `queues.py`). A *private* queue lasts only as long as its listener and has no
+rows. Instead, it receives the broadcasts that match its bindings (see `notices.py`).
 
-There is no connection that could break, so the transport has no `connection_errors`. kombu thus
-never repeats a write, which may have been committed, and a worker never reconnects, which would
-make its pool forget the tasks that run.
+There is no broker connection that could break, so the transport declares no `connection_errors`.
+As a result, kombu never retries a write that may already have been committed, and a worker never
+reconnects, which would cause its pool to lose track of running tasks.
 """
 
 # mypy: allow-untyped-calls
@@ -32,11 +32,18 @@ from kombu.utils.json import loads
 
 from raftdjango import __version__
 from raftdjango.backends.sqlite3.replication import replication_of
-from raftdjango.celery.broker import PREFIX, SCHEME, broker_alias, not_replicated, notices, queues
-from raftdjango.celery.broker.cancelling import revocation
-from raftdjango.celery.broker.holder import End, Held, Holder
-from raftdjango.celery.broker.sending import current_batch, together, write_patiently
-from raftdjango.celery.broker.worker import LAST_WRITE_S, ThisProcess, defers
+from raftdjango.celery.broker import (
+    PREFIX,
+    SCHEME,
+    broker_alias,
+    describe_invalid_alias,
+    notices,
+    queues,
+)
+from raftdjango.celery.broker.cancelling import parse_revocation
+from raftdjango.celery.broker.holder import Disposition, HeldMessage, Holder
+from raftdjango.celery.broker.sending import batched, current_batch, write_with_retry
+from raftdjango.celery.broker.worker import SHUTDOWN_TIMEOUT_S, ThisProcess, defer_until_task_ends
 from raftdjango.celery.event_loops import outside_event_loop
 from raftdjango.conf import replicated_aliases
 from raftdjango.events.poller import POLL_S
@@ -44,17 +51,17 @@ from raftdjango.events.poller import POLL_S
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-RESULT_KEPT_S = 86_400
-"""A result of `rpc://` that nobody reads is deleted after Celery's default `result_expires`."""
-LISTEN_S = 0.05
-"""The interval at which a worker looks for notices."""
+RESULT_RETENTION_S = 86_400
+"""How long an unread `rpc://` result is kept. This matches Celery's default `result_expires`."""
+NOTICE_POLL_S = 0.05
+"""Interval at which a worker polls for notices."""
 
 
 class Message(virtual.Message):
-    """A message that knows its row."""
+    """A kombu message with a reference to its `HeldMessage`, if it was prefetched by a holder."""
 
     def __init__(self, payload: dict[str, Any], channel: Any = None, **kwargs: Any) -> None:
-        self.held: Held | None = payload.pop("held", None)
+        self.held: HeldMessage | None = payload.pop("held", None)
         super().__init__(payload, channel, **kwargs)
         if self.held is not None:
             self.delivery_tag = self.held
@@ -70,45 +77,56 @@ class Channel(virtual.Channel):
 
     def __init__(self, connection: Transport, **kwargs: Any) -> None:
         super().__init__(connection, **kwargs)
-        self.using, self._pid = connection.using, os.getpid()
+        self.using = connection.using
+        self._pid = os.getpid()
         self._receivers: dict[str, Callable[[Any], None]] = {}
-        self._polled: set[str] = set()
-        """The queues whose consumers acknowledge nothing, and so need no holder."""
+        self._no_ack_queues: set[str] = set()
+        """Shared queues that are consumed without acknowledgments, and so need no holder."""
 
     @cached_property
     def holder(self) -> Holder:
-        """The holder of the messages that this channel's consumers have to acknowledge."""
-        holder = Holder(self.using, self.connection.waker())
-        holder.limit = self.qos.prefetch_count
+        """The holder for messages that require an acknowledgment. It is started on first use."""
+        holder = Holder(self.using, self.connection.create_waker())
+        holder.prefetch_limit = self.qos.prefetch_count
         holder.start()
         return holder
 
     @property
-    def _holder(self) -> Holder | None:
+    def _started_holder(self) -> Holder | None:
+        """The holder if it was started in this process, or None."""
         return vars(self).get("holder") if self._pid == os.getpid() else None
 
-    # -- declaring -----------------------------------------------------------------------------
+    # -- Declaring -----------------------------------------------------------------------------
 
     def prepare_queue_arguments(self, arguments: dict[str, Any], **kwargs: Any) -> Any:
         return to_rabbitmq_queue_arguments(arguments, **kwargs)
 
-    def queue_declare(self, queue: str = "", passive: bool = False, **kwargs: Any) -> Any:  # noqa: FBT001, FBT002
-        """Count the queue's messages only for who asks: each sender declares its queue."""
+    def queue_declare(
+        self,
+        queue: str = "",
+        passive: bool = False,  # noqa: FBT001, FBT002
+        **kwargs: Any,
+    ) -> Any:
+        """Declare a queue.
+
+        Only a passive declaration counts the queue's messages. Every sender declares its queue, so
+        counting on each declaration would be wasteful.
+        """
         queue = queue or f"amq.gen-{os.urandom(16).hex()}"
         if passive:
             return queue_declare_ok_t(queue, self._size(queue), 0)
         expires = "x-expires" in (kwargs.get("arguments") or {})
         if expires or kwargs.get("auto_delete") or kwargs.get("exclusive"):
-            self.connection.private.add(queue)
+            self.connection.private_queues.add(queue)
         return queue_declare_ok_t(queue, 0, 0)
 
     @outside_event_loop
     def _queue_bind(self, exchange: str, routing_key: str, pattern: str, queue: str) -> None:
-        if queue in self.connection.private and queue not in self.connection.inboxes:
+        if queue in self.connection.private_queues and queue not in self.connection.inboxes:
             self.connection.inboxes[queue] = notices.Listener(self.using), deque()
 
     def queue_delete(self, queue: str, *args: Any, **kwargs: Any) -> None:
-        """Forget a queue's bindings, and delete its messages."""
+        """Remove a queue's bindings and delete its waiting messages."""
         if kwargs.get("if_empty") and self._size(queue):
             return
         for exchange, routing_key, arguments in list(self.state.queue_bindings(queue)):
@@ -123,68 +141,80 @@ class Channel(virtual.Channel):
         rows = queues.waiting(self.using, queue)
         return rows.delete()[0] if rows.exists() else 0
 
-    # -- publishing ----------------------------------------------------------------------------
+    # -- Publishing ----------------------------------------------------------------------------
 
     @outside_event_loop
     def basic_publish(self, message: Any, exchange: str, routing_key: str, **kwargs: Any) -> None:
-        """Write a message to the queues that it is routed to, or else as a notice."""
-        if revoke := revocation(current_app, self.using, exchange, message):
+        """Write a message to each matching shared queue, or post it as a notice if none matches."""
+        if revoke := parse_revocation(current_app, self.using, exchange, message):
             self._write(revoke)
         self._inplace_augment_message(message, exchange, routing_key)
-        if names := self._route(message, exchange, routing_key):
-            with together(self.using if len(names) > 1 else None):
-                for name in names:
-                    self._put(name, message)
+        queue_names = self._route(message, exchange, routing_key)
+        if not queue_names:
+            self._publish_notice(message, exchange, routing_key)
             return
+        with batched(self.using if len(queue_names) > 1 else None):
+            for name in queue_names:
+                self._put(name, message)
+
+    def _publish_notice(self, message: Any, exchange: str, routing_key: str) -> None:
         notice = notices.build(exchange, routing_key, message)
         post = partial(notices.post, self.using, [notice])
-        if ThisProcess.step is not None and ThisProcess.step.takes_over(notice, post):
+        if ThisProcess.step is not None and ThisProcess.step.intercept_notice(notice, post):
             return
         write = partial(self._write, post)
-        if (batch := current_batch(self.using)) is not None:
+        batch = current_batch(self.using)
+        if batch is not None:
             batch.after_commit.append(write)
         else:
             transaction.on_commit(write, using=self.using)
 
     def _route(self, message: Any, exchange: str, routing_key: str) -> list[str]:
+        """Return the names of the queues in which to store a message."""
         if not exchange:
             return [routing_key]
-        if is_task := "task" in message["headers"]:
-            for queue in list(current_app.amqp.queues.values()):
-                if not self.state.queue_index.get(queue.name):
-                    queue(self).declare()
-        names = sorted(self._lookup(exchange, routing_key))
+        is_task = "task" in message["headers"]
+        if is_task:
+            self._declare_task_queues()
+        queue_names = sorted(self._lookup(exchange, routing_key))
         if not is_task or self.typeof(exchange).type == "fanout":
-            return [name for name in names if name not in self.connection.private]
-        if not names:
+            return [name for name in queue_names if name not in self.connection.private_queues]
+        if not queue_names:
             raise LookupError(
-                f"The task {message['headers']['task']} was not sent: no queue is bound to the "
-                f"exchange {exchange!r} with the routing key {routing_key!r}. Add one to "
+                f"Task {message['headers']['task']} was not sent because no queue is bound to "
+                f"exchange {exchange!r} with routing key {routing_key!r}. Add a matching queue to "
                 "CELERY_TASK_QUEUES."
             )
-        return names
+        return queue_names
+
+    def _declare_task_queues(self) -> None:
+        """Declare the app's queues, because bindings are not shared between processes."""
+        for queue in list(current_app.amqp.queues.values()):
+            if not self.state.queue_index.get(queue.name):
+                queue(self).declare()
 
     def _put(self, queue: str, message: Any, **kwargs: Any) -> None:
-        properties = message["properties"]
-        is_result = "correlation_id" in properties and not (
-            "reply_to" in properties or "task" in message["headers"]
-        )
+        is_result = _is_rpc_result(message)
 
         def put() -> None:
-            expires_ms = notices.expiry(self.using, RESULT_KEPT_S) if is_result else None
+            expires_ms = None
+            if is_result:
+                expires_ms = notices.purge_and_get_expiry(self.using, RESULT_RETENTION_S)
             queues.put(self.using, queue, message, expires_ms=expires_ms)
 
         if not is_result and (batch := current_batch(self.using)) is not None:
             batch.add_task(queue, message)
             return
         write = partial(self._write, put)
-        if not (connections[self.using].in_atomic_block and defers(message["headers"], write)):
-            write()
+        in_atomic_block = connections[self.using].in_atomic_block
+        if in_atomic_block and defer_until_task_ends(message["headers"], write):
+            return
+        write()
 
     def _write(self, write: Callable[[], None]) -> None:
-        write_patiently(self.using, write)
+        write_with_retry(self.using, write)
 
-    # -- consuming -----------------------------------------------------------------------------
+    # -- Consuming -----------------------------------------------------------------------------
 
     def basic_consume(
         self,
@@ -194,43 +224,48 @@ class Channel(virtual.Channel):
         consumer_tag: str,
         **kwargs: Any,
     ) -> None:
-        """Begin to deliver a queue's messages."""
+        """Start delivering a queue's messages."""
         super().basic_consume(queue, True, callback, consumer_tag, **kwargs)  # noqa: FBT003
         self._receivers[queue] = self.connection._callbacks[queue]
         if not no_ack:
             self.holder.queues = [*self.holder.queues, queue]
         elif queue not in self.connection.inboxes:
-            self._polled.add(queue)
+            self._no_ack_queues.add(queue)
 
     def basic_cancel(self, consumer_tag: str) -> None:
         """Stop delivering a queue's messages."""
         queue = self._tag_to_queue.get(consumer_tag, "")
         super().basic_cancel(consumer_tag)
         self._receivers.pop(queue, None)
-        self._polled.discard(queue)
-        if self._holder is not None:
-            self._holder.cancel(queue)
+        self._no_ack_queues.discard(queue)
+        if self._started_holder is not None:
+            self._started_holder.cancel(queue)
 
-    def basic_qos(self, prefetch_size: int = 0, prefetch_count: int = 0, *a: Any, **k: Any) -> None:
+    def basic_qos(
+        self, prefetch_size: int = 0, prefetch_count: int = 0, *args: Any, **kwargs: Any
+    ) -> None:
         self.qos.prefetch_count = prefetch_count
-        if self._holder is not None:
-            self._holder.limit = prefetch_count
+        if self._started_holder is not None:
+            self._started_holder.prefetch_limit = prefetch_count
 
     def basic_ack(self, delivery_tag: Any, multiple: bool = False) -> None:  # noqa: FBT001, FBT002
-        if isinstance(delivery_tag, Held):
-            self.holder.end(delivery_tag, End.FINISHED)
+        if isinstance(delivery_tag, HeldMessage):
+            self.holder.settle(delivery_tag, Disposition.FINISHED)
         elif delivery_tag in self.qos._delivered:
             super().basic_ack(delivery_tag)
 
-    def basic_reject(self, delivery_tag: Any, requeue: bool = False) -> None:  # noqa: FBT001, FBT002
-        if isinstance(held := delivery_tag, Held):
-            back = End.DIED if held.has_begun and not held.was_refused else End.RETURNED
-            self.holder.end(held, back if requeue else End.REJECTED)
+    def basic_reject(
+        self,
+        delivery_tag: Any,
+        requeue: bool = False,  # noqa: FBT001, FBT002
+    ) -> None:
+        if isinstance(delivery_tag, HeldMessage):
+            self.holder.settle(delivery_tag, _rejection_disposition(delivery_tag, requeue=requeue))
         elif delivery_tag in self.qos._delivered:
             super().basic_reject(delivery_tag, requeue)
 
     def _get(self, queue: str, timeout: float | None = None) -> Any:
-        """Delete a message and return it. `rpc://` reads its results so."""
+        """Remove and return the next message. The `rpc://` backend uses this to read results."""
         if queues.has_work(self.using, [queue]):
             with transaction.atomic(self.using):
                 replication_of(connections[self.using]).transaction.take_lock()
@@ -240,20 +275,31 @@ class Channel(virtual.Channel):
         raise Empty
 
     def deliver(self) -> bool:
-        """Run the tasks that may begin, and deliver one message. Return whether there was one."""
-        if (holder := self._holder) is not None and holder.gate is not None:
-            holder.gate.open()
-        while holder is not None and holder.arrived:
-            held = holder.arrived.popleft()
-            if (receive := self._receivers.get(held.queue)) is None:
-                holder.end(held, End.RETURNED)
-            elif not held.end:
+        """Dispatch the tasks that may start, and deliver one prefetched message.
+
+        Return whether a message was delivered.
+        """
+        holder = self._started_holder
+        if holder is None:
+            return False
+        if holder.gate is not None:
+            holder.gate.dispatch()
+        while holder.undelivered:
+            held = holder.undelivered.popleft()
+            receive = self._receivers.get(held.queue)
+            if receive is None:
+                holder.settle(held, Disposition.RETURNED)
+            elif held.disposition is None:
                 self._decode(holder, held, receive)
                 return True
         return False
 
-    def _decode(self, holder: Holder, held: Held, receive: Callable[[Any], None]) -> None:
-        """Pass a message to its consumer, without letting it stop each worker in turn."""
+    def _decode(self, holder: Holder, held: HeldMessage, receive: Callable[[Any], None]) -> None:
+        """Decode a message and pass it to its consumer.
+
+        In a worker, a failure is recorded against the message so that a bad message cannot crash
+        one worker after another.
+        """
         try:
             receive(loads(held.payload) | {"held": held})
         except BaseException as error:
@@ -261,16 +307,19 @@ class Channel(virtual.Channel):
                 raise
             held.reason = repr(error)
             if not isinstance(error, Exception):
-                holder.end(held, End.DIED)
+                holder.settle(held, Disposition.DIED)
                 raise
-            holder.end(held, End.REJECTED)
-        holder.note_decoded(held)
+            holder.settle(held, Disposition.REJECTED)
+        holder.mark_decoded(held)
 
     def poll(self) -> bool:
-        """Deliver one notice or unheld message, and return whether there was one."""
+        """Deliver one notice or no-ack message. Return whether anything was delivered."""
         for queue, receive in list(self._receivers.items()):
             try:
-                message = self._get(queue) if queue in self._polled else self._next_notice(queue)
+                if queue in self._no_ack_queues:
+                    message = self._get(queue)
+                else:
+                    message = self._next_notice(queue)
             except Empty:
                 continue
             receive(message)
@@ -281,29 +330,55 @@ class Channel(virtual.Channel):
         if queue not in self.connection.inboxes:
             raise Empty
         listener, inbox = self.connection.inboxes[queue]
-        with suppress(Error):  # The machine is replacing its database, say. The rows can wait.
+        # Reading can fail, for example while the node is replacing its database file. The notices
+        # are then read by a later poll.
+        with suppress(Error):
             while not inbox and (rows := listener.read()):
-                inbox.extend(row[2] for row in rows if queue in self._lookup(*row[:2]))
+                for exchange, routing_key, payload in rows:
+                    if queue in self._lookup(exchange, routing_key):
+                        inbox.append(payload)
         if not inbox:
             raise Empty
         return loads(inbox.popleft())
 
     def close(self) -> None:
-        """Give back the messages whose tasks do not run."""
+        """Close the channel and requeue the messages whose tasks have not started."""
         super().close()
-        if (holder := self._holder) is not None:
+        holder = self._started_holder
+        if holder is not None:
             holder.close()
-            if holder.gate is None:  # A worker waits when it exits.
-                holder.join(LAST_WRITE_S)
+            if holder.gate is None:  # A worker waits for the holder at process exit instead.
+                holder.join(SHUTDOWN_TIMEOUT_S)
+
+
+def _is_rpc_result(message: Any) -> bool:
+    properties = message["properties"]
+    return (
+        "correlation_id" in properties
+        and "reply_to" not in properties
+        and "task" not in message["headers"]
+    )
+
+
+def _rejection_disposition(held: HeldMessage, *, requeue: bool) -> Disposition:
+    if not requeue:
+        return Disposition.REJECTED
+    # If Celery requeues a started task that didn't raise `Reject`, the task's process was lost or
+    # hit the time limit.
+    if held.has_started and not held.raised_reject:
+        return Disposition.DIED
+    return Disposition.RETURNED
 
 
 class Transport(virtual.Transport):
-    """A connection to the broker. It has no connection of its own to the database."""
+    """A kombu transport that uses Django's database connections instead of opening its own."""
 
     Channel = Channel
-    driver_type = driver_name = SCHEME
-    connection_errors = channel_errors = ()  # type: ignore[assignment]
-    can_parse_url = True  # kombu would put an alias into lower case.
+    driver_type = SCHEME
+    driver_name = SCHEME
+    connection_errors = ()  # type: ignore[assignment]
+    channel_errors = ()  # type: ignore[assignment]
+    can_parse_url = True  # Otherwise, kombu would convert the alias to lowercase.
     implements = virtual.Transport.implements.extend(
         asynchronous=True, exchange_type=frozenset({"direct", "topic", "fanout"})
     )
@@ -311,8 +386,9 @@ class Transport(virtual.Transport):
     def __init__(self, client: Any, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)
         self.using = str(broker_alias(client.hostname) or broker_alias(PREFIX))
-        self.private: set[str] = set()
+        self.private_queues: set[str] = set()
         self.inboxes: dict[str, tuple[notices.Listener, deque[str]]] = {}
+        """The listener and the undelivered payloads of each bound private queue."""
         self._sockets: tuple[socket.socket, socket.socket] | None = None
         self._unregister: Callable[[], None] = lambda: None
 
@@ -324,56 +400,58 @@ class Transport(virtual.Transport):
 
     def establish_connection(self) -> Any:
         if self.using not in replicated_aliases():
-            raise ImproperlyConfigured(" ".join(not_replicated(self.using)))
+            raise ImproperlyConfigured(" ".join(describe_invalid_alias(self.using)))
         return super().establish_connection()
 
     def close_connection(self, connection: Any) -> None:
         self._unregister()
         super().close_connection(connection)
-        for each in self._sockets or ():
-            each.close()
+        for sock in self._sockets or ():
+            sock.close()
         self._sockets = None
 
-    def waker(self) -> Callable[[], None]:
-        """Return the function by which a holder's thread wakes the thread that consumes."""
-        sending = self._pair()[1]
+    def create_waker(self) -> Callable[[], None]:
+        """Return a function that a holder's thread can call to wake the consuming thread."""
+        _, writer = self._wakeup_sockets()
 
         def wake() -> None:
-            with suppress(OSError):  # It is full, or closed.
-                sending.send(b".")
+            with suppress(OSError):  # The socket's buffer is full or the socket is closed.
+                writer.send(b".")
 
         return wake
 
-    def _pair(self) -> tuple[socket.socket, socket.socket]:
+    def _wakeup_sockets(self) -> tuple[socket.socket, socket.socket]:
         if self._sockets is None:
             self._sockets = socket.socketpair()
-            for each in self._sockets:
-                each.setblocking(False)  # noqa: FBT003
+            for sock in self._sockets:
+                sock.setblocking(False)  # noqa: FBT003
         return self._sockets
 
-    def _await_wake_up(self, timeout_s: float) -> None:
-        """Wait on the socket itself: `select()` fails for file descriptors from 1,024 on."""
-        receiving = self._pair()[0]
-        receiving.settimeout(timeout_s)
+    def _wait_for_wakeup(self, timeout_s: float) -> None:
+        # Use a socket timeout because `select()` fails for file descriptors of 1024 and above.
+        reader, _ = self._wakeup_sockets()
+        reader.settimeout(timeout_s)
         with suppress(BlockingIOError, TimeoutError):
-            receiving.recv(4096)
+            reader.recv(4096)
 
     @outside_event_loop
     def drain_events(self, connection: Any, timeout: float | None = None, **_: Any) -> None:
-        """Deliver one message, or raise `TimeoutError`."""
+        """Deliver one message, or raise `TimeoutError` if none arrives in time."""
         deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
-        while not any(each.poll() or each.deliver() for each in list(self.channels)):
-            if (left_s := deadline - time.monotonic()) <= 0:
+        while not any(channel.poll() or channel.deliver() for channel in list(self.channels)):
+            remaining_s = deadline - time.monotonic()
+            if remaining_s <= 0:
                 raise TimeoutError
-            self._await_wake_up(min(left_s, POLL_S))
+            self._wait_for_wakeup(min(remaining_s, POLL_S))
 
     def register_with_event_loop(self, connection: Any, loop: Any) -> None:
-        """Have the loop of a worker deliver messages."""
+        """Register callbacks that deliver messages from the worker's event loop."""
 
         def deliver() -> None:
-            # Return to the loop after each message. With --autoscale each one may fork a process,
-            # which Celery kills unless the loop reads its first message within four seconds.
-            self._await_wake_up(0)
+            # Return to the event loop after each message. With --autoscale, any message may fork a
+            # pool process, and Celery kills that process unless the loop reads its startup message
+            # within four seconds.
+            self._wait_for_wakeup(0)
             for channel in list(self.channels):
                 if channel.deliver():
                     wake()
@@ -386,9 +464,10 @@ class Transport(virtual.Transport):
         def unregister() -> None:
             self._unregister = lambda: None
             timer.cancel()
-            loop.remove(receiving)
+            loop.remove(reader)
 
-        wake = self.waker()
-        receiving, timer = self._pair()[0], loop.call_repeatedly(LISTEN_S, poll)
-        loop.add_reader(receiving, deliver)
+        wake = self.create_waker()
+        reader, _ = self._wakeup_sockets()
+        timer = loop.call_repeatedly(NOTICE_POLL_S, poll)
+        loop.add_reader(reader, deliver)
         self._unregister = unregister

@@ -1,4 +1,4 @@
-"""Fits the broker into a Celery worker: the gate, the worker's events, and its last writes."""
+"""Integration with Celery workers: installs the gate, posts events and flushes writes on exit."""
 
 from __future__ import annotations
 
@@ -23,124 +23,153 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.celery")
 
-LAST_WRITE_S = 5.0
-"""How long a worker that ends tries to give messages back. After that, its lease does it."""
-PRESENCE = frozenset({"worker.online", "worker.heartbeat", "worker.offline"})
+SHUTDOWN_TIMEOUT_S = 5.0
+"""How long an exiting worker tries to requeue its messages.
+
+After this timeout, other workers requeue the messages once the lease is no longer renewed.
+"""
+PRESENCE_EVENTS = frozenset({"worker.online", "worker.heartbeat", "worker.offline"})
 
 
 class ThisProcess:
-    """What the transport needs to know about the process that it runs in."""
+    """Process-wide state that the transport depends on."""
 
     is_worker = False
-    """Whether this is a worker or a process of its pool. These wait for the cluster for ever."""
+    """Whether this is a worker or one of its pool processes, which retry writes indefinitely."""
     step: Step | None = None
 
 
 class Step(bootsteps.StartStopStep):  # type: ignore[misc]
-    """A step of the worker's consumer. Celery starts it once, since it never reconnects."""
+    """A consumer bootstep that routes task requests through the gate.
+
+    Celery starts this step only once, because a worker never reconnects to this broker.
+    """
 
     requires = ("celery.worker.consumer.tasks:Tasks",)
 
     def __init__(self, consumer: Any, **kwargs: Any) -> None:
         super().__init__(consumer, **kwargs)
-        self._consumer, self._pid = consumer, os.getpid()
+        self._consumer = consumer
+        self._pid = os.getpid()
         self._holder: Holder | None = None
-        self._run, consumer.on_task_request = consumer.on_task_request, self._on_request
-        consumer.on_decode_error = _raise  # Celery would acknowledge the message, and so lose it.
+        self._run = consumer.on_task_request
+        consumer.on_task_request = self._on_request
+        # Celery's default handler acknowledges a message that it cannot decode, which loses it.
+        consumer.on_decode_error = _raise_decode_error
         ThisProcess.step = self
 
     def start(self, consumer: Any) -> None:
-        """Give the channel of the tasks a gate."""
+        """Attach a gate to the task consumer's channel."""
         from raftdjango.celery.broker.gate import Gate
         from raftdjango.celery.broker.leases import MISSED_MAX, MISSED_S
 
         if consumer.pool.is_green:
             logger.warning(
                 "This worker uses gevent or eventlet, so it cannot renew its lease while a task "
-                "blocks the process, for example in a C library or a long computation. After %g "
-                "seconds of that, other workers take over its tasks, which may then run twice. "
-                "Run such tasks with --pool=prefork.",
+                "blocks the process, for example in a C library or a long computation. If the "
+                "process is blocked for %g seconds, other workers take over its tasks, which may "
+                "then run twice. Use --pool=prefork for tasks that block.",
                 MISSED_S * MISSED_MAX,
             )
-        self._holder = holder = consumer.task_consumer.channel.holder
+        holder = consumer.task_consumer.channel.holder
+        self._holder = holder
         holder.gate = Gate(holder, consumer.pool, self._run, self._has_crashed)
-        # The flush at a shutdown forgets a task that a process has got, but not confirmed yet.
+        # Disable the pool's flush at shutdown. It would discard a task that a pool process has
+        # received but not yet confirmed.
         consumer.pool.flush = None
-        Finalize(None, _finish, (holder,), exitpriority=1)  # At this process's exit, not a child's.
+        # Unlike atexit handlers, `Finalize` callbacks don't run in forked child processes.
+        Finalize(None, _flush_on_exit, (holder,), exitpriority=1)
 
     def _has_crashed(self) -> bool:
         return bool(self._consumer.controller.exitcode)
 
     def _on_request(self, request: Any) -> None:
         message = request.message
-        if message.held is None:  # A broadcast task has no row.
+        if message.held is None:  # Broadcast tasks have no queue row, so they bypass the gate.
             self._run(request)
         else:
             message.channel.holder.gate.add(message.held, request)
 
-    def takes_over(self, notice: Notice, post: Callable[[], None]) -> bool:
-        """Drop a notice, or leave it to the holder. The worker's loop must not wait for a commit."""
+    def intercept_notice(self, notice: Notice, post: Callable[[], None]) -> bool:
+        """Handle a notice sent by the worker's main process. Return False in any other process.
+
+        The worker's event loop must not block on a commit, so the notice is passed to the holder's
+        thread if that thread is running.
+        """
         if os.getpid() != self._pid:
             return False
-        if notice.routing_key in PRESENCE:
+        if notice.routing_key in PRESENCE_EVENTS:
             groups = getattr(self._consumer.event_dispatcher, "groups", None)
             if groups and "task" not in groups:
-                return True  # Celery sends these even while events are off.
-        if (holder := self._holder) is not None and not holder.is_closed:
+                return True  # Celery sends presence events even if events are off. Drop them.
+        holder = self._holder
+        if holder is not None and not holder.is_closed:
             holder.notices.append(notice)
-            holder.hurry()
-        else:  # An outage must keep the worker neither from starting nor from ending.
+            holder.notify()
+        else:
             try:
                 post()
-            except Error as error:
-                logger.warning("This worker cannot tell the others about itself: %s", error)
+            except Error as error:  # An outage must not prevent the worker's startup or shutdown.
+                logger.warning("Could not broadcast this worker's status: %s", error)
         return True
 
 
-def _raise(message: Any, error: Exception) -> None:
+def _raise_decode_error(message: Any, error: Exception) -> None:
     raise error
 
 
-def _finish(holder: Holder) -> None:
-    """Wait for the last writes. Without its acknowledgement, a task would run again."""
+def _flush_on_exit(holder: Holder) -> None:
+    """Wait for the holder's final writes.
+
+    Except in a cold shutdown, keep waiting past the timeout while acknowledgments are pending,
+    because an unacknowledged task would run again.
+    """
     from celery.worker import state
 
-    deadline = time.monotonic() + LAST_WRITE_S
+    deadline = time.monotonic() + SHUTDOWN_TIMEOUT_S
     holder.close()
-    while not holder.join(0.05) and (
-        time.monotonic() < deadline or (holder.owes() and state.should_terminate is None)
-    ):
-        pass
+    while not holder.join(0.05):
+        if time.monotonic() < deadline:
+            continue
+        if not holder.has_pending_acks() or state.should_terminate is not None:
+            return
 
 
-def defers(headers: dict[str, Any], put: Callable[[], None]) -> bool:
-    """Put off a retry or a replacement of the running task until that task has ended.
+def defer_until_task_ends(headers: dict[str, Any], put: Callable[[], None]) -> bool:
+    """Defer `put` if it sends a retry or replacement of the current task. Return True if deferred.
 
-    Celery sends these and then raises an exception, which rolls back the task's `atomic()`.
+    Celery raises an exception right after sending such a message. The exception rolls back the
+    task's `atomic()` block, which would discard the message.
     """
     request = getattr(current_task, "request", None)
     if request is None or request.is_eager or request.called_directly:
         return False
-    nesting = "replaced_task_nesting"
-    if headers.get("id") == request.id or (headers.get(nesting) or 0) > (request.get(nesting) or 0):
+    is_retry = headers.get("id") == request.id
+    if is_retry or _replacement_depth(headers) > _replacement_depth(request):
         vars(request).setdefault("_raft_deferred", []).append(put)
         return True
     return False
 
 
+def _replacement_depth(headers_or_request: Any) -> int:
+    return headers_or_request.get("replaced_task_nesting") or 0
+
+
 @task_postrun.connect
 def put_deferred(task: Any, **kwargs: Any) -> None:
-    """Write what `defers` has put off. A late acknowledgement comes after this."""
+    """Write the task's deferred messages. This runs before a late acknowledgment is sent."""
     for put in vars(task.request).pop("_raft_deferred", ()):
         try:
             put()
-        except SoftTimeLimitExceeded:  # Celery would only log it, and acknowledge the task.
+        except SoftTimeLimitExceeded:
+            # Try again. Celery would only log the error and acknowledge the task, and the message
+            # would be lost.
             put()
 
 
 @worker_init.connect
 def prepare_worker(sender: Any, **kwargs: Any) -> None:
-    """Add the step to a worker of this broker."""
+    """Install the bootstep if the worker uses this broker."""
     if broker_alias(sender.app.conf.broker_read_url) is not None:
         ThisProcess.is_worker = True
         sender.app.steps["consumer"].add(Step)
@@ -148,5 +177,5 @@ def prepare_worker(sender: Any, **kwargs: Any) -> None:
 
 @worker_process_init.connect
 def prepare_pool_process(**kwargs: Any) -> None:
-    """A process that is spawned, and not forked, has not seen `prepare_worker`."""
+    """Mark a pool process as a worker. Spawned processes don't inherit the flag from the parent."""
     ThisProcess.is_worker = True

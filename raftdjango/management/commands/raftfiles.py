@@ -46,7 +46,7 @@ class Command(OperatorCommand):
             )
         try:
             if verb == "clear":
-                while bucket.tables.clear_some():
+                while bucket.tables.purge_batch():
                     pass
                 self.stdout.write("What has been unused for an hour is cleared.")
             else:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from raftdjango.shards.databases import KEYS_TABLE
-from raftdjango.storage.tables import FILES, PIECES, UNUSED
+from raftdjango.storage.tables import CHUNK_TABLE, FILE_TABLE, UNUSED_TABLE
 
 OUTBOX = "raft_outbox"
 TASK_TABLES = (OUTBOX, "raft_queued_task", "raft_worker_lease", "raft_notice")
 BOOKKEEPING = frozenset(
-    {PIECES, UNUSED, *TASK_TABLES, "raft_named_lock", "raft_lock_place", "raft_job_run"}
+    {CHUNK_TABLE, UNUSED_TABLE, *TASK_TABLES, "raft_named_lock", "raft_lock_place", "raft_job_run"}
 )
 """Their rows come and go all day. Bringing them back would send a task twice, or block a lock."""
 
@@ -26,7 +26,7 @@ class Term(NamedTuple):
 
 
 TERMS = {
-    FILES: Term(
+    FILE_TABLE: Term(
         "file",
         "files",
         "{row}.name || iif({row}.bucket = 'default', '', ' (bucket ' || {row}.bucket || ')')",

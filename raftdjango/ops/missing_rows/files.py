@@ -20,7 +20,7 @@ from raftdjango.ops.text.times import format_time
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import fold_case, has_table
 from raftdjango.storage.backend import bucket_of
-from raftdjango.storage.tables import FILES, shown_name
+from raftdjango.storage.tables import FILE_TABLE, display_name
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -36,7 +36,7 @@ NAMES_MAX = 20
 def file_notes(plan: Plan, alias: str, moment_ms: int) -> Iterator[str]:
     """Yield sentences about the files that come back, and about those of the rows that do."""
     gone = plan.gone
-    if FILES in gone.compared:
+    if FILE_TABLE in gone.compared:
         yield from _stored_files(gone)
     fields = list(_file_fields(gone))
     coming = [each for each in fields if each[0] in gone.compared and gone.count(each[0], COMING)]
@@ -58,7 +58,7 @@ def file_notes(plan: Plan, alias: str, moment_ms: int) -> Iterator[str]:
             advice = gettext("If that is somebody else's, change the row's %(field)s afterwards.")
             values = {"row": row, "name": name, "by": user, "field": field.name}
             yield f"{text} {advice}" % values
-        if missing and not (bucket and bucket.database == alias and FILES in gone.compared):
+        if missing and not (bucket and bucket.database == alias and FILE_TABLE in gone.compared):
             text = gettext("%(table)s: these files of its rows are gone: %(names)s.")
             if bucket:
                 text += " " + gettext(
@@ -87,10 +87,8 @@ def databases_of_files(alias: str, backup: Path) -> list[str]:
 
 def _stored_files(gone: GoneRows) -> Iterator[str]:
     """Name the files of `ReplicatedStorage` that come back, and those that cannot."""
-    coming = f"{gone.of(FILES)} AS o WHERE {COMING}"
-    taken = (
-        f"old.{FILES} AS o JOIN main.{FILES} AS n USING (bucket, name) WHERE n.sha256 != o.sha256"
-    )
+    coming = f"{gone.of(FILE_TABLE)} AS o WHERE {COMING}"
+    taken = f"old.{FILE_TABLE} AS o JOIN main.{FILE_TABLE} AS n USING (bucket, name) WHERE n.sha256 != o.sha256"
     for rows, text in (
         (coming, gettext("These files come back: %(names)s.")),
         (
@@ -102,7 +100,7 @@ def _stored_files(gone: GoneRows) -> Iterator[str]:
         ),
     ):
         found = gone.connection.execute(f"SELECT o.bucket, o.name FROM {rows} ORDER BY 1, 2")
-        if names := [shown_name(*each) for each in found]:
+        if names := [display_name(*each) for each in found]:
             yield text % {"names": _some(names)}
 
 

@@ -15,7 +15,7 @@ from django.db import models
 
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import fold_case, foreign_keys, has_table, unique_indexes
-from raftdjango.storage.tables import FILES, PIECES
+from raftdjango.storage.tables import CHUNK_TABLE, FILE_TABLE
 
 if TYPE_CHECKING:
     import sqlite3
@@ -76,7 +76,7 @@ class Link(NamedTuple):
 
 
 FILE_LINK = Link(
-    PIECES, ("content",), FILES, ("content",), Kind.DEPENDENT, ("{}",), is_enforced=False
+    CHUNK_TABLE, ("content",), FILE_TABLE, ("content",), Kind.DEPENDENT, ("{}",), is_enforced=False
 )
 _ACTIONS = {"SET NULL": Kind.SET_NULL, "SET DEFAULT": Kind.SET_OTHER}
 

@@ -29,7 +29,7 @@ from raftdjango.ops.missing_rows.deleted_rows import (
 from raftdjango.ops.missing_rows.links import Kind, Link, find_links
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import fold_case, objects
-from raftdjango.storage.tables import FILES, PIECES, UNUSED
+from raftdjango.storage.tables import CHUNK_TABLE, FILE_TABLE, UNUSED_TABLE
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
@@ -64,8 +64,10 @@ class Plan:
         self.gone = gone = GoneRows(connection)
         self._execute = connection.execute
         self._named = list(dict.fromkeys(map(self._find_table, names)))
-        if FILES in self._named:  # Pieces follow their file. Without one, nothing would clear them.
-            self._named = [name for name in self._named if name not in {PIECES, UNUSED}]
+        if (
+            FILE_TABLE in self._named
+        ):  # Pieces follow their file. Without one, nothing would clear them.
+            self._named = [name for name in self._named if name not in {CHUNK_TABLE, UNUSED_TABLE}]
         both = {
             name: gone.old[name] for name in gone.now if name in gone.old and gone.old[name].key
         }
@@ -405,12 +407,12 @@ class Plan:
     def _counted_notes(self) -> Iterator[tuple[int, str, str]]:
         gone, coming = self.gone, self.gone.coming_tables()
         # `file_notes()` speaks of files, and not of their rows.
-        for table in [each for each in gone.compared if each != PIECES]:
+        for table in [each for each in gone.compared if each != CHUNK_TABLE]:
             text = gettext("other rows are gone too, and come back only if you name this table")
             yield gone.count(table, f"{CHOSEN} IS NULL"), table, text
             text = gettext("pairs are left out, since their other side is gone or they exist again")
             yield self._pairs_left[table], table, text
-        for table in [each for each in self._named if each != FILES]:
+        for table in [each for each in self._named if each != FILE_TABLE]:
             changed = (
                 f"FROM old.{quote(table)} AS o JOIN main.{quote(table)} AS n"
                 f" ON {gone.same_key(table, 'n', 'o')} WHERE NOT {self._is_chosen_sql(table)}"

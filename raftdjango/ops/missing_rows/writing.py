@@ -27,7 +27,7 @@ from raftdjango.ops.missing_rows.links import FILE_LINK, Kind
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.raw_text import RawText, read_any_text
 from raftdjango.sql.schema import has_table
-from raftdjango.storage.tables import FILES, PIECES
+from raftdjango.storage.tables import CHUNK_TABLE, FILE_TABLE
 from raftdjango.transaction import transaction_mode
 
 if TYPE_CHECKING:
@@ -71,7 +71,7 @@ class RowWriter:
         self._scratch: sqlite3.Connection = plan.gone.connection
         tables = plan.gone.coming_tables()
         # A file appears whole or not at all, so it comes after its pieces, however many they are.
-        self._tables = sorted(tables, key=lambda name: name == FILES)
+        self._tables = sorted(tables, key=lambda name: name == FILE_TABLE)
         self._links = [
             each
             for each in plan.links
@@ -237,7 +237,7 @@ class RowWriter:
             untouched = [(table, _unaltered(cursor, table, rows)) for table, rows in ancestors]
             count = sum(_insert(cursor, table, rows) for table, rows in inserts)
             for table, rows in inserts:
-                if table.name == FILES:
+                if table.name == FILE_TABLE:
                     _check_whole(cursor, table, rows)
             relinked = sum(_execute(cursor, sql, rows) for sql, rows in relinks)
             altered = _undo_triggers(cursor, inserts + untouched) if self._plan.triggers else 0
@@ -283,7 +283,7 @@ def _insert(cursor: Any, table: TableDefinition, rows: Rows) -> int:
 
 def _check_whole(cursor: Any, files: TableDefinition, rows: Rows) -> None:
     """Refuse files that lack a piece. Those of a deleted file may be cleared after the plan."""
-    sql = f"SELECT total(length(data)) FROM {PIECES} WHERE content = %s"
+    sql = f"SELECT total(length(data)) FROM {CHUNK_TABLE} WHERE content = %s"
     for file in (dict(zip(files.column_names, row, strict=True)) for row in rows):
         if cursor.execute(sql, [file["content"]]).fetchall() != [(file["size"],)]:
             raise DatabaseError(

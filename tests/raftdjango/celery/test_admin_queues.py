@@ -169,7 +169,7 @@ def test_only_the_selected_task_is_cancelled_and_never_a_running_one() -> None:
 
 def test_a_request_stops_cancelling_at_its_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admin, "CANCEL_TIMEOUT_S", -1)
-    monkeypatch.setattr(cancelling, "BATCH", 2)
+    monkeypatch.setattr(cancelling, "BATCH_SIZE", 2)
     for _ in range(3):
         add(State.READY)
     client, form = staff("view", "delete"), CANCEL_ALL | {"confirmed": "yes"}

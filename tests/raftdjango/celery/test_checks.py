@@ -21,7 +21,7 @@ __all__ = ["app"]
         ("broker_transport_options", {"global_keyprefix": "a"}, "W084", "global_keyprefix"),
         ("broker_use_ssl", {"ssl_cert_reqs": 2}, "W084", "broker_use_ssl"),
         ("task_default_queue_type", "quorum", "W084", "task_default_queue_type"),
-        ("task_queues", [Queue("a", message_ttl=9)], "W084", "message_ttl of the queue 'a'"),
+        ("task_queues", [Queue("a", message_ttl=9)], "W084", "message_ttl on queue 'a'"),
         ("task_queues", {"a": {"queue_arguments": {"x-max-length": 9}}}, "W084", "x-max-length"),
     ],
 )

@@ -7,7 +7,7 @@ from raftdjango.storage import bucket
 @pytest.fixture
 def storage(settings, monkeypatch):
     """The default storage, on the database "other", with pieces of 4 bytes and 3 in a transaction."""
-    monkeypatch.setattr(bucket, "PIECE_BYTES", 4)
+    monkeypatch.setattr(bucket, "CHUNK_BYTES", 4)
     monkeypatch.setattr(bucket, "TRANSACTION_BYTES", 12)
     config = {"BACKEND": "raftdjango.storage.ReplicatedStorage", "OPTIONS": {"database": "other"}}
     settings.STORAGES = {**settings.STORAGES, "default": config}

@@ -38,7 +38,7 @@ def count(table):
 
 
 def an_hour_passes(monkeypatch):
-    later = tables.now() + tables.UNUSED_S + 1
+    later = tables.now() + tables.UNUSED_RETENTION_S + 1
     monkeypatch.setattr(tables, "now", lambda: later)
 
 
@@ -59,7 +59,7 @@ def tree(storage, directory=""):
 @EXAMPLES
 @given(st.lists(st.tuples(st.sampled_from(["save", "delete", "ab", "r+b"]), NAMES, DATA)))
 def test_it_has_the_files_that_a_disk_has(storage, monkeypatch, steps):
-    monkeypatch.setattr(tables, "LIST_ROWS", 2)
+    monkeypatch.setattr(tables, "LIST_PAGE_ROWS", 2)
     with tempfile.TemporaryDirectory() as directory, transaction.atomic("other"):
         disk = FileSystemStorage(directory, allow_overwrite=True)
         ours = ReplicatedStorage(database="other", allow_overwrite=True)
@@ -112,11 +112,11 @@ def test_a_broken_upload_is_invisible_and_later_writes_clear_it(storage, monkeyp
     with pytest.raises(ZeroDivisionError):
         storage.save("broken", Upload(lambda: 1 / 0))
     assert storage.listdir("") == ([], [])
-    assert not bucket_of(storage).tables.clear_some()
+    assert not bucket_of(storage).tables.purge_batch()
     assert count("raft_file_piece") == 6
     an_hour_passes(monkeypatch)
-    monkeypatch.setattr(tables, "CLEARED_PIECES_MAX", 4)
-    assert [bucket_of(storage).tables.clear_some() for _ in range(3)] == [True, True, False]
+    monkeypatch.setattr(tables, "PURGE_CHUNKS_MAX", 4)
+    assert [bucket_of(storage).tables.purge_batch() for _ in range(3)] == [True, True, False]
     assert count("raft_file_piece") == count("raft_file_unused") == 0
 
 
@@ -124,8 +124,8 @@ def test_a_broken_upload_is_invisible_and_later_writes_clear_it(storage, monkeyp
 def test_an_upload_whose_pieces_are_cleared_fails(storage, monkeypatch, cleared):
     def pause():
         an_hour_passes(monkeypatch)
-        monkeypatch.setattr(tables, "CLEARED_PIECES_MAX", cleared)
-        assert bucket_of(storage).tables.clear_some()
+        monkeypatch.setattr(tables, "PURGE_CHUNKS_MAX", cleared)
+        assert bucket_of(storage).tables.purge_batch()
 
     with pytest.raises(OSError, match="Save the file again"):
         storage.save("slow", Upload(pause))
@@ -147,7 +147,7 @@ def test_a_download_outlasts_the_deletion_for_an_hour_and_never_ends_early(stora
     storage.save("file", ContentFile(b"another one"))
     assert first.read() == b"0123456789"
     an_hour_passes(monkeypatch)
-    assert bucket_of(storage).tables.clear_some()
+    assert bucket_of(storage).tables.purge_batch()
     with pytest.raises(OSError, match="deleted or replaced"):
         second.read()
     assert tree(storage) == {"file": b"another one"}
@@ -163,7 +163,7 @@ def test_a_file_whose_row_was_brought_back_keeps_its_pieces(storage, monkeypatch
     if is_deleted_again:
         storage.delete("file")
     an_hour_passes(monkeypatch)
-    assert [bucket_of(storage).tables.clear_some() for _ in range(2)] == [True, False]
+    assert [bucket_of(storage).tables.purge_batch() for _ in range(2)] == [True, False]
     assert tree(storage) == ({} if is_deleted_again else {"file": b"0123456789"})
     assert count("raft_file_piece") == (0 if is_deleted_again else 3)
 

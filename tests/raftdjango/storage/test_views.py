@@ -16,7 +16,7 @@ DATA = b"0123456789abcdefghij"
 
 @pytest.fixture
 def get(storage, rf, monkeypatch):
-    monkeypatch.setattr(views, "PIECE_BYTES", 7)
+    monkeypatch.setattr(views, "CHUNK_BYTES", 7)
     storage.save("dir/film.mp4", ContentFile(DATA))
 
     def get(name="dir/film.mp4", method="get", **headers):

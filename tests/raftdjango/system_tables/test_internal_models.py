@@ -9,7 +9,7 @@ from django.contrib.auth.models import Group
 from django.db.models import signals
 
 from raftdjango.celery import send
-from raftdjango.celery.broker.holder import End, Holder
+from raftdjango.celery.broker.holder import Disposition, Holder
 from raftdjango.celery.models import QueuedTask
 from raftdjango.celery.outbox import deliver
 from raftdjango.locks import lock
@@ -55,7 +55,7 @@ def test_the_broker_the_outbox_and_locks_send_no_signals(app: Celery, senders) -
     holder = Holder("other", lambda: None)
     holder.queues = ["celery"]
     holder.step()
-    holder.end(holder.arrived.pop(), End.FINISHED)
+    holder.settle(holder.undelivered.pop(), Disposition.FINISHED)
     holder.close()
     while holder.held:
         holder.step()

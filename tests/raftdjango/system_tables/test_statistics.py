@@ -18,7 +18,7 @@ from raftdjango.celery.broker import queues
 from raftdjango.celery.models import QueuedTask
 from raftdjango.entries import Restore
 from raftdjango.models import Cluster
-from raftdjango.storage.tables import FILES, PIECES, UNUSED
+from raftdjango.storage.tables import CHUNK_TABLE, FILE_TABLE, UNUSED_TABLE
 from raftdjango.system_tables.statistics import OWN_TABLES
 from tests.raftdjango.applier.replica import Replica, sql
 from tests.raftdjango.ops.databases import cluster_database, rows, stock_database
@@ -49,7 +49,7 @@ def count_steps(driver: sqlite3.Connection, work) -> int:
 def test_the_list_has_all_our_tables() -> None:
     ours = {model for model in apps.get_models() if model.__module__.startswith("raftdjango.")}
     tables = {model._meta.db_table for model in ours - {Cluster}}
-    assert tables | {FILES, PIECES, UNUSED} <= set(OWN_TABLES)
+    assert tables | {FILE_TABLE, CHUNK_TABLE, UNUSED_TABLE} <= set(OWN_TABLES)
 
 
 @pytest.mark.django_db(transaction=True)
@@ -65,10 +65,10 @@ def test_a_workers_transaction_costs_the_same(rows_when_analyzed: int, statement
         with transaction.atomic():
             queues.put("default", "a", {"headers": {}, "properties": {}})
             assert queues.has_work("default", ["a"])
-            queues.take("default", "me", ["a"], 4)
+            queues.prefetch("default", "me", ["a"], 4)
             keys = list(queues.held_by("default", "me").values_list("pk", "tag"))
-            queues.begin("default", "me", keys, QueuedTask.State.RUNNING)
-            queues.finish("default", keys)
+            queues.mark_started("default", "me", keys, QueuedTask.State.RUNNING)
+            queues.acknowledge("default", keys)
 
     def cost() -> int:
         run_a_task()  # The first run also reads the schema and creates the capture triggers.

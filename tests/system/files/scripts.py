@@ -53,9 +53,9 @@ def exists(name):
 
 def clear_an_hour_later():
     """Return the mebibytes that the database keeps afterwards."""
-    later = tables.now() + tables.UNUSED_S + 1
+    later = tables.now() + tables.UNUSED_RETENTION_S + 1
     tables.now = lambda: later
-    while bucket_of(default_storage).tables.clear_some():
+    while bucket_of(default_storage).tables.purge_batch():
         pass
     with connections["files"].cursor() as cursor:
         return cursor.execute("SELECT sum(length(data)) FROM raft_file_piece").fetchone()[0] / MIB

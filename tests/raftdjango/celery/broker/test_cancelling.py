@@ -158,7 +158,7 @@ def test_the_command_shows_every_row_of_the_table(app: Celery) -> None:
         QueuedTask.objects.filter(task_id=name).update(state=state)
     empty, queue, task = run_command(app).output.splitlines()
     assert (empty, queue) == ("celery: 0", r"not configured\x1b: 3")
-    assert task.startswith("  echo: 2 due (the oldest for ")
+    assert task.startswith("  echo: 2 due (longest wait: ")
     assert task.endswith("), 1 scheduled, 1 running, 1 dead-lettered")
     listed = run_command(app, "--list").output.splitlines()
     assert sorted(line.split("\t")[0] for line in listed) == sorted(queued())

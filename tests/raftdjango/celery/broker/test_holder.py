@@ -17,7 +17,7 @@ from django.db import connection, transaction
 from raftdjango.celery.broker import holder as holder_module
 from raftdjango.celery.broker import leases, queues
 from raftdjango.celery.broker.gate import Gate
-from raftdjango.celery.broker.holder import End, Holder
+from raftdjango.celery.broker.holder import Disposition, Holder
 from raftdjango.celery.models import QueuedTask, WorkerLease
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, ReplicationError
 
@@ -50,7 +50,7 @@ class Worker:
     def __init__(self, world: World, size: int, prefetch: int, names: str) -> None:
         self.world, self.size = world, size
         self.holder = Holder("default", lambda: None, lambda: world.now)
-        self.holder.queues, self.holder.limit = list(names), prefetch
+        self.holder.queues, self.holder.prefetch_limit = list(names), prefetch
         self.pool = SimpleNamespace(num_processes=size, is_green=False)
         self.gate = self.holder.gate = Gate(self.holder, self.pool, self._run)
         self.running: list[Request] = []
@@ -60,15 +60,15 @@ class Worker:
     def step(self) -> None:
         with suppress(ReplicationError):
             self.holder.step()
-        self.gate.open()
-        while self.holder.arrived:
-            request = Request(self.holder.arrived.popleft())
+        self.gate.dispatch()
+        while self.holder.undelivered:
+            request = Request(self.holder.undelivered.popleft())
             if request.id == self.crashes_on:
                 self.world.workers.remove(self)
                 return
             state.reserved_requests.add(request)
             self.gate.add(request.held, request)
-            self.holder.note_decoded(request.held)
+            self.holder.mark_decoded(request.held)
 
     def _run(self, request: Request) -> None:
         self.running.append(request)
@@ -77,10 +77,10 @@ class Worker:
         if not request.task.acks_late:
             request.acknowledge()
 
-    def finish(self, request: Request, end: End = End.FINISHED) -> None:
+    def finish(self, request: Request, end: Disposition = Disposition.FINISHED) -> None:
         self.running.remove(request)
         state.reserved_requests.discard(request)
-        self.holder.end(request.held, end)
+        self.holder.settle(request.held, end)
 
 
 class World:
@@ -206,7 +206,7 @@ def test_a_killer_is_dead_lettered_and_its_neighbours_are_not(world: World) -> N
     assert world.runs.count("killer") == queues.DEATHS_MAX
     world.pass_time(10, finish=True)
     assert list(rows()) == ["killer"]
-    assert "stopped answering" in QueuedTask.objects.get().error
+    assert "stopped responding" in QueuedTask.objects.get().error
 
     assert queues.send_again(QueuedTask.objects.all()) == 1
     world.pass_time(10, finish=True)
@@ -320,7 +320,7 @@ def test_taking_reads_no_more_of_a_long_queue(world: World) -> None:
             QueuedTask.objects.filter(holder="me").delete()
             sqlite.set_progress_handler(lambda: counted.append(None), 10)
             queues.has_work("default", ["none", "b"])
-            queues.take("default", "me", ["a", "b"], 4)
+            queues.prefetch("default", "me", ["a", "b"], 4)
             assert queues.held_by("default", "me").count() == 4
             sqlite.set_progress_handler(None, 0)
         return len(counted)

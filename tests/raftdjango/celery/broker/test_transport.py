@@ -196,7 +196,7 @@ def test_only_the_senders_transaction_has_to_fit_the_arguments(app: Celery) -> N
             echo(app, name).delay("x" * 30_000)
         with pytest.raises(TransactionTooLarge) as refusal:
             echo(app, "d").delay("x" * 50_000)
-        queues.take("default", "a worker", ["celery"], 3)
+        queues.prefetch("default", "a worker", ["celery"], 3)
     assert queues.held_by("default", "a worker").count() == 3
     assert not app.backend.exception_safe_to_retry(refusal.value), "it would try for ever"
 
@@ -318,7 +318,7 @@ def test_purge_leaves_what_workers_hold(app: Celery) -> None:
     for name in ("held", "waiting"):
         echo(app, name).delay()
     echo(app, "scheduled").apply_async(countdown=60)
-    queues.take("default", "a worker", ["celery"], 1)
+    queues.prefetch("default", "a worker", ["celery"], 1)
     assert (app.control.purge(), queued()) == (2, ["held"])
 
 
@@ -413,7 +413,7 @@ def test_a_workers_loop_gets_control_back_after_each_message(app: Celery) -> Non
         Consumer(connection, [Queue("celery")], on_message=receive) as consumer,
     ):
         connection.register_with_event_loop(hub)
-        wait_until(lambda: len(consumer.channel.holder.arrived) == 3, "three messages")
+        wait_until(lambda: len(consumer.channel.holder.undelivered) == 3, "three messages")
         loop = hub.create_loop()
         for turn in range(100):  # noqa: B007
             if len(turns) < 3:

@@ -24,7 +24,7 @@ THEN_S = 1_700_000_000
 @pytest.fixture(autouse=True)
 def clock(settings, monkeypatch) -> Any:
     """The storage's clock, which stands before the time of each backup."""
-    monkeypatch.setattr(bucket, "PIECE_BYTES", 1000)
+    monkeypatch.setattr(bucket, "CHUNK_BYTES", 1000)
     config = {"BACKEND": "raftdjango.storage.ReplicatedStorage", "OPTIONS": {"database": "default"}}
     settings.STORAGES = {**settings.STORAGES, "default": config}
     times = [THEN_S - 10]
@@ -46,8 +46,8 @@ def then(tmp_path, clock) -> Any:
 
 
 def clear(clock: list[int]) -> None:
-    clock.append(clock[-1] + 2 * tables.UNUSED_S)
-    while bucket_of(storage).tables.clear_some():
+    clock.append(clock[-1] + 2 * tables.UNUSED_RETENTION_S)
+    while bucket_of(storage).tables.purge_batch():
         pass
 
 

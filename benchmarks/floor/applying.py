@@ -59,8 +59,8 @@ class ApplyingNode(Node):
 
     def answer(self, position: int) -> bytes:
         applied, answer = self._applied[position], Answer()
-        assert applied.verdict is not None
-        answer.outcome.verdict = encode_apply_result(applied.verdict)
+        assert applied.result is not None
+        answer.outcome.verdict = encode_apply_result(applied.result)
         answer.outcome.log_index = applied.index
         return frame(answer.SerializeToString())
 

@@ -1,19 +1,27 @@
-"""Applies committed log entries to a node's database, and gives each entry its verdict.
+"""Applies committed log entries to a node's database and computes each entry's apply result.
 
-A verdict and the resulting database depend only on the entry and on the database before it. The
-applier knows neither models nor settings. Read from the outside in:
+The apply result and the new state of the database depend only on the entry and on the previous
+state of the database. The applier does not use models or settings. It has three layers:
 
-* `engine.py` opens and commits SQLite transactions around batches of entries.
-* `state_machine.py` decides one entry inside such a transaction.
-* `operations.py` executes the row changes and statements of one write-set.
+* `engine.py` begins and commits SQLite transactions around batches of entries.
+* `state_machine.py` applies a single entry inside such a transaction.
+* `operations.py` executes the row changes and statements of a single write-set.
+
+Never reword a text that can become the `message`, `table` or `key` of an `ApplyResult`. Each node
+computes apply results independently and stores them in `raftdjango_outcome`, a table that the nodes
+compare. During a rolling upgrade, two releases would store different bytes for the same entry, and
+the cluster would diverge. Each such text is marked with a comment.
+
+The text of an `EnvironmentFault` reaches an apply result only if all members agree to reject the
+entry. It is then part of the reason in the `Reject` entry, which every node reads from the log.
 """
 
 from __future__ import annotations
 
 from raftdjango.applier.database import (
     copy_database,
-    editing_copy,
     open_database,
+    open_for_editing,
     open_snapshot,
     remove_database,
 )
@@ -33,8 +41,8 @@ __all__ = [
     "LogEntry",
     "OutOfOrder",
     "copy_database",
-    "editing_copy",
     "open_database",
+    "open_for_editing",
     "open_snapshot",
     "remove_database",
 ]

@@ -1,7 +1,8 @@
-"""Records which rows of the subscribed tables each entry changes, in the entry's own transaction.
+"""Records the rows that each entry changes in subscribed tables, within the entry's transaction.
 
-Many entries do not name their rows, so SQLite reports them: see `change_triggers.py`. What is
-recorded is part of the replicated state. It must depend on nothing but the entry and the database.
+Many entries do not list the rows that they change, so TEMP triggers collect the keys of those rows
+in trace tables (see `change_triggers.py`). The recorded changes are part of the replicated state,
+so they must depend only on the entry and the database.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.applier import subscriptions
-from raftdjango.applier.change_triggers import NAME, Notes, triggers
+from raftdjango.applier.change_triggers import TRACE_PREFIX, TraceTable, trigger_definitions
 from raftdjango.entries.rows import pack_rows
 from raftdjango.sql.classify import Kind, classify
 from raftdjango.sql.raw_text import read_any_text
@@ -34,22 +35,28 @@ if TYPE_CHECKING:
     from raftdjango.sql.schema import TableDefinition
     from raftdjango.system_tables.events import Parent
 
-CHANGES_PER_ROW = 100
-"""The most changes in one row of `raftdjango_event`. Another number needs another level."""
-_ADD = f"INSERT OR REPLACE INTO main.{EVENT} VALUES (?, ?, ?, ?, ?)"
+CHANGES_PER_ROW_MAX = 100
+"""Maximum number of changes in one row of `raftdjango_event`.
+
+Changing this value requires a new format version.
+"""
+_INSERT_EVENT = f"INSERT OR REPLACE INTO main.{EVENT} VALUES (?, ?, ?, ?, ?)"
 
 
-class _Subscribed(NamedTuple):
+class _SubscribedTable(NamedTuple):
     """A table that has a subscription."""
 
     definition: TableDefinition | None
-    """None if the table does not exist, or cannot have triggers."""
+    """The table's definition, or None if the table does not exist or cannot have triggers."""
     shape: dict[str, tuple[str, ...]]
-    """The columns of the table and of its ancestors, by the names of those that exist."""
+    """The column names of the table and its existing ancestors, by table name."""
 
 
 class ChangeRecorder:
-    """Records changes on one connection. Call `begin()` before an entry and `finish()` after it."""
+    """Records the row changes that entries make on one connection.
+
+    Call `begin()` before each entry and `finish()` after it.
+    """
 
     _entry: LogEntry
 
@@ -58,129 +65,148 @@ class ChangeRecorder:
         self._connection = cursor.connection
         self._schema = schema
         self._generation = -1
-        """The triggers were made for this generation of `schema`. A rollback begins another."""
-        self._has_made_triggers = False
-        self._tables: dict[str, _Subscribed] = {}
-        self._notes: dict[int, Notes] = {}
-        """The tables of notes that are in use, by the width of their keys."""
+        """The schema cache generation for which the triggers were created.
+
+        A rollback starts a new generation, which causes the triggers to be recreated.
+        """
+        self._has_created_triggers = False
+        self._tables: dict[str, _SubscribedTable] = {}
+        self._traces: dict[int, TraceTable] = {}
+        """The trace tables that are in use, by their number of key columns."""
         self._counts: Counter[str] = Counter()
-        """How many changes the entry has recorded for each table."""
-        self._replaced: set[str] = set()
-        """The tables whose rows were all noted, because the entry may replace some."""
-        self._resets: set[str] = set()
+        """Number of changes that the current entry has recorded for each table."""
+        self._replace_targets: set[str] = set()
+        """The tables whose keys were all traced, because the entry may replace rows in them."""
+        self._reset_tables: set[str] = set()
 
     # -- write-sets -----------------------------------------------------------------------------
 
     def begin(self, entry: LogEntry) -> None:
-        """Prepare for an entry. Call this outside of its savepoint."""
+        """Prepare to record an entry's changes. Call this outside the entry's savepoint."""
         if self._generation != self._schema.generation:
-            self._make_triggers()
+            self._create_triggers()
         if self._tables:
             self._entry = entry
             self._counts.clear()
-            self._replaced.clear()
-            self._resets.clear()
+            self._replace_targets.clear()
+            self._reset_tables.clear()
 
     def finish(self) -> None:
-        """Record the changes of an entry that is applied."""
+        """Record the changes that the current entry has made."""
         if self._tables:
-            self._record_notes()
-            for name in sorted(self._resets):
+            self._record_traced_changes()
+            for name in sorted(self._reset_tables):
                 self._record(name, [(Action.RESET,)])
 
     def execute(self, execute: Callable[[Statement], int], statement: Statement) -> int:
-        """Have `execute` run a statement, and notice the changes for which no trigger fires."""
+        """Run a statement through `execute`, and track the changes that fire no trigger."""
         if not self._tables:
             return execute(statement)
         if classify(statement.sql) is not Kind.SCHEMA:
             self._prepare_for_replace(statement.sql)
             return execute(statement)
-        self._record_notes()
-        before, pages = self._tables, {}
-        # ALTER would trip over the triggers. DROP needs them: it may cascade to other tables.
+        self._record_traced_changes()
+        old_tables = self._tables
+        pages: dict[int, str] = {}
+        # The triggers would interfere with ALTER, so they are dropped first. They must stay in
+        # place for DROP, which may cascade to other tables.
         if has_keyword(statement.sql, "ALTER"):
             self.drop_triggers()
             pages = self._tables_by_page()
         count = execute(statement)
-        self._record_notes()
+        self._record_traced_changes()
         self._schema.refresh()
         if pages:
             self._follow_renames(pages)
-        self._make_triggers()
+        self._create_triggers()
         for name, table in self._tables.items():
-            if name not in before or before[name].shape != table.shape:
-                self._resets.add(name)
+            if name not in old_tables or old_tables[name].shape != table.shape:
+                self._reset_tables.add(name)
         return count
 
     def _prepare_for_replace(self, sql: str) -> None:
-        """Note all rows of a table in which the statement may replace some.
+        """Trace all keys of each table in which the statement may replace rows.
 
-        SQLite fires no trigger for such rows unless `recursive_triggers` is on, and that would fire
-        the project's triggers too.
+        SQLite fires delete triggers for replaced rows only if `recursive_triggers` is on, but that
+        setting would fire the project's own triggers too. Replaced rows are instead detected by
+        comparing the table's keys before and after the statement.
         """
-        words = [token.symbol for token in tokenize(sql)] if "replace" in sql.lower() else []
-        replaces = any(word == "REPLACE" and after != "(" for word, after in pairwise(words))
+        has_replace = _has_replace_keyword(sql)
         for name, (table, _) in self._tables.items():
             if (
                 table is not None
-                and (replaces or table.has_conflict_clause)
-                and name not in self._replaced
+                and (has_replace or table.has_conflict_clause)
+                and name not in self._replace_targets
                 and any(fold_case(token.unquoted) == name for token in tokenize(sql))
             ):
-                self._replaced.add(name)
-                self._cursor.execute(self._notes[len(table.key)].add_all_rows(table))
+                self._replace_targets.add(name)
+                self._cursor.execute(self._traces[len(table.key)].insert_all_keys(table))
 
     def _tables_by_page(self) -> dict[int, str]:
         tables = objects(self._connection, "table")
-        return {each.root_page: fold_case(each.name) for each in tables if each.root_page}
+        return {table.root_page: fold_case(table.name) for table in tables if table.root_page}
 
-    def _follow_renames(self, before: dict[int, str]) -> None:
-        for page, new in self._tables_by_page().items():
-            if (old := before.get(page, new)) != new and old in self._tables:
-                subscriptions.follow_rename(self._cursor, old, new)
-                self._counts[new] = max(self._counts[new], self._counts[old])
+    def _follow_renames(self, old_names_by_page: dict[int, str]) -> None:
+        for page, new_name in self._tables_by_page().items():
+            old_name = old_names_by_page.get(page, new_name)
+            if old_name != new_name and old_name in self._tables:
+                subscriptions.follow_rename(self._cursor, old_name, new_name)
+                self._counts[new_name] = max(self._counts[new_name], self._counts[old_name])
 
-    def _record_notes(self) -> None:
-        for name in self._replaced:
+    def _record_traced_changes(self) -> None:
+        for name in self._replace_targets:
             if table := self._tables[name].definition:
-                self._cursor.execute(self._notes[len(table.key)].add_missing_rows(table))
-        self._replaced.clear()
-        for notes in self._notes.values():
-            if self._cursor.execute(notes.any).fetchall():
-                record = partial(self._record_net_changes, notes, self._counts)
+                self._cursor.execute(self._traces[len(table.key)].insert_missing_keys(table))
+        self._replace_targets.clear()
+        for trace in self._traces.values():
+            if self._cursor.execute(trace.select_any).fetchall():
+                record = partial(self._record_net_changes, trace, self._counts)
                 read_any_text(self._connection, record)
-                self._cursor.execute(notes.clear)
+                self._cursor.execute(trace.clear)
 
-    def _record_net_changes(self, notes: Notes, counts: Counter[str]) -> None:
-        self._counts = counts.copy()  # A key that is not UTF-8 makes this begin again.
-        with closing(self._connection.execute(notes.net_changes)) as cursor:
+    def _record_net_changes(self, trace: TraceTable, counts: Counter[str]) -> None:
+        # Start from a copy of the counts, because this method is called a second time if a key is
+        # not valid UTF-8.
+        self._counts = counts.copy()
+        with closing(self._connection.execute(trace.net_changes)) as cursor:
             cursor.row_factory = None
             for name, rows in groupby(cursor, itemgetter(0)):
-                while some := [row[1:] for row in islice(rows, CHANGES_PER_ROW)]:
-                    self._record(name, some)
+                while chunk := [row[1:] for row in islice(rows, CHANGES_PER_ROW_MAX)]:
+                    self._record(name, chunk)
 
     def _record(self, name: str, changes: Sequence[Row]) -> None:
         self._counts[name] += len(changes)
-        entry, last = self._entry, self._counts[name] - 1
-        self._cursor.execute(_ADD, (name, entry.index, last, entry.time_ms, pack_rows(changes)))
+        entry = self._entry
+        last = self._counts[name] - 1
+        self._cursor.execute(
+            _INSERT_EVENT, (name, entry.index, last, entry.time_ms, pack_rows(changes))
+        )
 
     # -- other entries --------------------------------------------------------------------------
 
     def subscribe(self, entry: LogEntry, command: Subscribe, last_change: int) -> None:
-        """Execute a `Subscribe`. No entry after `last_change` has changed its table."""
-        before = subscriptions.subscribe(self._cursor, command, entry, last_change)
-        if before is not None and before.covers(command.parents):
+        """Execute a `Subscribe` command.
+
+        `last_change` is a log index after which no entry has changed the subscribed table.
+        """
+        previous = subscriptions.subscribe(self._cursor, command, entry, last_change)
+        if previous is not None and previous.covers(command.parents):
             return
         self._generation = -1
-        # The reader has missed the changes of a new parent, or all since its subscription ended.
-        # In the second case, watchers learn that from the subscription's position.
-        if before is not None and (before.until_ms or command.reader != WATCHERS):
+        # The reader has missed changes: either to a newly added parent table, or all changes since
+        # its subscription expired. Watchers need no reset in the second case, because they detect
+        # the gap from the subscription's position.
+        if previous is not None and (previous.until_ms or command.reader != WATCHERS):
             self._reset(entry, [fold_case(command.table)])
 
-    def restored(self, entry: LogEntry) -> None:
-        """Record that a `Restore` may have changed any row."""
-        found = read_subscriptions(self._connection)
-        self._reset(entry, sorted({each.table for each in found if each.until_ms}))
+    def record_restore(self, entry: LogEntry) -> None:
+        """Record that a `Restore` entry may have changed any row."""
+        tables = {
+            subscription.table
+            for subscription in read_subscriptions(self._connection)
+            if subscription.until_ms
+        }
+        self._reset(entry, sorted(tables))
 
     def _reset(self, entry: LogEntry, tables: list[str]) -> None:
         self._entry = entry
@@ -189,46 +215,67 @@ class ChangeRecorder:
             self._record(name, [(Action.RESET,)])
 
     def prune(self, entry: LogEntry) -> None:
-        """End expired subscriptions, and delete the changes that no reader needs."""
+        """End expired subscriptions and delete the changes that no reader needs."""
         if subscriptions.prune(self._cursor, entry):
             self._generation = -1
 
     # -- triggers -------------------------------------------------------------------------------
 
     def drop_triggers(self) -> None:
-        """Drop the triggers. The next `begin()` makes them again."""
+        """Drop the triggers. The next call to `begin()` recreates them."""
         self._generation = -1
-        if self._has_made_triggers:
+        if self._has_created_triggers:
             for name in names(self._connection, "trigger", database="temp"):
-                if name.startswith(NAME):
+                if name.startswith(TRACE_PREFIX):
                     self._cursor.execute(f"DROP TRIGGER temp.{name}")
 
-    def _make_triggers(self) -> None:
+    def _create_triggers(self) -> None:
         self.drop_triggers()
         parents: dict[str, set[Parent]] = defaultdict(set)
-        for each in read_subscriptions(self._connection):
-            if each.until_ms:
-                parents[each.table].update(each.parents)
-        self._tables, self._notes = {}, {}
-        for name, of_table in parents.items():
-            found = filter(None, map(self._find, [name, *(parent for *_, parent in of_table)]))
-            shape = {fold_case(each.name): each.column_names for each in found}
-            self._tables[name] = _Subscribed(self._find(name), shape)
-        made = 0
+        for subscription in read_subscriptions(self._connection):
+            if subscription.until_ms:
+                parents[subscription.table].update(subscription.parents)
+        self._tables = {}
+        self._traces = {}
+        for name, table_parents in parents.items():
+            shape = self._read_shape(name, table_parents)
+            self._tables[name] = _SubscribedTable(self._find_replicated_table(name), shape)
+        trigger_count = 0
         for name, (table, _) in self._tables.items():
             if table is not None:
-                notes = self._notes.setdefault(len(table.key), Notes(len(table.key)))
-                self._cursor.execute(notes.create)
-                self._has_made_triggers = True
-                for trigger in triggers(table, parents[name], notes, self._find):
-                    made += 1
-                    self._cursor.execute(f"CREATE TEMP TRIGGER {NAME}trigger_{made} {trigger}")
+                trace = self._traces.setdefault(len(table.key), TraceTable(len(table.key)))
+                self._cursor.execute(trace.create)
+                self._has_created_triggers = True
+                for trigger in trigger_definitions(
+                    table, parents[name], trace, self._find_replicated_table
+                ):
+                    trigger_count += 1
+                    self._cursor.execute(
+                        f"CREATE TEMP TRIGGER {TRACE_PREFIX}trigger_{trigger_count} {trigger}"
+                    )
         self._generation = self._schema.generation
 
-    def _find(self, name: str) -> TableDefinition | None:
-        """Return a table if its rows are replicated, and so are the same on all nodes."""
+    def _read_shape(self, name: str, parents: set[Parent]) -> dict[str, tuple[str, ...]]:
+        """Return the column names of a table and its ancestors, by table name."""
+        table_names = [name, *(parent for *_, parent in parents)]
+        tables = filter(None, map(self._find_replicated_table, table_names))
+        return {fold_case(table.name): table.column_names for table in tables}
+
+    def _find_replicated_table(self, name: str) -> TableDefinition | None:
+        """Return a table's definition if its rows are replicated, and otherwise None.
+
+        Only replicated rows are guaranteed to be identical on all nodes.
+        """
         table = self._schema.table(name)
         if table is None or not table.key or not is_project_name(name):
             return None
         virtual = virtual_tables(self._connection)
         return None if table.name in virtual | shadow_tables(virtual) else table
+
+
+def _has_replace_keyword(sql: str) -> bool:
+    """Return whether a statement uses the REPLACE keyword, as opposed to the replace() function."""
+    if "replace" not in sql.lower():
+        return False
+    words = [token.symbol for token in tokenize(sql)]
+    return any(word == "REPLACE" and next_word != "(" for word, next_word in pairwise(words))

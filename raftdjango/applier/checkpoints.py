@@ -16,13 +16,13 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 WAL_PAGES = 1000
-"""The length of the write-ahead log at which a COMMIT makes a checkpoint. SQLite's default."""
-LONG_S = 0.5
-"""After a migration that took this long, writers do not wait for its checkpoint as well."""
+"""Size of the write-ahead log, in pages, at which COMMIT runs a checkpoint (SQLite's default)."""
+LONG_MIGRATION_S = 0.5
+"""Duration above which a migration is checkpointed in the background, so writers resume sooner."""
 
 
 class Checkpoints:
-    """The checkpoints of the applier's connection: at COMMIT, or in a background thread."""
+    """Runs the checkpoints of the applier's connection, at COMMIT or in a background thread."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._connection = connection
@@ -30,16 +30,17 @@ class Checkpoints:
         self._thread: threading.Thread | None = None
 
     @property
-    def _is_under_way(self) -> bool:
+    def _is_running(self) -> bool:
         return self._thread is not None and self._thread.is_alive()
 
     def allow_at_commit(self, *, allowed: bool) -> None:
-        """Set whether a COMMIT may make a checkpoint. It never may while the thread makes one.
+        """Set whether COMMIT may run a checkpoint and truncate the write-ahead log.
 
-        The same holds for truncating the write-ahead log, which takes seconds if that has gigabytes.
-        That is left to `truncate`, or to a later COMMIT that restarts the log.
+        Both are always disabled while the background checkpoint is running. Truncating a log of
+        several gigabytes takes seconds, so it is then left to `truncate()` or to a later COMMIT
+        that restarts the log.
         """
-        allowed = allowed and not self._is_under_way
+        allowed = allowed and not self._is_running
         if self._allowed_at_commit is not allowed:
             self._connection.execute(f"PRAGMA wal_autocheckpoint = {WAL_PAGES if allowed else 0}")
             kept_bytes = WAL_KEPT_BYTES if allowed else -1
@@ -48,24 +49,27 @@ class Checkpoints:
 
     @contextmanager
     def in_background(self, remove: Path | None = None) -> Iterator[None]:
-        """Wrap a large transaction, whose checkpoint a thread then makes beside the next entries.
+        """Wrap a large transaction and run its checkpoint in a background thread afterward.
 
-        The thread also deletes the database file `remove`.
+        The checkpoint runs concurrently with the following entries. If `remove` is given, the
+        thread also deletes the database file at that path.
         """
-        # No other checkpoint may end between the COMMIT and the thread's checkpoint. Otherwise the
-        # next COMMIT could restart the write-ahead log just as the thread begins, and SQLite before
-        # 3.51.3 would lose pages: https://sqlite.org/wal.html#walresetbug
+        # No other checkpoint may finish between the COMMIT and the background checkpoint.
+        # Otherwise, the next COMMIT could restart the write-ahead log just as the thread starts,
+        # which makes SQLite before 3.51.3 lose pages: https://sqlite.org/wal.html#walresetbug
         self.wait()
         self.allow_at_commit(allowed=False)
         yield
-        # The transaction is committed, so it must not fail because no thread can be started.
+        # The transaction is already committed, so a failure to start the thread must not be
+        # reported as a failure of the transaction.
         with suppress(RuntimeError):
             self._thread = start_checkpoint(self._connection, remove)
 
-    def make_room(self) -> None:
-        """Before a transaction that may be large, finish what the background thread has begun.
+    def finish_pending(self) -> None:
+        """Complete the background checkpoint before a potentially large transaction.
 
-        SQLite then restarts its log. Otherwise that would grow with each of several migrations.
+        This allows SQLite to restart the write-ahead log, which would otherwise keep growing during
+        a series of migrations.
         """
         if self._thread is not None:
             self.wait()
@@ -73,31 +77,33 @@ class Checkpoints:
             self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
 
     def truncate(self) -> None:
-        """Empty the write-ahead log, unless the background thread or a worker still uses it."""
-        if self._is_under_way:
+        """Truncate the write-ahead log, unless another thread or process is still using it."""
+        if self._is_running:
             return
-        # From another connection this would look like another program's write. PASSIVE copies the
-        # pages first, because TRUNCATE would keep SQLite's write lock from the workers meanwhile.
+        # Use the applier's own connection, because a truncation from any other connection would
+        # look like a write by another program. Copy the pages with PASSIVE first, because TRUNCATE
+        # would hold SQLite's write lock while copying and block the application processes.
         with suppress(sqlite3.Error):
             self._connection.execute("PRAGMA main.wal_checkpoint(PASSIVE)").fetchall()
             self._connection.execute("PRAGMA main.wal_checkpoint(TRUNCATE)").fetchall()
 
     def wait(self) -> None:
-        """Wait until the background checkpoint has ended, if there is one."""
+        """Wait for the background checkpoint to finish, if one is running."""
         if self._thread is not None:
             self._thread.join()
 
 
 def start_checkpoint(connection: sqlite3.Connection, remove: Path | None) -> threading.Thread:
-    """Start a thread that deletes the database file `remove` and then makes a checkpoint."""
+    """Start a thread that deletes the database file `remove`, if any, and runs a checkpoint."""
     uri = f"file:{quote(database_path(connection))}?mode=rw"
 
     def run() -> None:
         if remove is not None:
             remove_database(remove)
-        with suppress(sqlite3.Error), closing(sqlite3.connect(uri, uri=True)) as other:
-            # A stronger mode would restart the log, which looks like another program's write.
-            other.execute("PRAGMA wal_checkpoint(PASSIVE)")
+        with suppress(sqlite3.Error), closing(sqlite3.connect(uri, uri=True)) as thread_connection:
+            # Any mode stronger than PASSIVE would restart the write-ahead log, which the applier
+            # would mistake for a write by another program.
+            thread_connection.execute("PRAGMA wal_checkpoint(PASSIVE)")
 
     thread = threading.Thread(target=run, name="raft-checkpoint", daemon=True)
     thread.start()

@@ -1,4 +1,7 @@
-"""Executes the commands that are not write-sets, and keeps the cluster's id, level and members."""
+"""Executes commands other than write-sets.
+
+This includes maintaining the cluster's id, format version and table of members.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,7 @@ if TYPE_CHECKING:
 
 
 def execute(cursor: sqlite3.Cursor, schema: SchemaCache, body: Body, time_ms: int) -> ApplyResult:
-    """Execute a command and return its verdict, or raise `Rejected`."""
+    """Execute a command and return its apply result, or raise `Rejected`."""
     match body:
         case KeyLease():
             return key_leases.lease(cursor, schema, body)
@@ -58,19 +61,21 @@ def _execute_cluster_command(cursor: sqlite3.Cursor, body: Body) -> None:
         case BindIncarnation():
             _bind_incarnation(cursor, body)
         case RaiseFormatVersion():
-            raise_level(cursor, body)
+            raise_format_version(cursor, body)
         case ChangeMember():
             _change_member(cursor, body)
         case Reject():
-            # A lost member may have applied the rejected entry, so it must never come back.
+            # A member that was declared lost may have applied the rejected entry, so it must never
+            # return to the cluster.
             for member in body.lost:
                 _change_member(cursor, ChangeMember(member, role=MemberRole.LEAVING))
         case _ if not isinstance(body, Barrier | HandOver | Compare):
+            # This text can reach an apply result through the reason of a `Reject` entry.
             raise TypeError(f"{type(body).__name__} is no command.")
 
 
 def _form_cluster(cursor: sqlite3.Cursor, command: FormCluster) -> None:
-    """Store the cluster's id and first members. A second such command has no effect."""
+    """Store the cluster's id and initial members, unless the cluster is already formed."""
     changed = cursor.execute(
         f"UPDATE main.{STATE} SET cluster_id = ?, group_name = ? WHERE cluster_id IS NULL",
         (command.cluster_id, command.group),
@@ -81,8 +86,8 @@ def _form_cluster(cursor: sqlite3.Cursor, command: FormCluster) -> None:
         )
 
 
-def raise_level(cursor: sqlite3.Cursor, command: RaiseFormatVersion) -> None:
-    """Store the cluster's level, and add to the system tables what that level needs."""
+def raise_format_version(cursor: sqlite3.Cursor, command: RaiseFormatVersion) -> None:
+    """Store the cluster's format version and upgrade the system tables to match it."""
     cursor.execute(
         f"INSERT INTO main.{LOCK} (name, holder, until_ms) VALUES (?, x'', ?) ON CONFLICT (name)"
         " DO UPDATE SET until_ms = max(until_ms, excluded.until_ms)",
@@ -99,7 +104,8 @@ def raise_level(cursor: sqlite3.Cursor, command: RaiseFormatVersion) -> None:
 def _change_member(cursor: sqlite3.Cursor, command: ChangeMember) -> None:
     """Add, update or remove a member.
 
-    A new member displaces older ones of the same name: it is the same machine with a new disk.
+    Adding a member marks existing members with the same name as leaving, because the new member is
+    the same machine with a new disk.
     """
     if command.role is MemberRole.GONE:
         cursor.execute(f"DELETE FROM main.{MEMBER} WHERE node_id = ?", (command.node_id,))
@@ -142,6 +148,10 @@ def _bind_incarnation(cursor: sqlite3.Cursor, command: BindIncarnation) -> None:
     if bound != command.incarnation:
         raise Rejected(
             ApplyResult(
-                ApplyResultKind.CONFLICT, table=MEMBER, key=(command.node_id,), message="bound"
+                # This text is stored in apply results. Rewording it would make nodes diverge.
+                ApplyResultKind.CONFLICT,
+                table=MEMBER,
+                key=(command.node_id,),
+                message="bound",
             )
         )

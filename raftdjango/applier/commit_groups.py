@@ -1,8 +1,9 @@
 """Splits a batch of entries into groups that can share one SQLite transaction.
 
-Most entries can, because nothing of their verdict is left to COMMIT: SQLite's own checks of foreign
-keys are off, and `foreign_key_checks.py` checks each entry at its end. Sharing gives eight writers
-about 18 % more commits than one transaction for each entry.
+Most entries can share a transaction because their apply results do not depend on COMMIT: SQLite's
+own foreign key checks are off, and `foreign_key_checks.py` checks each entry as soon as it has been
+executed. With eight writers, sharing increases the commit rate by about 18% compared with one
+transaction per entry.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from raftdjango.applier.log_entries import LogEntry
-    from raftdjango.entries import Command
+    from raftdjango.entries import Body, Command
 
 
 class CommitGroup(NamedTuple):
@@ -33,9 +34,9 @@ class CommitGroup(NamedTuple):
 
     entries: list[tuple[LogEntry, Command | None]]
     is_exclusive: bool = False
-    """Whether the group is one entry that has a transaction to itself on every node."""
+    """Whether the group is a single entry that runs in its own transaction on every node."""
     foreign_keys_on: bool = False
-    """Whether SQLite itself checks foreign keys, as it must for replicated statements."""
+    """Whether SQLite's own foreign key checks are on, which replicated statements require."""
 
     def is_migration(self) -> bool:
         """Return whether the group is a write-set from `migrate`."""
@@ -45,7 +46,7 @@ class CommitGroup(NamedTuple):
         )
 
     def inserts_staged_rows(self) -> bool:
-        """Return whether an entry inserts rows that were sent in pieces before it."""
+        """Return whether any entry in the group inserts rows that were staged earlier."""
         bodies = [command.body for _, command in self.entries if command is not None]
         return any(
             isinstance(body, WriteSet) and has_operation(body, InsertStaged) for body in bodies
@@ -55,7 +56,7 @@ class CommitGroup(NamedTuple):
 def commit_groups(entries: Sequence[LogEntry]) -> Iterator[CommitGroup]:
     """Decode the entries and yield them in groups, in log order.
 
-    For an entry that cannot be decoded, yield the entries before it and raise `EnvironmentFault`.
+    If an entry cannot be decoded, yield the preceding entries and raise `EnvironmentFault`.
     """
     shared: list[tuple[LogEntry, Command | None]] = []
     for entry in entries:
@@ -64,20 +65,27 @@ def commit_groups(entries: Sequence[LogEntry]) -> Iterator[CommitGroup]:
         except (MalformedCommand, MemoryError) as error:
             if shared:
                 yield CommitGroup(shared)
+            # These texts can reach an apply result through the reason of a `Reject` entry.
             reason = str(error) or "Memory has run out."
             raise EnvironmentFault(f"Entry {entry.index} cannot be applied: {reason}") from error
-        body = command.body if command is not None else None
-        if type(body) is WriteSet:
-            is_exclusive = body.foreign_keys_off or has_operation(body, Statement)
-        else:
-            is_exclusive = isinstance(body, Restore | Compare)
-        if not is_exclusive:
+        if command is None or not _needs_own_transaction(command.body):
             shared.append((entry, command))
             continue
         if shared:
             yield CommitGroup(shared)
             shared = []
-        foreign_keys_on = isinstance(body, WriteSet) and not body.foreign_keys_off
-        yield CommitGroup([(entry, command)], is_exclusive=True, foreign_keys_on=foreign_keys_on)
+        yield _exclusive_group(entry, command)
     if shared:
         yield CommitGroup(shared)
+
+
+def _needs_own_transaction(body: Body) -> bool:
+    if type(body) is WriteSet:
+        return body.foreign_keys_off or has_operation(body, Statement)
+    return isinstance(body, Restore | Compare)
+
+
+def _exclusive_group(entry: LogEntry, command: Command) -> CommitGroup:
+    body = command.body
+    foreign_keys_on = isinstance(body, WriteSet) and not body.foreign_keys_off
+    return CommitGroup([(entry, command)], is_exclusive=True, foreign_keys_on=foreign_keys_on)

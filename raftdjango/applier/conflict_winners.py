@@ -1,7 +1,8 @@
 """Finds the entry that caused a conflict, among the entries that this node applied recently.
 
-The result is only a hint in the error message, and no part of the verdict. After a restart, or for
-a late conflict, the node does not know. Entries are decoded only when there is a conflict.
+The winning entry is only used as a hint in the error message and is not part of the apply result.
+It cannot be found if it is too old or was applied before the node restarted. The cached entries are
+decoded only when a conflict occurs.
 """
 
 from __future__ import annotations
@@ -24,31 +25,39 @@ if TYPE_CHECKING:
     from raftdjango.entries import ApplyResult, Operation, Row
 
 ENTRIES_MAX = 256
-BYTES_MAX = 16 * 1024
-"""The size of the largest entry that is remembered."""
+ENTRY_BYTES_MAX = 16 * 1024
+"""Maximum size of a cached entry."""
 
 
 class ConflictWinners:
-    """The most recently applied entries. `note()` and `find()` may run in different threads."""
+    """A cache of recently applied entries.
+
+    `record()` and `find()` may be called from different threads.
+    """
 
     def __init__(self) -> None:
         self._entries: deque[tuple[int, bytes]] = deque(maxlen=ENTRIES_MAX)
 
-    def note(self, index: int, command: bytes, verdict: ApplyResult | None) -> None:
-        """Remember an entry, if it was applied and is small enough."""
+    def record(self, index: int, command: bytes, result: ApplyResult | None) -> None:
+        """Cache an entry if it was applied successfully and is small enough."""
         if (
-            verdict is not None
-            and verdict.kind is ApplyResultKind.APPLIED
-            and len(command) <= BYTES_MAX
+            result is not None
+            and result.kind is ApplyResultKind.APPLIED
+            and len(command) <= ENTRY_BYTES_MAX
         ):
             self._entries.append((index, command))
 
-    def find(self, index: int, verdict: ApplyResult) -> int:
-        """Return the last log index before `index` at which the verdict's row changed, or 0."""
-        if verdict.kind is not ApplyResultKind.CONFLICT or not verdict.key:
-            return 0  # A constraint's verdict names the loser's own row.
+    def find(self, index: int, result: ApplyResult) -> int:
+        """Return the index of the last entry before `index` that changed the conflicting row.
+
+        Return 0 if no such entry is cached.
+        """
+        if result.kind is not ApplyResultKind.CONFLICT or not result.key:
+            # The key in a constraint conflict identifies the losing transaction's own row, so it
+            # cannot be used to find the winner.
+            return 0
         for earlier_index, command in reversed(tuple(self._entries)):
-            if earlier_index < index and _changes_row(command, verdict.table, verdict.key):
+            if earlier_index < index and _changes_row(command, result.table, result.key):
                 return earlier_index
         return 0
 
@@ -56,9 +65,9 @@ class ConflictWinners:
 def _changes_row(command: bytes, table: str, key: Row) -> bool:
     body = decode_command(command).body
     return isinstance(body, WriteSet) and any(
-        each.table.name == table and key in _changed_keys(each)
-        for each in body.operations
-        if isinstance(each, Insert | Update | Delete | BlindUpdate | BlindDelete)
+        operation.table.name == table and key in _changed_keys(operation)
+        for operation in body.operations
+        if isinstance(operation, Insert | Update | Delete | BlindUpdate | BlindDelete)
     )
 
 
@@ -68,5 +77,5 @@ def _changed_keys(operation: Operation) -> tuple[Row, ...]:
     if isinstance(operation, BlindUpdate | BlindDelete):
         return operation.keys
     if isinstance(operation, Update) and not operation.changes:
-        return ()  # An update without changes only checks the row.
+        return ()  # An update without changes only validates the row.
     return (operation.key,) if isinstance(operation, Update | Delete) else ()

@@ -1,6 +1,7 @@
-"""Detects that another transaction came between a write-set's snapshot and its place in the log.
+"""Detects writes that were committed between a write-set's snapshot and its position in the log.
 
-The write lock normally prevents that. These checks keep the database right when it does not.
+The write lock normally prevents such writes. These checks keep the database correct if the lock is
+lost.
 """
 
 from __future__ import annotations
@@ -17,7 +18,8 @@ if TYPE_CHECKING:
     from raftdjango.entries import Reads, Row
     from raftdjango.system_tables.changes import Changes
 
-# Verdicts store these messages and workers compare them, so they must never change.
+# These messages are stored in apply results and matched by application processes, so they must
+# never change.
 SCHEMA_CHANGED = "schema"
 READ_CHANGED = "read"
 ROW_CHANGED = "changed"
@@ -25,18 +27,19 @@ ROW_GONE = "gone"
 ROW_PRESENT = "present"
 ROW_COUNT_DIFFERS = "rows"
 ONE_BY_ONE = "one by one"
-"""Tells the worker to execute a `ChangeWhere` itself, and to send the changed rows instead."""
+"""Makes the application process execute a `ChangeWhere` locally and send the changed rows."""
 
 
 def conflict(table: str, message: str, key: Row = ()) -> Rejected:
-    """Return the exception that gives the entry the verdict CONFLICT."""
+    """Return an exception that rejects the entry with a CONFLICT result."""
     return Rejected(ApplyResult(ApplyResultKind.CONFLICT, table=table, key=key, message=message))
 
 
 def check_snapshot(changes: Changes, reads: Reads) -> None:
-    """Reject a write-set if one of the tables that it names has changed since its snapshot.
+    """Reject a write-set if any table in `reads` has changed since the write-set's snapshot.
 
-    Workers name the table "", which stands for every table. Only legacy workers name single ones.
+    Current application processes send the table name "", which stands for all tables. Only earlier
+    releases list individual tables.
     """
     for table in reads.tables:
         if changes.last(table) > reads.log_index:
@@ -44,9 +47,10 @@ def check_snapshot(changes: Changes, reads: Reads) -> None:
 
 
 def check_before_image(cursor: sqlite3.Cursor, sql: TableSql, key: Row, before: bytes) -> Row:
-    """Return the row with this key, or reject the write-set if the transaction saw another row.
+    """Return the row with the given key, or reject the write-set if the row has changed.
 
-    `before` is the digest of the row that it saw. An empty digest means that there was no row.
+    `before` is the digest of the row as the transaction saw it. An empty digest means that the row
+    did not exist.
     """
     name = sql.table.name
     rows = cursor.execute(sql.select_by_key, key).fetchall()
@@ -54,7 +58,8 @@ def check_before_image(cursor: sqlite3.Cursor, sql: TableSql, key: Row, before: 
         if before:
             raise conflict(name, ROW_GONE, key)
         return ()
-    if len(rows) > 1:  # SQLite allows this if a part of the key is NULL.
+    if len(rows) > 1:  # SQLite allows duplicate keys if a key column is NULL.
+        # This text is stored in apply results. Rewording it would make nodes diverge.
         message = f"the key is not unique in table {name}"
         raise Rejected(
             ApplyResult(ApplyResultKind.OPERATIONAL_ERROR, table=name, key=key, message=message)

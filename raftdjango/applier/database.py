@@ -19,18 +19,22 @@ if TYPE_CHECKING:
     from raftdjango.fileio.progress import Progress
 
 STATEMENTS_CACHED = 512
-OPEN_S = 30.0
-"""How long a new connection waits for the file.
+OPEN_TIMEOUT_S = 30.0
+"""Timeout for a new connection to get access to the database file.
 
-The first connection after a crash locks the file while it recovers SQLite's write-ahead log, and
-the last connection locks it while it closes.
+The file is locked while the first connection after a crash recovers the write-ahead log, and while
+the last connection is closing.
 """
 WAL_KEPT_BYTES = 64 * 1024 * 1024
-"""The size to which SQLite truncates its write-ahead log when it restarts it."""
+"""Size to which SQLite truncates the write-ahead log when the log is restarted."""
 VALUE_BYTES_MAX = 1_000_000_000
-"""SQLite's default limit for a value or row. Some builds allow more, but verdicts must not differ."""
+"""Maximum size of a value or row.
+
+This is SQLite's default. Some builds allow more, so the limit is set explicitly to get the same
+apply results on all nodes.
+"""
 COPY_STEP_PAGES = 256
-"""The number of pages that SQLite copies in one step."""
+"""Number of pages that SQLite's backup API copies in one step."""
 
 
 def open_database(
@@ -38,14 +42,14 @@ def open_database(
 ) -> sqlite3.Connection:
     """Return a connection in WAL mode, without converters or implicit transactions.
 
-    With `for_applier=False` the connection is read-only. `timeout_s` is SQLite's busy timeout. The
-    applier leaves it at 0 and waits in `SqliteWriteLock`.
+    With `for_applier=False`, the connection is read-only. `timeout_s` is SQLite's busy timeout. The
+    applier leaves it at 0 because `SqliteWriteLock` does its own waiting.
     """
     if path != ":memory:":
         create_private(path)
     connection = sqlite3.connect(
         str(path),
-        timeout=max(timeout_s, OPEN_S),
+        timeout=max(timeout_s, OPEN_TIMEOUT_S),
         isolation_level=None,
         check_same_thread=False,
         cached_statements=STATEMENTS_CACHED,
@@ -58,10 +62,11 @@ def open_database(
         return connection
     connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, VALUE_BYTES_MAX)
     connection.execute("PRAGMA journal_mode = WAL")
-    # The Raft log is durable, and after a power cut it restores what the database has lost.
+    # Commits need not be synced to disk. After a power failure, any lost transactions are reapplied
+    # from the Raft log, which is durable.
     connection.execute("PRAGMA synchronous = NORMAL")
     connection.execute("PRAGMA cache_size = -16384")
-    # Give back the disk space that one large entry needed.
+    # Reclaim the disk space that the write-ahead log used for a large entry.
     connection.execute(f"PRAGMA journal_size_limit = {WAL_KEPT_BYTES}")
     # After this first read, no other connection can lock the file exclusively.
     connection.execute("PRAGMA schema_version").fetchall()
@@ -70,13 +75,13 @@ def open_database(
 
 
 def register_functions(connection: sqlite3.Connection) -> None:
-    """Add Django's functions, which CHECK constraints, generated columns and indexes may call."""
+    """Register Django's SQL functions, which constraints, generated columns and indexes may use."""
     django_sqlite3.register_functions(connection)  # type: ignore[attr-defined]
     connection.create_function("regexp", 2, regexp, deterministic=True)
 
 
 def open_snapshot(path: Path | str) -> sqlite3.Connection:
-    """Return a read-only connection that shows the database as it is now, until it is closed."""
+    """Return a read-only connection that sees a fixed snapshot until it is closed."""
     connection = open_database(path, for_applier=False)
     try:
         _begin_reading(connection)
@@ -89,15 +94,15 @@ def open_snapshot(path: Path | str) -> sqlite3.Connection:
 def _begin_reading(connection: sqlite3.Connection) -> None:
     if not connection.in_transaction:
         connection.execute("BEGIN")
-    # BEGIN alone holds nothing. The first read decides what the transaction shows.
+    # BEGIN does not acquire a snapshot. The first read of the transaction does.
     connection.execute("PRAGMA main.schema_version").fetchall()
 
 
 @contextmanager
-def editing_copy(path: Path) -> Iterator[sqlite3.Connection]:
-    """Yield a connection that may change a copy, and does not enforce its foreign keys.
+def open_for_editing(path: Path) -> Iterator[sqlite3.Connection]:
+    """Yield a writable connection to a copy of the database, with foreign key checks off.
 
-    WAL mode is switched off, so that the copy is one file without a `-wal` beside it.
+    WAL mode is disabled so that the copy is a single file, without a separate `-wal` file.
     """
     with closing(open_database(path, for_applier=False)) as copy:
         copy.execute("PRAGMA query_only = OFF")
@@ -107,16 +112,17 @@ def editing_copy(path: Path) -> Iterator[sqlite3.Connection]:
 
 
 def remove_database(path: Path) -> None:
-    """Delete a database file that no process has open, with SQLite's files beside it."""
-    for end in ("", "-journal", "-wal", "-shm"):
-        path.with_name(path.name + end).unlink(missing_ok=True)
+    """Delete a database file and its journal files. No process may have the database open."""
+    for suffix in ("", "-journal", "-wal", "-shm"):
+        path.with_name(path.name + suffix).unlink(missing_ok=True)
 
 
 def copy_database(source: sqlite3.Connection, path: Path, *, progress: Progress) -> None:
-    """Copy the database of `source` to a new file, in steps, so that writers can go on.
+    """Copy the database of `source` to a new file, in steps, without blocking writers.
 
-    The copy shows what the transaction of `source` shows. If there is none, one is begun and left
-    open, since every write of another connection would restart the copy. `progress` counts pages.
+    The copy contains the snapshot of the transaction that is open on `source`. If there is no
+    transaction, this function begins one and leaves it open, because SQLite would otherwise restart
+    the copy after every write by another connection. Progress is reported in pages.
     """
 
     def step(status: int, remaining: int, total: int) -> None:
@@ -127,7 +133,7 @@ def copy_database(source: sqlite3.Connection, path: Path, *, progress: Progress)
     _begin_reading(source)
     create_private(path)
     with closing(sqlite3.connect(path, isolation_level=None)) as target, path.open("rb") as file:
-        # An unfinished copy is worthless, so it needs no journal.
+        # The copy needs no journal, because an incomplete copy is never used.
         target.execute("PRAGMA journal_mode = OFF")
         target.execute("PRAGMA synchronous = OFF")
         source.backup(target, pages=COPY_STEP_PAGES, progress=step)

@@ -1,10 +1,10 @@
-"""Computes digests of whole tables, by which nodes and tests compare databases.
+"""Computes digests of whole tables, which nodes and tests use to compare databases.
 
-Nodes of different releases compare these digests, so the results must never change.
+Nodes that run different releases compare these digests, so the algorithm must never change.
 
-No Python code runs for a row: the driver, MessagePack and the hash pass it on among themselves, one
-row at a time. To have SQLite join the values takes longer, and it cannot spell every real number
-alike in all its versions.
+For speed, no Python code runs per row: iterators pass each row directly from the driver through
+MessagePack to the hash function. Concatenating the values in SQL would be slower, and SQLite
+versions differ in how they format some floating-point numbers.
 """
 
 from __future__ import annotations
@@ -32,40 +32,44 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 Digests = dict[str, str]
-"""A digest for the schema and for each table. Two are equal if and only if the rows are."""
+"""The digests of the schema and of each table. Digests match if and only if the rows match."""
 
 SCHEMA = "(schema)"
-"""The name under which the digest of the schema is listed among those of the tables."""
+"""The key of the schema's digest in `Digests`."""
 COLUMNS_MAX = 500
-"""The most result columns in one SELECT. SQLite accepts 2,000 unless it was built with fewer."""
+"""Maximum number of result columns in one SELECT.
+
+SQLite allows 2,000 by default, but it can be built with a lower limit.
+"""
 _ALIAS = re.compile(r"c\d+", re.IGNORECASE)
-"""The names of the result columns in `_digest`. In ORDER BY they hide a table's own columns."""
+"""Matches the column aliases from `_select()`, which shadow same-named columns in ORDER BY."""
 
 
 def user_tables(connection: sqlite3.Connection, schema: str = "main") -> list[str]:
-    """Return the names of the project's tables whose rows must be equal on all nodes.
+    """Return the names of the project's tables whose rows must be identical on all nodes.
 
-    A virtual table is represented by the shadow tables that hold its content, without its index.
+    A virtual table is represented by the shadow tables that hold its content. The shadow tables
+    that hold its index are excluded.
     """
     virtual = virtual_tables(connection, schema)
-    left_out = virtual | shadow_tables(virtual, layout_only=True)
+    excluded = virtual | shadow_tables(virtual, layout_only=True)
     tables = names(connection, "table", database=schema)
-    return [name for name in tables if is_project_name(name) and name not in left_out]
+    return [name for name in tables if is_project_name(name) and name not in excluded]
 
 
 def compared_tables(connection: sqlite3.Connection) -> list[str]:
-    """Return the names of the tables that nodes compare, including raftdjango's own."""
+    """Return the names of the tables that nodes compare, including the system tables."""
     return [*user_tables(connection), *existing_system_tables(connection)]
 
 
-def digests_of(connection: sqlite3.Connection) -> Digests:
+def database_digests(connection: sqlite3.Connection) -> Digests:
     """Return the digests of a database. This changes the connection's `text_factory`."""
-    escaping = partial(str, encoding="utf-8", errors="backslashreplace")
-    connection.text_factory = escaping
-    # All releases must hash exactly these rows, so the query is spelled out here.
+    decode_escaped = partial(str, encoding="utf-8", errors="backslashreplace")
+    connection.text_factory = decode_escaped
+    # Every release must hash exactly the same rows, so this query does not use a shared helper.
     schema = "SELECT type, name, sql FROM main.sqlite_master WHERE sql NOT NULL ORDER BY type, name"
     digests = {SCHEMA: _unordered_digest(connection, schema)}
-    tables = {each.name: each for each in objects(connection, "table")}
+    tables = {table.name: table for table in objects(connection, "table")}
     lower_names = Counter(name.lower() for name in tables)
     for name in compared_tables(connection):
         table = describe(connection, tables[name])
@@ -74,7 +78,7 @@ def digests_of(connection: sqlite3.Connection) -> Digests:
         if is_plain and _is_ordered_by_key(connection, table):
             connection.text_factory = str
             digest = _ordered_digest(connection, name)
-            connection.text_factory = escaping
+            connection.text_factory = decode_escaped
         digests[name] = digest or _unordered_digest(connection, f"{_select(table)} NOT INDEXED")
     return digests
 
@@ -84,7 +88,8 @@ def _ordered_digest(connection: sqlite3.Connection, name: str) -> str | None:
     try:
         return _digest(connection.cursor(), [name.lower()], by_key=True).hex()
     except sqlite3.DataError:
-        return None  # To sort a row, SQLite holds each of its values twice, which may be too much.
+        # SQLite stores each value twice when sorting, which can exceed its row size limit.
+        return None
     except sqlite3.OperationalError as error:
         if not str(error).startswith("Could not decode"):
             raise
@@ -92,10 +97,10 @@ def _ordered_digest(connection: sqlite3.Connection, name: str) -> str | None:
 
 
 def tables_digest(connection: sqlite3.Connection, tables: Iterable[str]) -> bytes:
-    """Return a digest of the stored values in these tables, read in the order of their keys.
+    """Return a digest of the values stored in the given tables, read in key order.
 
-    The digest leaves out generated columns, and rowids that are not a column. An empty table has
-    the same digest as a missing one.
+    The digest excludes generated columns and implicit rowids. An empty table has the same digest as
+    a missing table.
     """
     cursor = connection.cursor()
     cursor.row_factory = None
@@ -108,8 +113,9 @@ def _digest(cursor: sqlite3.Cursor, lower_names: list[str], *, by_key: bool = Fa
     digest.update(pack_row(lower_names))
     for lower_name, table in sorted(_tables_with_rows(cursor, lower_names).items()):
         digest.update(pack_row([lower_name]))
-        # SQLite lets several rows have NULL in their key. The other columns then decide the order.
-        # Without need they are left out, since SQLite uses no index for more than 63 terms.
+        # SQLite allows several rows to have a NULL key, in which case the remaining columns
+        # determine the order. Those columns are omitted when the key is sufficient, because SQLite
+        # cannot use an index for an ORDER BY with more than 63 terms.
         terms = table.key_names if by_key else table.key_names + table.column_names
         order = ", ".join(map(quote, dict.fromkeys(terms)))
         cursor.execute(f"{_select(table)} ORDER BY {order}")
@@ -118,49 +124,63 @@ def _digest(cursor: sqlite3.Cursor, lower_names: list[str], *, by_key: bool = Fa
 
 
 def _select(table: TableDefinition) -> str:
-    columns = ", ".join(f"+{quote(each)} AS c{n}" for n, each in enumerate(table.column_names))
+    columns = ", ".join(
+        f"+{quote(name)} AS c{number}" for number, name in enumerate(table.column_names)
+    )
     return f"SELECT {columns} FROM main.{quote(table.name)}"
 
 
 def _is_ordered_by_key(connection: sqlite3.Connection, table: TableDefinition) -> bool:
-    """Return whether the key alone orders the rows. Other columns may tie, as 1 and 1.0 do."""
+    """Return whether sorting by the key alone puts the rows in a unique order.
+
+    Other columns cannot be relied on to break ties, because distinct values such as 1 and 1.0
+    compare as equal.
+    """
     if not table.key or any(map(_ALIAS.fullmatch, table.key_names)):
         return False
-    # A key may be unique by another collation than its column's.
+    # The key's unique index may use a different collation from the key column.
     if has_keyword(table.sql, "COLLATE") and not table.has_automatic_key:
         return False
-    nullable = 'SELECT name FROM pragma_table_info(?) WHERE pk AND NOT "notnull"'
-    for (name,) in connection.execute(nullable, (table.name,)).fetchall():
-        nulls = f"SELECT 1 FROM main.{quote(table.name)} WHERE {quote(name)} IS NULL LIMIT 1"
-        if connection.execute(nulls).fetchall():
+    nullable_keys_sql = 'SELECT name FROM pragma_table_info(?) WHERE pk AND NOT "notnull"'
+    for (name,) in connection.execute(nullable_keys_sql, (table.name,)).fetchall():
+        null_key_sql = f"SELECT 1 FROM main.{quote(table.name)} WHERE {quote(name)} IS NULL LIMIT 1"
+        if connection.execute(null_key_sql).fetchall():
             return False
     return True
 
 
 def _unordered_digest(connection: sqlite3.Connection, query: str) -> str:
-    """Return the sum of the hashes of a query's rows, in which text counts byte for byte."""
-    former = connection.text_factory
+    """Return an order-independent digest of a query's rows: the sum of their hashes.
+
+    Text is hashed as raw bytes, even if it is not valid UTF-8.
+    """
+    previous_factory = connection.text_factory
     connection.text_factory = partial(str, encoding="utf-8", errors="surrogateescape")
     rows = map(Packer(unicode_errors="surrogateescape").pack, connection.execute(query))
     total = sum(map(int.from_bytes, map(methodcaller("digest"), map(sha256, rows))))
-    connection.text_factory = former
+    connection.text_factory = previous_factory
     return f"{total:x}"
 
 
 def _tables_with_rows(
     cursor: sqlite3.Cursor, lower_names: Iterable[str]
 ) -> dict[str, TableDefinition]:
-    """Map the lower-case name of each table that has rows to its definition.
+    """Return the definitions of the given tables that are not empty, by lowercase name.
 
-    One query covers many tables, because a test database has hundreds of empty ones.
+    Each query checks many tables at once, because a test database can have hundreds of empty
+    tables.
     """
-    wanted = set(lower_names)
-    tables = [each for each in objects(cursor.connection, "table") if each.name.lower() in wanted]
-    found = {}
+    requested_names = set(lower_names)
+    tables = [
+        table
+        for table in objects(cursor.connection, "table")
+        if table.name.lower() in requested_names
+    ]
+    definitions = {}
     for start in range(0, len(tables), COLUMNS_MAX):
-        part = tables[start : start + COLUMNS_MAX]
-        columns = ", ".join(f"EXISTS (SELECT 1 FROM main.{quote(each.name)})" for each in part)
-        filled = cursor.execute(f"SELECT {columns}").fetchone()
-        for table in compress(part, filled):
-            found[table.name.lower()] = describe(cursor.connection, table)
-    return found
+        chunk = tables[start : start + COLUMNS_MAX]
+        columns = ", ".join(f"EXISTS (SELECT 1 FROM main.{quote(table.name)})" for table in chunk)
+        has_rows = cursor.execute(f"SELECT {columns}").fetchone()
+        for table in compress(chunk, has_rows):
+            definitions[table.name.lower()] = describe(cursor.connection, table)
+    return definitions

@@ -1,12 +1,12 @@
-"""Applies batches of log entries in SQLite transactions. Nothing else commits replicated rows.
+"""Applies batches of log entries in SQLite transactions. No other code commits replicated rows.
 
-Nodes cut the log into batches at different places, so no verdict may depend on where a transaction
-begins or ends. `commit_groups.py` says which entries can therefore share a COMMIT.
+Each node splits the log into batches differently, so an apply result must never depend on where a
+transaction begins or ends. `commit_groups.py` determines which entries can safely share a COMMIT.
 
-There are two entry points. The applier's thread calls `apply_batch()`, and the event loop calls
-`apply_at_once()`. They differ only in what they check beforehand. Once a transaction has begun,
-both run `_commit()` with the same settings of the connection. Keep it so: any difference there lets
-two nodes reach different verdicts.
+There are two entry points: the applier thread calls `apply_batch()`, and the event loop calls
+`apply_inline()`. They differ only in their preliminary checks. Once a transaction has begun, both
+run `_commit()` with the same connection settings. This must remain true, because any difference
+could make two nodes compute different apply results.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raftdjango.applier import restoring
-from raftdjango.applier.checkpoints import LONG_S, Checkpoints
+from raftdjango.applier.checkpoints import LONG_MIGRATION_S, Checkpoints
 from raftdjango.applier.commit_groups import CommitGroup, commit_groups
 from raftdjango.applier.errors import (
     Locked,
@@ -73,9 +73,10 @@ class Applier:
         lock_timeout_s: float = LOCK_TIMEOUT_S,
         after_write_set: Callable[[WriteSet], None] | None = None,
     ) -> None:
-        """Take over a connection from `open_database()`.
+        """Take ownership of a connection returned by `open_database()`.
 
-        `SqliteWriteLock` explains the timeout, and `StateMachine` explains `after_write_set`.
+        `lock_timeout_s` is the timeout for acquiring SQLite's write lock. See `StateMachine` for
+        `after_write_set`.
         """
         self._connection = connection
         self._cursor = connection.cursor()
@@ -85,35 +86,36 @@ class Applier:
             connection,
             execute_statement=partial(execute_restricted, connection, pinning),
             after_write_set=after_write_set,
-            after_command=self._note_command,
+            after_command=self._after_command,
         )
         self._file_check = DatabaseFileCheck(connection)
         self._lock = SqliteWriteLock(self._cursor, timeout_s=lock_timeout_s)
         self._checkpoints = Checkpoints(connection)
         self.gate = Gate()
-        """Says which entries are rejected, and which must wait for the members' decision."""
+        """Determines which entries are rejected and which must wait for the members' decision."""
         self._state = AppliedState()
         self._foreign_keys_on: bool | None = None
         self.current: tuple[int, Command | None] | None = None
-        """The index and command of the entry that is being applied, or that has stopped the
-        applier. Any thread may read this.
+        """The index and command of the entry that is being applied or that stopped the applier.
+
+        Any thread may read this attribute.
         """
         self.members_changed = False
         """Whether an entry has changed the table of members. The caller resets the flag."""
         self.hand_over_to = ""
-        """The member that the latest `HandOver` entry wants as leader. The caller resets it."""
+        """The new leader requested by the latest `HandOver` entry. The caller resets this value."""
         self.find_file: Callable[[bytes], Path | None] = lambda digest: None
-        """Returns the uploaded file that a `Restore` entry names, or None if this node lacks it."""
+        """Returns the path of the uploaded file for a `Restore` entry, or None if it is missing."""
         self.on_foreign_write: Callable[[], None] = lambda: None
-        """Called when the applier notices that another program has committed to the database."""
+        """Called when the applier detects that another program has committed to the database."""
         self.on_compare: Callable[[int], None] = lambda index: None
         """Called with the index of a `Compare` entry, before any later entry is applied."""
         self.on_restore: Callable[[int, Path], None] = lambda index, path: None
-        """Called with the index of a `Restore` entry and a file that is the database as of it."""
+        """Called with the index of a `Restore` entry and a database file as of that index."""
         self.on_stale_index: Callable[[], None] = lambda: None
-        """Called when an entry has been applied only after the computed indexes were rebuilt."""
+        """Called when the computed indexes had to be rebuilt in order to apply an entry."""
         self.unbuilt_indexes: dict[str, str] = {}
-        """SQLite's error for each index that could not be rebuilt. Any thread may read this."""
+        """The error message for each index that failed to rebuild. Any thread may read this."""
 
     @property
     def state(self) -> AppliedState:
@@ -121,7 +123,7 @@ class Applier:
         return self._state
 
     def prepare(self) -> None:
-        """Create the system tables if they are missing, and read the applied state from them."""
+        """Create the system tables if they are missing, and load the applied state from them."""
         if not has_system_tables(self._connection):
             self._switch_foreign_keys(on=False)
             self._lock.begin()
@@ -132,20 +134,23 @@ class Applier:
             self._delete_own_statistics()
 
     def _delete_own_statistics(self) -> None:
-        """Delete the statistics of our tables that `ANALYZE` has left under an earlier release."""
+        """Delete any statistics that `ANALYZE` collected for system tables in earlier releases."""
         try:
             self._lock.begin()
         except Locked:
-            return  # They only cost time, so they can wait until the next start.
+            # The statistics only affect performance, so deleting them can wait until the next
+            # start.
+            return
         with self._connection:
             delete_own_statistics(self._connection)
         self._cursor.execute("PRAGMA writable_schema = RESET")  # This reloads the statistics.
 
     def rebuild_indexes(self, names: Collection[str] | None = None) -> list[str]:
-        """Rebuild these indexes, by default all computed ones, and return those that succeeded.
+        """Rebuild the given indexes and return the names of the indexes that succeeded.
 
-        Call this before applying entries to a database that other software may have written: see
-        `sql/computed_indexes.py`. Raise `EnvironmentFault` if the file cannot be written.
+        By default, rebuild all computed indexes. Call this before applying entries to a database
+        that other software may have written to (see `sql/computed_indexes.py`). Raise
+        `EnvironmentFault` if the file cannot be written.
         """
         try:
             return self._reindex(computed_indexes(self._connection) if names is None else names)
@@ -162,21 +167,25 @@ class Applier:
         except BaseException:
             self._roll_back()
             raise
-        self._time_zone_errors.clear()  # They are among the failures, and concern no entry.
-        others = {name: error for name, error in self.unbuilt_indexes.items() if name not in names}
-        self.unbuilt_indexes = others | failures
+        # Any time zone errors are already reported in `failures` and must not fail the next entry.
+        self._time_zone_errors.clear()
+        other_failures = {
+            name: error for name, error in self.unbuilt_indexes.items() if name not in names
+        }
+        self.unbuilt_indexes = other_failures | failures
         return sorted(set(names) - failures.keys())
 
     def apply_batch(self, entries: Sequence[LogEntry]) -> list[Applied]:
-        """Apply and commit the entries that follow the applied index.
+        """Apply and commit a batch of entries that directly follows the applied index.
 
-        Raise `EnvironmentFault` if this node cannot go on. The fault's `applied` lists the entries
-        that were committed before it. The other entries have left no trace.
+        Raise `EnvironmentFault` if this node cannot continue. The exception's `applied` attribute
+        lists the entries that were committed before the fault. The remaining entries have had no
+        effect.
         """
         applied: list[Applied] = []
         try:
             self._checkpoints.allow_at_commit(allowed=True)
-            for group in commit_groups(self.gate.emptied(entries)):
+            for group in commit_groups(self.gate.strip_rejected(entries)):
                 entry, command = group.entries[0]
                 if command is not None and isinstance(command.body, Restore):
                     applied += self._restore(group, command, command.body.digest)
@@ -195,16 +204,17 @@ class Applier:
             raise failure from error
         return applied
 
-    def apply_at_once(self, entries: Sequence[LogEntry]) -> list[Applied] | None:
-        """Apply entries like `apply_batch()`, but only if that is little work and needs no waiting.
+    def apply_inline(self, entries: Sequence[LogEntry]) -> list[Applied] | None:
+        """Apply entries like `apply_batch()`, but only if this is fast and does not block.
 
-        Otherwise change nothing and return None; the caller then passes the same entries to
-        `apply_batch()`. This method makes no checkpoints, so the caller must also use
-        `apply_batch()` from time to time.
+        Otherwise, change nothing and return None. The caller must then pass the same entries to
+        `apply_batch()`. This method never runs a checkpoint, so the caller must also call
+        `apply_batch()` periodically.
         """
-        # This entry point spares the event loop the switch to the applier's thread and back. With
-        # three nodes on two processors, one writer gets up to 15 % more commits from it (`create`
-        # 10 %, `atomic` 15 %), and up to 20 % on a busy machine. Eight writers get 4 to 7 % more.
+        # Applying entries on the event loop avoids a round trip to the applier thread. With three
+        # nodes on two CPUs, this increases a single writer's commit rate by 10% in the `create`
+        # benchmark, by 15% in `atomic`, and by up to 20% on a busy machine. With eight writers,
+        # the gain is 4% to 7%.
         try:
             batch = small_batch(entries, self._machine.schema, self._machine.table_sql)
             if batch is None:
@@ -214,45 +224,51 @@ class Applier:
             if not self._lock.try_begin():
                 return None
             if batch.existing_rows and has_long_row(self._connection, batch.existing_rows):
-                self._time_zone_errors.clear()
-                if self._connection.in_transaction:  # SQLite ends it after some errors of reading.
-                    self._cursor.execute("ROLLBACK")
+                self._abandon_unused_transaction()
                 return None
             return self._commit(batch.group)
         except Exception as error:
             if (len(entries) > 1 or is_index_mismatch(error)) and not self._may_have_committed:
-                return None  # `apply_batch()` meets the same error, and finds the entry or repairs.
+                # `apply_batch()` will hit the same error, and can then isolate the failing entry
+                # or rebuild the index.
+                return None
             if isinstance(error, EnvironmentFault):
                 raise
             raise environment_fault(error, self._state.applied_index) from error
 
+    def _abandon_unused_transaction(self) -> None:
+        """Roll back a transaction that has not written anything, and keep the caches."""
+        self._time_zone_errors.clear()
+        if self._connection.in_transaction:  # SQLite rolls back automatically on some read errors.
+            self._cursor.execute("ROLLBACK")
+
     def interrupt(self) -> None:
-        """Abort the SQL statement that is running, and commit nothing more. Any thread may call."""
-        # Whichever entry the interruption hits must not be committed.
+        """Abort the running SQL statement and prevent further commits. Any thread may call this."""
+        # Close the gate first, so that the interrupted entry cannot be committed.
         self.gate.close_now()
         self._connection.interrupt()
 
     def finish_checkpoint(self) -> None:
-        """Wait for the end of a background checkpoint, whose thread has the database open."""
+        """Wait for any background checkpoint to finish and close its database connection."""
         self._checkpoints.wait()
 
     def truncate_wal(self) -> None:
-        """Give back the space of SQLite's write-ahead log, unless a checkpoint or a worker uses it."""
+        """Truncate SQLite's write-ahead log, unless a checkpoint or another process is using it."""
         self._checkpoints.truncate()
 
     @property
     def _may_have_committed(self) -> bool:
-        """Whether a COMMIT has failed in a way that leaves its outcome open."""
+        """Whether a COMMIT has failed in such a way that it may still have taken effect."""
         return self.gate.passed_index > self._state.applied_index
 
     def _apply_group(self, group: CommitGroup) -> Iterator[Applied]:
-        """Commit a group and yield its results. If that fails, commit its entries one by one.
+        """Commit a group and yield its results. If that fails, commit its entries one at a time.
 
-        So a fault is always that of the entry after the applied index.
+        This ensures that a fault always belongs to the first entry after the applied index.
         """
         self._switch_foreign_keys(on=group.foreign_keys_on)
         if group.is_migration():
-            self._checkpoints.make_room()
+            self._checkpoints.finish_pending()
         self._lock.begin()
         try:
             yield from self._commit(group)
@@ -266,15 +282,24 @@ class Applier:
         if len(group.entries) > 1:
             for entry in group.entries:
                 yield from self._apply_group(group._replace(entries=[entry]))
-            return
+        else:
+            yield from self._repair_and_retry(group, is_mismatch=is_mismatch)
+
+    def _repair_and_retry(self, group: CommitGroup, *, is_mismatch: bool) -> Iterator[Applied]:
+        """Rebuild the indexes that may have caused an entry to fail, and apply the entry again.
+
+        Rebuild the computed indexes if `is_mismatch` is true, and otherwise the full-text indexes.
+        """
         if is_mismatch:
-            # If the index is not a computed one, the entry fails again, and the file is checked.
+            # If the mismatch is not in a computed index, the entry fails again, which triggers an
+            # integrity check of the file.
             self._reindex(computed_indexes(self._connection))
             self._lock.begin()
             yield from self._commit(group)
             self.on_stale_index()
             return
-        # A verdict must not depend on a corrupt full-text index, so that is rebuilt from the rows.
+        # An apply result must not depend on a corrupt full-text index, so rebuild the index from
+        # the table's rows.
         self._lock.begin()
         try:
             rebuild_indexes(self._connection)
@@ -285,7 +310,7 @@ class Applier:
 
     def _commit(self, group: CommitGroup) -> list[Applied]:
         """Apply a group in the transaction that the caller has begun, and commit it."""
-        began = time.monotonic()
+        started_at = time.monotonic()
         try:
             try:
                 applied = self._apply_entries(group)
@@ -293,21 +318,21 @@ class Applier:
                 if not group.is_exclusive:
                     raise
                 self._lock.begin()
-                applied = self._apply_entries(group, lost.verdict)
+                applied = self._apply_entries(group, lost.result)
             self.gate.before_commit(group.entries[-1][0].index)
-            is_long = group.is_migration() and time.monotonic() - began > LONG_S
+            is_long = group.is_migration() and time.monotonic() - started_at > LONG_MIGRATION_S
             try:
                 with self._checkpoints.in_background() if is_long else nullcontext():
                     self._cursor.execute("COMMIT")
             except sqlite3.IntegrityError as error:
                 if not group.is_exclusive:
                     raise
-                # The entry's statements have violated a deferred foreign key. No other entry is in
-                # the transaction, so this error is the same on every node.
+                # The entry's statements violated a deferred foreign key. The entry is alone in its
+                # transaction, so every node gets the same error.
                 self._roll_back()
                 self._lock.begin()
-                verdict = ApplyResult(ApplyResultKind.INTEGRITY_ERROR, message=str(error))
-                applied = self._apply_entries(group, verdict)
+                result = ApplyResult(ApplyResultKind.INTEGRITY_ERROR, message=str(error))
+                applied = self._apply_entries(group, result)
                 self._cursor.execute("COMMIT")
         except BaseException as error:
             self._roll_back()
@@ -319,9 +344,12 @@ class Applier:
         return applied
 
     def _apply_entries(
-        self, group: CommitGroup, verdict: ApplyResult | None = None
+        self, group: CommitGroup, forced_result: ApplyResult | None = None
     ) -> list[Applied]:
-        """Apply a group without committing. With a `verdict`, only record that for its entry."""
+        """Apply a group without committing it.
+
+        If `forced_result` is given, record it as the entry's result instead of executing the entry.
+        """
         machine = self._machine
         if self._file_check.check(self._state):
             self.on_foreign_write()
@@ -331,10 +359,11 @@ class Applier:
         for index, (entry, command) in enumerate(group.entries, self._state.applied_index + 1):
             if entry.index != index:
                 raise OutOfOrder(
-                    f"Entry {entry.index} was to be applied where entry {index} belongs."
+                    f"Cannot apply entry {entry.index} out of order. Expected entry {index}."
                 )
             self.current = index, command
-            applied.append(machine.apply(entry, command, self.gate.before_entry(index) or verdict))
+            entry_result = self.gate.before_entry(index) or forced_result
+            applied.append(machine.apply(entry, command, entry_result))
         self._time_zone_errors.check()
         machine.store(group.entries[-1][0])
         return applied
@@ -347,30 +376,32 @@ class Applier:
             self._cursor.execute("ROLLBACK")
 
     def _restore(self, group: CommitGroup, command: Command, digest: bytes) -> list[Applied]:
-        """Replace the content of the database with an uploaded file; see `restoring.py`."""
-        entry, machine = group.entries[0][0], self._machine
+        """Replace the contents of the database with an uploaded file (see `restoring.py`)."""
+        entry = group.entries[0][0]
+        machine = self._machine
         self.current = entry.index, command
         self.gate.before_entry(entry.index)
-        if machine.earlier_verdict(entry, command) is not None:
+        if machine.earlier_result(entry, command) is not None:
             return list(self._apply_group(group))
         self._file_check.check(self._state)
         machine.schema.refresh()
-        machine.recorder.drop_triggers()  # The file may lack their tables.
+        machine.recorder.drop_triggers()  # The triggers' tables may not exist in the file.
         path = self.find_file(digest)
         if path is None:
             raise restoring.FileMissing(entry.index)
         with (
             self._checkpoints.in_background(remove=path),
-            restoring.with_system_tables(self._connection, machine.schema, path) as new,
+            restoring.with_system_tables(self._connection, machine.schema, path) as restored,
         ):
-            applier = Applier(new)
+            applier = Applier(restored)
             applier.prepare()
-            applier._reindex(computed_indexes(new))  # Another machine has prepared the file.
+            # The file's computed indexes were built on another machine and may be stale here.
+            applier._reindex(computed_indexes(restored))
             applied = list(applier._apply_group(group))
             self.on_restore(entry.index, path)
             self.gate.before_commit(entry.index)
             try:
-                restoring.copy_into(self._connection, new, self._lock.timeout_s)
+                restoring.copy_into(self._connection, restored, self._lock.timeout_s)
             except (sqlite3.Error, Locked) as error:
                 if isinstance(error, Locked) or error.sqlite_errorcode == sqlite3.SQLITE_FULL:
                     self.gate.rolled_back(self._state.applied_index)
@@ -383,12 +414,12 @@ class Applier:
         return applied
 
     def _switch_foreign_keys(self, *, on: bool) -> None:
-        """Switch SQLite's own checks of foreign keys, which works only between transactions."""
+        """Enable or disable SQLite's foreign key checks. This only works between transactions."""
         if self._foreign_keys_on is not on:
             self._cursor.execute(f"PRAGMA foreign_keys = {int(on)}")
             self._foreign_keys_on = on
 
-    def _note_command(self, body: Body) -> None:
+    def _after_command(self, body: Body) -> None:
         if isinstance(body, HandOver):
             self.hand_over_to = body.to
         self.members_changed |= isinstance(

@@ -1,9 +1,10 @@
-"""Tells an entry's own errors, which become its verdict, from the faults of one machine.
+"""Distinguishes errors caused by an entry from faults of the local machine.
 
-A verdict must be the same on every node. An error that depends on the machine, such as a full disk
-or a damaged or locked file, therefore never becomes one. The applier raises `EnvironmentFault`
-instead, and nothing of the entry stays in the database. If that happens on all nodes, they agree to
-reject the entry: see `node/raft/stuck/`.
+An error caused by the entry becomes the entry's apply result, which must be the same on every node.
+An error that depends on the machine, such as a full disk or a corrupt or locked file, must
+therefore never become an apply result. Instead, the applier rolls back the entry and raises
+`EnvironmentFault`. If this happens on all nodes, they agree to reject the entry (see
+`node/raft/stuck/`).
 """
 
 from __future__ import annotations
@@ -46,17 +47,17 @@ _STORAGE_CODES = frozenset(
         sqlite3.SQLITE_READONLY,
     }
 )
-_OF_THE_BUILD = re.compile(
+_BUILD_SPECIFIC_MESSAGE = re.compile(
     "no such (function|collation sequence|tokenizer)|unknown (function|tokenizer|table option)"
     "|too many (SQL variables|columns|arguments|terms)|variable number must be"
     '|parser stack overflow|Expression tree is too large|Recursion limit|near ".*": syntax error',
     re.DOTALL,
 )
-"""How SQLite's messages begin when its version or its compile-time options are the cause."""
+"""Matches the start of error messages that depend on SQLite's version or compile-time options."""
 
 
 class Locked(EnvironmentFault):
-    """Another process held SQLite's write lock beyond the timeout. The caller may try again."""
+    """Another process held SQLite's write lock for longer than the timeout. It is safe to retry."""
 
 
 class OutOfOrder(EnvironmentFault):
@@ -66,78 +67,91 @@ class OutOfOrder(EnvironmentFault):
 class TransactionLost(EnvironmentFault):
     """An entry's SQL, such as INSERT OR ROLLBACK, failed and rolled back the whole transaction.
 
-    If the entry was alone in the transaction, the applier records `verdict` in a new one.
+    If the entry was alone in the transaction, the applier records `result` in a new transaction.
     """
 
-    def __init__(self, verdict: ApplyResult) -> None:
+    def __init__(self, result: ApplyResult) -> None:
+        # This text can reach an apply result through the reason of a `Reject` entry.
         super().__init__("An entry's SQL undid the whole transaction of its batch.")
-        self.verdict = verdict
+        self.result = result
 
 
 class Rejected(Exception):
-    """Ends the current entry with this verdict, and has its changes undone."""
+    """Aborts the current entry with the given apply result. The entry's changes are rolled back."""
 
-    def __init__(self, verdict: ApplyResult) -> None:
-        super().__init__(verdict)
-        self.verdict = verdict
+    def __init__(self, result: ApplyResult) -> None:
+        super().__init__(result)
+        self.result = result
 
 
 def operational_error(message: str, table: str = "") -> Rejected:
-    """Return the exception that gives the entry the verdict OPERATIONAL_ERROR."""
+    """Return an exception that rejects the entry with an OPERATIONAL_ERROR result."""
     return Rejected(ApplyResult(ApplyResultKind.OPERATIONAL_ERROR, table=table, message=message))
 
 
-def is_deterministic(error: Exception, level: int) -> bool:
-    """Return whether every node with the same database and entry gets this error.
+def is_deterministic(error: Exception, format_version: int) -> bool:
+    """Return whether every node would get this error for the same database and entry.
 
-    `level` is the cluster's level.
+    `format_version` is the cluster's current format version.
     """
     code = getattr(error, "sqlite_errorcode", None)
-    # The worker's SQLite has compiled the statement, so perhaps only this node's cannot.
+    # The statement has already compiled in the application process that proposed it, so these
+    # errors may be specific to this node's build of SQLite.
     if (code or 0) & 0xFF == sqlite3.SQLITE_ERROR and (
         str(error).startswith("no such module")
-        or (level >= REJECT_FORMAT_VERSION and _OF_THE_BUILD.match(str(error)))
+        or (format_version >= REJECT_FORMAT_VERSION and _BUILD_SPECIFIC_MESSAGE.match(str(error)))
     ):
         return False
     if code is None:
-        # Python's driver raised it, for a wrong number of parameters or a text that is not UTF-8.
+        # The error comes from Python's sqlite3 module, for example because of a wrong number of
+        # parameters or text that is not valid UTF-8.
         return isinstance(error, _DETERMINISTIC_DRIVER_ERRORS)
     return code & 0xFF in _DETERMINISTIC_CODES
 
 
 def is_corrupt_full_text_index(error: Exception) -> bool:
-    """Return whether the error says that a full-text index lacks a row that was to be removed."""
+    """Return whether the error means that a row to be removed is missing from a full-text index."""
     return getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_CORRUPT_VTAB
 
 
-def is_of_the_entry(fault: BaseException) -> bool:
-    """Return whether the entry may have caused a fault, and neither the disk nor the release has.
+def may_be_caused_by_entry(fault: BaseException) -> bool:
+    """Return whether a fault may be caused by the entry, rather than by the disk or the release.
 
-    Only then do the nodes reject an entry by themselves.
+    The nodes reject an entry automatically only for such faults.
     """
     cause = fault.__cause__
     if cause is None or isinstance(cause, OSError | MalformedCommand):
         return False
     code = getattr(cause, "sqlite_errorcode", 0)
-    # A corrupt file is healed before this is asked, so the index is one that cannot be rebuilt.
-    is_of_an_index = code in {sqlite3.SQLITE_CORRUPT_VTAB, sqlite3.SQLITE_CORRUPT_INDEX}
-    return is_of_an_index or code & 0xFF not in _STORAGE_CODES
+    # A corrupt file is healed before this function is called, so an index error at this point means
+    # that the index cannot be rebuilt.
+    is_index_error = code in {sqlite3.SQLITE_CORRUPT_VTAB, sqlite3.SQLITE_CORRUPT_INDEX}
+    return is_index_error or code & 0xFF not in _STORAGE_CODES
 
 
 def is_io_error(error: BaseException) -> bool:
-    """Return whether the disk has failed. A COMMIT that fails so may still prove durable."""
+    """Return whether the error is an I/O error.
+
+    A COMMIT that fails with an I/O error may nevertheless have been written to disk.
+    """
     return getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_IOERR
 
 
-def message_of(error: Exception) -> str:
-    """Return the message for a verdict. The driver's own messages vary with Python's version."""
+def result_message(error: Exception) -> str:
+    """Return the message to store in an apply result for an SQL error.
+
+    Messages from Python's sqlite3 module vary between Python versions, so they are replaced with a
+    fixed text.
+    """
     if getattr(error, "sqlite_errorcode", None) is None:
+        # This text is stored in apply results. Rewording it would make nodes diverge.
         return "the statement or its parameters are not acceptable to SQLite"
     return str(error)
 
 
 def environment_fault(error: Exception, applied_index: int) -> EnvironmentFault:
-    """Return the fault with which this error stops the applier."""
+    """Return the `EnvironmentFault` that stops the applier because of `error`."""
     name = getattr(error, "sqlite_errorname", type(error).__name__)
-    what = f"{error} ({name})" if str(error) else name
-    return EnvironmentFault(f"The database failed after entry {applied_index}: {what}.")
+    details = f"{error} ({name})" if str(error) else name
+    # This text can reach an apply result through the reason of a `Reject` entry.
+    return EnvironmentFault(f"The database failed after entry {applied_index}: {details}.")

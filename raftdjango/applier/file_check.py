@@ -1,10 +1,12 @@
-"""Detects that the database file was replaced or removed under a running node.
+"""Detects whether the database file has been replaced or removed while the node is running.
 
-That happens when someone moves a copy into its place, restores into it with SQLite's backup API, or
-deletes it. The node must then stop, because later entries would be applied to the wrong data.
+This happens if someone moves another file over the database, restores into it with SQLite's backup
+API, or deletes it. The node must then stop, because later entries would be applied to the wrong
+data.
 
-The check runs in every transaction of the applier and takes about 10 µs. It misses a file that `cp`
-has overwritten in place, because SQLite still reads the newest pages from its write-ahead log.
+The check runs in each of the applier's transactions and takes about 10 µs. It does not detect a
+file that was overwritten in place with cp, because SQLite still reads the newest pages from the
+write-ahead log.
 """
 
 from __future__ import annotations
@@ -21,14 +23,14 @@ if TYPE_CHECKING:
     from raftdjango.system_tables.schema import AppliedState
 
 REMEDY = (
-    "Nothing was written to it since. Restart the raftnode: it goes on "
-    "from what the file holds now, or "
-    "says why it cannot. Another database's content comes in with: manage.py raftctl restore FILE."
+    "Nothing has been written to the file since then. Restart the raftnode. It will either resume "
+    "from the file's current contents or report why it cannot. To load data from another "
+    "database, run: manage.py raftctl restore FILE."
 )
 
 
 class DatabaseFileCheck:
-    """Compares a connection's file with what the applier last left there."""
+    """Checks that the database file still has the state that the applier last committed."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._cursor = connection.cursor()
@@ -40,22 +42,29 @@ class DatabaseFileCheck:
     def check(self, state: AppliedState) -> bool:
         """Return whether another program has committed since the last call.
 
-        Raise `EnvironmentFault` if the file is another one, or no longer has the applied `state`.
-        Call this inside a transaction.
+        Raise `EnvironmentFault` if the file was replaced or removed, or if its applied state no
+        longer matches `state`. Call this inside a transaction.
         """
         if self._inode() != self._first_inode:
             raise EnvironmentFault(
-                f"Database file {self._path} was removed, or another was put in its place. {REMEDY}"
+                f"The database file {self._path} was removed or replaced by another file. {REMEDY}"
             )
-        before, self._version = self._version, self._data_version()
-        if self._version == before:
+        previous_version = self._version
+        self._version = self._data_version()
+        if self._version == previous_version:
             return False
-        found = self._stored_state()
-        if found != (state.applied_index, state.applied_term, state.time_ms, state.cluster_id):
-            shows = f"it shows entry {found[0]}" if found else "it shows none"
+        stored = self._stored_state()
+        if stored is None:
             raise EnvironmentFault(
-                f"The content of database file {self._path} was replaced: this node applied entry "
-                f"{state.applied_index} last, and {shows}, or one of another cluster. {REMEDY}"
+                f"The contents of the database file {self._path} were replaced. This node last "
+                f"applied entry {state.applied_index}, but the file contains no applied entries. "
+                f"{REMEDY}"
+            )
+        if stored != (state.applied_index, state.applied_term, state.time_ms, state.cluster_id):
+            raise EnvironmentFault(
+                f"The contents of the database file {self._path} were replaced. This node last "
+                f"applied entry {state.applied_index}, but the file is at entry {stored[0]} and "
+                f"may belong to another cluster. {REMEDY}"
             )
         return True
 
@@ -68,10 +77,10 @@ class DatabaseFileCheck:
         if not self._path:
             return None  # The database is in memory.
         try:
-            found = os.stat(self._path)  # noqa: PTH116 - a Path would double the time
+            info = os.stat(self._path)  # noqa: PTH116 - a Path would double the time
         except FileNotFoundError:
             return None
-        return found.st_dev, found.st_ino
+        return info.st_dev, info.st_ino
 
     def _stored_state(self) -> tuple[int, int, int, bytes | None] | None:
         try:
@@ -82,5 +91,5 @@ class DatabaseFileCheck:
         except sqlite3.OperationalError as error:
             if error.sqlite_errorcode != sqlite3.SQLITE_ERROR:
                 raise
-            return None  # The system tables are gone.
+            return None  # The system tables no longer exist.
         return row

@@ -1,7 +1,8 @@
-"""Carries out the ON DELETE and ON UPDATE actions of foreign keys for blind operations.
+"""Performs the ON DELETE and ON UPDATE actions of foreign keys for blind writes.
 
-A captured write-set already contains the rows that its actions changed. A blind update or delete
-does not, and SQLite's own actions are off while rows are applied (see `foreign_key_checks.py`).
+A captured write-set already includes the rows that were changed by foreign key actions. A blind
+update or delete does not, and SQLite's own actions are disabled while rows are applied (see
+`foreign_key_checks.py`).
 """
 
 from __future__ import annotations
@@ -24,13 +25,13 @@ if TYPE_CHECKING:
     Assignments = tuple[tuple[int, Value], ...]
 
 DEPTH_MAX = 250
-"""The longest chain of updates in which each one is caused by the one before it."""
+"""Maximum depth of cascading updates."""
 
 
 class ForeignKeyActions:
     """Updates or deletes a row together with the rows that depend on it.
 
-    The caller passes each row as `TableSql.select` returns it.
+    Rows must be passed in the form returned by the `TableSql.select` query.
     """
 
     def __init__(
@@ -49,10 +50,11 @@ class ForeignKeyActions:
         self._on_key_changed = on_key_changed
 
     def delete(self, sql: TableSql, row: Row) -> None:
-        """Delete a row, and carry out the ON DELETE actions of the foreign keys to it."""
-        doomed = [(sql, row)]
+        """Delete a row and perform the ON DELETE actions of the foreign keys that refer to it."""
+        rows_to_delete = [(sql, row)]
         seen = {(sql.table.name, sql.table.key_of(row))}
-        for parent, old in doomed:  # The list grows in the loop, until it has all descendants.
+        # The list grows during the loop until it contains all descendants of the row.
+        for parent, old in rows_to_delete:
             for reference in parent.incoming:
                 action = reference.foreign_key.on_delete
                 for child, child_row in self._children(reference, old, action):
@@ -61,19 +63,22 @@ class ForeignKeyActions:
                         continue
                     if action == "CASCADE":
                         seen.add(identity)
-                        doomed.append((child, child_row))
+                        rows_to_delete.append((child, child_row))
                     else:
-                        self.update(child, child_row, self._detach(child, reference, action))
-        for parent, old in reversed(doomed):
+                        self.update(
+                            child, child_row, self._detach_assignments(child, reference, action)
+                        )
+        for parent, old in reversed(rows_to_delete):
             self._cursor.execute(parent.delete_by_key, parent.table.key_of(old))
             self._on_table_changed(parent.table.name)
-            self._checks.note_deleted(parent, old)
-        for parent, old in doomed:
+            self._checks.record_deleted(parent, old)
+        for parent, old in rows_to_delete:
             self._check_restrict(parent, old)
 
     def update(self, sql: TableSql, old: Row, changes: Assignments, depth: int = 0) -> None:
-        """Update a row, and carry out the ON UPDATE actions of the foreign keys to it."""
+        """Update a row and perform the ON UPDATE actions of the foreign keys that refer to it."""
         if depth > DEPTH_MAX:
+            # This text is stored in apply results. Rewording it would make nodes diverge.
             raise operational_error("too many levels of trigger recursion")
         new = self._update_row(sql, old, changes)
         for reference in sql.incoming:
@@ -83,13 +88,13 @@ class ForeignKeyActions:
             for child, child_row in self._children(reference, old, action):
                 if action == "CASCADE":
                     values = [new[position] for position in reference.positions]
-                    consequence = _assignments(child, reference, values)
+                    child_changes = _assignments(child, reference, values)
                 else:
-                    consequence = self._detach(child, reference, action)
-                self.update(child, child_row, consequence, depth + 1)
+                    child_changes = self._detach_assignments(child, reference, action)
+                self.update(child, child_row, child_changes, depth + 1)
 
     def _update_row(self, sql: TableSql, old: Row, changes: Assignments) -> Row:
-        """Update one row, and return it as SQLite has stored it."""
+        """Update a single row and return it as stored by SQLite."""
         columns, values = zip(*changes, strict=True)
         key = list(sql.table.key_of(old))
         self._cursor.execute(sql.update(columns), (*values, *key))
@@ -99,11 +104,11 @@ class ForeignKeyActions:
                 self._on_key_changed()
                 key[sql.table.key.index(position)] = value
         new: Row = self._cursor.execute(sql.select_by_key, key).fetchone() or old
-        self._checks.note_updated(sql, old, new)
+        self._checks.record_updated(sql, old, new)
         return new
 
     def _check_restrict(self, sql: TableSql, deleted: Row) -> None:
-        """Check ON DELETE RESTRICT, which takes effect at once and not at the entry's end."""
+        """Enforce ON DELETE RESTRICT, which is checked immediately, not at the end of the entry."""
         for reference in sql.incoming:
             foreign_key = reference.foreign_key
             if foreign_key.on_delete != "RESTRICT" or (values := reference.values(deleted)) is None:
@@ -115,7 +120,7 @@ class ForeignKeyActions:
                 )
 
     def _children(self, reference: Reference, old: Row, action: str) -> list[tuple[TableSql, Row]]:
-        """Return the rows that refer to `old`, or none if `action` does not change them."""
+        """Return the child rows that refer to `old`, or an empty list if `action` ignores them."""
         if action not in ROW_CHANGING_ACTIONS or (values := reference.values(old)) is None:
             return []
         child = self._table_sql.by_name(reference.foreign_key.child)
@@ -124,7 +129,9 @@ class ForeignKeyActions:
         select = f"{child.select} WHERE {reference.foreign_key.child_where}"
         return [(child, row) for row in self._cursor.execute(select, values).fetchall()]
 
-    def _detach(self, child: TableSql, reference: Reference, action: str) -> Assignments:
+    def _detach_assignments(
+        self, child: TableSql, reference: Reference, action: str
+    ) -> Assignments:
         """Return the assignments that SET NULL or SET DEFAULT makes in a child row."""
         columns = child.definition.columns if action == "SET DEFAULT" and child.definition else ()
         defaults = {child.fold(column.name): column.default for column in columns if column.default}
@@ -141,5 +148,6 @@ def _assignments(child: TableSql, reference: Reference, values: list[Value]) -> 
     """Pair the values with the positions of the foreign key's columns in the child table."""
     names = [child.fold(column) for column in child.table.columns]
     if generated := sorted(set(reference.foreign_key.columns).difference(names)):
+        # This text is stored in apply results. Rewording it would make nodes diverge.
         raise operational_error(f'cannot UPDATE generated column "{generated[0]}"')
     return tuple(zip(map(names.index, reference.foreign_key.columns), values, strict=True))

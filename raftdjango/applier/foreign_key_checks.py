@@ -1,8 +1,8 @@
-"""Checks foreign keys at the end of each entry, by looking up the keys that it touched.
+"""Checks foreign keys at the end of each entry by looking up the key values that it touched.
 
-SQLite checks deferred foreign keys at COMMIT, for all entries that share the transaction. But a
-verdict must depend only on its own entry. So rows are applied with SQLite's checks off, and every
-key that an entry wrote or removed is looked up here.
+SQLite checks deferred foreign keys at COMMIT, which covers all entries that share the transaction.
+An apply result must not depend on those other entries, so rows are applied with SQLite's checks
+off, and this module looks up every key value that an entry wrote or removed.
 """
 
 from __future__ import annotations
@@ -21,71 +21,79 @@ if TYPE_CHECKING:
     from raftdjango.applier.table_sql import Reference, TableSql
     from raftdjango.entries import Row
 
+# This text is stored in apply results. Rewording it would make nodes diverge.
 FOREIGN_KEY_FAILED = "FOREIGN KEY constraint failed"
 
 
 class ForeignKeyChecks:
-    """Collects the key values that one entry touches, and checks them at its end."""
+    """Collects the key values that an entry touches and checks them at the end of the entry."""
 
     def __init__(self) -> None:
         self.pending: dict[ResolvedForeignKey, dict[Row, None]] = {}
-        """The values to check. They keep their order, as the verdict names the first violation."""
-        self._violations = 0
-        """How many values the last `drop_satisfied()` has kept."""
+        """The key values to check, by foreign key.
+
+        Insertion order matters, because the apply result reports the first violation.
+        """
+        self._violation_count = 0
+        """Number of values that remained after `drop_satisfied()` last checked them."""
 
     def clear(self) -> None:
-        """Forget all values."""
+        """Discard all pending values."""
         self.pending.clear()
-        self._violations = 0
+        self._violation_count = 0
 
-    def note_written(self, sql: TableSql, rows: Iterable[Row]) -> None:
-        """Note rows that were inserted or updated: their parents must exist."""
+    def record_written(self, sql: TableSql, rows: Iterable[Row]) -> None:
+        """Record inserted or updated rows, so that their parents can be checked for existence."""
         for reference in sql.outgoing:
-            self._note(reference, rows)
+            self._record(reference, rows)
 
-    def note_updated(self, sql: TableSql, old: Row, new: Row) -> None:
-        """Note the foreign keys and parent keys that an update has changed in a row."""
+    def record_updated(self, sql: TableSql, old: Row, new: Row) -> None:
+        """Record the foreign key and parent key values that an update changed in a row."""
         for reference in sql.outgoing:
-            if _differs(reference, old, new):
-                self._note(reference, (new,))
+            if _key_changed(reference, old, new):
+                self._record(reference, (new,))
         for reference in sql.incoming:
-            if _differs(reference, old, new):
-                self._note(reference, (old,))
+            if _key_changed(reference, old, new):
+                self._record(reference, (old,))
 
-    def note_deleted(self, sql: TableSql, row: Row) -> None:
-        """Note a row that was deleted: it must have no children."""
+    def record_deleted(self, sql: TableSql, row: Row) -> None:
+        """Record a deleted row, so that it can be checked for remaining children."""
         for reference in sql.incoming:
-            self._note(reference, (row,))
+            self._record(reference, (row,))
 
     def first_violation(self, cursor: sqlite3.Cursor) -> ResolvedForeignKey | None:
-        """Return the first foreign key for which a noted value has a child but no parent."""
-        for foreign_key, noted in self.pending.items():
-            if any(_is_violated(cursor, foreign_key, values) for values in noted):
+        """Return the first foreign key that has a pending value with a child but no parent."""
+        for foreign_key, pending_values in self.pending.items():
+            if any(_is_violated(cursor, foreign_key, values) for values in pending_values):
                 return foreign_key
         return None
 
     def drop_satisfied(self, cursor: sqlite3.Cursor, values_max: int) -> None:
-        """If the values are many, keep only those that violate their foreign key now.
+        """Once many values are pending, discard the values that satisfy their foreign key.
 
-        A row change that makes a value violate its key notes it again. A statement does not.
+        This is safe for row changes, because any later row change that violates the foreign key
+        records the value again. It is not safe for statements, which record no values.
         """
-        # Violations may last until the entry's end, and are not checked over and over.
-        if sum(map(len, self.pending.values())) >= values_max + 2 * self._violations:
-            for foreign_key, noted in self.pending.items():
+        # Violations can persist until the end of the entry. Raise the threshold by their number to
+        # avoid rechecking them after every operation.
+        if sum(map(len, self.pending.values())) >= values_max + 2 * self._violation_count:
+            for foreign_key, pending_values in self.pending.items():
                 self.pending[foreign_key] = {
-                    values: None for values in noted if _is_violated(cursor, foreign_key, values)
+                    values: None
+                    for values in pending_values
+                    if _is_violated(cursor, foreign_key, values)
                 }
-            self._violations = sum(map(len, self.pending.values()))
+            self._violation_count = sum(map(len, self.pending.values()))
 
-    def _note(self, reference: Reference, rows: Iterable[Row]) -> None:
+    def _record(self, reference: Reference, rows: Iterable[Row]) -> None:
         foreign_key = reference.foreign_key
         if foreign_key.error:
             raise operational_error(foreign_key.error)
-        noted = self.pending.setdefault(foreign_key, {})
+        pending_values = self.pending.setdefault(foreign_key, {})
         for row in rows:
             values = reference.values(row)
             if values is not None:
-                noted[values] = None
+                pending_values[values] = None
 
 
 def _is_violated(cursor: sqlite3.Cursor, foreign_key: ResolvedForeignKey, values: Row) -> bool:
@@ -95,17 +103,20 @@ def _is_violated(cursor: sqlite3.Cursor, foreign_key: ResolvedForeignKey, values
     )
 
 
-def _differs(reference: Reference, old: Row, new: Row) -> bool:
-    # An invalid foreign key has no positions. It counts as changed, so that its error is raised.
-    return any(old[at] != new[at] for at in reference.positions) or reference.positions == ()
+def _key_changed(reference: Reference, old: Row, new: Row) -> bool:
+    # An invalid foreign key has no positions. Treat it as changed so that its error is raised.
+    return (
+        any(old[position] != new[position] for position in reference.positions)
+        or reference.positions == ()
+    )
 
 
 @contextmanager
 def defer_sqlite_checks(connection: sqlite3.Connection, schema: SchemaCache) -> Iterator[None]:
-    """Let captured rows pass in their captured order while SQLite's own checks are on.
+    """Defer SQLite's own foreign key checks so that rows can be applied in their captured order.
 
-    With ON UPDATE CASCADE the child's change is captured before the parent's, and an immediate
-    foreign key would refuse it.
+    With ON UPDATE CASCADE, the change to the child is captured before the change to the parent, so
+    an immediate foreign key check would fail.
     """
     if not schema.has_update_actions():
         yield

@@ -1,4 +1,4 @@
-"""Lets another thread keep the applier from an entry, so that all nodes can reject that entry."""
+"""Allows another thread to stop the applier before an entry, so that all nodes can reject it."""
 
 from __future__ import annotations
 
@@ -25,57 +25,70 @@ class Halted(EnvironmentFault):
 
 
 class Gate:
-    """The applier asks this before each entry and each COMMIT. Any thread may close it."""
+    """A barrier that the applier checks before each entry and COMMIT. Any thread may close it."""
 
     def __init__(
         self,
         rejected: Mapping[int, str] | None = None,
         on_entry: Callable[[int], None] = lambda index: None,
     ) -> None:
-        """`rejected` has the reason of each rejected entry, by its index.
+        """Create an open gate.
 
-        `on_entry(index)` is called before an entry is executed, and may raise to stop the applier.
+        `rejected` maps the log index of each rejected entry to the reason for its rejection.
+        `on_entry(index)` is called before an entry is executed and may raise an exception to stop
+        the applier.
         """
-        self._verdicts: dict[int, ApplyResult] = {}
+        self._rejections: dict[int, ApplyResult] = {}
         for index, reason in (rejected or {}).items():
             self.reject(index, reason)
         self._on_entry = on_entry
         self._lock = threading.Lock()
         self._closed_from: int | None = None
         self.passed_index = 0
-        """The last entry whose COMMIT has begun, and is not known to be rolled back."""
+        """Index of the last entry that may have been committed.
+
+        The entry's COMMIT has started and is not known to have been rolled back.
+        """
 
     def reject(self, index: int, reason: str) -> None:
-        """Have an entry rejected that the applier has not been given yet."""
-        self._verdicts[index] = ApplyResult(ApplyResultKind.OPERATIONAL_ERROR, message=reason)
+        """Mark an entry as rejected. The entry must not have been passed to the applier yet."""
+        self._rejections[index] = ApplyResult(ApplyResultKind.OPERATIONAL_ERROR, message=reason)
 
     def close(self, index: int) -> bool:
-        """Let no entry from `index` on be committed. Return False if it is too late for that."""
+        """Prevent the entry at `index` and all later entries from being committed.
+
+        Return False if the entry's COMMIT has already started.
+        """
         with self._lock:
             if index <= self.passed_index:
                 return False
-            self._closed_from = (
-                index if self._closed_from is None else min(index, self._closed_from)
-            )
+            if self._closed_from is None or index < self._closed_from:
+                self._closed_from = index
             return True
 
     def close_now(self) -> None:
-        """Let no further COMMIT begin."""
+        """Prevent any further COMMIT from starting."""
         with self._lock:
             self._closed_from = 0
 
-    def emptied(self, entries: Sequence[LogEntry]) -> Sequence[LogEntry]:
-        """Return the entries with the rejected ones emptied, since even decoding them may fail."""
-        if not self._verdicts:
+    def strip_rejected(self, entries: Sequence[LogEntry]) -> Sequence[LogEntry]:
+        """Return the entries, with each rejected entry replaced by an empty write-set.
+
+        This is necessary because even decoding a rejected entry may fail.
+        """
+        if not self._rejections:
             return entries
-        return [_emptied(each) if each.index in self._verdicts else each for each in entries]
+        return [
+            _with_empty_write_set(entry) if entry.index in self._rejections else entry
+            for entry in entries
+        ]
 
     def before_entry(self, index: int) -> ApplyResult | None:
-        """Return the entry's verdict if it is rejected, or None if it is to be executed."""
+        """Return the apply result if the entry is rejected, or None if it should be executed."""
         self._check(index)
-        if (verdict := self._verdicts.get(index)) is None:
+        if (result := self._rejections.get(index)) is None:
             self._on_entry(index)
-        return verdict
+        return result
 
     def before_commit(self, last_index: int) -> None:
         """Raise `Halted` unless the entries up to `last_index` may be committed."""
@@ -84,17 +97,19 @@ class Gate:
             self.passed_index = last_index
 
     def rolled_back(self, applied_index: int) -> None:
-        """Note that no entry after `applied_index` was committed after all."""
+        """Record that the entries after `applied_index` were rolled back."""
         with self._lock:
             self.passed_index = applied_index
 
     def _check(self, index: int) -> None:
         if self._closed_from is not None and index >= self._closed_from:
-            raise Halted("The members are deciding whether to reject an entry.")
+            raise Halted(
+                "The applier is paused while the members decide whether to reject an entry."
+            )
 
 
-def _emptied(entry: LogEntry) -> LogEntry:
-    """Return the entry with the same proposal id, and a write-set without operations."""
+def _with_empty_write_set(entry: LogEntry) -> LogEntry:
+    """Return a copy of the entry with the same proposal id and an empty write-set."""
     if entry.command is None:
         return entry
     message = entry_pb2.Command.FromString(entry.command)

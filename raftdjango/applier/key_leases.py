@@ -1,7 +1,8 @@
-"""Hands out automatic primary keys so that no two transactions get the same one.
+"""Allocates auto-increment primary keys so that no two transactions receive the same key.
 
-For each table, the system table `raftdjango_key` holds the first key that has not been leased. A
-new key lies above that, above every existing key, and above SQLite's AUTOINCREMENT counter.
+The system table `raftdjango_key` stores the first unleased key of each table. A new key is never
+lower than that value, and is higher than both the table's existing keys and SQLite's AUTOINCREMENT
+counter.
 """
 
 from __future__ import annotations
@@ -25,12 +26,15 @@ if TYPE_CHECKING:
     from raftdjango.sql.schema import TableDefinition
 
 _COUNTER = "max(CAST(seq AS INTEGER))"
-"""Reads a counter of `sqlite_sequence`, where users may store a text or list a table twice."""
+"""SQL expression that reads a counter from `sqlite_sequence`.
+
+Users can write to that table, so a counter may be text and a table may be listed twice.
+"""
 
 
 def lease(cursor: sqlite3.Cursor, schema: SchemaCache, command: KeyLease) -> ApplyResult:
-    """Reserve a range of keys for a worker's transaction."""
-    table = _table_with_automatic_key(schema, command.table)
+    """Reserve a range of keys for a transaction in an application process."""
+    table = _auto_increment_table(schema, command.table)
     first = _first_free_key(cursor, schema, table, command.count)
     _set_next_key(cursor, table.name, first + command.count)
     return ApplyResult(ApplyResultKind.APPLIED, first_key=first)
@@ -38,18 +42,19 @@ def lease(cursor: sqlite3.Cursor, schema: SchemaCache, command: KeyLease) -> App
 
 def choose_keys(cursor: sqlite3.Cursor, schema: SchemaCache, name: str, count: int) -> int:
     """Return the first of `count` free keys for rows that are inserted without a key."""
-    table = _table_with_automatic_key(schema, name)
+    table = _auto_increment_table(schema, name)
     first = _first_free_key(cursor, schema, table, count)
     if not table.has_autoincrement:
-        # Without a lease, the keys would be used again once their rows are deleted.
+        # Lease the keys, because they would otherwise be reused after their rows are deleted.
         _set_next_key(cursor, table.name, first + count)
     return first
 
 
 def lease_used_keys(cursor: sqlite3.Cursor, schema: SchemaCache, name: str) -> None:
-    """Record all keys up to the table's highest as leased.
+    """Mark all keys up to the table's highest key as leased.
 
-    They then stay taken if their rows are deleted, or if a rebuild loses SQLite's counter.
+    This prevents the keys from being reused if their rows are deleted, or if a table rebuild loses
+    SQLite's counter.
     """
     table = schema.table(name)
     if table is None or not table.has_automatic_key:
@@ -60,10 +65,13 @@ def lease_used_keys(cursor: sqlite3.Cursor, schema: SchemaCache, name: str) -> N
 
 
 def sync_with_tables(cursor: sqlite3.Cursor, schema: SchemaCache, written: Iterable[str]) -> None:
-    """After a schema change, forget dropped tables and lease the keys in the `written` ones."""
+    """Update the leases after a schema change.
+
+    Delete the leases of dropped tables, and lease the keys used in the `written` tables.
+    """
     for (name,) in cursor.execute(f"SELECT table_name FROM main.{KEY}").fetchall():
         if schema.table(str(name)) is None:
-            _forget_table(cursor, name)
+            _delete_lease(cursor, name)
     for name in sorted(written):
         lease_used_keys(cursor, schema, name)
 
@@ -72,35 +80,37 @@ def sync_with_tables(cursor: sqlite3.Cursor, schema: SchemaCache, written: Itera
 def follow_statement(cursor: sqlite3.Cursor, schema: SchemaCache, sql: str) -> Iterator[None]:
     """Adjust the leases if the enclosed statement resets a counter, or drops or renames a table.
 
-    A lowered counter is a reset only if the statement names `sqlite_sequence`. Django's schema
-    editor also lowers counters, when it copies the remaining rows into a new table.
+    A lowered counter is treated as a reset only if the statement mentions `sqlite_sequence`,
+    because Django's schema editor also lowers counters when it copies rows into a rebuilt table.
     """
     text = sql.lower()
-    resets, drops = "sqlite_sequence" in text, "drop" in text
-    counters = _counters(schema) if resets or drops else {}
-    tables = _tables_by_root_page(schema) if drops or "rename" in text else {}
+    may_reset = "sqlite_sequence" in text
+    may_drop = "drop" in text
+    counters = _counters(schema) if may_reset or may_drop else {}
+    tables = _tables_by_root_page(schema) if may_drop or "rename" in text else {}
     yield
-    if resets:
+    if may_reset:
         new_counters = _counters(schema)
         for name, counter in counters.items():
             if new_counters.get(name, 0) < counter:
-                _forget_table(cursor, name)
+                _delete_lease(cursor, name)
     if tables:
         _follow_drops_and_renames(cursor, counters, tables, _tables_by_root_page(schema))
 
 
 def next_key(cursor: sqlite3.Cursor, name: str) -> int:
     """Return the table's first key that has not been leased."""
-    found = cursor.execute(
+    rows = cursor.execute(
         f"SELECT next_key FROM main.{KEY} WHERE table_name = ?", (name,)
     ).fetchall()
-    return int(found[0][0]) if found else 1
+    return int(rows[0][0]) if rows else 1
 
 
 def highest_key(schema: SchemaCache, table: TableDefinition) -> int:
-    """Return the highest key that the table has or, with AUTOINCREMENT, has ever had."""
+    """Return the table's highest key, including keys of deleted rows if it uses AUTOINCREMENT."""
     column = quote(table.columns[table.key[0]].name)
-    # A column that is INTEGER PRIMARY KEY DESC is not the rowid, and accepts texts and fractions.
+    # An INTEGER PRIMARY KEY DESC column is not an alias for the rowid, so it can also contain text
+    # and floating-point values.
     ((highest,),) = fetch_all(
         schema.connection,
         f"SELECT CAST(max({column}) AS INTEGER) FROM main.{quote(table.name)}"
@@ -114,13 +124,15 @@ def highest_key(schema: SchemaCache, table: TableDefinition) -> int:
 
 
 def no_keys_left(name: str) -> Rejected:
-    """Return the rejection for a table whose keys have reached the largest integer."""
+    """Return the exception for a table whose keys have reached the maximum integer value."""
+    # This text is stored in apply results. Rewording it would make nodes diverge.
     return operational_error(f"table {name} {NO_KEYS_LEFT}", name)
 
 
-def _table_with_automatic_key(schema: SchemaCache, name: str) -> TableDefinition:
+def _auto_increment_table(schema: SchemaCache, name: str) -> TableDefinition:
     table = schema.table(name)
     if table is None:
+        # Both messages are stored in apply results. Rewording them would make nodes diverge.
         raise operational_error(f"no such table: {name}", name)
     if not table.has_automatic_key:
         raise operational_error(f"table {name} has no integer primary key", name)
@@ -142,7 +154,7 @@ def _set_next_key(cursor: sqlite3.Cursor, name: str, key: int) -> None:
     )
 
 
-def _forget_table(cursor: sqlite3.Cursor, name: str) -> None:
+def _delete_lease(cursor: sqlite3.Cursor, name: str) -> None:
     cursor.execute(f"DELETE FROM main.{KEY} WHERE table_name = ?", (name,))
 
 
@@ -156,12 +168,12 @@ def _follow_drops_and_renames(
         key = next_key(cursor, old_name)
         # Auto-vacuum may move another table to the root page of a dropped one.
         if new_name is None or new_name in before.values():
-            # The lease outlives the drop, because a rebuilt table may take over the name, and it
-            # would not have SQLite's counter.
+            # Keep the lease of a dropped table. A rebuilt table may take over its name, and would
+            # not inherit SQLite's counter.
             key = max(key, min(counters.get(old_name, 0) + 1, INTEGER_MAX))
             new_name = old_name
         else:
-            _forget_table(cursor, old_name)
+            _delete_lease(cursor, old_name)
         if key > next_key(cursor, new_name):
             _set_next_key(cursor, new_name, key)
 
@@ -176,6 +188,6 @@ def _counters(schema: SchemaCache) -> dict[str, int]:
 
 
 def _tables_by_root_page(schema: SchemaCache) -> dict[int, str]:
-    """Return the table names by root page, which a table keeps when it is renamed."""
+    """Return the table names by root page. Renaming a table does not change its root page."""
     tables = objects(schema.connection, "table")
     return {table.root_page: table.name for table in tables if table.root_page}

@@ -1,13 +1,16 @@
-"""Checks the parts of a write-set that only workers of earlier releases send.
+"""Validates the parts of a write-set that only earlier releases send.
 
-Those workers had no write lock. They sent their assumptions for the applier to check:
+Those releases had no write lock. Instead, application processes sent their assumptions for the
+applier to validate:
 
-* `ValidatedRead`: a row is still as the transaction read it.
-* Chosen keys (`entries/chosen_keys.py`): automatic keys taken without a lease are still unused.
-* `Reads.queries`: a query still gives the same result.
-* `expected_rows`: a blind operation changes as many rows as the worker told the project's code.
+* `ValidatedRead`: a row has not changed since the transaction read it.
+* Chosen keys (`entries/chosen_keys.py`): auto-increment primary keys that were chosen without a
+  lease are still unused.
+* `Reads.queries`: a query still returns the same result.
+* `expected_rows`: a blind write changes the number of rows that was reported to the project's code.
 
-Such entries remain in logs, and arrive during a rolling upgrade, so their verdicts must not change.
+Such entries remain in existing logs and can arrive during a rolling upgrade, so their apply results
+must not change.
 """
 
 from __future__ import annotations
@@ -44,11 +47,11 @@ if TYPE_CHECKING:
     from raftdjango.system_tables.changes import Changes
 
 KEYS_TAKEN = "keys"
-"""The message of the conflict about chosen keys. Verdicts store it, so it must never change."""
+"""Conflict message for chosen keys that are taken. Apply results store it, so never change it."""
 
 
 class ValidatedReads:
-    """Checks the `ValidatedRead` operations of one write-set after another."""
+    """Validates `ValidatedRead` operations, one write-set at a time."""
 
     def __init__(
         self, cursor: sqlite3.Cursor, schema: SchemaCache, table_sql: TableSqlCache
@@ -60,12 +63,12 @@ class ValidatedReads:
         self._has_statements = False
 
     def begin(self, *, has_statements: bool) -> None:
-        """Start on the next write-set."""
+        """Reset the state for the next write-set."""
         self._tables_with_chosen_keys.clear()
         self._has_statements = has_statements
 
     def check(self, read: ValidatedRead) -> None:
-        """Reject the write-set if the row has changed, or if its chosen keys are taken."""
+        """Reject the write-set if the row has changed or its chosen keys are no longer free."""
         if chosen := keys_chosen_by(read):
             self._tables_with_chosen_keys.add(chosen[0])
             self._check_keys_unused(*chosen)
@@ -73,7 +76,7 @@ class ValidatedReads:
             check_before_image(self._cursor, self._table_sql.get(read.table), read.key, read.before)
 
     def finish(self) -> None:
-        """Record the write-set's chosen keys as leased, after its last operation."""
+        """Mark the write-set's chosen keys as leased. Call this after its last operation."""
         for name in sorted(self._tables_with_chosen_keys):
             key_leases.lease_used_keys(self._cursor, self._schema, name)
 
@@ -81,38 +84,43 @@ class ValidatedReads:
         table = self._schema.table(name)
         if table is None or not table.has_automatic_key:
             return  # The write-set itself creates the table.
-        # Statements raise the schema version, which voids all leases.
-        unleased = 0 if self._has_statements else key_leases.next_key(self._cursor, table.name)
-        if max(unleased, key_leases.highest_key(self._schema, table) + 1) > first:
+        # Statements increase the schema version, which invalidates all leases.
+        first_unleased = (
+            0 if self._has_statements else key_leases.next_key(self._cursor, table.name)
+        )
+        if max(first_unleased, key_leases.highest_key(self._schema, table) + 1) > first:
             raise conflict(name, KEYS_TAKEN)
 
 
 def expects_row_count(operation: Operation) -> bool:
-    """Return whether the operation states how many rows it must change."""
+    """Return whether the operation specifies how many rows it must change."""
     return getattr(operation, "expected_rows", None) is not None
 
 
 def check_row_count(
     operation: BlindInsert | BlindUpdate | BlindDelete | ChangeWhere, count: int
 ) -> None:
-    """Reject the write-set if the operation expects another number of changed rows."""
+    """Reject the write-set if the operation did not change the expected number of rows."""
     if operation.expected_rows not in (None, count):
         keys = operation.keys if isinstance(operation, (BlindUpdate, BlindDelete)) else ()
         raise conflict(operation.table.name, ROW_COUNT_DIFFERS, keys[0] if len(keys) == 1 else ())
 
 
 def check_queries(
-    connection: sqlite3.Connection, changes: Changes, reads: Reads, level: int
+    connection: sqlite3.Connection, changes: Changes, reads: Reads, format_version: int
 ) -> None:
-    """Reject a write-set, before its own changes, if one of its queries gives another result."""
+    """Reject a write-set if any of its queries now returns a different result.
+
+    Call this before executing the write-set's operations.
+    """
     for query in reads.queries:
-        changed = [table for table in query.tables if changes.last(table) > reads.log_index]
-        if changed and not _gives_same_result(connection, query, level):
-            raise conflict(changed[0], READ_CHANGED)
+        changed_tables = [table for table in query.tables if changes.last(table) > reads.log_index]
+        if changed_tables and not _returns_same_result(connection, query, format_version):
+            raise conflict(changed_tables[0], READ_CHANGED)
 
 
-def _gives_same_result(connection: sqlite3.Connection, query: Query, level: int) -> bool:
-    # The cursor is closed because an unfinished SELECT would make later DDL fail.
+def _returns_same_result(connection: sqlite3.Connection, query: Query, format_version: int) -> bool:
+    # Close the cursor, because an unfinished SELECT would make later DDL statements fail.
     with closing(connection.cursor()) as cursor:
         cursor.row_factory = None
         try:
@@ -120,7 +128,7 @@ def _gives_same_result(connection: sqlite3.Connection, query: Query, level: int)
             # One additional row is enough to show that the result differs.
             rows = cursor.fetchmany(query.row_count + 1)
         except SQL_ERRORS as error:
-            if is_deterministic(error, level):
+            if is_deterministic(error, format_version):
                 return False
             raise
     return len(rows) == query.row_count and rows_digest(rows) == query.digest

@@ -1,4 +1,4 @@
-"""Defines the applier's input and output: a committed log entry, and the result of applying it."""
+"""Defines the applier's input and output: a committed log entry and the result of applying it."""
 
 from __future__ import annotations
 
@@ -19,16 +19,19 @@ class LogEntry:
     time_ms: int
     """The cluster time that the leader stamped on the entry."""
     command: bytes | None
-    """The encoded command, or None for an entry of Raft's own, which only advances the index."""
+    """The encoded command, or None for an internal Raft entry, which only advances the index."""
 
 
 @immutable
 class Applied:
-    """The result of applying one entry. Without a command it has no proposal id or verdict."""
+    """The result of applying one entry.
+
+    `proposal_id` and `result` are None if the entry has no command.
+    """
 
     index: int
     proposal_id: bytes | None
-    verdict: ApplyResult | None
+    result: ApplyResult | None
     time_ms: int
     recorded: bytes = b""
-    """The encoded verdict that this entry has stored. A repeated or expired proposal stores none."""
+    """The encoded apply result as stored. Empty for a duplicate or expired proposal."""

@@ -1,4 +1,4 @@
-"""Keeps the migration lock, which lets only one `migrate` of the cluster run at a time."""
+"""Implements the migration lock, which allows only one `migrate` at a time in the cluster."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ if TYPE_CHECKING:
 MIGRATION_LOCK = "migration"
 """The name of the lock's row in `raftdjango_lock`."""
 LOCK_LOST = "fence"
-"""The message of the conflict. Verdicts store it, so it must never change."""
+"""Conflict message for a lost migration lock. Apply results store it, so never change it."""
 
 
 def execute(cursor: sqlite3.Cursor, command: MigrationLock, time_ms: int) -> ApplyResult:
-    """Take, renew or release the lock. Once it has expired, another holder can take it."""
+    """Acquire, renew or release the lock. An expired lock can be acquired by another holder."""
     if command.release:
         cursor.execute(
             f"DELETE FROM main.{LOCK} WHERE name = ? AND holder = ?",
@@ -42,9 +42,10 @@ def execute(cursor: sqlite3.Cursor, command: MigrationLock, time_ms: int) -> App
 
 
 def check_fence(cursor: sqlite3.Cursor, holder: bytes) -> None:
-    """Reject a write-set from a `migrate` that has lost the lock, as another may have migrated.
+    """Reject a write-set from a `migrate` command that no longer holds the migration lock.
 
-    An expired lock still counts as held: until another `migrate` takes it, no other has migrated.
+    Another `migrate` may have changed the schema in the meantime. An expired lock still counts as
+    held until someone else acquires it, because no other migration can have run before then.
     """
     sql = f"SELECT holder FROM main.{LOCK} WHERE name = ?"
     if cursor.execute(sql, (MIGRATION_LOCK,)).fetchall() != [(holder,)]:

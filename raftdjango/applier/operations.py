@@ -1,12 +1,15 @@
-"""Executes the operations of a write-set, in order.
+"""Executes the operations of a write-set in order.
 
-An operation is one of three kinds:
+There are three kinds of operations:
 
-* A captured row change was executed by the worker, and carries the row's before-image.
-* A blind operation was sent unexecuted, so the applier reports its keys and row count back.
-* A statement is SQL text, mostly DDL, that every node executes.
+* A captured row change has already been executed by the application process, and includes the row's
+  before-image.
+* A blind write has not been executed anywhere yet, so the applier returns its keys and row count in
+  the apply result.
+* A statement is SQL text, usually DDL, that every node executes.
 
-An operation that fails raises `Rejected` with the verdict. The caller undoes the earlier ones.
+A failing operation raises `Rejected` with the apply result. The caller is responsible for rolling
+back the preceding operations.
 """
 
 from __future__ import annotations
@@ -26,8 +29,8 @@ from raftdjango.applier.errors import (
     SQL_ERRORS,
     Rejected,
     is_deterministic,
-    message_of,
     operational_error,
+    result_message,
 )
 from raftdjango.applier.foreign_key_actions import ForeignKeyActions
 from raftdjango.applier.foreign_key_checks import FOREIGN_KEY_FAILED, ForeignKeyChecks
@@ -54,21 +57,22 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from raftdjango.applier.schema_cache import SchemaCache
-    from raftdjango.applier.table_sql import BlindInsertSql, TableSql, TableSqlCache
+    from raftdjango.applier.table_sql import BlindInsertSql, Reference, TableSql, TableSqlCache
     from raftdjango.entries import Row, WriteSet
 
-ROWS_AT_ONCE = 100_000
-"""From `REJECT_FORMAT_VERSION` on, so many rows are inserted at once, and so many keys await their check.
+ROWS_PER_STEP_MAX = 100_000
+"""Maximum number of rows per insert step, and the threshold for checking foreign keys early.
 
-That bounds the applier's memory. It can change which error of several a verdict names, so another
-number needs another level.
+This limit bounds the applier's memory use, and applies from `REJECT_FORMAT_VERSION` onward. It can
+affect which of several errors an apply result reports, so changing it requires a new format
+version.
 """
 _CAPTURED = (Insert, InsertStaged, Update, Delete, ValidatedRead)
 _APPLIED = ApplyResult(ApplyResultKind.APPLIED)
 
 
 class OperationExecutor:
-    """Executes one write-set after another on the applier's connection."""
+    """Executes write-sets on the applier's connection, one at a time."""
 
     def __init__(
         self,
@@ -87,9 +91,10 @@ class OperationExecutor:
         self.changed_tables: set[str] = set()
         """The tables in which the current write-set has changed rows."""
         self.next_keys: dict[str, int] = {}
-        """A cache of the next free key of AUTOINCREMENT tables.
+        """A cache of the next free key of each AUTOINCREMENT table.
 
-        Clear it whenever keys may have been used or leased in another way, and after a rollback.
+        The cache must be cleared after a rollback, and whenever other code may have used or leased
+        keys.
         """
         self._checks = ForeignKeyChecks()
         self._actions = ForeignKeyActions(
@@ -114,30 +119,17 @@ class OperationExecutor:
         }
 
     def execute(self, write_set: WriteSet) -> ApplyResult:
-        """Make all changes and check the foreign keys. Return the verdict, or raise `Rejected`."""
-        operations = write_set.operations
+        """Execute all operations of a write-set and check its foreign keys.
+
+        Return the apply result, or raise `Rejected`.
+        """
         self._checks.clear()
-        self._row_count, self._returned_rows = 0, []
+        self._row_count = 0
+        self._returned_rows = []
         self.changed_tables.clear()
         has_statements = has_operation(write_set, Statement)
         self._legacy_reads.begin(has_statements=has_statements)
-        is_large = len(operations) > ROWS_AT_ONCE and self._schema.level >= REJECT_FORMAT_VERSION
-        for some in _steps(operations, ROWS_AT_ONCE if is_large else len(operations)):
-            first = some[0]
-            kind = type(first)
-            if _may_raise_highest_key(first):
-                self.next_keys.clear()
-            try:
-                self._methods[kind](some if kind is Insert or kind is BlindInsert else first)
-                if is_large and write_set.foreign_keys_off:
-                    self._checks.clear()
-                elif is_large and not has_statements:
-                    self._checks.drop_satisfied(self._cursor, ROWS_AT_ONCE)
-            except SQL_ERRORS as error:
-                self._reset_cursor()
-                if not is_deterministic(error, self._schema.level):
-                    raise
-                raise Rejected(_verdict_for_error(first, error)) from error
+        self._execute_operations(write_set, has_statements=has_statements)
         self._legacy_reads.finish()
         if self._checks.pending and not write_set.foreign_keys_off:
             self._check_foreign_keys(write_set)
@@ -146,56 +138,97 @@ class OperationExecutor:
             return ApplyResult(ApplyResultKind.APPLIED, row_count=self._row_count, rows=rows)
         return _APPLIED
 
+    def _execute_operations(self, write_set: WriteSet, *, has_statements: bool) -> None:
+        operations = write_set.operations
+        is_large = (
+            len(operations) > ROWS_PER_STEP_MAX
+            and self._schema.format_version >= REJECT_FORMAT_VERSION
+        )
+        rows_max = ROWS_PER_STEP_MAX if is_large else len(operations)
+        for step in _steps(operations, rows_max):
+            first = step[0]
+            kind = type(first)
+            if _may_increase_highest_key(first):
+                self.next_keys.clear()
+            try:
+                if kind is Insert or kind is BlindInsert:
+                    self._methods[kind](step)
+                else:
+                    self._methods[kind](first)
+                if is_large:
+                    self._trim_pending_checks(write_set, has_statements=has_statements)
+            except SQL_ERRORS as error:
+                self._reset_cursor()
+                if not is_deterministic(error, self._schema.format_version):
+                    raise
+                raise Rejected(_result_for_error(first, error)) from error
+
+    def _trim_pending_checks(self, write_set: WriteSet, *, has_statements: bool) -> None:
+        """Limit the memory that a large write-set's pending foreign key checks use."""
+        if write_set.foreign_keys_off:
+            self._checks.clear()
+        elif not has_statements:
+            self._checks.drop_satisfied(self._cursor, ROWS_PER_STEP_MAX)
+
     def _check_foreign_keys(self, write_set: WriteSet) -> None:
         try:
-            violated = self._checks.first_violation(self._cursor)
+            violated_key = self._checks.first_violation(self._cursor)
         except sqlite3.Error as error:  # Reading a generated column can fail.
             self._reset_cursor()
-            if not is_deterministic(error, self._schema.level):
+            if not is_deterministic(error, self._schema.format_version):
                 raise
-            raise operational_error(message_of(error)) from error
-        if violated:
-            captured = any(has_operation(write_set, kind) for kind in _CAPTURED)
+            raise operational_error(result_message(error)) from error
+        if violated_key:
+            has_captured_rows = any(has_operation(write_set, kind) for kind in _CAPTURED)
             kind = (
-                ApplyResultKind.CONSTRAINT_CONFLICT if captured else ApplyResultKind.INTEGRITY_ERROR
+                ApplyResultKind.CONSTRAINT_CONFLICT
+                if has_captured_rows
+                else ApplyResultKind.INTEGRITY_ERROR
             )
-            raise Rejected(ApplyResult(kind, table=violated.child, message=FOREIGN_KEY_FAILED))
+            raise Rejected(ApplyResult(kind, table=violated_key.child, message=FOREIGN_KEY_FAILED))
 
     def _reset_cursor(self) -> None:
-        """End the query that the driver leaves open after a decoding error. It would block DROP."""
+        """Finish the query that the driver leaves open after a decoding error.
+
+        An open query would make a later DROP fail.
+        """
         self._cursor.execute("SELECT 1 WHERE 0")
 
     def _insert_rows(self, sql: str, rows: Sequence[Row]) -> int:
-        """Execute an INSERT once for each row, and return the number of inserted rows.
+        """Execute an INSERT once for each row and return the number of inserted rows.
 
-        An INSERT of several rows would be slower: inside a savepoint, SQLite journals its pages a
-        second time, in a temporary file.
+        A multi-row INSERT would be slower, because inside a savepoint SQLite journals the affected
+        pages a second time, in a temporary file.
         """
         if len(rows) == 1:
             return self._cursor.execute(sql, rows[0]).rowcount
-        # A long-lived cursor would keep the statement after executemany(). Closing the connection
-        # would then leave the file open, and SQLite's write-ahead log beside it.
+        # Use a temporary cursor. A long-lived cursor would hold on to the statement after
+        # executemany(), and closing the connection would then leave the database file open and its
+        # write-ahead log on disk.
         return self._cursor.connection.executemany(sql, rows).rowcount
 
     # Captured row changes ------------------------------------------------------------------------
 
     def _inserts(self, operations: Sequence[Insert]) -> None:
         sql = self._table_sql.get(operations[0].table)
-        count = self._insert_rows(sql.insert_row, [each.row for each in operations])
-        self._note_captured_write(sql, count, len(operations))
+        count = self._insert_rows(sql.insert_row, [operation.row for operation in operations])
+        self._record_captured_write(sql, count, len(operations))
         if sql.outgoing:
-            rows = [self._with_generated_columns(sql, each.row) for each in operations]
-            self._checks.note_written(sql, rows)
+            rows = [self._with_generated_columns(sql, operation.row) for operation in operations]
+            self._checks.record_written(sql, rows)
 
     def _insert_staged(self, operation: InsertStaged) -> None:
-        sql, row_range = self._table_sql.get(operation.table), (operation.first, operation.count)
+        sql = self._table_sql.get(operation.table)
+        row_range = (operation.first, operation.count)
         if staging.count(self._cursor, *row_range) != operation.count:
             raise conflict(sql.table.name, ROW_GONE)
         staged = staging.select_sql(len(sql.table.columns))
-        positions = tuple({at for reference in sql.outgoing for at in reference.positions})
+        positions = tuple(
+            {position for reference in sql.outgoing for position in reference.positions}
+        )
         count, rows = returning.insert_from(self._cursor, sql, staged, row_range, positions)
-        self._note_captured_write(sql, count, operation.count)
-        self._checks.note_written(sql, [sql.pad_row(positions, row) for row in rows])
+        self._record_captured_write(sql, count, operation.count)
+        self._checks.record_written(sql, [sql.pad_row(positions, row) for row in rows])
 
     def _update(self, operation: Update) -> None:
         sql = self._table_sql.get(operation.table)
@@ -204,65 +237,72 @@ class OperationExecutor:
             return
         columns, values = zip(*operation.changes, strict=True)
         self._cursor.execute(sql.update(columns), (*values, *operation.key))
-        self._note_captured_write(sql, self._cursor.rowcount)
+        self._record_captured_write(sql, self._cursor.rowcount)
         if sql.has_foreign_keys:
             new = list(old)
             for position, value in operation.changes:
                 new[position] = value
-            self._checks.note_updated(sql, old, self._with_generated_columns(sql, tuple(new)))
+            self._checks.record_updated(sql, old, self._with_generated_columns(sql, tuple(new)))
 
     def _delete(self, operation: Delete) -> None:
         sql = self._table_sql.get(operation.table)
         old = check_before_image(self._cursor, sql, operation.key, operation.before)
         self._cursor.execute(sql.delete_by_key, operation.key)
-        self._note_captured_write(sql, self._cursor.rowcount)
+        self._record_captured_write(sql, self._cursor.rowcount)
         if sql.incoming:
-            self._checks.note_deleted(sql, old)
+            self._checks.record_deleted(sql, old)
 
-    def _note_captured_write(self, sql: TableSql, count: int, captured_count: int = 1) -> None:
-        # If another transaction came first, a trigger may ignore a row that it let pass in the
-        # worker.
+    def _record_captured_write(self, sql: TableSql, count: int, captured_count: int = 1) -> None:
+        # If another transaction committed first, a trigger may now ignore a row that it accepted in
+        # the application process.
         if sql.has_triggers and count != captured_count and self._schema.is_exact:
             raise conflict(sql.table.name, ROW_COUNT_DIFFERS)
         self.changed_tables.add(sql.table.name)
 
     def _with_generated_columns(self, sql: TableSql, row: Row) -> Row:
-        """Return a row that was just written, with the generated columns that foreign keys use."""
+        """Return a newly written row, extended with the generated columns that foreign keys use."""
         if not sql.generated:
             return row
-        found = self._cursor.execute(sql.select_by_key, sql.table.key_of(row)).fetchone()
-        return row if found is None else found
+        stored_row = self._cursor.execute(sql.select_by_key, sql.table.key_of(row)).fetchone()
+        return row if stored_row is None else stored_row
 
     # Blind operations ----------------------------------------------------------------------------
 
     def _blind_inserts(self, operations: Sequence[BlindInsert]) -> None:
         first = operations[0]
         sql = self._table_sql.get(first.table)
-        name, insert = first.table.name, sql.blind_insert(first)
+        name = first.table.name
+        insert = sql.blind_insert(first)
         if first.without_key:
             key = self._choose_keys(name, len(operations))
-            rows = []
-            for each in operations:
-                rows.append((*each.values, key))
+            rows: list[Row] = []
+            for operation in operations:
+                rows.append((*operation.values, key))
                 if insert.returns_only_key:
                     self._returned_rows.append((key,))
                 key += 1
         else:
-            rows = [each.values for each in operations]
+            rows = [operation.values for operation in operations]
             self._check_keys_left(sql, insert.columns, rows)
         self.changed_tables.add(name)
         self._row_count = 1
+        self._insert_blind_rows(sql, insert, rows)
+        for operation in operations:
+            if operation.expected_rows is not None:
+                legacy.check_row_count(operation, 1)
+        if first.without_key and sql.has_autoincrement:
+            self.next_keys[name] = key
+
+    def _insert_blind_rows(
+        self, sql: TableSql, insert: BlindInsertSql, rows: Sequence[Row]
+    ) -> None:
+        """Insert the rows and record their foreign key values for checking."""
         if insert.returned_count or insert.returns_row:
             self._insert_returning(sql, insert, rows)
         else:
             self._insert_rows(insert.sql, rows)
         if sql.outgoing and not insert.returns_row:
-            self._checks.note_written(sql, [sql.pad_row(insert.columns, row) for row in rows])
-        for each in operations:
-            if each.expected_rows is not None:
-                legacy.check_row_count(each, 1)
-        if first.without_key and sql.has_autoincrement:
-            self.next_keys[name] = key
+            self._checks.record_written(sql, [sql.pad_row(insert.columns, row) for row in rows])
 
     def _choose_keys(self, name: str, count: int) -> int:
         """Return the first of `count` consecutive free keys."""
@@ -274,14 +314,14 @@ class OperationExecutor:
     def _check_keys_left(
         self, sql: TableSql, columns: tuple[int, ...], rows: Sequence[Row]
     ) -> None:
-        """Reject rows whose keys SQLite would have to choose beyond the largest integer.
+        """Reject the rows if SQLite would have to assign keys above the maximum integer.
 
-        SQLite would then draw a key at random, or report a full disk.
+        In that case, SQLite would either pick a random key or report that the disk is full.
         """
         key_position = sql.table.key[0]
         if key_position in columns:
-            at = columns.index(key_position)
-            if None not in [row[at] for row in rows]:
+            key_index = columns.index(key_position)
+            if None not in [row[key_index] for row in rows]:
                 return
         if sql.definition is None or not sql.definition.has_automatic_key:
             return
@@ -294,7 +334,7 @@ class OperationExecutor:
             if insert.returned_count:
                 self._returned_rows.append(row[: insert.returned_count])
             if insert.returns_row:
-                self._checks.note_written(sql, (row[insert.returned_count :],))
+                self._checks.record_written(sql, (row[insert.returned_count :],))
 
     def _blind_update(self, operation: BlindUpdate) -> None:
         sql = self._table_sql.get(operation.table)
@@ -307,46 +347,49 @@ class OperationExecutor:
             elif old := self._cursor.execute(sql.select_by_key, key).fetchone():
                 count += 1
                 self._actions.update(sql, old, operation.changes)
-        self._note_blind_write(operation, count)
+        self._record_blind_write(operation, count)
 
     def _blind_delete(self, operation: BlindDelete) -> None:
         sql = self._table_sql.get(operation.table)
         count = 0
         keys = dict.fromkeys(operation.keys)
-        # With foreign keys the order matters, so the rows are deleted in SQLite's order.
-        for key in sorted(keys, key=_sqlite_order) if sql.incoming else keys:
+        # The order of deletion matters if foreign keys refer to the table, so delete the rows in
+        # the same order as SQLite would.
+        ordered_keys = sorted(keys, key=_sqlite_order) if sql.incoming else keys
+        for key in ordered_keys:
             if not sql.incoming:
                 count += self._cursor.execute(sql.delete_by_key, key).rowcount
             elif old := self._cursor.execute(sql.select_by_key, key).fetchone():
                 count += 1
                 self._actions.delete(sql, old)
-        self._note_blind_write(operation, count)
+        self._record_blind_write(operation, count)
 
     def _change_where(self, operation: ChangeWhere) -> None:
-        """Update or delete all rows that meet a condition, with one SQL statement.
+        """Update or delete all rows that match a condition, using a single SQL statement.
 
-        The order in which SQLite visits the rows differs between nodes, and so may the first error.
-        Every error therefore becomes the same conflict, `ONE_BY_ONE`.
+        SQLite may visit the rows in a different order on each node, so the first error may differ
+        too. Every error is therefore reported as the same conflict, `ONE_BY_ONE`.
         """
-        sql, columns = self._table_sql.get(operation.table), operation.columns
+        sql = self._table_sql.get(operation.table)
+        columns = operation.columns
         if columns:
-            # Any update may change the generated columns, which come after the table's own.
-            affected = {*columns, *range(len(sql.table.columns), sql.width)}
-            references = [each for each in sql.outgoing if not affected.isdisjoint(each.positions)]
+            references = _references_affected_by_update(sql, columns)
         elif any(reference.foreign_key.on_delete != "NO ACTION" for reference in sql.incoming):
             raise conflict(sql.table.name, ONE_BY_ONE)
         else:
             references = sql.incoming
-        positions = sorted({at for reference in references for at in reference.positions})
+        positions = sorted(
+            {position for reference in references for position in reference.positions}
+        )
         count, rows = returning.change_where(self._cursor, sql, operation, positions)
-        self._note_blind_write(operation, count)
+        self._record_blind_write(operation, count)
         for row in {sql.pad_row(tuple(positions), row) for row in rows}:
             if columns:
-                self._checks.note_written(sql, (row,))
+                self._checks.record_written(sql, (row,))
             else:
-                self._checks.note_deleted(sql, row)
+                self._checks.record_deleted(sql, row)
 
-    def _note_blind_write(
+    def _record_blind_write(
         self, operation: BlindUpdate | BlindDelete | ChangeWhere, count: int
     ) -> None:
         self._row_count = count
@@ -365,20 +408,30 @@ class OperationExecutor:
             self._schema.refresh()
 
 
+def _references_affected_by_update(sql: TableSql, columns: Sequence[int]) -> list[Reference]:
+    """Return the outgoing foreign keys whose values may change when `columns` are updated."""
+    # Any update may change the generated columns, which follow the regular columns in a row.
+    affected = {*columns, *range(len(sql.table.columns), sql.width)}
+    return [reference for reference in sql.outgoing if not affected.isdisjoint(reference.positions)]
+
+
 def _steps(operations: Iterable[Operation], rows_max: int) -> Iterator[list[Operation]]:
-    """Yield each operation by itself, except that like inserts come together."""
-    some: list[Operation] = []
-    for each in operations:
-        if some and not (len(some) < rows_max and _have_same_sql(some[0], each)):
-            yield some
-            some = []
-        some.append(each)
-    if some:
-        yield some
+    """Split operations into steps, each of which is a single operation or a run of inserts.
+
+    Up to `rows_max` consecutive inserts form one step if they use the same SQL.
+    """
+    step: list[Operation] = []
+    for operation in operations:
+        if step and not (len(step) < rows_max and _have_same_sql(step[0], operation)):
+            yield step
+            step = []
+        step.append(operation)
+    if step:
+        yield step
 
 
-def _may_raise_highest_key(operation: Operation) -> bool:
-    """Return whether the operation may write a key that the applier has not chosen itself."""
+def _may_increase_highest_key(operation: Operation) -> bool:
+    """Return whether the operation may write a key that was not chosen by the applier."""
     if isinstance(operation, BlindInsert):
         return not operation.without_key
     if isinstance(operation, (Update, BlindUpdate)):
@@ -402,21 +455,21 @@ def _have_same_sql(first: Operation, other: Operation) -> bool:
 
 
 def _sqlite_order(key: Row) -> list[tuple[int, Any]]:
-    """Return a sort key that orders values as SQLite does: NULL, numbers, texts, blobs."""
+    """Return a sort key that orders values as SQLite does: NULL, numbers, text, then blobs."""
     ranks: dict[type, int] = {str: 1, bytes: 2}
     return [(-1, 0) if value is None else (ranks.get(type(value), 0), value) for value in key]
 
 
-def _verdict_for_error(operation: Operation, error: Exception) -> ApplyResult:
-    """Return the verdict for a deterministic error that SQLite raised at this operation."""
+def _result_for_error(operation: Operation, error: Exception) -> ApplyResult:
+    """Return the apply result for a deterministic error that occurred during an operation."""
     name = "" if isinstance(operation, Statement) else operation.table.name
     if isinstance(operation, ChangeWhere):
         return ApplyResult(ApplyResultKind.CONFLICT, table=name, message=ONE_BY_ONE)
-    message = message_of(error)
+    message = result_message(error)
     if not isinstance(error, sqlite3.IntegrityError):
         return ApplyResult(ApplyResultKind.OPERATIONAL_ERROR, table=name, message=message)
     if not isinstance(operation, _CAPTURED):
         return ApplyResult(ApplyResultKind.INTEGRITY_ERROR, table=name, message=message)
-    # Inserts are executed together, so the row that failed is not known.
+    # Inserts are executed in batches, so the key of the failing row is unknown.
     key = operation.key if isinstance(operation, (Update, Delete)) else ()
     return ApplyResult(ApplyResultKind.CONSTRAINT_CONFLICT, table=name, key=key, message=message)

@@ -1,4 +1,4 @@
-"""Stores each proposal's verdict, so that a proposal that is in the log twice is applied once."""
+"""Stores each proposal's apply result, so that a proposal logged twice is applied only once."""
 
 from __future__ import annotations
 
@@ -18,55 +18,60 @@ if TYPE_CHECKING:
     import sqlite3
 
 PRUNE_EVERY = 256
-"""Old outcomes are pruned at each log index that is a multiple of this, so all nodes prune alike.
+"""Interval, in log entries, at which old outcomes are pruned.
+
+Pruning happens at multiples of this value, so all nodes prune at the same log indexes.
 """
 
-_FIND = f"SELECT verdict FROM main.{OUTCOME} WHERE proposal_id = ?"
-_ADD = (
+_SELECT_OUTCOME = f"SELECT verdict FROM main.{OUTCOME} WHERE proposal_id = ?"
+_INSERT_OUTCOME = (
     f"INSERT INTO main.{OUTCOME} (proposal_id, expires_at_ms, log_index, verdict)"
     " VALUES (?, ?, ?, ?)"
 )
-_PRUNE = f"DELETE FROM main.{OUTCOME} WHERE expires_at_ms < ?"
+_DELETE_EXPIRED = f"DELETE FROM main.{OUTCOME} WHERE expires_at_ms < ?"
 
 
 class Outcomes:
-    """The table `raftdjango_outcome`, with a write buffer for the open transaction."""
+    """Provides access to `raftdjango_outcome`, buffering the writes of the open transaction."""
 
     def __init__(self, cursor: sqlite3.Cursor) -> None:
         self._cursor = cursor
         self._pending: dict[bytes, tuple[bytes, int, int, bytes]] = {}
 
     def find(self, proposal_id: bytes) -> ApplyResult | None:
-        """Return the verdict that the proposal already has, if any."""
+        """Return the proposal's recorded apply result, or None if it has none."""
         if pending := self._pending.get(proposal_id):
             return decode_apply_result(pending[3])
-        row = self._cursor.execute(_FIND, (proposal_id,)).fetchone()
+        row = self._cursor.execute(_SELECT_OUTCOME, (proposal_id,)).fetchone()
         return None if row is None else decode_apply_result(row[0])
 
-    def record(self, index: int, time_ms: int, command: Command, verdict: ApplyResult) -> bytes:
-        """Record a verdict, and return it encoded. `store()` writes it to the table."""
+    def record(self, index: int, time_ms: int, command: Command, result: ApplyResult) -> bytes:
+        """Buffer an apply result until `store()` is called, and return it in encoded form."""
         expires_at_ms = command.expires_at_ms
         if not expires_at_ms:
-            # A proposal that never expires could come again at any time. Only a write-set would do
-            # harm then, so only its outcome is kept for ever.
+            # A proposal without an expiry time could be repeated at any time. Only a repeated
+            # write-set would cause harm, so only the outcomes of write-sets are kept forever.
             expires_at_ms = INTEGER_MAX if isinstance(command.body, WriteSet) else time_ms
-        encoded = encode_apply_result(verdict)
+        encoded = encode_apply_result(result)
         self._pending[command.proposal_id] = command.proposal_id, expires_at_ms, index, encoded
         return encoded
 
     def store(self) -> None:
         """Write the buffered outcomes to the table."""
         if len(self._pending) == 1:
-            self._cursor.execute(_ADD, *self._pending.values())
+            self._cursor.execute(_INSERT_OUTCOME, *self._pending.values())
         elif self._pending:
-            self._cursor.executemany(_ADD, self._pending.values())
+            self._cursor.executemany(_INSERT_OUTCOME, self._pending.values())
         self._pending.clear()
 
     def prune(self, time_ms: int) -> None:
-        """Delete the outcomes of proposals that expired long ago. A duplicate then gets EXPIRED."""
+        """Delete the outcomes of proposals that expired more than the grace period ago.
+
+        A later duplicate of such a proposal gets the result EXPIRED.
+        """
         self.store()
-        self._cursor.execute(_PRUNE, (time_ms - OUTCOME_GRACE_MS,))
+        self._cursor.execute(_DELETE_EXPIRED, (time_ms - OUTCOME_GRACE_MS,))
 
     def forget_pending(self) -> None:
-        """Drop the buffered outcomes, after a rollback."""
+        """Discard the buffered outcomes after a rollback."""
         self._pending.clear()

@@ -1,7 +1,8 @@
-"""Evaluates SQL's `REGEXP` as Django does, but without freezing the raftnode.
+"""Evaluates the SQL `REGEXP` operator as Django does, but without freezing the raftnode.
 
-Python's `re` lets no other thread run while it searches, and a search can take exponential time. A
-raftnode would answer nobody meanwhile. So a child process runs each search that may take long.
+Python's `re` module holds the GIL during a search, and a search can take exponential time. The
+raftnode would be unresponsive for that whole time, so potentially slow searches run in a child
+process.
 """
 
 from __future__ import annotations
@@ -17,9 +18,9 @@ from contextlib import suppress
 from functools import lru_cache
 
 STEPS_MAX = 10**8
-"""The most steps that a search in this process may need. They take a fraction of a second."""
+"""Maximum number of steps for an in-process search. This many steps take less than a second."""
 _REPEATED_GROUP = re.compile(r"\)\s*[*+?{#]")
-_CHILD = """
+_CHILD_SOURCE = """
 import marshal, os, re, signal, sys
 parent = os.getppid()
 signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -29,73 +30,88 @@ while size := sys.stdin.buffer.read(8):
     pattern, text = marshal.loads(sys.stdin.buffer.read(int.from_bytes(size, "big")))
     os.write(1, b"1" if re.search(pattern, text) else b"0")
 """
-"""The child's program. Its timer ends it in the middle of a search if the raftnode has ended."""
+"""The source code of the child process.
+
+A timer makes the child exit if the raftnode has exited, even in the middle of a search.
+"""
 
 
 def regexp(pattern: str | None, text: object) -> bool | None:
-    """Return whether the text contains the pattern, or None if either is NULL."""
+    """Return whether the pattern matches anywhere in the text, or None if either is NULL."""
     if pattern is None or text is None:
         return None
-    compiled, text = re.compile(pattern), str(text)
-    if len(text) >= _quick_length(pattern) and (found := _child.search(pattern, text)) is not None:
-        return found
+    compiled = re.compile(pattern)
+    text = str(text)
+    if len(text) >= _safe_text_length(pattern):
+        is_match = _child.search(pattern, text)
+        if is_match is not None:
+            return is_match
     return compiled.search(text) is not None
 
 
 @lru_cache(maxsize=256)
-def _quick_length(pattern: str) -> float:
-    """Return a length of texts below which a search certainly takes fewer than `STEPS_MAX` steps."""
+def _safe_text_length(pattern: str) -> float:
+    """Return a text length below which a search is guaranteed to take under `STEPS_MAX` steps."""
     if _REPEATED_GROUP.search(pattern):
         return 0
-    # The start of the match and each quantifier multiply the attempts by the text's length at most,
-    # and each alternative by two. One attempt reads the text and the pattern once.
+    # The choice of starting position and each quantifier multiply the number of attempts by at most
+    # the length of the text, and each alternative doubles it. A single attempt reads the text and
+    # the pattern once.
     steps = STEPS_MAX / 2 ** min(pattern.count("|"), 64) / (len(pattern) + 1)
     return float(steps ** (1 / (2 + sum(map(pattern.count, "*+?{")))))
 
 
-class _Child:
-    """The child process, which starts when it is first needed."""
+class _SearchProcess:
+    """The child process that runs slow searches. It is started on first use."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._process: subprocess.Popen[bytes] | None = None
-        self._owner = os.getpid()
+        self._owner_pid = os.getpid()
 
     def search(self, pattern: str, text: str) -> bool | None:
-        """Return the result, or None if the child has failed, which must not change a verdict."""
+        """Return whether the pattern matches, or None if the child process failed.
+
+        A failure must not affect an apply result, so the caller then searches in-process.
+        """
         request = marshal.dumps((pattern, text))
         with self._lock:
             self._forget_inherited()
             with suppress(OSError):
-                process = self._process = self._process or subprocess.Popen(  # noqa: S603
-                    [sys.executable, "-I", "-S", "-c", _CHILD],
-                    stdin=subprocess.PIPE,
-                    stdout=subprocess.PIPE,
-                    stderr=subprocess.DEVNULL,
-                )
+                process = self._process
+                if process is None:
+                    process = subprocess.Popen(  # noqa: S603
+                        [sys.executable, "-I", "-S", "-c", _CHILD_SOURCE],
+                        stdin=subprocess.PIPE,
+                        stdout=subprocess.PIPE,
+                        stderr=subprocess.DEVNULL,
+                    )
+                    self._process = process
                 assert process.stdin is not None
                 assert process.stdout is not None
                 process.stdin.write(len(request).to_bytes(8, "big") + request)
                 process.stdin.flush()
-                if answer := process.stdout.read(1):
-                    return answer == b"1"
-            self.end()
+                if response := process.stdout.read(1):
+                    return response == b"1"
+            self.stop()
             return None
 
-    def end(self) -> None:
-        """End the child, if there is one."""
+    def stop(self) -> None:
+        """Kill the child process, if it is running."""
         self._forget_inherited()
         if (process := self._process) is not None:
             self._process = None
             process.kill()
             with suppress(OSError), process:
-                pass  # Leaving the block closes the pipes, and waits.
+                pass  # Exiting the block closes the pipes and waits for the process.
 
     def _forget_inherited(self) -> None:
-        # Forked processes that shared the pipes would read each other's answers.
-        if self._owner != os.getpid():
-            self._process, self._owner = None, os.getpid()
+        # A forked process must start its own child. If it shared the pipes with its parent, the two
+        # processes would read each other's responses.
+        if self._owner_pid != os.getpid():
+            self._process = None
+            self._owner_pid = os.getpid()
 
 
-_child = _Child()
-atexit.register(_child.end)
+_child = _SearchProcess()
+atexit.register(_child.stop)

@@ -1,11 +1,12 @@
-"""Replaces the content of the database with an uploaded file, for a `Restore` entry.
+"""Applies a `Restore` entry by replacing the contents of the database with an uploaded file.
 
-First the file gets a copy of the live system tables, and the entry is applied to it. Then SQLite's
-backup API copies the file into the live database in one transaction. Readers see the old state or
-the new one, and a crash in between leaves the old state intact.
+First, the live system tables are copied into the file, and the entry is applied to the file.
+SQLite's backup API then copies the file into the live database in a single transaction. Readers see
+either the old state or the new state, and a crash during the copy leaves the old state intact.
 
-Moving the file into place would be faster, but would corrupt it: processes that have the old file
-open would share its write-ahead log, by name, with the new one.
+Renaming the file over the database would be faster, but would cause corruption. SQLite finds the
+write-ahead log by name, so processes that still have the old file open would share the log with the
+new file.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import time
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
-from raftdjango.applier.database import COPY_STEP_PAGES, editing_copy
+from raftdjango.applier.database import COPY_STEP_PAGES, open_for_editing
 from raftdjango.applier.digests import user_tables
 from raftdjango.applier.errors import Locked
 from raftdjango.applier.key_leases import lease_used_keys, sync_with_tables
@@ -31,18 +32,18 @@ if TYPE_CHECKING:
 
     from raftdjango.applier.schema_cache import SchemaCache
 
-POLL_S = 0.005
+POLL_INTERVAL_S = 0.005
 
 
 class FileMissing(EnvironmentFault):
-    """This node never received the file that the entry at `index` names.
+    """This node never received the file that the `Restore` entry at `index` refers to.
 
     The node needs a snapshot from a member that has applied that entry.
     """
 
     def __init__(self, index: int) -> None:
         super().__init__(
-            f"Entry {index} replaces the database by a file that this node did not receive."
+            f"Entry {index} restores the database from a file that this node did not receive."
         )
         self.index = index
 
@@ -51,17 +52,17 @@ class FileMissing(EnvironmentFault):
 def with_system_tables(
     live: sqlite3.Connection, schema: SchemaCache, path: Path
 ) -> Iterator[sqlite3.Connection]:
-    """Give the file at `path` the system tables of `live`, and yield a connection to it.
+    """Copy the system tables of `live` into the file at `path`, and yield a connection to it.
 
-    `schema` belongs to `live`, whose used keys stay taken after the restore. Repeating this step
-    after a crash gives the same result.
+    `schema` is the schema cache of `live`. Keys that were used in the live database remain reserved
+    after the restore. This step is idempotent, so it can be repeated after a crash.
     """
-    with editing_copy(path) as new:
-        # This may be the only copy of the file by now, so a power cut must not damage it.
+    with open_for_editing(path) as new:
+        # This may be the only remaining copy of the file, so it must survive a power failure.
         new.execute("PRAGMA synchronous = FULL")
-        match_pages(live, new)
+        match_page_size(live, new)
         new.execute("BEGIN IMMEDIATE")
-        _copy_own_tables(live, new)
+        _copy_system_tables(live, new)
         delete_own_statistics(new)
         for name in user_tables(live):
             lease_used_keys(new.cursor(), schema, name)
@@ -69,10 +70,10 @@ def with_system_tables(
         yield new
 
 
-def match_pages(live: sqlite3.Connection, new: sqlite3.Connection) -> None:
-    """Give `new` the page size of `live`, which the backup API requires.
+def match_page_size(live: sqlite3.Connection, new: sqlite3.Connection) -> None:
+    """Set the page size of `new` to that of `live`, as SQLite's backup API requires.
 
-    If the sizes differ, this rewrites the whole file. So call it before writers have to wait.
+    If the sizes differ, this rewrites the whole file, so call it before blocking any writers.
     """
     ((size,),) = live.execute("PRAGMA main.page_size").fetchall()
     if new.execute("PRAGMA main.page_size").fetchall() != [(size,)]:
@@ -80,43 +81,47 @@ def match_pages(live: sqlite3.Connection, new: sqlite3.Connection) -> None:
         new.execute("VACUUM")
 
 
-def _copy_own_tables(live: sqlite3.Connection, new: sqlite3.Connection) -> None:
+def _copy_system_tables(live: sqlite3.Connection, new: sqlite3.Connection) -> None:
     for name in TABLES:
         new.execute(f"DROP TABLE IF EXISTS main.{name}")
-    for each in objects(live):
-        if each.table in TABLES and each.sql:
-            new.execute(each.sql)
+    for schema_object in objects(live):
+        if schema_object.table in TABLES and schema_object.sql:
+            new.execute(schema_object.sql)
     for name in existing_system_tables(live):
         rows = live.execute(f"SELECT * FROM main.{name}")
-        marks = ", ".join("?" * len(rows.description))
-        new.executemany(f"INSERT INTO main.{name} VALUES ({marks})", rows)
+        placeholders = ", ".join("?" * len(rows.description))
+        new.executemany(f"INSERT INTO main.{name} VALUES ({placeholders})", rows)
 
 
 def lease_restored_keys(cursor: sqlite3.Cursor, schema: SchemaCache) -> None:
-    """Make new keys start above all keys that the restored file or the cluster has used."""
+    """Ensure that new keys are higher than all keys used in the restored file or in the cluster."""
     sync_with_tables(cursor, schema, user_tables(cursor.connection))
 
 
 def copy_into(live: sqlite3.Connection, new: sqlite3.Connection, timeout_s: float) -> None:
-    """Replace the content of `live` with that of `new`, durably.
+    """Durably replace the contents of `live` with the contents of `new`.
 
-    Raise `Locked`, and change nothing, if another process holds SQLite's write lock too long.
+    Raise `Locked` without changing anything if another process holds SQLite's write lock for longer
+    than `timeout_s`.
     """
-    began, pacer, wal = time.monotonic(), Pacer(), f"{database_path(live)}-wal"
+    started_at = time.monotonic()
+    pacer = Pacer()
+    wal_path = f"{database_path(live)}-wal"
 
     def step(status: int, remaining: int, total: int) -> None:
         if (
             status in {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED}
-            and time.monotonic() - began > timeout_s
+            and time.monotonic() - started_at > timeout_s
         ):
-            raise Locked("Another process holds the database's write lock.")
-        if status == sqlite3.SQLITE_OK:  # The last step syncs by itself.
-            # SQLite has no locks on this file, so closing it releases none.
-            with suppress(FileNotFoundError), open(wal, "rb") as file:  # noqa: PTH123
+            raise Locked("Timed out waiting for another process to release SQLite's write lock.")
+        if status == sqlite3.SQLITE_OK:  # SQLite itself syncs the file in the last step.
+            # Closing a file releases the process's POSIX locks on it. That is safe here, because
+            # SQLite holds no locks on the write-ahead log file.
+            with suppress(FileNotFoundError), open(wal_path, "rb") as file:  # noqa: PTH123
                 pacer.keep_up(file.fileno())
 
     live.execute("PRAGMA synchronous = FULL")
     try:
-        new.backup(live, pages=COPY_STEP_PAGES, progress=step, sleep=POLL_S)
+        new.backup(live, pages=COPY_STEP_PAGES, progress=step, sleep=POLL_INTERVAL_S)
     finally:
         live.execute("PRAGMA synchronous = NORMAL")

@@ -1,7 +1,7 @@
-"""Executes writes whose rows the applier needs back, also on a SQLite that lacks RETURNING.
+"""Executes writes that must return their rows, even if SQLite does not support RETURNING.
 
-Such a SQLite reads the rows with queries of their own. Both ways must lead to the same verdict,
-because the members of a cluster may have different versions.
+Without RETURNING, the rows are read with separate queries. Both methods must produce the same apply
+result, because the members of a cluster may run different SQLite versions.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ if TYPE_CHECKING:
     from raftdjango.entries import ChangeWhere, Row
 
 HAS_RETURNING = sqlite3.sqlite_version_info >= (3, 35, 5)
-"""The clause came with 3.35.0, and the patch releases mended it."""
+"""Whether RETURNING is usable. It was added in SQLite 3.35.0, but had bugs until 3.35.5."""
 
 
 def insert_row(cursor: sqlite3.Cursor, sql: TableSql, insert: BlindInsertSql, values: Row) -> Row:
-    """Insert one row, and return the columns that `insert` asks for."""
+    """Insert one row and return the values of the columns in `insert.returned`."""
     if HAS_RETURNING:
         cursor.execute(f"{insert.sql} RETURNING {insert.returned}", values)
     else:
         key = sql.table.key_of(sql.pad_row(insert.columns, values))
         cursor.execute(insert.sql, values)
-        if key == (None,):  # SQLite has chosen it.
+        if key == (None,):  # The key was assigned by SQLite.
             key = (cursor.lastrowid,)
         cursor.execute(sql.select_one(insert.returned), key)
     rows: list[Row] = cursor.fetchall()
@@ -39,7 +39,10 @@ def insert_row(cursor: sqlite3.Cursor, sql: TableSql, insert: BlindInsertSql, va
 def insert_from(
     cursor: sqlite3.Cursor, sql: TableSql, query: str, parameters: Row, positions: Sequence[int]
 ) -> tuple[int, set[Row]]:
-    """Insert the rows of a query. Return their number, and the values in these columns."""
+    """Insert the rows of a query.
+
+    Return the row count and the distinct values of the columns at `positions`.
+    """
     insert = sql.insert_from(query)
     if HAS_RETURNING or not positions:
         return _execute(cursor, insert, parameters, sql.result_columns(positions))
@@ -47,44 +50,56 @@ def insert_from(
     with closing(cursor.connection.cursor()) as inserted:
         inserted.row_factory = None
         keys = map(sql.table.key_of, inserted.execute(query, parameters))
-        return count, _rows(cursor, sql.select_one(sql.result_columns(positions)), keys)
+        return count, _select_by_keys(cursor, sql.select_one(sql.result_columns(positions)), keys)
 
 
 def change_where(
     cursor: sqlite3.Cursor, sql: TableSql, change: ChangeWhere, positions: Sequence[int]
 ) -> tuple[int, set[Row]]:
-    """Update or delete rows. Return their number, and the values in these columns."""
-    verb = "UPDATE OR ABORT" if change.columns else "DELETE FROM"
-    statement, results = f"{verb} {sql.name} {change.sql}", sql.result_columns(positions)
+    """Update or delete the rows that match a condition.
+
+    Return the row count and the distinct values of the columns at `positions`.
+    """
+    keywords = "UPDATE OR ABORT" if change.columns else "DELETE FROM"
+    statement = f"{keywords} {sql.name} {change.sql}"
+    result_columns_sql = sql.result_columns(positions)
     if HAS_RETURNING or not positions:
-        return _execute(cursor, statement, change.parameters, results)
-    where, parameters = _condition(change)
+        return _execute(cursor, statement, change.parameters, result_columns_sql)
+    where, parameters = _where_clause(change)
     if not change.columns:
-        rows = set(cursor.execute(f"SELECT {results} FROM {sql.name} {where}", parameters))
+        rows = set(
+            cursor.execute(f"SELECT {result_columns_sql} FROM {sql.name} {where}", parameters)
+        )
         return cursor.execute(statement, change.parameters).rowcount, rows
-    # Afterwards the rows may no longer meet the condition, but they still have their keys.
+    # Select the keys first, because the rows may no longer match the condition after the update.
     query = f"SELECT {sql.result_columns(sql.table.key)} FROM {sql.name} {where}"
     keys = cursor.execute(query, parameters).fetchall()
     count = cursor.execute(statement, change.parameters).rowcount
-    return count, _rows(cursor, sql.select_one(results), keys)
+    return count, _select_by_keys(cursor, sql.select_one(result_columns_sql), keys)
 
 
 def _execute(
-    cursor: sqlite3.Cursor, statement: str, parameters: Row, results: str
+    cursor: sqlite3.Cursor, statement: str, parameters: Row, result_columns_sql: str
 ) -> tuple[int, set[Row]]:
-    rows = set(cursor.execute(statement + (results and f" RETURNING {results}"), parameters))
+    if result_columns_sql:
+        statement += f" RETURNING {result_columns_sql}"
+    rows = set(cursor.execute(statement, parameters))
     return cursor.rowcount, rows
 
 
-def _rows(cursor: sqlite3.Cursor, select_one: str, keys: Iterable[Row]) -> set[Row]:
+def _select_by_keys(cursor: sqlite3.Cursor, select_one: str, keys: Iterable[Row]) -> set[Row]:
     return {row for key in keys for row in cursor.execute(select_one, key)}
 
 
-def _condition(change: ChangeWhere) -> tuple[str, Row]:
-    """Return the WHERE clause, which may be missing, and its parameters. It has no subquery."""
-    assigned = 0
+def _where_clause(change: ChangeWhere) -> tuple[str, Row]:
+    """Return the statement's WHERE clause, or "" if it has none, and the clause's parameters.
+
+    The statement contains no subqueries, so the first WHERE keyword starts the clause.
+    """
+    set_parameter_count = 0
     for token in tokenize(change.sql):
         if token.symbol == "WHERE":
-            return change.sql[token.start :], change.parameters[assigned:]
-        assigned += token.kind is TokenKind.PARAMETER
+            return change.sql[token.start :], change.parameters[set_parameter_count:]
+        if token.kind is TokenKind.PARAMETER:
+            set_parameter_count += 1
     return "", ()

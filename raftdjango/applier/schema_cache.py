@@ -19,9 +19,9 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ResolvedForeignKey:
-    """A foreign key whose parent key has been looked up, with the queries that check one value.
+    """A foreign key with its parent key resolved, and the queries that check a single value.
 
-    Its column names have gone through `SchemaCache.fold()`.
+    The column names are normalized with `SchemaCache.fold()`.
     """
 
     child: str
@@ -30,59 +30,64 @@ class ResolvedForeignKey:
     parent_columns: tuple[str, ...]
     on_delete: str
     on_update: str
-    error: str
-    """SQLite's error message if the parent table or its key does not exist, otherwise empty."""
+    error: str | None
+    """The error that SQLite would report if the parent table or key is missing, otherwise None."""
     parent_exists_sql: str
     child_exists_sql: str
     child_where: str
-    """The condition that selects the children of the parent key given as parameters."""
+    """The SQL condition that selects a parent row's children. Its parameters are the parent key."""
 
 
 class SchemaCache:
-    """The schema of one connection, read on demand."""
+    """A lazily loaded cache of the schema that one connection sees."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self.connection = connection
         self.generation = 0
-        """A counter that every `clear()` raises, so that dependent caches notice it."""
-        self.level = 1
-        """The cluster's level."""
+        """A counter that `clear()` increments to invalidate dependent caches."""
+        self.format_version = 1
+        """The cluster's format version."""
         self.is_exact = False
         """Whether the cluster has reached `EXACT_FORMAT_VERSION`."""
         self.is_loaded = False
         """Whether the foreign keys of all tables have been read."""
-        self._cookie = -1
+        self._schema_cookie = -1
         self._outgoing: dict[str, list[ResolvedForeignKey]] = {}
         self._incoming: dict[str, list[ResolvedForeignKey]] = {}
         self._tables: dict[str, TableDefinition | None] = {}
         self._has_sequences: bool | None = None
         self._tables_with_triggers: frozenset[str] | None = None
 
-    def set_level(self, level: int) -> None:
-        """Follow the rules of this cluster level from now on."""
-        self.level = level
-        if self.is_exact is not (level >= EXACT_FORMAT_VERSION):
+    def set_format_version(self, format_version: int) -> None:
+        """Switch to the rules of the given format version."""
+        self.format_version = format_version
+        if self.is_exact is not (format_version >= EXACT_FORMAT_VERSION):
             self.is_exact = not self.is_exact
             self.clear()
 
     def fold(self, name: str) -> str:
-        """Return a name in the form for comparing. Levels below `EXACT_FORMAT_VERSION` also fold "Ä"."""
+        """Return a name in case-folded form, for comparisons.
+
+        SQLite folds only ASCII letters. Format versions below `EXACT_FORMAT_VERSION` also fold
+        other letters, such as "Ä".
+        """
         return schema.fold_case(name) if self.is_exact else name.lower()
 
     def refresh(self) -> None:
         """Clear the cache if any connection has changed the schema since the last call."""
         ((cookie,),) = schema.fetch_all(self.connection, "PRAGMA main.schema_version")
-        if cookie != self._cookie:
+        if cookie != self._schema_cookie:
             self.clear()
-            self._cookie = cookie
+            self._schema_cookie = cookie
 
     def clear(self) -> None:
-        """Forget everything that was read."""
-        self._cookie = -1
+        """Discard all cached schema information."""
+        self._schema_cookie = -1
         self.generation += 1
         self.is_loaded = False
         self._tables.clear()
-        self._has_sequences = self._tables_with_triggers = None
+        self._has_sequences = None
+        self._tables_with_triggers = None
 
     def table(self, name: str) -> TableDefinition | None:
         """Return the definition of a table, or None if there is no such table."""
@@ -102,13 +107,15 @@ class SchemaCache:
         """Return whether the table has triggers."""
         if self._tables_with_triggers is None:
             triggers = schema.objects(self.connection, "trigger")
-            self._tables_with_triggers = frozenset(self.fold(each.table) for each in triggers)
+            self._tables_with_triggers = frozenset(self.fold(trigger.table) for trigger in triggers)
         return self.fold(name) in self._tables_with_triggers
 
     def has_regexp(self, name: str) -> bool:
         """Return whether a constraint or index of the table may use a regular expression."""
-        declared = schema.objects_of(self.connection, name)
-        return any("regexp" in (each.sql or "").lower() for each in declared)
+        schema_objects = schema.objects_of(self.connection, name)
+        return any(
+            "regexp" in (schema_object.sql or "").lower() for schema_object in schema_objects
+        )
 
     def outgoing(self, name: str) -> Sequence[ResolvedForeignKey]:
         """Return the foreign keys in which the table is the child."""
@@ -132,7 +139,8 @@ class SchemaCache:
     def _load_foreign_keys(self) -> None:
         if self.is_loaded:
             return
-        self._outgoing, self._incoming = defaultdict(list), defaultdict(list)
+        self._outgoing = defaultdict(list)
+        self._incoming = defaultdict(list)
         for key in map(self._resolve, schema.foreign_keys(self.connection)):
             self._outgoing[self.fold(key.child)].append(key)
             self._incoming[self.fold(key.parent)].append(key)
@@ -141,23 +149,20 @@ class SchemaCache:
     def _resolve(self, key: ForeignKey) -> ResolvedForeignKey:
         columns = tuple(map(self.fold, key.columns))
         parent = self.table(key.parent)
-        implied = parent.key_names if parent else key.columns
-        parent_columns = tuple(map(self.fold, key.parent_columns or implied))
+        implied_columns = parent.key_names if parent else key.columns
+        parent_columns = tuple(map(self.fold, key.parent_columns or implied_columns))
         collations = self._collations(parent, parent_columns) if parent else None
-        error = ""
+        # Both messages are stored in apply results. Rewording them would make nodes diverge.
+        error = None
         if parent is None:
             error = f"no such table: main.{key.parent}"
+            collations = ("BINARY",) * len(columns)
         elif collations is None or len(parent_columns) != len(columns):
             error = f'foreign key mismatch - "{key.child}" referencing "{key.parent}"'
-        if error or collations is None:
             collations = ("BINARY",) * len(columns)
         name = parent.name if parent else key.parent
         parent_where = " AND ".join(f"{quote(column)} = ?" for column in parent_columns)
-        # The parent's collation decides which rows refer to it, even if the child declares another.
-        child_where = " AND ".join(
-            f"{quote(column)} = ? COLLATE {quote(collation)}"
-            for column, collation in zip(columns, collations, strict=True)
-        )
+        child_where = _child_condition(columns, collations)
         return ResolvedForeignKey(
             child=key.child,
             columns=columns,
@@ -182,3 +187,14 @@ class SchemaCache:
         if set(columns) == set(map(self.fold, parent.key_names)):
             return ("BINARY",) * len(columns)
         return None
+
+
+def _child_condition(columns: tuple[str, ...], collations: tuple[str, ...]) -> str:
+    """Return the SQL condition that matches the child rows of a parent key.
+
+    The parent key's collations apply, even if the child columns declare different collations.
+    """
+    return " AND ".join(
+        f"{quote(column)} = ? COLLATE {quote(collation)}"
+        for column, collation in zip(columns, collations, strict=True)
+    )

@@ -1,6 +1,7 @@
-"""Decides whether a batch is so little work that the event loop may apply it itself.
+"""Decides whether a batch is small enough to be applied directly on the event loop.
 
-Nothing here changes the database or produces a verdict. A wrong estimate costs only time.
+Nothing in this module changes the database or produces an apply result, so a wrong estimate only
+affects performance.
 """
 
 from __future__ import annotations
@@ -33,16 +34,16 @@ if TYPE_CHECKING:
     from raftdjango.applier.log_entries import LogEntry
     from raftdjango.applier.schema_cache import SchemaCache
     from raftdjango.applier.table_sql import TableSql, TableSqlCache
-    from raftdjango.entries import Row
+    from raftdjango.entries import Command, Operation, Row
 
 ROWS_MAX = 64
-"""The most rows that all entries of a small batch may write together."""
+"""Maximum total number of rows that a small batch may write."""
 ROW_BYTES_MAX = 64 * 1024
-"""The greatest length of an entry in a small batch, and of an existing row that it changes."""
+"""Maximum size of an entry in a small batch, and of an existing row that the batch changes."""
 
 
 class SmallBatch(NamedTuple):
-    """A batch that is little work unless one of the rows that it changes is long."""
+    """A batch that is fast to apply, provided that none of the rows it changes is large."""
 
     group: CommitGroup
     existing_rows: list[tuple[TableSql, Row]]
@@ -52,7 +53,7 @@ class SmallBatch(NamedTuple):
 def small_batch(
     entries: Sequence[LogEntry], schema: SchemaCache, table_sql: TableSqlCache
 ) -> SmallBatch | None:
-    """Return the batch if the event loop may apply it (one COMMIT, few rows), or else None."""
+    """Return the batch if it needs only one COMMIT and writes few rows, and otherwise None."""
     existing_rows: list[tuple[TableSql, Row]] = []
     row_count = 0.0
     try:
@@ -60,25 +61,18 @@ def small_batch(
         if len(groups) != 1 or groups[0].is_exclusive:
             return None
         for entry, command in groups[0].entries:
-            if entry.index % PRUNE_EVERY == 0 or len(entry.command or b"") > ROW_BYTES_MAX:
-                return None
-            body = None if command is None else command.body
-            if type(body) is WriteSet:
-                # Reading the foreign keys of a whole schema takes long.
-                row_count += (
-                    _count_rows(body, table_sql, existing_rows) if schema.is_loaded else inf
-                )
-            if row_count > ROWS_MAX or isinstance(body, Stage | Unstage):
+            row_count += _count_entry_rows(entry, command, schema, table_sql, existing_rows)
+            if row_count > ROWS_MAX:
                 return None
     except (EnvironmentFault, Rejected):
-        return None  # `apply_batch()` meets the same error, and deals with it.
+        return None  # `apply_batch()` will hit the same error and handle it.
     return SmallBatch(groups[0], existing_rows)
 
 
 def has_long_row(connection: sqlite3.Connection, rows: Sequence[tuple[TableSql, Row]]) -> bool:
-    """Return whether one of the rows is longer than `ROW_BYTES_MAX` or cannot be read."""
-    # Under this limit SQLite raises an error before it loads a longer value.
-    usual_limit = connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, ROW_BYTES_MAX)
+    """Return whether any of the rows is larger than `ROW_BYTES_MAX` or cannot be read."""
+    # With this limit, SQLite raises an error instead of loading an oversized value.
+    previous_limit = connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, ROW_BYTES_MAX)
     try:
         with closing(connection.cursor()) as cursor:
             for sql, key in rows:
@@ -89,40 +83,65 @@ def has_long_row(connection: sqlite3.Connection, rows: Sequence[tuple[TableSql, 
     except (*SQL_ERRORS, MemoryError):
         return True
     finally:
-        connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, usual_limit)
+        connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, previous_limit)
     return False
 
 
-def _count_rows(
+def _count_entry_rows(
+    entry: LogEntry,
+    command: Command | None,
+    schema: SchemaCache,
+    table_sql: TableSqlCache,
+    existing_rows: list[tuple[TableSql, Row]],
+) -> float:
+    """Return the maximum number of rows that an entry writes, or infinity if it may be slow.
+
+    Append the rows that the entry updates or deletes to `existing_rows`.
+    """
+    if entry.index % PRUNE_EVERY == 0 or len(entry.command or b"") > ROW_BYTES_MAX:
+        return inf
+    body = None if command is None else command.body
+    if type(body) is WriteSet:
+        if not schema.is_loaded:
+            return inf  # Loading the foreign keys of the whole schema is slow.
+        return _count_write_set_rows(body, table_sql, existing_rows)
+    return inf if isinstance(body, Stage | Unstage) else 0
+
+
+def _count_write_set_rows(
     write_set: WriteSet, table_sql: TableSqlCache, existing_rows: list[tuple[TableSql, Row]]
 ) -> float:
-    """Return how many rows a write-set writes at most, and add to `existing_rows`.
-
-    The result is infinite if the work has no known bound.
-    """
+    """Return the maximum number of rows that a write-set writes, or infinity if it may be slow."""
     reads = write_set.reads
     if reads is not None and (reads.queries or len(reads.tables) > ROWS_MAX):
         return inf
-    count = len(write_set.operations)
-    if count > ROWS_MAX:
+    if len(write_set.operations) > ROWS_MAX:
         return inf
+    count = 0.0
     for operation in write_set.operations:
-        if not isinstance(
-            operation, (BlindInsert, Insert, Update, BlindUpdate, Delete, BlindDelete)
-        ):
-            return inf
-        sql = table_sql.get(operation.table)
-        if sql.has_triggers or sql.has_generated_columns or sql.has_regexp:
-            return inf  # These may compute for any time, and values of any size.
-        if isinstance(operation, (BlindInsert, Insert)):
-            continue
-        # Searching the children of a key may scan their whole table.
-        if sql.incoming and _may_remove_parent_key(operation, sql):
-            return inf
-        keys = (operation.key,) if isinstance(operation, (Update, Delete)) else operation.keys
-        count += len(keys) - 1
-        existing_rows += [(sql, key) for key in keys]
+        count += _count_operation_rows(operation, table_sql, existing_rows)
+        if count == inf:
+            break
     return count
+
+
+def _count_operation_rows(
+    operation: Operation, table_sql: TableSqlCache, existing_rows: list[tuple[TableSql, Row]]
+) -> float:
+    """Return the maximum number of rows that an operation writes, or infinity if it may be slow."""
+    if not isinstance(operation, (BlindInsert, Insert, Update, BlindUpdate, Delete, BlindDelete)):
+        return inf
+    sql = table_sql.get(operation.table)
+    if sql.has_triggers or sql.has_generated_columns or sql.has_regexp:
+        return inf  # These features can run for any length of time and produce values of any size.
+    if isinstance(operation, (BlindInsert, Insert)):
+        return 1
+    # Looking for the children of a parent key may require a full scan of the child table.
+    if sql.incoming and _may_remove_parent_key(operation, sql):
+        return inf
+    keys = (operation.key,) if isinstance(operation, (Update, Delete)) else operation.keys
+    existing_rows.extend([(sql, key) for key in keys])
+    return len(keys)
 
 
 def _may_remove_parent_key(

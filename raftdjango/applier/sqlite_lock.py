@@ -1,6 +1,6 @@
-"""Takes SQLite's write lock on the local file, which workers on this machine also take.
+"""Acquires SQLite's write lock on the local file, which local application processes also use.
 
-This is not the cluster's write lock; that lives in `raftdjango/write_lock/`.
+This is not the cluster's write lock, which is implemented in `raftdjango/write_lock/`.
 """
 
 from __future__ import annotations
@@ -10,14 +10,18 @@ import time
 
 from raftdjango.applier.errors import Locked
 
-POLL_S = 0.001
-FAST_POLL_S = 0.000_2
-FAST_POLLING_S = 0.01
-"""How long the applier polls fast. Most transactions end sooner, and all other workers wait too."""
+POLL_INTERVAL_S = 0.001
+FAST_POLL_INTERVAL_S = 0.000_2
+FAST_POLL_DURATION_S = 0.01
+"""How long the applier polls at the fast rate before slowing down.
+
+Most transactions finish within this time. A quick retry matters because all other application
+processes are waiting for the applier.
+"""
 
 
 class SqliteWriteLock:
-    """Begins write transactions on the applier's connection, waiting for workers if necessary."""
+    """Begins write transactions on the applier's connection, waiting for the lock if necessary."""
 
     def __init__(self, cursor: sqlite3.Cursor, *, timeout_s: float) -> None:
         self._cursor = cursor
@@ -25,15 +29,17 @@ class SqliteWriteLock:
 
     def begin(self) -> None:
         """Begin a transaction, or raise `Locked` after the timeout."""
-        began = time.monotonic()
+        started_at = time.monotonic()
         while not self.try_begin():
-            waited_s = time.monotonic() - began
+            waited_s = time.monotonic() - started_at
             if waited_s > self.timeout_s:
-                raise Locked("Another process holds the database's write lock.")
-            time.sleep(FAST_POLL_S if waited_s < FAST_POLLING_S else POLL_S)
+                raise Locked(
+                    "Timed out waiting for another process to release SQLite's write lock."
+                )
+            time.sleep(FAST_POLL_INTERVAL_S if waited_s < FAST_POLL_DURATION_S else POLL_INTERVAL_S)
 
     def try_begin(self) -> bool:
-        """Begin a transaction if the lock is free, and return whether it was."""
+        """Begin a transaction if the lock is free. Return whether the transaction was begun."""
         try:
             self._cursor.execute("BEGIN IMMEDIATE")
         except sqlite3.OperationalError as error:

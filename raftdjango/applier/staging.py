@@ -1,7 +1,8 @@
-"""Keeps the pieces of a large insert in a table until the transaction's write-set arrives.
+"""Stores the chunks of a large insert in a table until the transaction's write-set arrives.
 
-The table is replicated like any other, so neither a restart nor a snapshot loses a piece. Its
-columns have no type, so SQLite converts a value only when it moves into the project's table.
+The staging table is replicated like any other table, so chunks survive restarts and are included in
+snapshots. Its value columns have no declared type, so SQLite converts a value only when it is
+copied into the project's table.
 """
 
 from __future__ import annotations
@@ -20,50 +21,51 @@ if TYPE_CHECKING:
     from raftdjango.entries import Stage, Unstage
 
 KEPT_MS = 3_600_000
-"""Staged rows that are older than this belong to a worker that has died."""
+"""Age after which staged rows are assumed to belong to an application process that has died."""
 PRUNED_MAX = 5_000
-"""The most rows that one entry prunes."""
+"""Maximum number of staged rows that are pruned by one entry."""
 
 _RANGE = f"FROM main.{STAGED} WHERE id >= ?1 AND id < ?1 + ?2"
 
 
-def stage(cursor: sqlite3.Cursor, piece: Stage, time_ms: int) -> None:
-    """Store the rows of a piece. The first piece creates the table."""
-    if count(cursor, piece.first, len(piece.rows)):
+def stage(cursor: sqlite3.Cursor, chunk: Stage, time_ms: int) -> None:
+    """Store the rows of a chunk, creating the staging table if necessary."""
+    if count(cursor, chunk.first, len(chunk.rows)):
+        # This text is stored in apply results. Rewording it would make nodes diverge.
         message = "Another transaction has staged rows under these numbers. Run it again."
         raise Rejected(ApplyResult(ApplyResultKind.CONFLICT, message=message))
     cursor.execute(
         f"CREATE TABLE IF NOT EXISTS main.{STAGED}"
         f" (id INTEGER PRIMARY KEY, time_ms INTEGER NOT NULL, {_columns(STAGED_COLUMNS_MAX)})"
     )
-    width = len(piece.rows[0])
+    width = len(chunk.rows[0])
     cursor.connection.executemany(
         f"INSERT INTO main.{STAGED} (id, time_ms, {_columns(width)}) VALUES (?, ?{', ?' * width})",
-        [(number, time_ms, *row) for number, row in enumerate(piece.rows, piece.first)],
+        [(number, time_ms, *row) for number, row in enumerate(chunk.rows, chunk.first)],
     )
 
 
 def count(cursor: sqlite3.Cursor, first: int, length: int) -> int:
-    """Return how many of the `length` rows from number `first` on are staged."""
+    """Return how many of the `length` rows starting at row number `first` are staged."""
     if not has_table(cursor.connection, STAGED):
         return 0
-    ((found,),) = cursor.execute(f"SELECT count(*) {_RANGE}", (first, length)).fetchall()
-    return int(found)
+    ((staged_count,),) = cursor.execute(f"SELECT count(*) {_RANGE}", (first, length)).fetchall()
+    return int(staged_count)
 
 
 def select_sql(width: int) -> str:
-    """Return the query for staged rows. Its parameters are the first number and the row count."""
+    """Return the query for staged rows. Its parameters are the first row number and a row count."""
     return f"SELECT {_columns(width)} {_RANGE} ORDER BY id"
 
 
-def unstage(cursor: sqlite3.Cursor, piece: Unstage) -> None:
-    """Delete the rows of a piece."""
+def unstage(cursor: sqlite3.Cursor, chunk: Unstage) -> None:
+    """Delete the staged rows of a chunk."""
     if has_table(cursor.connection, STAGED):
-        cursor.execute(f"DELETE {_RANGE}", (piece.first, piece.count))
+        cursor.execute(f"DELETE {_RANGE}", (chunk.first, chunk.count))
 
 
 def prune(cursor: sqlite3.Cursor, time_ms: int) -> None:
-    """Delete some of the rows that workers have left behind."""
+    """Delete up to `PRUNED_MAX` staged rows that application processes have abandoned."""
     if has_table(cursor.connection, STAGED):
         cursor.execute(
             f"DELETE FROM main.{STAGED} WHERE time_ms < ?"

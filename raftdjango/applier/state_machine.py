@@ -1,14 +1,14 @@
-"""Decides log entries one by one, inside a transaction that the caller begins and commits.
+"""Applies log entries one at a time, inside a transaction that the caller begins and commits.
 
 Each entry goes through these steps:
 
-1. A proposal that was decided before gets its stored verdict again, and a late one gets EXPIRED.
-2. A command other than a write-set goes to `commands.py`.
-3. A write-set is rejected if its `migrate` has lost the migration lock, or if the schema or any
-   row has changed since its snapshot.
-4. Its operations are executed under a savepoint, which is rolled back if one of them is rejected.
-   `change_recorder.py` records the rows that it has changed in subscribed tables.
-5. The verdict is recorded under the proposal's id.
+1. A duplicate proposal gets its stored apply result, and an expired proposal gets EXPIRED.
+2. A command other than a write-set is passed to `commands.py`.
+3. A write-set is rejected if it comes from a `migrate` that has lost the migration lock, or if the
+   schema or any row has changed since its snapshot.
+4. The write-set's operations are executed inside a savepoint, which is rolled back if any operation
+   is rejected. `change_recorder.py` records the changed rows of subscribed tables.
+5. The apply result is recorded under the proposal's id.
 """
 
 from __future__ import annotations
@@ -61,7 +61,10 @@ _EXPIRED = ApplyResult(ApplyResultKind.EXPIRED)
 
 
 class StateMachine:
-    """Applies entries on one connection. Call `begin()`, `apply()` for each, then `store()`."""
+    """Applies entries on one connection.
+
+    For each transaction, call `begin()`, then `apply()` for each entry, and finally `store()`.
+    """
 
     def __init__(
         self,
@@ -74,8 +77,9 @@ class StateMachine:
         """Set up the state machine for a connection.
 
         `execute_statement` executes a replicated statement and returns its row count.
-        `after_write_set` is called once a write-set has made all its changes, and may raise to stop
-        the applier. `after_command` is called after a command of `commands.py` has taken effect.
+        `after_write_set` is called once a write-set has made all its changes, and may raise an
+        exception to stop the applier. `after_command` is called after a command that is handled by
+        `commands.py` has taken effect.
         """
         self._connection = connection
         self._cursor = connection.cursor()
@@ -95,136 +99,159 @@ class StateMachine:
         self._after_command = after_command
         self._foreign_keys_on = False
         self.state = AppliedState()
-        """The state inside the open transaction. Its index advances only in `store()`."""
+        """The applied state within the open transaction. Only `store()` advances its index."""
 
     def load_state(self) -> AppliedState:
-        """Read and return the applied state that the database holds."""
+        """Read the applied state from the database and return it."""
         state = read_state(self._connection)
         if state is None:
-            raise EnvironmentFault("The database is not prepared: it has no raftdjango_* tables.")
-        self.schema.set_level(state.level)
+            raise EnvironmentFault(
+                "The database has not been prepared for replication: the raftdjango_* system "
+                "tables are missing."
+            )
+        self.schema.set_format_version(state.level)
         return state
 
     def begin(self, state: AppliedState, *, foreign_keys_on: bool) -> None:
-        """Start from `state`. `foreign_keys_on` is the connection's `PRAGMA foreign_keys`."""
+        """Start applying entries on top of `state`.
+
+        `foreign_keys_on` must match the connection's `PRAGMA foreign_keys` setting.
+        """
         self.state = state
         self._foreign_keys_on = foreign_keys_on
 
     def apply(
-        self, entry: LogEntry, command: Command | None, forced: ApplyResult | None = None
+        self, entry: LogEntry, command: Command | None, forced_result: ApplyResult | None = None
     ) -> Applied:
-        """Apply one entry. With a `forced` verdict, record that and do not execute the command."""
-        proposal_id = verdict = None
+        """Apply one entry.
+
+        If `forced_result` is given, record it as the entry's result instead of executing the
+        command.
+        """
+        proposal_id = None
+        result = None
         recorded = b""
         if command is not None:
             proposal_id = command.proposal_id
-            verdict = self.earlier_verdict(entry, command)
-            if verdict is None:
-                verdict = forced or self._decide(entry, command.body)
-                recorded = self._outcomes.record(entry.index, entry.time_ms, command, verdict)
+            result = self.earlier_result(entry, command)
+            if result is None:
+                result = forced_result or self._execute_body(entry, command.body)
+                recorded = self._outcomes.record(entry.index, entry.time_ms, command, result)
         if entry.index % PRUNE_EVERY == 0:
             self._outcomes.prune(entry.time_ms)
             staging.prune(self._cursor, entry.time_ms)
             self.recorder.prune(entry)
-        return Applied(entry.index, proposal_id, verdict, entry.time_ms, recorded)
+        return Applied(entry.index, proposal_id, result, entry.time_ms, recorded)
 
-    def earlier_verdict(self, entry: LogEntry, command: Command) -> ApplyResult | None:
-        """Return the verdict of a duplicate or expired proposal, or None if it must be executed."""
-        verdict = self._outcomes.find(command.proposal_id)
-        if verdict is None and 0 < command.expires_at_ms < entry.time_ms:
+    def earlier_result(self, entry: LogEntry, command: Command) -> ApplyResult | None:
+        """Return the result of a duplicate or expired proposal, or None if it must be executed."""
+        result = self._outcomes.find(command.proposal_id)
+        if result is None and 0 < command.expires_at_ms < entry.time_ms:
             # EXPIRED is never stored. The proposal may have been applied long ago and its outcome
-            # pruned since, and a stored verdict would contradict that outcome.
+            # pruned since then, in which case a stored EXPIRED would contradict the real outcome.
             return _EXPIRED
-        return verdict
+        return result
 
     def store(self, last: LogEntry) -> None:
-        """Write the verdicts and the new applied state, after the transaction's last entry."""
+        """Write the apply results and the new applied state after the transaction's last entry."""
         self._outcomes.store()
         self._changes.store()
-        before = self.state
+        previous = self.state
         self.state = AppliedState(
             last.index,
             last.term,
             last.time_ms,
-            before.schema_version,
-            before.cluster_id,
-            before.group_name,
-            before.level,
+            previous.schema_version,
+            previous.cluster_id,
+            previous.group_name,
+            previous.level,
         )
         write_state(self._cursor, self.state)
 
     def forget_uncommitted(self) -> None:
-        """Drop what is kept in memory about rows that a rollback may have undone."""
+        """Discard any cached data that a rollback may have invalidated."""
         self._executor.next_keys.clear()
         self._outcomes.forget_pending()
         self._changes.forget_pending()
 
-    def _decide(self, entry: LogEntry, body: Body) -> ApplyResult:
-        self.schema.set_level(self.state.level)
+    def _execute_body(self, entry: LogEntry, body: Body) -> ApplyResult:
+        self.schema.set_format_version(self.state.level)
         try:
             if isinstance(body, WriteSet):
                 return self._apply_write_set(entry, body)
             return self._apply_command(entry, body)
         except Rejected as rejected:
-            return rejected.verdict
+            return rejected.result
 
     def _apply_command(self, entry: LogEntry, body: Body) -> ApplyResult:
         self._executor.next_keys.clear()
-        if isinstance(body, Restore):  # The connection is to the uploaded file.
+        # For a restore, this state machine is connected to the uploaded file.
+        if isinstance(body, Restore):
             lease_restored_keys(self._cursor, self.schema)
-            self._note_schema_change(entry)
-            self.recorder.restored(entry)
+            self._record_schema_change(entry)
+            self.recorder.record_restore(entry)
             return ApplyResult(ApplyResultKind.APPLIED)
         if isinstance(body, Subscribe):
             tables = [body.table, *(parent for *_, parent in body.parents)]
             last_change = max(self.state.schema_version, *map(self._changes.last, tables))
             self.recorder.subscribe(entry, body, last_change)
             return ApplyResult(ApplyResultKind.APPLIED)
-        verdict = commands.execute(self._cursor, self.schema, body, entry.time_ms)
+        result = commands.execute(self._cursor, self.schema, body, entry.time_ms)
         if isinstance(body, FormCluster):
             self.state = read_state(self._connection) or self.state
         elif isinstance(body, RaiseFormatVersion):
             self.state = replace(self.state, level=max(self.state.level, body.level))
         self._after_command(body)
-        return verdict
+        return result
 
     def _apply_write_set(self, entry: LogEntry, write_set: WriteSet) -> ApplyResult:
         if write_set.fence:
             migration_lock.check_fence(self._cursor, write_set.fence)
         has_statements = has_operation(write_set, Statement)
-        reads = write_set.reads
-        # A single statement means the same on any schema. Several do not: statements that rebuild a
-        # table would drop the columns that were added since.
-        fits_any_schema = has_statements and len(write_set.operations) == 1 and reads is None
-        if not fits_any_schema and write_set.schema_version != self.state.schema_version:
+        if self._has_schema_conflict(write_set, has_statements=has_statements):
             return ApplyResult(ApplyResultKind.CONFLICT, message=conflicts.SCHEMA_CHANGED)
+        reads = write_set.reads
         if reads is not None:
             conflicts.check_snapshot(self._changes, reads)
             if reads.queries:
                 legacy.check_queries(self._connection, self._changes, reads, self.state.level)
         self.recorder.begin(entry)
         if has_statements or self._needs_savepoint(write_set):
-            verdict = self._execute_or_undo(write_set, has_statements=has_statements)
+            result = self._execute_in_savepoint(write_set, has_statements=has_statements)
         else:
             try:
-                verdict = self._executor.execute(write_set)
+                result = self._executor.execute(write_set)
             except Rejected:
-                self.recorder.finish()  # The row stays if only reading what it returns has failed.
+                # If the write succeeded and only reading its returned values failed, the row stays
+                # in the table, so the change must still be recorded.
+                self.recorder.finish()
                 raise
         self.recorder.finish()
         if self._after_write_set is not None:
             self._after_write_set(write_set)
         if has_statements:
-            self._note_schema_change(entry)
+            self._record_schema_change(entry)
         else:
             self._changes.note(self._executor.changed_tables, entry.index)
-        return verdict
+        return result
+
+    def _has_schema_conflict(self, write_set: WriteSet, *, has_statements: bool) -> bool:
+        """Return whether the write-set depends on a schema version that is no longer current."""
+        # A single statement is valid for any schema version. A sequence of statements is not: for
+        # example, a table rebuild would drop any columns that were added in the meantime.
+        if has_statements and len(write_set.operations) == 1 and write_set.reads is None:
+            return False
+        return write_set.schema_version != self.state.schema_version
 
     def _needs_savepoint(self, write_set: WriteSet) -> bool:
-        """Return False for a write-set of one SQL statement, which SQLite undoes if it fails.
+        """Return whether the write-set must be executed inside a savepoint.
 
-        This rule is part of what an entry means, so changing it needs a new cluster level. Without
-        a savepoint, a rejected insert keeps the key that `key_leases.choose_keys()` leased for it.
+        A write-set that executes as a single SQL statement needs no savepoint, because SQLite rolls
+        back a failed statement automatically.
+
+        This rule affects the replicated state, so changing it requires a new format version:
+        without a savepoint, a rejected insert keeps the key that `key_leases.choose_keys()` leased
+        for it.
         """
         if len(write_set.operations) != 1:
             return True
@@ -236,35 +263,38 @@ class StateMachine:
         sql = self.table_sql.get(operation.table)
         return sql.has_foreign_keys or sql.has_triggers
 
-    def _execute_or_undo(self, write_set: WriteSet, *, has_statements: bool) -> ApplyResult:
-        """Make all changes of a write-set, or make none and raise `Rejected`."""
+    def _execute_in_savepoint(self, write_set: WriteSet, *, has_statements: bool) -> ApplyResult:
+        """Execute a write-set atomically. If it is rejected, roll it back and raise `Rejected`."""
         self._cursor.execute(f"SAVEPOINT {_SAVEPOINT}")
         try:
             if self._foreign_keys_on:
                 with defer_sqlite_checks(self._connection, self.schema):
-                    verdict = self._executor.execute(write_set)
+                    result = self._executor.execute(write_set)
             else:
-                verdict = self._executor.execute(write_set)
+                result = self._executor.execute(write_set)
             if has_statements:
-                # The authorizer does not see the new name of a renamed table.
+                # The authorizer cannot prevent a table from being renamed to a reserved name,
+                # because SQLite does not pass it the new name.
                 if reserved := reserved_names_in_use(self._connection):
+                    # This text is stored in apply results. Rewording it would make nodes diverge.
                     raise operational_error(f"the name {reserved[0]} is reserved")
                 key_leases.sync_with_tables(
                     self._cursor, self.schema, self._executor.changed_tables
                 )
         except Rejected as rejected:
-            # The recorder may have made its triggers in the transaction that is lost.
+            # The rollback may undo schema changes or the creation of the recorder's triggers.
+            # Clearing the schema cache causes the triggers to be recreated.
             if has_statements or not self._connection.in_transaction:
                 self.schema.clear()
             self._executor.next_keys.clear()
             if not self._connection.in_transaction:
-                raise TransactionLost(rejected.verdict) from rejected
+                raise TransactionLost(rejected.result) from rejected
             self._cursor.execute(f"ROLLBACK TO {_SAVEPOINT}")
             self._cursor.execute(f"RELEASE {_SAVEPOINT}")
             raise
         self._cursor.execute(f"RELEASE {_SAVEPOINT}")
-        return verdict
+        return result
 
-    def _note_schema_change(self, entry: LogEntry) -> None:
+    def _record_schema_change(self, entry: LogEntry) -> None:
         self._changes.schema_changed()
         self.state = replace(self.state, schema_version=entry.index)

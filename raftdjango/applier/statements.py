@@ -17,7 +17,8 @@ if TYPE_CHECKING:
 
 _DENIED = frozenset(
     {
-        # These would end the entry's transaction, or outlive it on one node's connection.
+        # These actions would either end the entry's transaction or leave state on one node's
+        # connection after the transaction.
         sqlite3.SQLITE_TRANSACTION,
         sqlite3.SQLITE_SAVEPOINT,
         sqlite3.SQLITE_ATTACH,
@@ -29,9 +30,10 @@ _DENIED = frozenset(
     }
 )
 _MAINTENANCE = frozenset({sqlite3.SQLITE_REINDEX, sqlite3.SQLITE_ANALYZE})
-"""These change no rows, and may cover all tables, so system tables allow them too.
+"""Maintenance actions, which are allowed even on system tables.
 
-They are replicated so that all nodes have the same indexes and statistics.
+They change no rows and may cover all tables. They are replicated so that all nodes have the same
+indexes and statistics.
 """
 _READS = frozenset({sqlite3.SQLITE_READ, sqlite3.SQLITE_SELECT, sqlite3.SQLITE_RECURSIVE})
 _HARMLESS_PRAGMAS = frozenset(
@@ -52,30 +54,48 @@ _HARMLESS_PRAGMAS = frozenset(
 def _authorize(
     action: int, first: str | None, second: str | None, _: str | None, trigger: str | None
 ) -> int:
-    """Keep a statement inside the entry's transaction, and away from the system tables."""
+    """Deny actions that would escape the entry's transaction or modify the system tables.
+
+    This is an SQLite authorizer callback. The meaning of `first` and `second` depends on `action`.
+    """
     if action in _READS:
         return sqlite3.SQLITE_OK
-    if action in _DENIED:
-        return sqlite3.SQLITE_DENY
-    if action == sqlite3.SQLITE_PRAGMA and second is not None and first not in _HARMLESS_PRAGMAS:
+    if action in _DENIED or _is_denied_pragma(action, first, second):
         return sqlite3.SQLITE_DENY
     if action == sqlite3.SQLITE_FUNCTION:
-        forbidden = (second or "").lower() in FORBIDDEN_FUNCTIONS
-        return sqlite3.SQLITE_DENY if forbidden else sqlite3.SQLITE_OK
+        return _authorize_function(second)
     if analyzes_own_table(action, first):
         return sqlite3.SQLITE_IGNORE
-    if action in _MAINTENANCE or _records_changes(action, first, trigger):
+    if action in _MAINTENANCE or _is_recorder_action(action, first, trigger):
         return sqlite3.SQLITE_OK
-    # For DROP INDEX, ALTER TABLE and the like, the table's name is the second argument.
-    if any(name is not None and name.lower().startswith(PREFIX) for name in (first, second)):
+    # For actions such as DROP INDEX and ALTER TABLE, the table name is the second argument.
+    if _is_reserved_name(first) or _is_reserved_name(second):
         return sqlite3.SQLITE_DENY
     return sqlite3.SQLITE_OK
 
 
-def _records_changes(action: int, name: str | None, trigger: str | None) -> bool:
-    """Return whether a trigger of the applier notes a change, or is dropped with its table."""
+def _is_denied_pragma(action: int, name: str | None, argument: str | None) -> bool:
+    return (
+        action == sqlite3.SQLITE_PRAGMA and argument is not None and name not in _HARMLESS_PRAGMAS
+    )
+
+
+def _authorize_function(name: str | None) -> int:
+    is_forbidden = (name or "").lower() in FORBIDDEN_FUNCTIONS
+    return sqlite3.SQLITE_DENY if is_forbidden else sqlite3.SQLITE_OK
+
+
+def _is_reserved_name(name: str | None) -> bool:
+    return name is not None and name.lower().startswith(PREFIX)
+
+
+def _is_recorder_action(action: int, name: str | None, trigger: str | None) -> bool:
+    """Return whether the action runs inside a change recorder trigger or drops such a trigger.
+
+    SQLite drops these triggers implicitly when their table is dropped.
+    """
     name = name if action == sqlite3.SQLITE_DROP_TEMP_TRIGGER else trigger
-    return name is not None and name.startswith(change_triggers.NAME)
+    return name is not None and name.startswith(change_triggers.TRACE_PREFIX)
 
 
 def execute_restricted(
@@ -90,7 +110,7 @@ def execute_restricted(
 
 
 def execute_pinned(connection: sqlite3.Connection, pinning: Pinning, statement: Statement) -> int:
-    """Execute a statement with its entry's time and random seed, and return its row count."""
+    """Execute a statement with its entry's time and random seed, and return the row count."""
     with closing(connection.cursor()) as cursor, pinning.pinned(statement.pins):
         deque(cursor.execute(statement.sql, statement.parameters), maxlen=0)
         return max(cursor.rowcount, 0)

@@ -1,7 +1,7 @@
-"""Begins, renews and ends subscriptions, and deletes the changes that no reader needs any more.
+"""Creates, renews and expires subscriptions, and deletes changes that no reader needs anymore.
 
-Subscriptions and changes are replicated like any rows, so neither a restart nor a snapshot loses
-one, and the log can be compacted whatever the readers do.
+Subscriptions and recorded changes are replicated like any other rows. They therefore survive
+restarts and are included in snapshots, and a slow reader never prevents log compaction.
 """
 
 from __future__ import annotations
@@ -29,9 +29,12 @@ if TYPE_CHECKING:
     from raftdjango.system_tables.events import Subscription
 
 PRUNED_MAX = 2_000
-"""One entry prunes so many rows of a table's changes, and the rest of the last one's entry."""
+"""Maximum number of event rows per table that are pruned at a time.
 
-_TABLES = (
+The limit may be exceeded, because the rows of a log entry are always deleted together.
+"""
+
+_CREATE_TABLES = (
     f"""CREATE TABLE IF NOT EXISTS main.{SUBSCRIPTION} (
         table_name TEXT NOT NULL,
         reader TEXT NOT NULL,
@@ -48,59 +51,83 @@ _TABLES = (
         changes BLOB NOT NULL,
         PRIMARY KEY (table_name, log_index, last)) WITHOUT ROWID""",
 )
-_STORE = f"INSERT OR REPLACE INTO main.{SUBSCRIPTION} VALUES (?, ?, ?, ?, ?, ?)"
+_STORE_SUBSCRIPTION = f"INSERT OR REPLACE INTO main.{SUBSCRIPTION} VALUES (?, ?, ?, ?, ?, ?)"
 
 
 def subscribe(
     cursor: sqlite3.Cursor, command: Subscribe, entry: LogEntry, last_change: int
 ) -> Subscription | None:
-    """Begin or renew a subscription, and return it as it was before.
+    """Create or renew a subscription, and return its previous state, if any.
 
-    No entry after `last_change` has changed the table, so a new subscription counts from there.
+    `last_change` is a log index after which no entry has changed the table. A new subscription
+    starts directly after that index.
     """
-    before = find_subscription(cursor.connection, command.table, command.reader)
-    if before is None:
-        for statement in _TABLES:
+    previous = find_subscription(cursor.connection, command.table, command.reader)
+    if previous is None:
+        for statement in _CREATE_TABLES:
             cursor.execute(statement)
-    if before is None or not before.until_ms:
-        position, parents = Position(last_change + 1), set(command.parents)
+    if previous is None or not previous.until_ms:
+        position = Position(last_change + 1)
+        parents = set(command.parents)
     else:
-        position = max(before.position, min(Position(*command.sent), Position(entry.index)))
-        parents = {*before.parents, *command.parents}  # Old and new code may name different ones.
-    table, until_ms = fold_case(command.table), entry.time_ms + LEASE_MS
-    cursor.execute(_STORE, (table, command.reader, pack_rows(sorted(parents)), until_ms, *position))
-    return before
+        position = max(previous.position, min(Position(*command.sent), Position(entry.index)))
+        # Old and new versions of the project's code may specify different parent tables.
+        parents = {*previous.parents, *command.parents}
+    table = fold_case(command.table)
+    until_ms = entry.time_ms + LEASE_MS
+    cursor.execute(
+        _STORE_SUBSCRIPTION,
+        (table, command.reader, pack_rows(sorted(parents)), until_ms, *position),
+    )
+    return previous
 
 
-def follow_rename(cursor: sqlite3.Cursor, old: str, new: str) -> None:
-    """Give a renamed table the subscriptions and changes of its old name.
+def follow_rename(cursor: sqlite3.Cursor, old_name: str, new_name: str) -> None:
+    """Copy the subscriptions and recorded changes of a renamed table to its new name.
 
-    The old name keeps them too, since a migration may go on to make a new table of that name.
+    They are also kept under the old name, because a migration may later create a new table with
+    that name.
     """
-    for each in read_subscriptions(cursor.connection):
-        if each.table == old and each.until_ms:
-            other = find_subscription(cursor.connection, new, each.reader)
-            if other is None or not other.until_ms or other.position > each.position:
-                cursor.execute(_STORE, each._replace(table=new))
+    for subscription in read_subscriptions(cursor.connection):
+        if subscription.table == old_name and subscription.until_ms:
+            existing = find_subscription(cursor.connection, new_name, subscription.reader)
+            if (
+                existing is None
+                or not existing.until_ms
+                or existing.position > subscription.position
+            ):
+                cursor.execute(_STORE_SUBSCRIPTION, subscription._replace(table=new_name))
     cursor.execute(
         f"INSERT OR IGNORE INTO main.{EVENT}"
         f" SELECT ?, log_index, last, time_ms, changes FROM main.{EVENT} WHERE table_name = ?",
-        (new, old),
+        (new_name, old_name),
     )
 
 
 def prune(cursor: sqlite3.Cursor, entry: LogEntry) -> bool:
-    """End expired subscriptions and delete old changes. Return whether a subscription has ended."""
+    """End expired subscriptions and delete old changes. Return whether any subscription ended."""
     if not (subscriptions := read_subscriptions(cursor.connection)):
         return False
-    for table, of_table in groupby(subscriptions, lambda each: each.table):
-        readers = {each.reader: each for each in of_table if each.until_ms >= entry.time_ms}
-        before_ms = entry.time_ms - KEPT_MS if readers.pop(WATCHERS, None) else entry.time_ms
-        unsent = min((each.log_index for each in readers.values()), default=entry.index)
-        _delete_changes(cursor, table, unsent, before_ms)
-    # The row stays, so that a task that comes back can be told that it has missed changes.
-    end = f"UPDATE main.{SUBSCRIPTION} SET until_ms = 0 WHERE until_ms BETWEEN 1 AND ? - 1"
-    return cursor.execute(end, (entry.time_ms,)).rowcount > 0
+    for table, table_subscriptions in groupby(
+        subscriptions, lambda subscription: subscription.table
+    ):
+        readers = {
+            subscription.reader: subscription
+            for subscription in table_subscriptions
+            if subscription.until_ms >= entry.time_ms
+        }
+        before_ms = entry.time_ms
+        watchers = readers.pop(WATCHERS, None)
+        if watchers is not None:
+            before_ms -= KEPT_MS
+        first_unsent_index = min(
+            (subscription.log_index for subscription in readers.values()), default=entry.index
+        )
+        _delete_changes(cursor, table, first_unsent_index, before_ms)
+    # Keep the row of an expired subscription, so that a task that subscribes again can be notified
+    # that it has missed changes.
+    expire_sql = f"UPDATE main.{SUBSCRIPTION} SET until_ms = 0 WHERE until_ms BETWEEN 1 AND ? - 1"
+    return cursor.execute(expire_sql, (entry.time_ms,)).rowcount > 0
 
 
 def _delete_changes(cursor: sqlite3.Cursor, table: str, before_index: int, before_ms: int) -> None:

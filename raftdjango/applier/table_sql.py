@@ -1,4 +1,4 @@
-"""Builds the SQL for row operations on a table, and caches it until the schema changes."""
+"""Builds the SQL for row operations on a table and caches it until the schema changes."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 TABLES_MAX = 4096
-"""The most tables whose SQL is cached."""
+"""Maximum number of tables whose SQL is cached."""
 STATEMENTS_MAX = 512
-"""The most INSERT statements, and the most UPDATE statements, that are cached for one table."""
+"""Maximum number of cached statements per table, counted separately for INSERT and UPDATE."""
 
 
 class Reference:
@@ -34,7 +34,7 @@ class Reference:
         self.positions = positions
 
     def values(self, row: Row) -> Row | None:
-        """Return the row's values in these columns, or None if a NULL makes it refer to nothing."""
+        """Return the row's values for this foreign key, or None if any of them is NULL."""
         values = tuple([row[position] for position in self.positions])
         return None if None in values else values
 
@@ -44,60 +44,69 @@ class BlindInsertSql(NamedTuple):
 
     sql: str
     columns: tuple[int, ...]
-    """The column of each parameter. A key that the applier chooses comes last."""
+    """The column position of each parameter. A key chosen by the applier comes last."""
     returns_only_key: bool
-    """Whether the worker wants back only the key that the applier chooses."""
+    """Whether the application process requested only the key chosen by the applier."""
     returned: str
-    """The result columns that are read from each new row, if any."""
+    """The SQL for the columns to read back from each new row, or an empty string."""
     returned_count: int
-    """How many leading values of those go back to the worker."""
+    """Number of leading columns in `returned` that are sent to the application process."""
     returns_row: bool
-    """Whether the whole row follows them, to check foreign keys that have defaults."""
+    """Whether `returned` ends with the whole row, to check foreign keys that use default values."""
 
 
 class TableSql:
-    """The SQL and the foreign keys of one table, for the columns that a write-set names."""
+    """The SQL statements and foreign keys of one table, for the columns listed in a write-set."""
 
     def __init__(self, table: Table, schema: SchemaCache) -> None:
         if table.name.lower().startswith(PREFIX):
+            # This text is stored in apply results. Rewording it would make nodes diverge.
             raise operational_error(f"table {table.name} may not be modified", table.name)
         self.table = table
         self.name = f"main.{quote(table.name)}"
         self.definition = schema.table(table.name)
-        """The table as the database declares it, or None if it does not exist."""
+        """The table's definition in the database, or None if the table does not exist."""
         self.has_autoincrement = self.definition is not None and self.definition.has_autoincrement
         declared = self.definition
         self.has_generated_columns = bool(declared and declared.all_columns != declared.columns)
         self.has_regexp = schema.has_regexp(table.name)
         self.fold = schema.fold
         self.generated: tuple[str, ...] = ()
-        """The generated columns that foreign keys use. `select` reads them after the others."""
+        """The generated columns that foreign keys use. They come last in the rows of `select`."""
         self.outgoing, self.incoming = self._references(schema)
         self.has_foreign_keys = bool(self.outgoing or self.incoming)
         self.has_triggers = schema.has_triggers(table.name)
-        # OR ABORT keeps a table's own conflict clause from undoing more than one statement. It is
-        # left out where possible, because it also overrides the clauses inside triggers, such as an
-        # INSERT OR REPLACE into a full-text table.
-        is_plain = schema.is_exact and self.definition and not self.definition.has_conflict_clause
-        self._or_abort = "" if is_plain else " OR ABORT"
-        self._where = " AND ".join(f"{quote(table.columns[at])} IS ?" for at in table.key)
+        # OR ABORT prevents a table's own conflict clause from rolling back more than the current
+        # statement. It is omitted where possible, because it also overrides the conflict clauses
+        # inside triggers, such as an INSERT OR REPLACE into a full-text table.
+        omits_or_abort = (
+            schema.is_exact and self.definition and not self.definition.has_conflict_clause
+        )
+        self._or_abort = "" if omits_or_abort else " OR ABORT"
+        self._where = " AND ".join(
+            f"{quote(table.columns[position])} IS ?" for position in table.key
+        )
         self._updates: dict[tuple[int, ...], str] = {}
         self._inserts: dict[tuple[object, ...], BlindInsertSql] = {}
         self._selected = _raw_columns((*table.columns, *self.generated))
         self._all_columns = tuple(range(len(table.columns)))
         self.width = len(self._selected)
-        """The number of values in a row of `select`."""
+        """Number of columns that the `select` query returns."""
         self.select = f"SELECT {', '.join(self._selected)} FROM {self.name}"
         self.select_by_key = f"{self.select} WHERE {self._where}"
         self.delete_by_key = f"DELETE FROM {self.name} WHERE {self._where}"
         self.insert_row = self._insert(self._all_columns)
 
     def _references(self, schema: SchemaCache) -> tuple[list[Reference], list[Reference]]:
-        """Return the foreign keys from and to the table, and fill `generated`."""
-        positions = {self.fold(column): at for at, column in enumerate(self.table.columns)}
+        """Return the table's outgoing and incoming foreign keys, and populate `generated`."""
+        positions = {
+            self.fold(column): position for position, column in enumerate(self.table.columns)
+        }
 
         def reference(foreign_key: ResolvedForeignKey, columns: tuple[str, ...]) -> Reference:
-            if foreign_key.error:  # Its columns may not exist. Any use of it is rejected.
+            # The columns of an invalid foreign key may not exist. Any operation that uses the
+            # foreign key is rejected.
+            if foreign_key.error:
                 return Reference(foreign_key, ())
             for column in columns:
                 if column not in positions:
@@ -110,7 +119,7 @@ class TableSql:
         return outgoing, incoming
 
     def pad_row(self, columns: tuple[int, ...], values: Row) -> Row:
-        """Return a row of full width that has the values in these columns and NULL elsewhere."""
+        """Return a full-width row with `values` in the given columns and NULL in all others."""
         if columns == self._all_columns and not self.generated:
             return values
         row: list[Value] = [None] * self.width
@@ -119,24 +128,26 @@ class TableSql:
         return tuple(row)
 
     def result_columns(self, columns: Sequence[int]) -> str:
-        """Return the SQL that yields the stored values of these columns."""
+        """Return an SQL select list for the stored values of the given columns."""
         return ", ".join(self._selected[position] for position in columns)
 
     def select_one(self, result_columns: str) -> str:
-        """Return the query for a part of one row. Its parameters are the key."""
+        """Return a query that selects the given columns of one row. Its parameters are the key."""
         return f"SELECT {result_columns} FROM {self.name} WHERE {self._where}"
 
     def update(self, columns: tuple[int, ...]) -> str:
-        """Return the UPDATE of these columns. Its parameters are the new values, then the key."""
+        """Return an UPDATE of the given columns, with the new values and the key as parameters."""
         sql = self._updates.get(columns)
         if sql is None:
-            changes = ", ".join(f"{quote(self.table.columns[at])} = ?" for at in columns)
+            changes = ", ".join(
+                f"{quote(self.table.columns[position])} = ?" for position in columns
+            )
             sql = f"UPDATE{self._or_abort} {self.name} SET {changes} WHERE {self._where}"
             _cache(self._updates, columns, sql, STATEMENTS_MAX)
         return sql
 
     def blind_insert(self, operation: BlindInsert) -> BlindInsertSql:
-        """Return the SQL for this blind insert."""
+        """Return the SQL for a blind insert, from the cache if possible."""
         shape = (
             operation.columns,
             operation.returning,
@@ -145,33 +156,53 @@ class TableSql:
         )
         insert = self._inserts.get(shape)
         if insert is None:
-            table, (columns, returning, names, without_key) = self.table, shape
-            columns += table.key if without_key else ()
-            only_key = without_key and returning == table.key and not names
-            wanted = () if only_key else (*[table.columns[at] for at in returning], *names)
-            returns_row = any(
-                at not in columns for reference in self.outgoing for at in reference.positions
-            )
-            returned = (*wanted, *table.columns, *self.generated) if returns_row else wanted
-            sql, results = self._insert(columns), ", ".join(_raw_columns(returned))
-            insert = BlindInsertSql(sql, columns, only_key, results, len(wanted), returns_row)
+            insert = self._build_blind_insert(operation)
             _cache(self._inserts, shape, insert, STATEMENTS_MAX)
         return insert
 
+    def _build_blind_insert(self, operation: BlindInsert) -> BlindInsertSql:
+        table = self.table
+        columns = operation.columns
+        if operation.without_key:
+            columns += table.key
+        returns_only_key = (
+            operation.without_key
+            and operation.returning == table.key
+            and not operation.returning_names
+        )
+        requested: list[str] = []
+        if not returns_only_key:
+            requested = [table.columns[position] for position in operation.returning]
+            requested.extend(operation.returning_names)
+        returns_row = any(
+            position not in columns
+            for reference in self.outgoing
+            for position in reference.positions
+        )
+        returned = [*requested, *table.columns, *self.generated] if returns_row else requested
+        return BlindInsertSql(
+            sql=self._insert(columns),
+            columns=columns,
+            returns_only_key=returns_only_key,
+            returned=", ".join(_raw_columns(returned)),
+            returned_count=len(requested),
+            returns_row=returns_row,
+        )
+
     def insert_from(self, select: str) -> str:
-        """Return the INSERT of the whole rows that a query yields."""
+        """Return an INSERT statement that inserts the complete rows returned by a query."""
         names = ", ".join(map(quote, self.table.columns))
         return f"INSERT{self._or_abort} INTO {self.name} ({names}) {select}"
 
     def _insert(self, columns: tuple[int, ...]) -> str:
         names = ", ".join(quote(self.table.columns[position]) for position in columns)
-        marks = ", ".join("?" * len(columns))
-        values = f"({names}) VALUES ({marks})" if columns else "DEFAULT VALUES"
+        placeholders = ", ".join("?" * len(columns))
+        values = f"({names}) VALUES ({placeholders})" if columns else "DEFAULT VALUES"
         return f"INSERT{self._or_abort} INTO {self.name} {values}"
 
 
 class TableSqlCache:
-    """Hands out the `TableSql` of each table under the current schema."""
+    """Caches the `TableSql` of each table until the schema changes."""
 
     def __init__(self, schema: SchemaCache) -> None:
         self._schema = schema
@@ -179,7 +210,7 @@ class TableSqlCache:
         self._tables: dict[str, TableSql] = {}
 
     def get(self, table: Table) -> TableSql:
-        """Return the SQL for the table that an operation names. A system table is rejected."""
+        """Return the SQL for an operation's table. Raise `Rejected` if it is a system table."""
         if self._generation != self._schema.generation:
             self._tables.clear()
             self._generation = self._schema.generation
@@ -190,13 +221,15 @@ class TableSqlCache:
         return sql
 
     def by_name(self, name: str) -> TableSql | None:
-        """Return the SQL for a table as the database declares it, or None if it does not exist."""
-        found = self._schema.table(name)
-        return None if found is None else self.get(Table(found.name, found.column_names, found.key))
+        """Return the SQL for a table as defined in the database, or None if it does not exist."""
+        definition = self._schema.table(name)
+        if definition is None:
+            return None
+        return self.get(Table(definition.name, definition.column_names, definition.key))
 
 
 def _raw_columns(names: Sequence[str]) -> list[str]:
-    """Return result columns that yield the stored values, whatever converters are registered.
+    """Return result columns that produce the stored values, bypassing any registered converters.
 
     The unary plus hides a column's declared type from the driver, and the alias hides its name.
     """

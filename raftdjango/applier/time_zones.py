@@ -1,8 +1,8 @@
-"""Keeps a time zone that is missing on this machine from becoming a verdict.
+"""Prevents a time zone that is missing on this machine from affecting an apply result.
 
-Indexes, constraints and generated columns may call Django's SQL functions for dates, which read the
-machine's time zone files. SQLite reports any exception of a function as an error of the statement.
-This node would then reject an entry that the other nodes have applied.
+Indexes, constraints and generated columns may call Django's SQL date functions, which read the
+machine's time zone files. SQLite reports any exception in a function as an ordinary statement
+error. Without this module, the node would reject an entry that the other nodes have applied.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class TimeZoneErrors:
-    """Wraps Django's date functions on a connection, and records their failures to read a zone."""
+    """Wraps Django's date functions on a connection and records failures to load a time zone."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._errors: list[Exception] = []
@@ -39,13 +39,14 @@ class TimeZoneErrors:
         )
 
     def clear(self) -> None:
-        """Forget the recorded failures, after a rollback."""
+        """Discard the recorded failures after a rollback."""
         self._errors.clear()
 
     def check(self) -> None:
         """Raise `EnvironmentFault` if a time zone could not be read in the open transaction."""
         if self._errors:
             error = self._errors[0]
+            # This text can reach an apply result through the reason of a `Reject` entry.
             raise EnvironmentFault(
                 "A time zone that the schema names cannot be read here: "
                 f"{error}. Is tzdata installed?"

@@ -25,8 +25,8 @@ from raftcore.storage.errors import StorageError
 from raftdjango.applier import (
     EnvironmentFault,
     copy_database,
-    editing_copy,
     open_database,
+    open_for_editing,
     remove_database,
 )
 from raftdjango.applier.restoring import copy_into
@@ -182,7 +182,7 @@ def make_database(
     if alias == KEYS_ALIAS:
         check_has_shards(prepared)
     if not is_same_site:
-        with editing_copy(prepared) as copy:
+        with open_for_editing(prepared) as copy:
             copy.executescript(
                 "".join(f"DELETE FROM {t};" for t in UNDER_WAY if has_table(copy, t))
             )
@@ -242,6 +242,6 @@ def _replace_database(database: Path, new: Path | None, label: str) -> Path | No
             old.execute("PRAGMA wal_checkpoint(TRUNCATE)")
     kept = quarantine_database(database, label)
     if new is not None:
-        with closing(open_database(database)) as live, editing_copy(new) as source:
+        with closing(open_database(database)) as live, open_for_editing(new) as source:
             copy_into(live, source, BUSY_TIMEOUT_S)
     return kept

@@ -50,7 +50,7 @@ class NestedApplier:
         machine.forget_uncommitted()
         self._connection.execute(f"SAVEPOINT {_SAVEPOINT}")
         try:
-            verdict = machine.apply(entry, command).verdict
+            verdict = machine.apply(entry, command).result
             machine.store(entry)
             machine.recorder.drop_triggers()  # The test's own statements must not fire them.
         except BaseException:

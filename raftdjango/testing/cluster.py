@@ -79,7 +79,9 @@ class InProcessCluster:
         )
         self.applier.prepare()
         if self.applier.state.level < FORMAT_VERSION:
-            commands.raise_level(self.connection.cursor(), RaiseFormatVersion(FORMAT_VERSION))
+            commands.raise_format_version(
+                self.connection.cursor(), RaiseFormatVersion(FORMAT_VERSION)
+            )
             self.applier.prepare()
         self._started = time.monotonic()
         self._time_ms = self.applier.state.time_ms
@@ -151,10 +153,10 @@ class InProcessCluster:
         index = self.applied_index() + 1
         with self.in_use:
             (applied,) = self.applier.apply_batch([LogEntry(index, 1, self.time_ms(), command)])
-        assert applied.verdict is not None
-        self.winners.note(index, command, applied.verdict)
-        won = self.winners.find(index, applied.verdict)
-        return Outcome(applied.verdict, index, winner_index=won or index)
+        assert applied.result is not None
+        self.winners.record(index, command, applied.result)
+        won = self.winners.find(index, applied.result)
+        return Outcome(applied.result, index, winner_index=won or index)
 
     def follow(self) -> None:
         """Apply an empty schema change, so that all connections notice an unreplicated write."""

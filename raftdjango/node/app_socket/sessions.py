@@ -175,7 +175,7 @@ class AppSession:
                 self._refuse(sequence, result)
             else:
                 self._send_outcome(sequence, result)
-                if result.verdict and result.verdict.kind is ApplyResultKind.APPLIED and writes:
+                if result.result and result.result.kind is ApplyResultKind.APPLIED and writes:
                     self._meter.on_commit(asked_at)
 
         self._proposals.submit(
@@ -194,7 +194,7 @@ class AppSession:
             self._connection.answer(answer)
 
     def _send_outcome(self, sequence: int, applied: Applied) -> None:
-        verdict = applied.verdict
+        verdict = applied.result
         assert verdict is not None
         if self._connection is None:
             return

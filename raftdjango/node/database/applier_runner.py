@@ -198,7 +198,7 @@ class ApplierRunner:
         """Try to apply a batch at once. Return False, with nothing applied, if the thread must."""
         started_at = time.monotonic()
         try:
-            applied = self._applier.apply_at_once(log_entries(batch))
+            applied = self._applier.apply_inline(log_entries(batch))
             if applied is None:
                 return False
             done = self._summarize(batch, applied)
@@ -317,7 +317,7 @@ class ApplierRunner:
         self._done_bytes += data_bytes(batch)
         applier, last = self._applier, batch[-1]
         for entry, done in zip(batch, applied, strict=True):
-            self.winners.note(entry.index, entry.data, done.verdict)
+            self.winners.record(entry.index, entry.data, done.result)
         state = applier.state
         cluster_id = state.cluster_id or b""
         members = self._members() if applier.members_changed else ()

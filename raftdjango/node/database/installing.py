@@ -19,8 +19,8 @@ from contextlib import closing, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raftdjango.applier import editing_copy, open_database, remove_database
-from raftdjango.applier.restoring import copy_into, match_pages
+from raftdjango.applier import open_database, open_for_editing, remove_database
+from raftdjango.applier.restoring import copy_into, match_page_size
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.corruption_report import remove_corruption_report
 from raftdjango.fileio.durable import sync_directory, sync_file
@@ -228,10 +228,10 @@ def _move_in(copy: Path, database: Path) -> bool:
 
 def _copy_in(context: Context) -> None:
     with (
-        editing_copy(copy_path(context)) as source,
+        open_for_editing(copy_path(context)) as source,
         closing(open_database(context.database)) as target,
     ):
-        match_pages(target, source)  # A file that was adopted in place has kept its page size.
+        match_page_size(target, source)  # A file that was adopted in place has kept its page size.
         # The copy must be durable, since a member's log lacks these entries. A peer could send them
         # again only as the leader, and may need this node's vote to become that.
         copy_into(target, source, context.settings.lock_yield_ms / 1000 + LOCK_WAIT_S)

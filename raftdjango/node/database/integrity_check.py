@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftdjango.applier.database import open_snapshot, register_functions
-from raftdjango.applier.digests import Digests, digests_of
+from raftdjango.applier.digests import Digests, database_digests
 from raftdjango.sql.estimates import CHECK_STEPS, Estimate
 from raftdjango.sql.integrity import find_corruption
 
@@ -126,7 +126,7 @@ def examine(connection: sqlite3.Connection, progress: Progress, stale: set[str])
         if finding := find_corruption(connection, on_stale=stale.add):
             raise Damaged(finding)
     with estimate.counting(weight=2):  # These steps take twice as long.
-        digests = digests_of(connection)
+        digests = database_digests(connection)
     if not connection.in_transaction:  # The digests may be of a later state.
         raise OSError("an error has made SQLite end the read transaction")
     return digests

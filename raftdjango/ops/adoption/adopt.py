@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING
 from django.db import connections
 from django.utils.translation import gettext
 
-from raftdjango.applier import copy_database, editing_copy, remove_database
-from raftdjango.applier.restoring import match_pages
+from raftdjango.applier import copy_database, open_for_editing, remove_database
+from raftdjango.applier.restoring import match_page_size
 from raftdjango.backends.sqlite3.capture.project_triggers import replicable
 from raftdjango.backends.sqlite3.capture.table_specs import read_spec
 from raftdjango.client.local_database import connect_read_only
@@ -69,7 +69,7 @@ def prepare_file(
     with _refusing(source):
         _copy(source, path, lacking, progress, is_open=is_open)
         check_is_of(alias, path)
-        with editing_copy(path) as copy:
+        with open_for_editing(path) as copy:
             unmark(copy)
             _make_replicable(source, copy, alias)
 
@@ -168,7 +168,7 @@ def _make_replicable(source: Path, copy: sqlite3.Connection, alias: str) -> None
             )
             % {"path": source, "reasons": "\n".join(shown)}
         )
-    match_pages(connection.connection, copy)
+    match_page_size(connection.connection, copy)
     # Random bytes give each prepared file a digest of its own. A node deletes a file once it has
     # become the database, so a second entry with the same digest would find no file.
     copy.execute(f"CREATE TABLE {STATE} (attempt BLOB)")

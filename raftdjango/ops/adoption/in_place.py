@@ -25,7 +25,7 @@ from django.utils.translation import gettext
 
 from raftcore.storage.errors import StorageError
 from raftdjango.applier import Applier, EnvironmentFault, LogEntry, open_database
-from raftdjango.applier.restoring import match_pages
+from raftdjango.applier.restoring import match_page_size
 from raftdjango.client import proposal_ids
 from raftdjango.client.local_database import not_adopted
 from raftdjango.conf import database_path, get_settings, group_of
@@ -141,7 +141,7 @@ def make_cluster_database(path: Path, prepared: Path, live: sqlite3.Connection, 
     """Make the database that a new cluster has after it has restored the prepared file."""
     create_private(path)
     with closing(_connect(path)) as empty:
-        match_pages(live, empty)
+        match_page_size(live, empty)
     # `start_new_cluster` will put in the cluster's id and its member.
     bodies: list[Body] = [
         FormCluster(os.urandom(16), group, ()),

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from django.db import Error, connections
 from django.utils.translation import gettext
 
-from raftdjango.applier import copy_database, editing_copy, open_snapshot, remove_database
+from raftdjango.applier import copy_database, open_for_editing, open_snapshot, remove_database
 from raftdjango.client.local_database import local_state
 from raftdjango.conf import database_path, get_settings, group_of, replicated_aliases
 from raftdjango.consistency import linearizable
@@ -102,7 +102,7 @@ def writing_backup(
             if checking is not None:
                 check_and_make_ordinary(part, checking)
             else:
-                with editing_copy(part) as copy:
+                with open_for_editing(part) as copy:
                     make_ordinary(copy)
             pass_on_rights(target, part)
     except (sqlite3.Error, OSError, UnicodeDecodeError) as error:

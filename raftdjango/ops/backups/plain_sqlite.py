@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.applier import editing_copy
+from raftdjango.applier import open_for_editing
 from raftdjango.backends.sqlite3.capture.project_triggers import as_declared
 from raftdjango.ops.restore.database_mark import mark
 from raftdjango.sql.computed_indexes import reindex
@@ -34,7 +34,7 @@ class CorruptCopy(Exception):
 def check_and_make_ordinary(path: Path, progress: Progress) -> None:
     """Make a copy ordinary and rebuild its stale indexes, or raise `CorruptCopy`."""
     stale: set[str] = set()
-    with editing_copy(path) as copy:
+    with open_for_editing(path) as copy:
         with Estimate(copy, progress).counting():
             if damage := find_corruption(copy, on_stale=stale.add):
                 raise CorruptCopy(damage)

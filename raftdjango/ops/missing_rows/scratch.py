@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from django.utils.translation import gettext
 
-from raftdjango.applier import copy_database, editing_copy, open_snapshot
+from raftdjango.applier import copy_database, open_for_editing, open_snapshot
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.ops.adoption.adopt import copy_file
 from raftdjango.ops.errors import OperationAborted
@@ -54,7 +54,7 @@ def planned(
         effects = migrate_file(live.alias, old, confirm_migrations)
         with closing(open_snapshot(database_path(live.connection))) as cluster:
             copy_database(cluster, now, progress=progress)
-        with editing_copy(now) as scratch:
+        with open_for_editing(now) as scratch:
             scratch.execute("PRAGMA synchronous = OFF")
             scratch.execute("ATTACH ? AS old", (str(old),))
             plan = Plan(scratch, tables)

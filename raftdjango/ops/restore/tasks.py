@@ -19,7 +19,7 @@ from contextlib import closing
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.applier import editing_copy, open_database
+from raftdjango.applier import open_database, open_for_editing
 from raftdjango.sql.schema import names
 
 if TYPE_CHECKING:
@@ -95,7 +95,7 @@ def prepare_tasks(database: Path, new: Path, *, hold: bool) -> RestoredTasks:
         workers = _present_workers(connection)
         tables = names(connection, "table")
     if QUEUE in tables or OUTBOX in tables:
-        with editing_copy(new) as copy:
+        with open_for_editing(new) as copy:
             copy.execute("BEGIN")
             for table, key in to_hold:
                 copy.execute(_HOLD_SQL[table], (HELD_REASON, key))

@@ -77,7 +77,7 @@ class Replica:
 
     def submit(self, command: bytes | None) -> ApplyResult:
         (applied,) = self.batch([command])
-        return applied.verdict  # type: ignore[return-value]
+        return applied.result  # type: ignore[return-value]
 
     def entries(self, commands: Iterable[bytes | None]) -> list[LogEntry]:
         following = self.state.applied_index + 1

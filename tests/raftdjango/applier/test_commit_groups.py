@@ -195,7 +195,7 @@ def _replay(
     edges = [0, *sorted({border for border in borders if border < len(log)}), len(log)]
     for start, end in itertools.pairwise(edges):
         batch = log[start:end]
-        applied = node.applier.apply_at_once(batch) if at_once else None
+        applied = node.applier.apply_inline(batch) if at_once else None
         done += node.applier.apply_batch(batch) if applied is None else applied
         # As after a restart: nothing that an applier remembers may matter.
         if end % 2:
@@ -264,7 +264,7 @@ def test_a_refused_entry_leaves_the_others_of_its_batch(replica):
     ]
     good = [node.command(Insert(P, (n, f"n{n}"))) for n in (10, 11, 12, 13, 14)]
     mixed = [entry for pair in zip(good, bad, strict=False) for entry in pair] + good[-1:]
-    kinds = [applied.verdict.kind for applied in node.batch(mixed)]
+    kinds = [applied.result.kind for applied in node.batch(mixed)]
     assert kinds[::2] == [ApplyResultKind.APPLIED] * 5
     assert ApplyResultKind.APPLIED not in kinds[1::2]
     assert node.select("SELECT id FROM p ORDER BY id") == [(10,), (11,), (12,), (13,), (14,)]
@@ -288,7 +288,7 @@ def test_a_proposal_that_comes_twice_is_applied_once(replica):
     once = node.command(BlindInsert(P, (1,), ("a",), (0, 1)))
     first, second = node.batch([once, once])
     third = node.submit(once)
-    assert first.verdict == second.verdict == third
+    assert first.result == second.result == third
     assert third.rows == ((1, "a"),)
     assert node.select("SELECT count(*) FROM p") == [(1,)]
     refused = node.command(BlindInsert(P, (1,), ("a",)))

@@ -148,14 +148,14 @@ def test_a_change_in_the_same_batch_counts(node):
     reads = Reads(now(node), ("p",), ())
     write = node.command(Insert(P, (3, "c")))
     late = node.command(Insert(OTHER, (1, 1)), reads=reads)
-    assert [each.verdict for each in node.batch([write, late])][1] == conflict("p")
+    assert [each.result for each in node.batch([write, late])][1] == conflict("p")
 
 
 def test_a_refused_change_in_the_same_batch_does_not(node):
     reads = Reads(now(node), ("p",), ())
     refused = node.command(Insert(P, (3, "c")), Insert(P, (4, "c")))
     late = node.command(Insert(OTHER, (1, 1)), reads=reads)
-    kinds = [each.verdict.kind for each in node.batch([refused, late])]
+    kinds = [each.result.kind for each in node.batch([refused, late])]
     assert kinds == [ApplyResultKind.CONSTRAINT_CONFLICT, APPLIED]
 
 
@@ -252,12 +252,12 @@ def test_reads_come_before_the_entrys_own_changes(node, names):
 def test_an_entry_with_queries_is_not_light(node, names):
     tables, queries = Reads(0, ("other",), ()), Reads(now(node), (), (names,))
     batch = node.entries([node.command(Insert(OTHER, (1, 1)), reads=queries)])
-    assert node.applier.apply_at_once(batch) is None
+    assert node.applier.apply_inline(batch) is None
     batch = node.entries([node.command(Insert(OTHER, (1, 1)), reads=tables)])
-    assert node.applier.apply_at_once(batch) is not None
+    assert node.applier.apply_inline(batch) is not None
     many = Reads(0, tuple(f"t{n}" for n in range(100)), ())
     batch = node.entries([node.command(Insert(OTHER, (2, 1)), reads=many)])
-    assert node.applier.apply_at_once(batch) is None
+    assert node.applier.apply_inline(batch) is None
 
 
 def test_a_fault_in_the_middle_leaves_nothing_to_remember(node):

@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftdjango.applier.digests import SCHEMA, Digests, digests_of
+from raftdjango.applier.digests import SCHEMA, Digests, database_digests
 from raftdjango.sql.raw_text import RawText
 
 TABLES = [
@@ -64,9 +64,9 @@ def stored_rows(connection: sqlite3.Connection) -> Counter[Any]:
 
 def assert_digests_tell(table: str, one: list[Any], other: list[Any]) -> None:
     with database(table, one) as first, database(table, other) as second:
-        digests = digests_of(first)
+        digests = database_digests(first)
         is_equal = stored_rows(first) == stored_rows(second)
-        assert (digests == digests_of(second)) == is_equal, (one, other)
+        assert (digests == database_digests(second)) == is_equal, (one, other)
 
 
 @settings(max_examples=80)
@@ -106,7 +106,7 @@ def test_the_digests_are_the_same_with_every_sqlite_and_python() -> None:
             CREATE TABLE keyed (id INTEGER PRIMARY KEY, a, b REAL);
             INSERT INTO keyed SELECT rowid, a, a FROM t WHERE rowid < 27;
         """)
-        assert digests_of(c) == {
+        assert database_digests(c) == {
             SCHEMA: "f3cb4190168e4896c1ee6f131c8032ece13f23d453cc1c7f1bab2e87f88d808f",
             "keyed": "fb437597187e4b45b3ae37838991c2bb",
             "t": "112077d510bc6bf179db1e9285bfc733681d7789bc801ed09e2be5535fa7c36aee",
@@ -121,7 +121,7 @@ def test_names_that_only_python_takes_for_equal_are_two_tables(names: tuple[str,
             for name, value in zip(names, values, strict=True):
                 connection.execute(f"CREATE TABLE {name} (a INTEGER PRIMARY KEY)")
                 connection.execute(f"INSERT INTO {name} VALUES ({value})")
-            return digests_of(connection)
+            return database_digests(connection)
 
     assert digests(2, 1) != digests(1, 1) != digests(1, 2)
 
@@ -131,7 +131,7 @@ def test_the_widest_table(key: str) -> None:
     def digests(last: object) -> Digests:
         with database(f"t (id {key}, {', '.join(f'v{n}' for n in range(1999))})", []) as connection:
             connection.execute("INSERT INTO t (v1998) VALUES (?)", (last,))
-            return digests_of(connection)
+            return database_digests(connection)
 
     assert digests(1) == digests(1)
     assert digests(1) != digests(1.0)
@@ -142,7 +142,7 @@ def test_the_largest_value(table: str) -> None:
     def digests(end: bytes) -> Digests:
         with database(table, [(1, bytes(99_900) + end)]) as connection:
             connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, 100_000)
-            return digests_of(connection)
+            return database_digests(connection)
 
     assert digests(b"a") == digests(b"a") != digests(b"b")
 
@@ -152,7 +152,7 @@ def test_only_one_row_is_in_memory(table: str) -> None:
     with database(table, [(n, bytes(50_000)) for n in range(200)]) as connection:
         tracemalloc.start()
         try:
-            digests_of(connection)
+            database_digests(connection)
             assert tracemalloc.get_traced_memory()[1] < 3_000_000
         finally:
             tracemalloc.stop()
@@ -163,6 +163,6 @@ def test_an_ordinary_table_is_read_once_and_not_sorted() -> None:
     with database(f"t (id integer NOT NULL PRIMARY KEY, {columns})", [(1,) * 71]) as connection:
         statements: list[str] = []
         connection.set_trace_callback(statements.append)
-        digests_of(connection)
+        database_digests(connection)
         (query,) = [each for each in statements if "v69" in each]
         assert "TEMP" not in str(connection.execute(f"EXPLAIN QUERY PLAN {query}").fetchall())

@@ -42,7 +42,7 @@ def test_a_full_disk_is_the_environments_fault(replica, tmp_path):
     assert node.applier.state.applied_index == 2
     node.connection.execute("PRAGMA max_page_count = 100000")
     (applied,) = node.applier.apply_batch(entries[1:])
-    assert applied.verdict.kind is ApplyResultKind.APPLIED, "the same entry, once there is space"
+    assert applied.result.kind is ApplyResultKind.APPLIED, "the same entry, once there is space"
 
 
 def test_what_was_committed_before_the_fault_is_told(replica, tmp_path):
@@ -92,14 +92,14 @@ def test_a_lock_held_by_another_process_is_waited_for(replica, tmp_path):
     with pytest.raises(Locked, match="write lock"):
         node.applier.apply_batch(entries)
     other.execute("ROLLBACK")
-    assert node.applier.apply_batch(entries)[0].verdict.kind == ApplyResultKind.APPLIED
+    assert node.applier.apply_batch(entries)[0].result.kind == ApplyResultKind.APPLIED
     other.close()
 
 
 @pytest.mark.parametrize("index", [1, 3, 4])
 def test_entries_must_follow_the_applied_index(replica, index):
     node = replica(SCHEMA)
-    with pytest.raises(OutOfOrder, match=rf"Entry {index} .* entry 2"):
+    with pytest.raises(OutOfOrder, match=rf"apply entry {index} .* entry 2"):
         node.applier.apply_batch([LogEntry(index, 1, 1, None)])
     assert node.applier.state.applied_index == 1
 
@@ -202,15 +202,15 @@ def _another_file(node: Replica, path: Path, copy: Path) -> None:
 
 
 REPLACED = {
-    _empty: "it shows none",
-    _older_copy: "applied entry 3 last, and it shows entry 2",
+    _empty: "the file contains no applied entries",
+    _older_copy: "last applied entry 3, but the file is at entry 2",
     _another_cluster: "another cluster",
     _removed: "was removed",
-    _another_file: "another was put in its place",
+    _another_file: "replaced by another file",
 }
 
 
-@pytest.mark.parametrize("way", ["apply_batch", "apply_at_once"])
+@pytest.mark.parametrize("way", ["apply_batch", "apply_inline"])
 @pytest.mark.parametrize("replace", REPLACED)
 def test_another_database_in_its_place_is_not_written(replica, tmp_path, replace, way):
     path, copy = tmp_path / "db.sqlite3", tmp_path / "copy.sqlite3"

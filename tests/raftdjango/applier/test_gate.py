@@ -8,7 +8,7 @@ import threading
 import pytest
 
 from raftdjango.applier import Applier, EnvironmentFault, Gate, Halted
-from raftdjango.applier.errors import is_of_the_entry
+from raftdjango.applier.errors import may_be_caused_by_entry
 from raftdjango.entries import (
     FORMAT_VERSION,
     ApplyResultKind,
@@ -34,14 +34,14 @@ def keys(node):
     return [key for (key,) in node.select("SELECT id FROM t")]
 
 
-@pytest.mark.parametrize("way", ["apply_batch", "apply_at_once"])
+@pytest.mark.parametrize("way", ["apply_batch", "apply_inline"])
 def test_a_rejected_entry_changes_nothing_and_keeps_its_verdict(replica, way):
     node = replica(SCHEMA)
     node.batch(inserts(node, 0))
     node.applier.gate = Gate({4: "no"})
     commands = inserts(node, 1, 2, 3)
     applied = getattr(node.applier, way)(node.entries(commands))
-    assert [each.verdict.message for each in applied] == ["", "no", ""]
+    assert [each.result.message for each in applied] == ["", "no", ""]
     assert node.submit(commands[1]).kind is ApplyResultKind.OPERATIONAL_ERROR, "sent again"
     assert keys(node) == [0, 1, 3]
 
@@ -51,7 +51,7 @@ def test_an_entry_is_rejected_without_being_decoded_or_restored(replica):
     node.applier.gate = Gate({2: "unknown", 3: "no file"})
     unknown_field = b"\xf8\x07\x01"
     applied = node.batch([inserts(node, 1)[0] + unknown_field, node.wrap(Restore(bytes(32)))])
-    assert [each.verdict.message for each in applied] == ["unknown", "no file"]
+    assert [each.result.message for each in applied] == ["unknown", "no file"]
 
 
 def test_a_closed_gate_lets_the_earlier_entries_through(replica):
@@ -97,7 +97,7 @@ def test_an_error_that_nobody_foresaw_is_the_fault_of_its_entry(replica):
     ignored = node.command(BlindInsert(T, (0, 1), (2, 1), returning=(1,)))
     with pytest.raises(EnvironmentFault, match="IndexError") as caught:
         node.batch([*inserts(node, 1), ignored, *inserts(node, 3)])
-    assert is_of_the_entry(caught.value)
+    assert may_be_caused_by_entry(caught.value)
     assert (keys(node), node.applier.current[0]) == ([1], node.state.applied_index + 1)
     assert node.applier.gate.close(3)
 
@@ -107,7 +107,7 @@ def test_a_full_disk_is_not_the_entrys_fault(replica, tmp_path):
     node.connection.execute("PRAGMA max_page_count = 1")
     with pytest.raises(EnvironmentFault, match="SQLITE_FULL") as caught:
         node.apply(Insert(T, (1, bytes(100_000))))
-    assert not is_of_the_entry(caught.value)
+    assert not may_be_caused_by_entry(caught.value)
 
 
 @pytest.mark.parametrize(
@@ -138,4 +138,4 @@ def test_what_only_this_build_of_sqlite_may_lack_is_no_verdict(replica, statemen
     node.do(RaiseFormatVersion(FORMAT_VERSION))
     with pytest.raises(EnvironmentFault) as caught:
         node.apply(sql(statement))
-    assert is_of_the_entry(caught.value)
+    assert may_be_caused_by_entry(caught.value)

@@ -381,8 +381,8 @@ def test_a_lease_lies_behind_keys_that_were_chosen(replica: Make) -> None:
     node = replica(AUTO)
     commands = [chosen(node, A, 1, 2), node.wrap(KeyLease("auto", 10))]
     _, leased = node.batch(commands)
-    assert leased.verdict is not None
-    assert leased.verdict.first_key == 3
+    assert leased.result is not None
+    assert leased.result.first_key == 3
 
 
 def test_a_table_that_auto_vacuum_moves_is_not_renamed(replica: Make, tmp_path: Path) -> None:

@@ -25,7 +25,7 @@ def node(replica, monkeypatch):
     monkeypatch.setattr(codec, "LARGE_BYTES", 0)
     monkeypatch.setattr(codec, "CACHED_BYTES_MAX", 0)
     monkeypatch.setattr(packed, "OBJECTS_MAX", 10)
-    monkeypatch.setattr(operations, "ROWS_AT_ONCE", 10)
+    monkeypatch.setattr(operations, "ROWS_PER_STEP_MAX", 10)
     made = replica(
         "CREATE TABLE parent (id integer PRIMARY KEY)",
         "CREATE TABLE child (id integer PRIMARY KEY,"

@@ -265,7 +265,7 @@ def test_a_conflict_clause_of_the_table_undoes_no_more_than_its_statement(replic
     node = replica("CREATE TABLE hard (id integer PRIMARY KEY, v UNIQUE ON CONFLICT ROLLBACK)")
     hard = Table("hard", ("id", "v"), (0,))
     kinds = [
-        applied.verdict.kind.name
+        applied.result.kind.name
         for applied in node.batch(
             [
                 node.command(node.insert(hard, 1, "a")),

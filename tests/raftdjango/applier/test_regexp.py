@@ -41,7 +41,7 @@ def test_a_wrong_pattern_is_the_statements_error():
     ],
 )
 def test_searches_that_may_take_long_are_not_run_here(pattern, length):
-    assert module._quick_length(pattern) <= length
+    assert module._safe_text_length(pattern) <= length
 
 
 def test_a_child_that_is_killed_changes_no_result():
@@ -57,7 +57,7 @@ def test_a_forked_process_does_not_share_the_child(monkeypatch):
     monkeypatch.setattr(module.os, "getpid", lambda: -1)
     assert regexp(WORDS, "after")
     assert module._child._process is not inherited
-    module._child.end()
+    module._child.stop()
     with inherited:
         assert inherited.poll() is None
 
@@ -83,4 +83,4 @@ def test_the_applier_thread_checks_such_a_constraint_in_the_child(replica, monke
     table = Table("t", ("id", "v"), (0,))
     assert node.apply(Insert(table, (1, "no!"))).kind is ApplyResultKind.CONSTRAINT_CONFLICT
     assert searched == [(WORDS, "no!")]
-    assert node.applier.apply_at_once(node.entries([node.command(Insert(table, (2, "a")))])) is None
+    assert node.applier.apply_inline(node.entries([node.command(Insert(table, (2, "a")))])) is None

@@ -81,7 +81,7 @@ def test_a_second_time_it_is_known_and_too_late_it_does_nothing(replica: Replica
 def test_entries_before_and_behind_it_share_a_batch(replica: Replica) -> None:
     before = replica.command(replica.insert(ITEM, 101, "lost"))
     done = replica.batch([before, replica.wrap(ENTRY), replica.wrap(Barrier())])
-    assert [each.verdict.kind for each in done] == [ApplyResultKind.APPLIED] * 3
+    assert [each.result.kind for each in done] == [ApplyResultKind.APPLIED] * 3
     assert replica.select("SELECT id FROM shop_item") == [(1,), (2,)]
 
 

@@ -1,4 +1,4 @@
-"""`apply_at_once()` takes only small batches, and applies them as `apply_batch()` does."""
+"""`apply_inline()` takes only small batches, and applies them as `apply_batch()` does."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def test_light_entries_are_applied_as_in_any_batch(name):
     first, second = known(), known()
     with closing(first.connection), closing(second.connection):
         commands = [LIGHT[name](first), LIGHT[name](first)]
-        done = first.applier.apply_at_once(first.entries(commands))
+        done = first.applier.apply_inline(first.entries(commands))
         assert done is not None
         assert done == second.batch(commands)
         assert first.dump() == second.dump()
@@ -93,7 +93,7 @@ def test_what_may_be_much_work_is_left_alone(name):
         light = node.command(Insert(P, (7, "b", "m")))
         before = node.dump()
         for commands in ([HEAVY[name](node)], [light, HEAVY[name](node)]):
-            assert node.applier.apply_at_once(node.entries(commands)) is None
+            assert node.applier.apply_inline(node.entries(commands)) is None
             assert node.dump() == before
             assert not node.connection.in_transaction
 
@@ -109,11 +109,11 @@ def test_few_rows_are_light_and_many_are_not(operation):
     with closing((node := known()).connection):
         keys = tuple((key,) for key in range(ROWS_MAX))
         few = node.command(operation(keys))
-        assert node.applier.apply_at_once(node.entries([few])) is not None
+        assert node.applier.apply_inline(node.entries([few])) is not None
         rest = node.command(operation(keys[1:]))
         two = node.command(operation(keys[:1]), Insert(P, (2, "b", None)))
-        assert node.applier.apply_at_once(node.entries([rest, two])) is None
-        assert [each.verdict.kind for each in node.batch([rest, two])] == [
+        assert node.applier.apply_inline(node.entries([rest, two])) is None
+        assert [each.result.kind for each in node.batch([rest, two])] == [
             ApplyResultKind.APPLIED
         ] * 2
 
@@ -141,25 +141,25 @@ def test_a_long_row_is_left_alone_and_all_before_it_undone(name):
         commands = [node.command(Insert(P, (7, "b", "l"))), node.command(TOUCHED[name](node))]
         before, state = node.dump(), node.applier.state
         entries = node.entries(commands)
-        assert node.applier.apply_at_once(entries) is None
+        assert node.applier.apply_inline(entries) is None
         assert node.dump() == before
         assert node.applier.state == state
         assert not node.connection.in_transaction
         done = node.applier.apply_batch(entries)
-        assert [each.verdict.kind for each in done] == [ApplyResultKind.APPLIED] * 2, (
+        assert [each.result.kind for each in done] == [ApplyResultKind.APPLIED] * 2, (
             "never a verdict"
         )
         short = node.entries([node.command(Insert(P, (8, "b", "n")))])
-        assert node.applier.apply_at_once(short) is not None, "the schema is still known"
+        assert node.applier.apply_inline(short) is not None, "the schema is still known"
 
 
 def test_where_outcomes_are_pruned_is_left_alone():
     with closing((node := known()).connection):
         following = node.applier.state.applied_index + 1
         first = [LogEntry(n, 1, node.time_ms, None) for n in range(following, PRUNE_EVERY)]
-        assert node.applier.apply_at_once(first) is not None
+        assert node.applier.apply_inline(first) is not None
         pruning = [LogEntry(PRUNE_EVERY, 1, node.time_ms, None)]
-        assert node.applier.apply_at_once(pruning) is None
+        assert node.applier.apply_inline(pruning) is None
         assert node.applier.apply_batch(pruning)
 
 
@@ -168,10 +168,10 @@ def test_a_schema_that_must_be_read_first_is_left_alone():
         insert = [node.entries([node.command(Insert(P, (n, "b", None)))]) for n in (2, 3)]
         node.applier = Applier(node.connection)
         node.applier.prepare()
-        assert node.applier.apply_at_once(insert[0]) is None
+        assert node.applier.apply_inline(insert[0]) is None
         assert node.applier.apply_batch(insert[0])
         (again,) = node.entries([node.command(Insert(P, (3, "b", None)))])
-        assert node.applier.apply_at_once([again]) is not None
+        assert node.applier.apply_inline([again]) is not None
 
 
 def test_a_lock_held_by_another_process_is_not_waited_for(tmp_path):
@@ -183,11 +183,11 @@ def test_a_lock_held_by_another_process_is_not_waited_for(tmp_path):
         entries = node.entries([node.command(Insert(P, (2, "b", None)))])
         before = node.dump()
         other.execute("BEGIN IMMEDIATE")
-        assert node.applier.apply_at_once(entries) is None
+        assert node.applier.apply_inline(entries) is None
         assert node.dump() == before
         other.execute("ROLLBACK")
-        (applied,) = node.applier.apply_at_once(entries)  # type: ignore[misc]
-        assert applied.verdict.kind is ApplyResultKind.APPLIED
+        (applied,) = node.applier.apply_inline(entries)  # type: ignore[misc]
+        assert applied.result.kind is ApplyResultKind.APPLIED
         assert node.row(P, 2) == (2, "b", None)
 
 
@@ -196,7 +196,7 @@ def test_only_a_full_batch_makes_a_checkpoint(tmp_path):
     with closing((node := known(path=path)).connection):
         for key in range(2, 82):
             large = node.command(Insert(P, (key, "x" * 60_000, None)))
-            assert node.applier.apply_at_once(node.entries([large])) is not None
+            assert node.applier.apply_inline(node.entries([large])) is not None
         assert path.stat().st_size < 1_000_000, "all of it is in SQLite's log"
         node.submit(None)
         assert path.stat().st_size > 4_000_000
@@ -210,7 +210,7 @@ def test_a_full_disk_is_the_environments_fault_here_too(tmp_path):
         before = node.dump()
         entries = node.entries([node.command(Insert(P, (2, "x" * 60_000, None)))])
         with pytest.raises(EnvironmentFault, match="SQLITE_FULL") as caught:
-            node.applier.apply_at_once(entries)
+            node.applier.apply_inline(entries)
         assert caught.value.applied == []
         assert node.dump() == before
         assert not node.connection.in_transaction
@@ -228,12 +228,12 @@ def test_a_constraint_with_printf_has_the_same_verdict_either_way(replica):
     table = Table("f", ("id", "v"), (0,))
     node.apply(Insert(table, (1, "a")))
     entries = node.entries([node.command(Insert(table, (2, "x" * 25_000)))])
-    (applied,) = node.applier.apply_at_once(entries)
-    assert applied.verdict.kind is ApplyResultKind.CONSTRAINT_CONFLICT
+    (applied,) = node.applier.apply_inline(entries)
+    assert applied.result.kind is ApplyResultKind.CONSTRAINT_CONFLICT
 
 
 def test_a_row_that_cannot_be_read_is_deleted_either_way(replica):
-    """Only `apply_at_once()` reads the row, to learn its length."""
+    """Only `apply_inline()` reads the row, to learn its length."""
     node = replica(
         "CREATE TABLE f (id INTEGER PRIMARY KEY, v)",
         "INSERT INTO f VALUES (1, CAST(x'ff' AS TEXT))",
@@ -241,8 +241,8 @@ def test_a_row_that_cannot_be_read_is_deleted_either_way(replica):
     table = Table("f", ("id", "v"), (0,))
     node.apply(Insert(table, (2, "a")))
     entries = node.entries([node.command(BlindDelete(table, ((1,),)))])
-    (applied,) = node.applier.apply_at_once(entries) or node.applier.apply_batch(entries)
-    assert applied.verdict.kind is ApplyResultKind.APPLIED
+    (applied,) = node.applier.apply_inline(entries) or node.applier.apply_batch(entries)
+    assert applied.result.kind is ApplyResultKind.APPLIED
 
 
 def test_only_the_thread_truncates_the_wal(tmp_path, monkeypatch):
@@ -252,7 +252,7 @@ def test_only_the_thread_truncates_the_wal(tmp_path, monkeypatch):
     with closing((node := known(path=tmp_path / "db")).connection):
         node.apply(Insert(P, (2, "x" * 500_000, None)))
         node.select("PRAGMA wal_checkpoint(PASSIVE)")
-        assert node.applier.apply_at_once(node.entries([node.command(Insert(P, (3, "", None)))]))
+        assert node.applier.apply_inline(node.entries([node.command(Insert(P, (3, "", None)))]))
         assert (tmp_path / "db-wal").stat().st_size > 500_000
         node.select("PRAGMA wal_checkpoint(PASSIVE)")
         node.apply(Insert(P, (4, "", None)))

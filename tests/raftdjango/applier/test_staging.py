@@ -116,7 +116,7 @@ def test_the_event_loop_applies_none_of_it():
         node.wrap(Unstage(0, 3)),
         node.command(InsertStaged(T, 0, 3)),
     ):
-        assert node.applier.apply_at_once(node.entries([command])) is None
+        assert node.applier.apply_inline(node.entries([command])) is None
 
 
 def test_what_a_dead_worker_left_is_pruned_bit_by_bit(monkeypatch):

@@ -23,11 +23,11 @@ def test_the_entry_is_applied_once_the_zone_can_be_read(replica, error):
     node.apply(Insert(EVENT, (1, None)))
     entries = node.entries([node.command(Insert(EVENT, (2, "2026-01-01 23:30:00")))])
     with mock.patch("zoneinfo.ZoneInfo", side_effect=error):
-        for apply in (node.applier.apply_at_once, node.applier.apply_batch):
+        for apply in (node.applier.apply_inline, node.applier.apply_batch):
             with pytest.raises(EnvironmentFault, match=r"time zone.*Berlin"):
                 apply(entries)
     (applied,) = node.applier.apply_batch(entries)
-    assert applied.verdict.kind is ApplyResultKind.APPLIED
+    assert applied.result.kind is ApplyResultKind.APPLIED
     assert node.select("SELECT id FROM event ORDER BY id") == [(1,), (2,)]
 
 

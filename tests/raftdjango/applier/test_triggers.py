@@ -74,7 +74,7 @@ def test_rows_with_triggers_are_left_to_the_applier_thread(replica):
     node.apply(Insert(ITEM, (1, "a")))
     for table, waits in ((ITEM, True), (AUDIT, False)):
         entries = node.entries([node.command(Insert(table, (2, "b")))])
-        assert (node.applier.apply_at_once(entries) is None) is waits
+        assert (node.applier.apply_inline(entries) is None) is waits
 
 
 class TestIndexThatLacksRows:
@@ -86,7 +86,7 @@ class TestIndexThatLacksRows:
         node = replica(*self.BEFORE, *INDEX)
         changes = [BlindUpdate(ITEM, ((key,),), ((1, "x"),)) for key in (1, 2)]
         applied = node.batch([node.command(Insert(ITEM, (3, "g"))), *map(node.command, changes)])
-        assert [each.verdict.kind for each in applied] == [ApplyResultKind.APPLIED] * 3
+        assert [each.result.kind for each in applied] == [ApplyResultKind.APPLIED] * 3
         assert [row[:3] for row in indexed(node)] == [
             ("g", 3, "body"),
             ("x", 1, "body"),
@@ -99,7 +99,7 @@ class TestIndexThatLacksRows:
         changes = [BlindUpdate(ITEM, ((1,),), ((1, "a x y"),))]
         changes += [BlindDelete(ITEM, ((key,),)) for key in (1, 2)]
         applied = node.batch(list(map(node.command, changes)))
-        assert [each.verdict.kind for each in applied] == [ApplyResultKind.APPLIED] * 3
+        assert [each.result.kind for each in applied] == [ApplyResultKind.APPLIED] * 3
         assert indexed(node) == []
 
     def test_stops_the_node_where_nothing_tells_what_was_indexed(self, replica):

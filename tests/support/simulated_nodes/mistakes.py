@@ -112,7 +112,7 @@ MISTAKES = (
     Mistake(
         "a file becomes the database without the product's own tables",
         "raftdjango/applier/restoring.py",
-        "        _copy_own_tables(live, new)\n",
+        "        _copy_system_tables(live, new)\n",
         "        pass\n",
     ),
     Mistake(

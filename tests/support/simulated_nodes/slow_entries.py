@@ -20,7 +20,7 @@ def apply_slowly(machine: StateMachine, entry, command, *arguments, **options):
     """In place of `StateMachine.apply`. Each node needs its own time for the slow statement."""
     body = command.body if command is not None else None
     is_slow = isinstance(body, WriteSet) and body.operations == (SLOW,)
-    if is_slow and machine.earlier_verdict(entry, command) is None:
+    if is_slow and machine.earlier_result(entry, command) is None:
         process = PROCESS.get()
         group = process.machine.group()
         for _ in range(random.Random(f"{process.name} {entry.index}").randint(6, 15)):

@@ -146,7 +146,7 @@ def _apply_batch(applier, entries, apply=Applier.apply_batch):
     return apply(applier, entries)
 
 
-def _apply_at_once(applier, entries, apply=Applier.apply_at_once):
+def _apply_at_once(applier, entries, apply=Applier.apply_inline):
     # The event loop must not wait, so it leaves the entries to the applier's thread.
     return None if PROCESS.get().machine.before_applying else apply(applier, entries)
 
@@ -191,7 +191,7 @@ def installed(rng: random.Random):
     put(join_requests, "why_not_at", why_not_at)
     put(opening, "WriteAheadLog", SimpleNamespace(open=_open_log))
     put(Applier, "apply_batch", _apply_batch)
-    put(Applier, "apply_at_once", _apply_at_once)
+    put(Applier, "apply_inline", _apply_at_once)
     put(watermarks, "boot_id", lambda: b"%36d" % PROCESS.get().machine.power_cuts)
     try:
         yield

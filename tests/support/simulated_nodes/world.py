@@ -370,9 +370,9 @@ class World(Cluster):
             if other.node_id == group.state.leader and other.commit_index < batch.last_index:
                 self.coverage["a follower applied what its leader had not committed"] += 1
         for each in batch.applied:
-            made = each.proposal_id, each.verdict
-            if each.verdict and each.verdict.message.startswith("Nothing was written"):
-                self.coverage[f"a node rejected an entry: {each.verdict.message[19:42]}"] += 1
+            made = each.proposal_id, each.result
+            if each.result and each.result.message.startswith("Nothing was written"):
+                self.coverage[f"a node rejected an entry: {each.result.message[19:42]}"] += 1
             if self.applied.setdefault(each.index, made) != made:
                 raise Violation(
                     f"{group.state.node_id} makes {made} of entry {each.index}, another node "

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING
 from raftcore import NotLeader, ProposalRefused
 from raftcore.types import Role
 from raftdjango.applier import Gate
-from raftdjango.applier.errors import is_of_the_entry
+from raftdjango.applier.errors import may_be_caused_by_entry
 from raftdjango.client import proposal_ids
 from raftdjango.entries import Barrier, Command, MemberRole, Reject, encode_command, member_name
 from raftdjango.node.context import Part
@@ -235,7 +235,7 @@ class Rejection(Part):
         """Whether the entry itself has stopped the applier, and no earlier run has applied it."""
         error = self._error
         is_new = self._applier.state.applied_index >= self._old_index
-        return error is not None and is_new and is_of_the_entry(error)
+        return error is not None and is_new and may_be_caused_by_entry(error)
 
     def _members(self) -> list[str]:
         """Return every machine that may have received the entry, whether it votes or not."""

@@ -139,8 +139,8 @@ def command(*operations: Operation) -> bytes:
 )
 def test_any_change_of_the_row_may_have_won(operation: Operation) -> None:
     winners = ConflictWinners()
-    winners.note(3, command(operation), APPLIED)
-    winners.note(4, command(BlindDelete(NOTES, ((8,),))), APPLIED)
+    winners.record(3, command(operation), APPLIED)
+    winners.record(4, command(BlindDelete(NOTES, ((8,),))), APPLIED)
     assert winners.find(5, LOST) == 3
 
 
@@ -155,18 +155,18 @@ def test_any_change_of_the_row_may_have_won(operation: Operation) -> None:
 )
 def test_what_did_not_change_it_has_not(operation: Operation) -> None:
     winners = ConflictWinners()
-    winners.note(3, command(operation), APPLIED)
-    winners.note(4, encode_command(Command(b"p", 0, Barrier())), APPLIED)
+    winners.record(3, command(operation), APPLIED)
+    winners.record(4, encode_command(Command(b"p", 0, Barrier())), APPLIED)
     assert winners.find(5, LOST) == 0
 
 
 def test_losers_and_later_entries_have_not_won() -> None:
     change = command(BlindDelete(NOTES, ((7,),)))
     winners = ConflictWinners()
-    winners.note(2, change, APPLIED)
-    winners.note(3, change, LOST)
-    winners.note(4, b"", None)
-    winners.note(9, change, APPLIED)
+    winners.record(2, change, APPLIED)
+    winners.record(3, change, LOST)
+    winners.record(4, b"", None)
+    winners.record(9, change, APPLIED)
     assert winners.find(5, LOST) == 2
     assert winners.find(10, LOST) == 9, "the last one"
     constraint = ApplyResult(ApplyResultKind.CONSTRAINT_CONFLICT, table="note", key=(7,))
@@ -175,10 +175,10 @@ def test_losers_and_later_entries_have_not_won() -> None:
 
 def test_memory_is_bounded() -> None:
     winners = ConflictWinners()
-    winners.note(1, command(BlindDelete(NOTES, ((7,),))), APPLIED)
+    winners.record(1, command(BlindDelete(NOTES, ((7,),))), APPLIED)
     large = Insert(NOTES, ("x" * 20_000, 7))
-    winners.note(2, command(large), APPLIED)
+    winners.record(2, command(large), APPLIED)
     assert winners.find(99, LOST) == 1, "large ones are not kept"
     for index in range(3, 3 + ENTRIES_MAX):
-        winners.note(index, command(BlindDelete(NOTES, ((8,),))), APPLIED)
+        winners.record(index, command(BlindDelete(NOTES, ((8,),))), APPLIED)
     assert winners.find(9999, LOST) == 0

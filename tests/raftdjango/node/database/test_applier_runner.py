@@ -54,7 +54,7 @@ class Applier:
         assert self.gate.wait(NODE_TIMEOUT_S)
         return self._apply(entries)
 
-    def apply_at_once(self, entries):
+    def apply_inline(self, entries):
         assert threading.current_thread() is threading.main_thread()
         if self.locked:
             return None

@@ -14,7 +14,7 @@ import pytest
 
 from raftcore.types import Role
 from raftdjango.applier import open_database
-from raftdjango.applier.digests import digests_of
+from raftdjango.applier.digests import database_digests
 from raftdjango.data_dir.divergence_marker import COPIES_MAX, DAY_MS, mark_replaced
 from raftdjango.entries import RESTORE_FORMAT_VERSION
 from raftdjango.node.database import comparing, integrity_check
@@ -68,7 +68,7 @@ class Compared:
         self.now_ms = 1000
         with closing(open_database(directory / "db")) as connection:
             connection.execute("CREATE TABLE shop_item (name)")
-            self.digests = digests_of(connection)
+            self.digests = database_digests(connection)
         self._open()
 
     def _open(self) -> None:

@@ -16,7 +16,7 @@ from unittest import mock
 import pytest
 
 from raftdjango.applier import open_database, open_snapshot
-from raftdjango.applier.digests import Digests, digests_of
+from raftdjango.applier.digests import Digests, database_digests
 from raftdjango.node.database import integrity_check
 from raftdjango.node.database.integrity_check import Damaged, Examination, examine
 from raftdjango.sql import estimates
@@ -48,7 +48,7 @@ def writer(path: Path, monkeypatch: pytest.MonkeyPatch):
 
 def digests_now(path: Path) -> Digests:
     with closing(open_snapshot(path)) as connection:
-        return digests_of(connection)
+        return database_digests(connection)
 
 
 def child_that(does: str) -> str:

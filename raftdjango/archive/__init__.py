@@ -1,4 +1,4 @@
-"""The archive's format, and its reader, which needs neither a raftnode nor a database.
+"""The archive's file format and its reader, which needs neither a raftnode nor a database.
 
 docs/internals/formats.md describes the files, and `raftdjango.node.archiving` writes them.
 """
@@ -8,14 +8,14 @@ from __future__ import annotations
 from raftdjango.archive.errors import ArchiveError
 from raftdjango.archive.files import ArchiveFile
 from raftdjango.archive.reader import Archive, open_archive
-from raftdjango.archive.timeline import Moment, MomentMissing, Span, Timeline
+from raftdjango.archive.timeline import PointInTime, PointInTimeUnreachable, Span, Timeline
 
 __all__ = [
     "Archive",
     "ArchiveError",
     "ArchiveFile",
-    "Moment",
-    "MomentMissing",
+    "PointInTime",
+    "PointInTimeUnreachable",
     "Span",
     "Timeline",
     "open_archive",

@@ -1,14 +1,16 @@
-"""The errors of reading and writing an archive."""
+"""Exceptions raised while reading or writing an archive."""
 
 from __future__ import annotations
 
 from raftdjango.fileio.locations import FileMissing, LocationError
 
 ArchiveError = LocationError
-"""The archive cannot do what was asked. No caller cares whether it or its place has failed."""
+"""An archive operation failed. This is an alias because callers handle archive errors and errors
+from the underlying storage in the same way.
+"""
 ArchiveFileMissing = FileMissing
-"""A file that was listed is no longer there."""
+"""A file that appeared in a directory listing no longer exists."""
 
 
 class ArchiveFileCorrupt(ArchiveError):
-    """A file does not have the content that its name promises."""
+    """An archive file cannot be decoded, or does not match the checksum or range in its name."""

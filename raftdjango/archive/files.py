@@ -1,7 +1,8 @@
-"""The files of an archive: their names, and their content.
+"""The naming scheme and encoding of archive files.
 
-A name says all that is needed to plan a restore, so a listing replaces an index that writers would
-have to share. It has a checksum of the content, so no writer overwrites a file with other data.
+File names contain all the metadata needed to plan a restore, so a directory listing can be used
+instead of an index that the writers would have to share. Each name also includes a checksum of the
+content, so a writer can never overwrite a file with different data.
 """
 
 from __future__ import annotations
@@ -22,69 +23,92 @@ if TYPE_CHECKING:
     from io import BufferedReader
 
 FORMAT = 1
-BASES, MERGED, RECENT = "bases", "entries", "recent"
-"""The folders of a timeline. `RECENT` stays short, because writers list it every few seconds."""
-BASE, ENTRIES, RESTORE = "base", "entries", "restore"
-"""The endings of names. With ".gz", some storages would unpack a file on its way."""
-SEGMENT_BYTES = 8 * 1024 * 1024
-"""A segment ends after the entry with which its commands reach this size."""
-GZIP_LEVEL = 1
-"""Higher levels save about a tenth, for three times the processor time."""
+"""Version of the segment encoding."""
 
-_NAME = re.compile(
-    # A storage that does not overwrite adds a suffix to the name of a file that it has already.
+BASES = "bases"
+"""Subdirectory of a timeline that holds base backups."""
+MERGED = "entries"
+"""Subdirectory of a timeline that holds merged segments."""
+RECENT = "recent"
+"""Subdirectory for new segments. It is kept small because writers list it every few seconds."""
+
+# File extensions. They omit ".gz" because some storage backends would otherwise decompress the
+# files in transit.
+BASE = "base"
+ENTRIES = "entries"
+RESTORE = "restore"
+
+SEGMENT_BYTES = 8 * 1024 * 1024
+"""Target size of a segment. The entry that reaches this size is the last in the segment."""
+GZIP_LEVEL = 1
+"""Compression level. Higher levels save about 10% of the space but triple the CPU time."""
+
+_FILE_NAME_PATTERN = re.compile(
+    # Storage backends that never overwrite files append a suffix if the name is already in use.
     rf"(\d+)_(\d+)_(\d+)_(\d+)_(\d+)_([0-9a-f]{{16}})_([A-Za-z0-9-]+)(?:_\w+)?"
     rf"\.({BASE}|{ENTRIES}|{RESTORE})"
 )
 
 
 class ArchiveFile(NamedTuple):
-    """One file: a base, which is the database as of one entry, or a segment of entries."""
+    """The metadata of a base backup or a segment, as encoded in its file name."""
 
     first: int
     last: int
     earliest_ms: int
     latest_ms: int
     cluster_ms: int
-    """The cluster time of the entry `last`. Two histories of one cluster differ in it."""
+    """Cluster time of the last entry, used to distinguish diverged histories of one cluster."""
     checksum: str
     machine: str
-    """The machine that wrote the file, as `in_names()` spells it."""
+    """Name of the machine that wrote the file, as returned by `sanitize_machine_name()`."""
     kind: str
     name: str = ""
-    """The path in the archive."""
+    """Path of the file, relative to the root of the archive."""
 
     @property
     def file_name(self) -> str:
-        """The name that a new file gets."""
+        """The file name that encodes this metadata."""
         return (
             f"{self.first:012}_{self.last:012}_{self.earliest_ms}_{self.latest_ms}"
             f"_{self.cluster_ms}_{self.checksum}_{self.machine}.{self.kind}"
         )
 
     @property
-    def replayable(self) -> int:
-        """The last entry that can be replayed. The data of a restore is not in its entry."""
-        return self.last - (self.kind == RESTORE)
+    def last_replayable(self) -> int:
+        """The index of the last entry that can be replayed.
+
+        A restore cannot be replayed, because its entry does not contain the restored data.
+        """
+        return self.last - 1 if self.kind == RESTORE else self.last
 
 
 def parse_name(name: str) -> ArchiveFile | None:
-    """Return the piece at this path, or None if the file is something else."""
-    if (match := _NAME.fullmatch(name.rpartition("/")[2])) is None:
+    """Parse the path of an archive file. Return None if the path belongs to any other file."""
+    match = _FILE_NAME_PATTERN.fullmatch(name.rpartition("/")[2])
+    if match is None:
         return None
     first, last, earliest_ms, latest_ms, cluster_ms = map(int, match.groups()[:5])
     return ArchiveFile(
-        first, last, earliest_ms, latest_ms, cluster_ms, match[6], match[7], match[8], name
+        first=first,
+        last=last,
+        earliest_ms=earliest_ms,
+        latest_ms=latest_ms,
+        cluster_ms=cluster_ms,
+        checksum=match[6],
+        machine=match[7],
+        kind=match[8],
+        name=name,
     )
 
 
-def in_names(machine: str) -> str:
-    """Return a machine's name without the characters that separate the parts of a file's name."""
+def sanitize_machine_name(machine: str) -> str:
+    """Replace non-alphanumeric characters with hyphens so the name can be used in a file name."""
     return re.sub(r"[^A-Za-z0-9]", "-", machine)
 
 
 def checksum(file: IO[bytes]) -> str:
-    """Return the checksum of a whole file, and rewind it."""
+    """Return the checksum of the entire file, leaving the file positioned at its start."""
     file.seek(0)
     digest = hashlib.file_digest(cast("BufferedReader", file), "sha256")
     file.seek(0)
@@ -92,30 +116,36 @@ def checksum(file: IO[bytes]) -> str:
 
 
 def encode_segment(entries: Sequence[FeedEntry], after_ms: int) -> bytes:
-    """Encode consecutive entries. `after_ms` is the cluster time of the one before them, or -1."""
+    """Encode consecutive entries as a compressed segment.
+
+    `after_ms` is the cluster time of the preceding entry, or -1 if it is unknown.
+    """
     rows = [
-        (each.term, each.cluster_ms, each.time_ms, each.command, each.verdict, each.rejection)
-        for each in entries
+        (entry.term, entry.cluster_ms, entry.time_ms, entry.command, entry.verdict, entry.rejection)
+        for entry in entries
     ]
     data = msgpack.packb([FORMAT, entries[0].index, after_ms, rows])
     return gzip.compress(data, GZIP_LEVEL, mtime=0)
 
 
-def decode_segment(piece: ArchiveFile, data: bytes) -> tuple[list[FeedEntry], int]:
-    """Return what `encode_segment` was given."""
+def decode_segment(segment: ArchiveFile, data: bytes) -> tuple[list[FeedEntry], int]:
+    """Return a segment's entries and the cluster time of the preceding entry (-1 if unknown)."""
     try:
         version, *content = msgpack.unpackb(gzip.decompress(data), use_list=False)
         if version != FORMAT:
             raise ArchiveError(
-                f"{piece.name} has format {version}, and this version of raftdjango knows format "
-                f"{FORMAT}. Upgrade this machine."
+                f"The archive file {segment.name} uses format {version}, but this version of "
+                f"raftdjango only supports format {FORMAT}. Upgrade raftdjango on this machine."
             )
         first, after_ms, rows = content
         entries = [FeedEntry(index, *row) for index, row in enumerate(rows, first)]
     except (OSError, EOFError, zlib.error, ValueError, TypeError) as error:
-        raise ArchiveFileCorrupt(f"{piece.name} is damaged: it cannot be unpacked.") from error
-    if (first, first + len(entries) - 1) != (piece.first, piece.last):
         raise ArchiveFileCorrupt(
-            f"{piece.name} is damaged: it has other entries than its name says."
+            f"The archive file {segment.name} is corrupt and cannot be decoded."
+        ) from error
+    if (first, first + len(entries) - 1) != (segment.first, segment.last):
+        raise ArchiveFileCorrupt(
+            f"The archive file {segment.name} is corrupt: its entries do not match the range of "
+            "log indexes in its name."
         )
     return entries, after_ms

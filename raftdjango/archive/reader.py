@@ -1,4 +1,4 @@
-"""Opens the archive of one database, and finds the timeline that has a moment."""
+"""Open a database's archive and select the timeline that contains a given point in time."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import re
 from typing import TYPE_CHECKING
 
 from raftdjango.archive.errors import ArchiveError
-from raftdjango.archive.time_index import SKEW_MS, Dating
-from raftdjango.archive.timeline import MomentMissing, Timeline, local_time
+from raftdjango.archive.time_index import SKEW_MS, TimeIndex
+from raftdjango.archive.timeline import PointInTimeUnreachable, Timeline, local_time
 from raftdjango.conf import get_settings
 from raftdjango.entries import MalformedCommand, Restore, WriteSet, decode_command
 from raftdjango.fileio.locations import open_location
@@ -17,117 +17,153 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from raftdjango.archive.files import ArchiveFile
-    from raftdjango.archive.time_index import Present
-    from raftdjango.archive.timeline import Moment
+    from raftdjango.archive.time_index import LocalClock
+    from raftdjango.archive.timeline import PointInTime
     from raftdjango.fileio.locations import Location
 
-_TIMELINE = re.compile(r"(?:[0-9a-f]{2})+-[1-9][0-9]*")
+_TIMELINE_NAME_PATTERN = re.compile(r"(?:[0-9a-f]{2})+-[1-9][0-9]*")
 
 
 class Archive:
-    """All that clusters have archived in one place for one group."""
+    """All the timelines of one Raft group in an archive location."""
 
-    def __init__(self, place: Location, group: str) -> None:
-        self.place = place
+    def __init__(self, location: Location, group: str) -> None:
+        self.location = location
         self.group = group
 
-    def names(self) -> list[str]:
-        """Return the names of the timelines, without listing their files."""
-        return [name for name in self.place.list(self.group)[0] if _TIMELINE.fullmatch(name)]
+    def timeline_names(self) -> list[str]:
+        """Return the names of the timelines without listing their files."""
+        directories = self.location.list(self.group)[0]
+        return [name for name in directories if _TIMELINE_NAME_PATTERN.fullmatch(name)]
 
     def timeline(self, name: str) -> Timeline:
-        """Return a timeline that may not exist yet, and has not listed its files."""
-        return Timeline(self.place, self.group, name)
+        """Return the named timeline without listing its files or checking that it exists."""
+        return Timeline(self.location, self.group, name)
 
-    def timelines(self, beginning: str = "") -> list[Timeline]:
-        """Return the timelines whose names begin so, the oldest first."""
-        found = [self.timeline(name) for name in self.names() if name.startswith(beginning)]
-        for timeline in found:
+    def timelines(self, prefix: str = "") -> list[Timeline]:
+        """Return the non-empty timelines whose names start with `prefix`, oldest first."""
+        timelines = [
+            self.timeline(name) for name in self.timeline_names() if name.startswith(prefix)
+        ]
+        for timeline in timelines:
             timeline.refresh()
-        return sorted((each for each in found if each.bases or each.segments), key=Timeline.times)
+        non_empty = [timeline for timeline in timelines if timeline.bases or timeline.segments]
+        return sorted(non_empty, key=Timeline.times)
 
-    def existing(self, beginning: str) -> list[Timeline]:
-        """Return the timeline of this name, or those that begin so, or raise what there is."""
-        if found := self.timelines(beginning):
-            return [each for each in found if each.name == beginning] or found
-        if beginning and (found := self.timelines()):
+    def find_timelines(self, prefix: str) -> list[Timeline]:
+        """Return the timeline named `prefix` if it exists, otherwise all that match the prefix.
+
+        Raise `ArchiveError`, listing the available timelines, if nothing matches.
+        """
+        if matches := self.timelines(prefix):
+            exact_matches = [timeline for timeline in matches if timeline.name == prefix]
+            return exact_matches or matches
+        if prefix and (available := self.timelines()):
             raise ArchiveError(
-                f"The archive has no timeline {beginning}. It has: {described(found)}."
+                f"The archive has no timeline {prefix}. Available timelines: "
+                f"{describe_timelines(available)}."
             )
-        raise ArchiveError(f"There is no archive of {self.group} in {self.place.label} yet.")
+        raise ArchiveError(f"There is no archive of {self.group} in {self.location.label} yet.")
 
 
-class Choice:
-    """The timelines among which a time or an index chooses, the oldest first."""
+class TimelineSelector:
+    """Resolves a time or a log index to a point in one of several candidate timelines."""
 
     def __init__(self, timelines: list[Timeline], *, is_one_site: bool = False) -> None:
-        """With `is_one_site`, each timeline counts only up to where the next one continues it."""
+        """`timelines` must be sorted from oldest to newest.
+
+        If `is_one_site` is true, each timeline is treated as a continuation of the previous
+        timeline, which is ignored from the log index at which its successor starts.
+        """
         self.timelines = timelines
         self._is_one_site = is_one_site
 
-    def last_of(self, timeline: Timeline) -> int:
-        """Return the last entry of a timeline that counts, even if the archive lacks it."""
-        later = self.timelines[self.timelines.index(timeline) + 1 :]
-        return later[0].start.first - 1 if later and self._is_one_site else timeline.end.last
+    def last_index_of(self, timeline: Timeline) -> int:
+        """Return the last log index that belongs to a timeline, even if it was never archived."""
+        successors = self.timelines[self.timelines.index(timeline) + 1 :]
+        if successors and self._is_one_site:
+            return successors[0].start.first - 1
+        return timeline.end.last
 
     def running_at(self, time_ms: int) -> Timeline:
-        """Return the last timeline that had begun at a time, or else the first."""
-        begun = [each for each in self.timelines if each.times()[0] <= time_ms]
-        return self._undisputed((begun or self.timelines[:1])[-1])
+        """Return the newest timeline that had started by `time_ms`, or the oldest if none had."""
+        started = [timeline for timeline in self.timelines if timeline.times()[0] <= time_ms]
+        selected = started[-1] if started else self.timelines[0]
+        self._check_no_concurrent_writers(selected)
+        return selected
 
-    def at_time(self, time_ms: int, present: Present | None = None) -> Moment:
-        """Return the moment after the last entry up to a Unix time."""
+    def at_time(self, time_ms: int, local_clock: LocalClock | None = None) -> PointInTime:
+        """Return the point just after the last entry committed at or before a Unix time."""
         timeline = self.running_at(time_ms)
-        moment = Dating(timeline, time_ms, present=present).moment(time_ms)
-        if moment.index > (last := self.last_of(timeline)):
-            raise MomentMissing(
-                f"At that time {timeline.name} had entries that this cluster has not taken over.",
-                timeline.latest(last),
+        point = TimeIndex(timeline, time_ms, local_clock=local_clock).point_at(time_ms)
+        last_index = self.last_index_of(timeline)
+        if point.index > last_index:
+            raise PointInTimeUnreachable(
+                f"At the requested time, timeline {timeline.name} contained entries that are not "
+                "part of this cluster's history.",
+                timeline.latest(last_index),
             )
-        if moment.index == timeline.end.last < last:
-            raise timeline.missing(moment.index + 1)
-        return moment
+        if point.index == timeline.end.last < last_index:
+            raise timeline.unreachable_error(point.index + 1)
+        return point
 
-    def at_index(self, index: int) -> Moment:
-        """Return the moment after an entry, in the newest timeline that has it."""
-        having = [e for e in self.timelines if e.bases_for(index) and index <= self.last_of(e)]
-        begun = [each for each in self.timelines if each.start.first <= index]
-        return self._undisputed((having or begun or self.timelines[:1])[-1]).at_index(index)
+    def at_index(self, index: int) -> PointInTime:
+        """Return the point just after an entry, using the newest timeline that can reach it."""
+        reaching = [
+            timeline
+            for timeline in self.timelines
+            if timeline.bases_for(index) and index <= self.last_index_of(timeline)
+        ]
+        started = [timeline for timeline in self.timelines if timeline.start.first <= index]
+        candidates = reaching or started
+        selected = candidates[-1] if candidates else self.timelines[0]
+        self._check_no_concurrent_writers(selected)
+        return selected.at_index(index)
 
     def newest(self) -> Timeline:
-        """Return the timeline that began last."""
-        return self._undisputed(self.timelines[-1])
+        """Return the most recently started timeline."""
+        selected = self.timelines[-1]
+        self._check_no_concurrent_writers(selected)
+        return selected
 
-    def _undisputed(self, chosen: Timeline) -> Timeline:
-        earlier = [] if self._is_one_site else self.timelines[: self.timelines.index(chosen)]
-        if rivals := [each for each in earlier if wrote_beside(each.end, chosen)]:
+    def _check_no_concurrent_writers(self, selected: Timeline) -> None:
+        """Raise `ArchiveError` if an older timeline was still active after `selected` started."""
+        if self._is_one_site:
+            return
+        older = self.timelines[: self.timelines.index(selected)]
+        concurrent = [timeline for timeline in older if is_after_start(timeline.end, selected)]
+        if concurrent:
             raise ArchiveError(
-                f"Several clusters wrote to {chosen.place.label} at the same time. Name the one "
-                f"that you mean with --timeline: {described([*rivals, chosen])}."
+                f"Several clusters wrote to {selected.location.label} at the same time. Use "
+                "--timeline to select one of these timelines: "
+                f"{describe_timelines([*concurrent, selected])}."
             )
-        return chosen
 
 
-def wrote_beside(piece: ArchiveFile, timeline: Timeline) -> bool:
-    """Return whether another timeline got a piece after this one had begun."""
-    # The first entries of a fork are older than the fork, and its first base is not.
-    began_ms = (timeline.bases or timeline.segments)[0].earliest_ms
-    return piece.latest_ms > began_ms + SKEW_MS
+def is_after_start(file: ArchiveFile, timeline: Timeline) -> bool:
+    """Return whether a file from another timeline has entries newer than `timeline`'s start."""
+    # Use the first base backup as the start, because a forked timeline begins with entries that
+    # predate the fork.
+    started_ms = (timeline.bases or timeline.segments)[0].earliest_ms
+    return file.latest_ms > started_ms + SKEW_MS
 
 
 def main_group(groups: Iterable[str]) -> str:
-    """Return the group whose timeline stands for a site. Those of the others name its cluster."""
+    """Return the group that identifies the site: "default", or the first in alphabetical order.
+
+    The timelines of all other groups are marked with the main group's cluster id.
+    """
     return min(groups, key=lambda group: (group != "default", group))
 
 
-def has_writes(timeline: Timeline, *, by_use: bool = False) -> bool:
-    """Return whether any entry of a timeline has changed the project's data, or may have.
+def has_writes(timeline: Timeline, *, application_only: bool = False) -> bool:
+    """Return whether any entry in a timeline may have changed the project's data.
 
-    With `by_use`, restores and the writes of `migrate` do not count.
+    If `application_only` is true, ignore restores and writes made by `migrate`.
     """
 
-    def counts(body: object) -> bool:
-        if by_use:
+    def is_write(body: object) -> bool:
+        if application_only:
             return isinstance(body, WriteSet) and not body.fence
         return isinstance(body, WriteSet | Restore)
 
@@ -135,33 +171,36 @@ def has_writes(timeline: Timeline, *, by_use: bool = False) -> bool:
         return bool(timeline.bases)
     try:
         return any(
-            each.is_applied and counts(decode_command(each.command).body)
-            for each in timeline.entries(timeline.segments[0].first, timeline.end.last)
-            if each.command
+            entry.is_applied and is_write(decode_command(entry.command).body)
+            for entry in timeline.entries(timeline.segments[0].first, timeline.end.last)
+            if entry.command
         )
-    except (MomentMissing, MalformedCommand):
+    except (PointInTimeUnreachable, MalformedCommand):
         return True
 
 
 def has_data(timeline: Timeline) -> bool:
-    """Return whether a timeline's database has had more than `migrate` has given it."""
-    return timeline.was_filled or has_writes(timeline, by_use=True)
+    """Return whether a timeline's database may contain data that `migrate` did not create."""
+    return timeline.has_external_data or has_writes(timeline, application_only=True)
 
 
 def is_blank(timeline: Timeline) -> bool:
-    """Return whether a timeline shows that its cluster has never had any data."""
+    """Return whether a timeline proves that its cluster has never contained any data."""
     return timeline.start.first == 1 and not has_writes(timeline)
 
 
 def open_archive(group: str, where: str | os.PathLike[str] | None = None) -> Archive:
-    """Return a group's archive in a folder or a storage, by default in that of `ARCHIVE`."""
-    if not (where := where or get_settings().archive):
-        raise ArchiveError("The project has no archive, since RAFTDJANGO['ARCHIVE'] is not set.")
+    """Open a group's archive. `where` is a directory or storage alias and defaults to `ARCHIVE`."""
+    where = where or get_settings().archive
+    if not where:
+        raise ArchiveError("The project has no archive because RAFTDJANGO['ARCHIVE'] is not set.")
     return Archive(open_location(where), group)
 
 
-def described(timelines: list[Timeline]) -> str:
-    """Return the timelines' names with their times, so that an operator can choose one."""
-    return ", ".join(
-        f"{each.name} ({' to '.join(map(local_time, each.times()))})" for each in timelines
-    )
+def describe_timelines(timelines: list[Timeline]) -> str:
+    """Format the name and time range of each timeline so that an operator can choose one."""
+    descriptions = []
+    for timeline in timelines:
+        start_ms, end_ms = timeline.times()
+        descriptions.append(f"{timeline.name} ({local_time(start_ms)} to {local_time(end_ms)})")
+    return ", ".join(descriptions)

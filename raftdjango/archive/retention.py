@@ -1,7 +1,9 @@
-"""Merges a timeline's small segments, and prunes what is too old.
+"""Merge a timeline's small segments and prune files that are past the retention period.
 
-Both delete a file only after they have read what takes its place. So several machines may do this
-at once, and may be killed at any point.
+A file is deleted only after its replacement has been read back and verified. It is therefore safe
+for several machines to run these operations concurrently, or to be killed at any point.
+
+The `check_stop` callback is called between files. It can raise an exception to abort the operation.
 """
 
 from __future__ import annotations
@@ -11,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.archive import files
 from raftdjango.archive.errors import ArchiveFileCorrupt, ArchiveFileMissing
-from raftdjango.archive.writing import in_segments, write_segment
+from raftdjango.archive.writing import split_into_segments, write_segment
 
 if TYPE_CHECKING:
     from collections import deque
@@ -22,92 +24,128 @@ if TYPE_CHECKING:
     from raftdjango.entries.feed import FeedEntry
 
 
-def is_recent(piece: ArchiveFile) -> bool:
-    """Return whether a segment is not a merged one."""
-    return piece.name.rsplit("/", 2)[1] == files.RECENT
+def is_recent(segment: ArchiveFile) -> bool:
+    """Return whether a segment is in the directory of recent (unmerged) segments."""
+    return segment.name.rsplit("/", 2)[1] == files.RECENT
 
 
 def unmerged(timeline: Timeline) -> list[ArchiveFile]:
-    """Return the recent segments that have entries which no merged segment has."""
-    merged = [each for each in timeline.segments if not is_recent(each)]
+    """Return the recent segments that are not fully covered by merged segments."""
+    merged = _merged_segments(timeline)
     recent = filter(is_recent, timeline.segments)
-    return [each for each in recent if _covering(each, merged) is None]
+    return [segment for segment in recent if _find_covering(segment, merged) is None]
+
+
+def _merged_segments(timeline: Timeline) -> list[ArchiveFile]:
+    return [segment for segment in timeline.segments if not is_recent(segment)]
 
 
 def merge(
-    timeline: Timeline, waiting: deque[ArchiveFile], *, machine: str, pause: Callable[[], object]
+    timeline: Timeline,
+    pending: deque[ArchiveFile],
+    *,
+    machine: str,
+    check_stop: Callable[[], object],
 ) -> Iterator[ArchiveFile]:
-    """Write the entries of the waiting segments anew in large ones, and yield these."""
-    while waiting:
+    """Combine the segments in `pending` into larger segments, and yield each new file."""
+    while pending:
         try:
-            entries, after_ms = timeline.read_segment(waiting.popleft())
+            entries, after_ms = timeline.read_segment(pending.popleft())
         except (ArchiveFileCorrupt, ArchiveFileMissing):
             continue
-        for segment in in_segments(chain(entries, _after(entries[-1], timeline, waiting, pause))):
+        continuation = _read_continuation(entries[-1], timeline, pending, check_stop)
+        for batch in split_into_segments(chain(entries, continuation)):
             yield write_segment(
-                timeline, segment, after_ms=after_ms, machine=machine, directory=files.MERGED
+                timeline, batch, after_ms=after_ms, machine=machine, directory=files.MERGED
             )
-            after_ms = segment[-1].cluster_ms
+            after_ms = batch[-1].cluster_ms
 
 
-def _after(
-    last: FeedEntry, timeline: Timeline, waiting: deque[ArchiveFile], pause: Callable[[], object]
+def _read_continuation(
+    last_entry: FeedEntry,
+    timeline: Timeline,
+    pending: deque[ArchiveFile],
+    check_stop: Callable[[], object],
 ) -> Iterator[FeedEntry]:
-    """Take segments for as long as they continue `last`, and yield their further entries."""
-    while waiting and (piece := waiting[0]).first <= last.index + 1:
-        pause()
-        if piece.last > last.index:
+    """Yield the entries that follow `last_entry`, consuming segments from `pending`.
+
+    Stop at a gap or at a segment that belongs to a different history.
+    """
+    while pending and pending[0].first <= last_entry.index + 1:
+        segment = pending[0]
+        check_stop()
+        if segment.last > last_entry.index:
             try:
-                entries, after_ms = timeline.read_segment(piece)
+                entries, after_ms = timeline.read_segment(segment)
             except (ArchiveFileCorrupt, ArchiveFileMissing):
-                waiting.popleft()
+                pending.popleft()
                 continue
-            skipped = last.index + 1 - piece.first
-            if (entries[skipped - 1].cluster_ms if skipped else after_ms) != last.cluster_ms:
+            overlap = last_entry.index + 1 - segment.first
+            previous_ms = entries[overlap - 1].cluster_ms if overlap else after_ms
+            if previous_ms != last_entry.cluster_ms:
                 return
-            last = entries[-1]
-            yield from entries[skipped:]
-        waiting.popleft()
+            last_entry = entries[-1]
+            yield from entries[overlap:]
+        pending.popleft()
 
 
-def delete_merged(timeline: Timeline, pause: Callable[[], object]) -> None:
-    """Delete the recent segments whose entries are all in merged ones that are listed and sound."""
-    merged = [each for each in timeline.segments if not is_recent(each)]
-    recent = sorted(filter(is_recent, timeline.segments), key=lambda each: each.last)
-    sound: dict[ArchiveFile, bool] = {}
-    for piece in recent[:-1]:  # The last one shows writers where the timeline ends.
-        pause()
-        if (covering := _covering(piece, merged)) is not None:
-            sound |= {each: timeline.is_sound(each) for each in covering if each not in sound}
-            if all(sound[each] for each in covering):
-                timeline.place.delete(piece.name)
+def delete_merged(timeline: Timeline, check_stop: Callable[[], object]) -> None:
+    """Delete the recent segments that are fully covered by intact merged segments."""
+    merged = _merged_segments(timeline)
+    recent = sorted(filter(is_recent, timeline.segments), key=lambda segment: segment.last)
+    is_intact: dict[ArchiveFile, bool] = {}
+    # Keep the newest segment, which writers use to find the end of the timeline.
+    for segment in recent[:-1]:
+        check_stop()
+        replacements = _find_covering(segment, merged)
+        if replacements is None:
+            continue
+        for replacement in replacements:
+            if replacement not in is_intact:
+                is_intact[replacement] = timeline.is_intact(replacement)
+        if all(is_intact[replacement] for replacement in replacements):
+            timeline.location.delete(segment.name)
 
 
-def _covering(piece: ArchiveFile, merged: Iterable[ArchiveFile]) -> list[ArchiveFile] | None:
-    """Return merged segments that have all entries of `piece` between them, or None."""
-    found, index = [], piece.first
-    for each in merged:
-        if each.first <= index <= each.last:
-            found.append(each)
-            if (index := each.last + 1) > piece.last:
-                return found
+def _find_covering(segment: ArchiveFile, merged: Iterable[ArchiveFile]) -> list[ArchiveFile] | None:
+    """Return merged segments that together contain every entry of `segment`, or None."""
+    covering = []
+    next_index = segment.first
+    for candidate in merged:
+        if candidate.first <= next_index <= candidate.last:
+            covering.append(candidate)
+            next_index = candidate.last + 1
+            if next_index > segment.last:
+                return covering
     return None
 
 
 def prune(
-    timeline: Timeline, is_old: Callable[[ArchiveFile], bool], pause: Callable[[], object]
+    timeline: Timeline,
+    is_expired: Callable[[ArchiveFile], bool],
+    check_stop: Callable[[], object],
 ) -> ArchiveFile | None:
-    """Delete all that is before the newest old base that is sound, and return that base."""
-    everything = [*timeline.bases, *timeline.segments, *timeline.unusable]
-    for base in [each for each in reversed(timeline.bases) if is_old(each)]:
-        before = [each for each in everything if each.last < base.last]
-        if before and not timeline.is_sound(base):
+    """Delete all files that precede the newest expired base backup that is intact.
+
+    Return that base backup, or None if there is no such backup.
+    """
+    # Base backups are deleted first, because each depends on the segments that follow it.
+    all_files = [*timeline.bases, *timeline.segments, *timeline.unusable]
+    expired_bases = [base for base in reversed(timeline.bases) if is_expired(base)]
+    for base in expired_bases:
+        obsolete_files = [file for file in all_files if file.last < base.last]
+        if obsolete_files and not timeline.is_intact(base):
             continue
-        for piece in before:  # The bases go first: each needs the entries after it.
-            pause()
-            timeline.place.delete(piece.name)
-            timeline.unusable.pop(piece, None)
-        timeline.bases = [each for each in timeline.bases if each.last >= base.last]
-        timeline.segments = [each for each in timeline.segments if each.last >= base.last]
+        for file in obsolete_files:
+            check_stop()
+            timeline.location.delete(file.name)
+            timeline.unusable.pop(file, None)
+        _forget_files_before(timeline, base.last)
         return base
     return None
+
+
+def _forget_files_before(timeline: Timeline, index: int) -> None:
+    """Remove the files that end before `index` from the timeline's cached listing."""
+    timeline.bases = [base for base in timeline.bases if base.last >= index]
+    timeline.segments = [segment for segment in timeline.segments if segment.last >= index]

@@ -1,11 +1,13 @@
-"""Finds the entry that a time of day means, also where a clock has jumped.
+"""Map a wall-clock time to a log entry, taking clock jumps into account.
 
-Cluster time never jumps, so an entry's Unix time minus its cluster time, its *offset*, is constant.
-It rises only between two terms, if cluster time has stood still because no node ran. Any other
-change is a jump of a clock. Nobody can say which side of it is right, so the times that it may have
-moved have more than one meaning.
+An entry's *offset* is its Unix time minus its cluster time. Cluster time never jumps, so the offset
+is normally constant. It can legitimately increase only between two terms, if cluster time was
+paused because no node was running. Any other change means that a wall clock jumped. There is no way
+to tell whether the clock was correct before or after the jump, so the times that the jump may have
+affected are ambiguous: they can refer to more than one entry.
 
-Writers keep the times from running backwards, so a jump back shows as entries with equal times.
+Writers prevent timestamps from decreasing, so a backward jump appears in the archive as a run of
+entries with identical timestamps.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.archive.errors import ArchiveError
-from raftdjango.archive.timeline import Moment, MomentMissing, local_time
+from raftdjango.archive.timeline import PointInTime, PointInTimeUnreachable, local_time
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -24,52 +26,54 @@ if TYPE_CHECKING:
     from raftdjango.archive.timeline import Timeline
 
 SKEW_MS = 2000
-"""Clocks that differ by no more than this agree."""
+"""Maximum difference between two clocks that are considered to be in sync."""
 DRIFT = 2e-4
-"""How much the rates of two clocks may differ."""
-BRIEF_MS = 10 * 60_000
-"""How long a writer waits before it follows a jump that no majority of clocks has made."""
+"""Maximum relative difference between the rates of two correct clocks."""
+UNCONFIRMED_JUMP_WAIT_MS = 10 * 60_000
+"""How long a writer waits before accepting a clock jump that a majority has not confirmed."""
 SETTLED_MS = 24 * 3_600_000
-"""A clock that was set back so long ago, and has stayed there, has been corrected."""
-SMALL_MS = 60_000
-"""A smaller jump may be the delay of a busy node, unless the times stand still or run back."""
+"""A backward jump that has not been reversed after this long is treated as a clock correction."""
+SMALL_JUMP_MS = 60_000
+"""Offset changes up to this size are attributed to delays on a busy node, unless the timestamps
+stop advancing or decrease.
+"""
 
 
-class Point(NamedTuple):
-    """An entry with its two times."""
+class EntryTime(NamedTuple):
+    """The log index, cluster time and Unix time of an entry."""
 
-    entry: int
+    log_index: int
     cluster_ms: int
     time_ms: int
 
     @property
     def offset_ms(self) -> int:
-        """The Unix time at which cluster time began, by this entry's clock."""
+        """The entry's Unix time minus its cluster time."""
         return self.time_ms - self.cluster_ms
 
 
 class Jump(NamedTuple):
-    """Two entries whose offsets differ, or between which the times have stood still."""
+    """A possible clock jump between two entries."""
 
-    before: Point
-    after: Point
+    before: EntryTime
+    after: EntryTime
     held_ms: int = 0
-    """For how long the entries after `before` have its time."""
+    """How long, in cluster time, subsequent entries kept the same timestamp as `before`."""
 
     @property
     def size_ms(self) -> int:
-        """How far the clock has jumped ahead."""
+        """The size of the jump, which is negative if the clock jumped backward."""
         return self.after.offset_ms - self.before.offset_ms
 
     @property
-    def is_noticeable(self) -> bool:
-        """Whether this is more than the noise of clocks that are right."""
+    def is_significant(self) -> bool:
+        """Whether the jump is too large to be explained by normal clock skew and drift."""
         elapsed_ms = self.after.cluster_ms - self.before.cluster_ms
         return max(abs(self.size_ms), self.held_ms) > SKEW_MS + DRIFT * elapsed_ms
 
 
-class Doubt(NamedTuple):
-    """Times of day that the clocks of these offsets give to different entries."""
+class AmbiguousRange(NamedTuple):
+    """A range of Unix times that map to different entries depending on which offset is correct."""
 
     since_ms: int
     until_ms: float
@@ -77,178 +81,242 @@ class Doubt(NamedTuple):
     reason: str
 
 
-class Present(NamedTuple):
-    """The clock of the machine on which a time is asked for."""
+class LocalClock(NamedTuple):
+    """A reading of the wall clock on the machine that performs the lookup."""
 
     now_ms: int
     ahead_ms: int = 0
-    """How far it is ahead of the clock by which its raftnode dates entries."""
+    """How far the wall clock is ahead of the clock that the raftnode uses to timestamp entries."""
 
 
-class Meaning(NamedTuple):
-    """What a time of day means."""
+class LookupResult(NamedTuple):
+    """The entries that a Unix time may refer to."""
 
-    last: Point | None
-    """The entry before the first one with a later time. None if the timeline begins later."""
-    following: int
-    """The next entry that the timeline has, or would get."""
+    last: EntryTime | None
+    """The entry preceding the first with a later timestamp. None if the timeline starts later."""
+    next_index: int
+    """Index of the next archived entry after `last`, or one past the end of the timeline."""
     indexes: list[int]
-    """The last entry up to that time by each clock that may be right."""
-    doubt: str
-    """Why there is more than one answer, as a sentence, or ""."""
+    """Sorted indexes of the entries that could have been the latest at the requested time."""
+    ambiguity: str | None
+    """A sentence that explains why the time is ambiguous, or None if it is unambiguous."""
 
 
-class Dating:
-    """The times of one timeline. It reads only the segments whose names show a jump."""
+class TimeIndex:
+    """Looks up the entries of a timeline by Unix time.
 
-    def __init__(self, timeline: Timeline, *wanted_ms: int, present: Present | None = None) -> None:
-        """`wanted_ms` are the times that will be asked for."""
+    A segment is read only if it contains a requested time or if its name suggests a clock jump.
+    """
+
+    def __init__(
+        self, timeline: Timeline, *lookup_times_ms: int, local_clock: LocalClock | None = None
+    ) -> None:
+        """`lookup_times_ms` are the Unix times that the caller intends to look up."""
         self._timeline = timeline
-        jumps = [each for each in self._jumps(wanted_ms) if each.is_noticeable]
-        around = zip([None, *jumps], jumps, [*jumps[1:], None], strict=False)
-        self._doubts = [self._doubt(*each) for each in around if self._is_of_a_clock(each[1])]
-        if present is not None:
-            self._compare_with(*present)
+        jumps = [jump for jump in self._candidate_jumps(lookup_times_ms) if jump.is_significant]
+        with_neighbors = zip([None, *jumps], jumps, [*jumps[1:], None], strict=False)
+        self._ambiguous_ranges = [
+            self._ambiguous_range(previous_jump, jump, next_jump)
+            for previous_jump, jump, next_jump in with_neighbors
+            if self._is_clock_jump(jump)
+        ]
+        if local_clock is not None:
+            self._check_local_clock(local_clock)
 
-    def moment(self, time_ms: int) -> Moment:
-        """Return the moment after the last entry up to a time. Refuse one that is in doubt."""
-        last, following, indexes, doubt = self.meaning(time_ms)
-        if doubt:
+    def point_at(self, time_ms: int) -> PointInTime:
+        """Return the point just after the last entry committed at or before a Unix time.
+
+        Raise `ArchiveError` if the time is ambiguous or the point cannot be reached.
+        """
+        last, next_index, indexes, ambiguity = self.look_up(time_ms)
+        if ambiguity:
             raise ArchiveError(
-                f"{doubt} So it is not certain which entry was the last at {local_time(time_ms)}: "
-                f"it may be log index {' or '.join(map(str, indexes))}. See what was written then "
-                "with manage.py raftctl history, and give --as-of an index."
+                f"{ambiguity} As a result, the time {local_time(time_ms)} is ambiguous and could "
+                f"refer to log index {' or '.join(map(str, indexes))}. Run manage.py raftctl "
+                "history to see what was written around that time, then pass a log index to "
+                "--as-of."
             )
         if last is None:
-            raise MomentMissing(f"The archive begins after {local_time(time_ms)}.", None)
-        if following > last.entry + 1:
-            raise self._timeline.missing(last.entry + 1)
-        self._timeline.check_reachable(last.entry)
-        return Moment(self._timeline, last.entry, last.time_ms)
+            raise PointInTimeUnreachable(f"The archive begins after {local_time(time_ms)}.", None)
+        if next_index > last.log_index + 1:
+            raise self._timeline.unreachable_error(last.log_index + 1)
+        self._timeline.check_reachable(last.log_index)
+        return PointInTime(self._timeline, last.log_index, last.time_ms)
 
-    def meaning(self, time_ms: int) -> Meaning:
-        """Return the entries that may have been the last at a time."""
-        last, following = None, self._timeline.end.last + 1
-        for piece, first in self._timeline.without_overlaps():
-            points = piece.earliest_ms <= time_ms < piece.latest_ms and self._read(piece, first)
-            for point in points or [Point(first, 0, piece.earliest_ms), _end_of(piece)]:
-                if point.time_ms > time_ms:
-                    following = point.entry
-                    break
-                last = point
-            else:
-                continue
-            break
-        doubts = [each for each in self._doubts if each.since_ms <= time_ms <= each.until_ms]
-        plain = {last.entry} if last else set()
-        others = {self._at_cluster_ms(time_ms - ms) for each in doubts for ms in each.offsets}
-        indexes = plain | others - {0}
-        return Meaning(
-            last, following, sorted(indexes), doubts[0].reason if indexes != plain else ""
-        )
+    def look_up(self, time_ms: int) -> LookupResult:
+        """Return every entry that could have been the latest at a Unix time."""
+        last, next_index = self._find_by_timestamp(time_ms)
+        ranges = [
+            ambiguous
+            for ambiguous in self._ambiguous_ranges
+            if ambiguous.since_ms <= time_ms <= ambiguous.until_ms
+        ]
+        by_timestamp = {last.log_index} if last else set()
+        by_offset = {
+            self._find_by_cluster_time(time_ms - offset_ms)
+            for ambiguous in ranges
+            for offset_ms in ambiguous.offsets
+        }
+        indexes = by_timestamp | (by_offset - {0})
+        ambiguity = ranges[0].reason if indexes != by_timestamp else None
+        return LookupResult(last, next_index, sorted(indexes), ambiguity)
 
-    def _at_cluster_ms(self, cluster_ms: int) -> int:
-        """Return the last entry up to a cluster time, or 0."""
+    def _find_by_timestamp(self, time_ms: int) -> tuple[EntryTime | None, int]:
+        """Return `last` and `next_index` for a `LookupResult`, assuming no clock has jumped."""
+        last = None
+        end_index = self._timeline.end.last
+        for file, first in self._timeline.without_overlaps():
+            entry_times = []
+            if file.earliest_ms <= time_ms < file.latest_ms:
+                entry_times = self._read_entry_times(file, first)
+            if not entry_times:
+                # Fall back to the first and last timestamps, which are part of the file name.
+                entry_times = [EntryTime(first, 0, file.earliest_ms), _last_entry_time(file)]
+            for entry_time in entry_times:
+                if entry_time.time_ms > time_ms:
+                    return last, entry_time.log_index
+                last = entry_time
+        return last, end_index + 1
+
+    def _find_by_cluster_time(self, cluster_ms: int) -> int:
+        """Return the index of the last entry at or before a cluster time, or 0 if there is none."""
         index = 0
-        for piece, first in self._timeline.without_overlaps():
-            if piece.cluster_ms > cluster_ms:
-                points = self._read(piece, first)
-                return max(
-                    [index, *(each.entry for each in points if each.cluster_ms <= cluster_ms)]
-                )
-            index = piece.last
+        for file, first in self._timeline.without_overlaps():
+            if file.cluster_ms > cluster_ms:
+                indexes = [
+                    entry_time.log_index
+                    for entry_time in self._read_entry_times(file, first)
+                    if entry_time.cluster_ms <= cluster_ms
+                ]
+                return max([index, *indexes])
+            index = file.last
         return index
 
-    def _read(self, piece: ArchiveFile, first: int) -> list[Point]:
-        """Return a piece's entries from `first` on, or nothing if they cannot be read."""
-        if first == piece.last == piece.first:
-            return [_end_of(piece)]
+    def _read_entry_times(self, file: ArchiveFile, first: int) -> list[EntryTime]:
+        """Return the times of a file's entries from index `first`, or [] if it is unreadable."""
+        if first == file.last == file.first:
+            return [_last_entry_time(file)]
         try:
-            entries = self._timeline.entries(first, piece.last)
-            return [Point(each.index, each.cluster_ms, each.time_ms) for each in entries]
-        except MomentMissing:
+            entries = self._timeline.entries(first, file.last)
+            return [EntryTime(entry.index, entry.cluster_ms, entry.time_ms) for entry in entries]
+        except PointInTimeUnreachable:
             return []
 
-    # -- jumps ---------------------------------------------------------------------------------
+    # -- Detecting clock jumps -----------------------------------------------------------------
 
-    def _points(self, wanted_ms: tuple[int, ...]) -> Iterator[Point]:
-        """Yield the end of each piece, and all entries of those that may have a jump."""
-        last = None
-        for piece, first in self._timeline.without_overlaps():
-            end = _end_of(piece)
-            is_plain = last is not None and (
-                last.time_ms == piece.earliest_ms == piece.latest_ms
-                or (
-                    piece.earliest_ms >= last.time_ms - SKEW_MS
-                    and not Jump(last, end).is_noticeable
-                )
+    def _sample_entry_times(self, lookup_times_ms: tuple[int, ...]) -> Iterator[EntryTime]:
+        """Yield the time of the last entry in each file.
+
+        For files that contain a lookup time or may contain a jump, yield the time of every entry.
+        """
+        previous = None
+        for file, first in self._timeline.without_overlaps():
+            may_contain_jump = previous is None or not _follows_smoothly(previous, file)
+            contains_lookup_time = any(
+                file.earliest_ms <= time_ms < file.latest_ms for time_ms in lookup_times_ms
             )
-            is_wanted = any(piece.earliest_ms <= each < piece.latest_ms for each in wanted_ms)
-            points = ((is_wanted or not is_plain) and self._read(piece, first)) or [end]
-            yield from points
-            last = points[-1]
+            entry_times = []
+            if contains_lookup_time or may_contain_jump:
+                entry_times = self._read_entry_times(file, first)
+            if not entry_times:
+                entry_times = [_last_entry_time(file)]
+            yield from entry_times
+            previous = entry_times[-1]
 
-    def _jumps(self, wanted_ms: tuple[int, ...]) -> Iterator[Jump]:
-        """Yield the step from each run of equal times to the next. There may be millions."""
-        points = self._points(wanted_ms)
-        first = last = next(points)
-        for point in points:
-            if point.time_ms != first.time_ms:
-                yield Jump(first, point, last.cluster_ms - first.cluster_ms)
-                first = point
-            last = point
-        yield Jump(first, last, last.cluster_ms - first.cluster_ms)
+    def _candidate_jumps(self, lookup_times_ms: tuple[int, ...]) -> Iterator[Jump]:
+        """Yield the transition from each run of identical timestamps to the next run.
 
-    def _is_of_a_clock(self, jump: Jump) -> bool:
-        """Return whether neither a busy node nor an outage explains a jump."""
+        This is a generator because a timeline can contain millions of such transitions.
+        """
+        entry_times = self._sample_entry_times(lookup_times_ms)
+        run_start = next(entry_times)
+        run_end = run_start
+        for entry_time in entry_times:
+            if entry_time.time_ms != run_start.time_ms:
+                yield Jump(run_start, entry_time, run_end.cluster_ms - run_start.cluster_ms)
+                run_start = entry_time
+            run_end = entry_time
+        yield Jump(run_start, run_end, run_end.cluster_ms - run_start.cluster_ms)
+
+    def _is_clock_jump(self, jump: Jump) -> bool:
+        """Return whether a jump was caused by a clock rather than by a busy node or an outage."""
         before, after, held_ms = jump
-        if jump.size_ms < -SMALL_MS or max(held_ms, before.time_ms - after.time_ms) > SKEW_MS:
+        if jump.size_ms < -SMALL_JUMP_MS or max(held_ms, before.time_ms - after.time_ms) > SKEW_MS:
             return True
-        if jump.size_ms > SMALL_MS:
-            with suppress(MomentMissing):
-                # A term's first entry may have the time of the last term.
-                first, *_, last = self._timeline.entries(before.entry, after.entry)
+        if jump.size_ms > SMALL_JUMP_MS:
+            with suppress(PointInTimeUnreachable):
+                # An outage can also appear as a jump just after the first entry of a term, because
+                # that entry has no command and may have been given the previous term's offset.
+                first, *_, last = self._timeline.entries(before.log_index, after.log_index)
                 return first.term == last.term and first.command is not None
         return False
 
-    def _doubt(self, earlier: Jump | None, jump: Jump, later: Jump | None) -> Doubt:
-        """Return the times that a jump may have moved, given the jumps before and after it."""
+    def _ambiguous_range(
+        self, previous_jump: Jump | None, jump: Jump, next_jump: Jump | None
+    ) -> AmbiguousRange:
+        """Return the range of Unix times that a clock jump may have affected."""
         before, after, _ = jump
-        offsets = before.offset_ms, after.offset_ms
-        since_ms = before.cluster_ms + min(offsets) - BRIEF_MS * (abs(jump.size_ms) > SMALL_MS)
+        offsets = (before.offset_ms, after.offset_ms)
+        since_ms = before.cluster_ms + min(offsets)
+        if abs(jump.size_ms) > SMALL_JUMP_MS:
+            since_ms -= UNCONFIRMED_JUMP_WAIT_MS
         until_ms: float = after.cluster_ms + max(offsets)
-        if (back_ms := -jump.size_ms) > SMALL_MS:
-            # The clock was ahead since it last rose as far, or is behind until it next does.
-            earlier, later = (
-                each if each and each.size_ms >= back_ms - 2 * SKEW_MS else None
-                for each in (earlier, later)
-            )
-            if earlier:
-                since_ms = min(since_ms, earlier.before.time_ms - BRIEF_MS)
-            elif not later:
+        if jump.size_ms < -SMALL_JUMP_MS:
+            # Either the clock had been ahead since a matching forward jump, or it stayed behind
+            # until a matching forward jump. If there is no such jump, the range is open-ended.
+            previous_jump = _matching_forward_jump(previous_jump, jump)
+            next_jump = _matching_forward_jump(next_jump, jump)
+            if previous_jump:
+                since_ms = min(since_ms, previous_jump.before.time_ms - UNCONFIRMED_JUMP_WAIT_MS)
+            elif not next_jump:
                 since_ms = 0
-            if later:
-                until_ms = max(until_ms, later.after.time_ms)
-            elif not earlier and self._timeline.end.cluster_ms - after.cluster_ms < SETTLED_MS:
+            if next_jump:
+                until_ms = max(until_ms, next_jump.after.time_ms)
+            elif not previous_jump and not self._has_settled(jump):
                 until_ms = math.inf
         reason = (
-            f"A machine's clock has jumped after log index {before.entry}, which has the time "
+            f"A machine's clock jumped after log index {before.log_index}, which has the timestamp "
             f"{local_time(before.time_ms)}."
         )
-        return Doubt(since_ms, until_ms, offsets, reason)
+        return AmbiguousRange(since_ms, until_ms, offsets, reason)
 
-    def _compare_with(self, now_ms: int, ahead_ms: int) -> None:
-        """Doubt all times if this machine's clock has made a jump that no entry shows yet."""
-        end = _end_of(self._timeline.end)
-        if abs(ahead_ms) <= SMALL_MS:
+    def _has_settled(self, jump: Jump) -> bool:
+        return self._timeline.end.cluster_ms - jump.after.cluster_ms >= SETTLED_MS
+
+    def _check_local_clock(self, local_clock: LocalClock) -> None:
+        """Mark all past times as ambiguous if the local clock disagrees with the archive.
+
+        This detects a clock jump that is not yet reflected in any archived entry.
+        """
+        now_ms, ahead_ms = local_clock
+        end = _last_entry_time(self._timeline.end)
+        if abs(ahead_ms) <= SMALL_JUMP_MS:
             ahead_ms = min(now_ms - end.time_ms, 0)
-        if abs(ahead_ms) > SMALL_MS:
+        if abs(ahead_ms) > SMALL_JUMP_MS:
             reason = (
-                f"This machine's clock shows {local_time(now_ms)}, and by the archive's it is "
-                f"{local_time(now_ms - ahead_ms)}."
+                f"This machine's clock shows {local_time(now_ms)}, but according to the archive "
+                f"the current time is {local_time(now_ms - ahead_ms)}."
             )
-            self._doubts.append(Doubt(0, now_ms, (end.offset_ms, end.offset_ms + ahead_ms), reason))
+            offsets = (end.offset_ms, end.offset_ms + ahead_ms)
+            self._ambiguous_ranges.append(AmbiguousRange(0, now_ms, offsets, reason))
 
 
-def _end_of(piece: ArchiveFile) -> Point:
-    return Point(piece.last, piece.cluster_ms, piece.latest_ms)
+def _last_entry_time(file: ArchiveFile) -> EntryTime:
+    return EntryTime(file.last, file.cluster_ms, file.latest_ms)
+
+
+def _follows_smoothly(previous: EntryTime, file: ArchiveFile) -> bool:
+    """Return whether a file's name alone shows that no new jump occurred after `previous`."""
+    if previous.time_ms == file.earliest_ms == file.latest_ms:
+        return True
+    return (
+        file.earliest_ms >= previous.time_ms - SKEW_MS
+        and not Jump(previous, _last_entry_time(file)).is_significant
+    )
+
+
+def _matching_forward_jump(candidate: Jump | None, backward_jump: Jump) -> Jump | None:
+    """Return `candidate` if it is large enough to cancel out `backward_jump`, otherwise None."""
+    if candidate and candidate.size_ms >= -backward_jump.size_ms - 2 * SKEW_MS:
+        return candidate
+    return None

@@ -1,4 +1,8 @@
-"""Reads one history of one database: which moments can be reached, their bases and entries."""
+"""Read a timeline's base backups and segments, and determine which points can be restored.
+
+A log index is *reachable* if the timeline has a base backup at or before that index, and every
+entry between the two is archived and can be replayed.
+"""
 
 from __future__ import annotations
 
@@ -28,23 +32,23 @@ if TYPE_CHECKING:
     from raftdjango.fileio.progress import Progress
 
 SITE = "site"
-"""The folder of a timeline whose files are named after the cluster of the site's main database."""
+"""Subdirectory for site marks: marker files named after the main database's cluster id."""
 
 
 @dataclass(frozen=True, slots=True)
-class Moment:
-    """The state of the database after one entry."""
+class PointInTime:
+    """A position in a timeline, identifying the state of the database just after an entry."""
 
     timeline: Timeline
     index: int
     time_ms: int
 
     def __str__(self) -> str:
-        return f"entry {self.index} of {local_time(self.time_ms)}"
+        return f"entry {self.index} at {local_time(self.time_ms)}"
 
 
 class Span(NamedTuple):
-    """Consecutive moments that can all be reached."""
+    """A contiguous range of log indexes, with the Unix times of its first and last entries."""
 
     first: int
     last: int
@@ -52,28 +56,36 @@ class Span(NamedTuple):
     last_ms: int
 
 
-class MomentMissing(ArchiveError):
-    """A moment cannot be reached. `latest` is the last one before it that can, if there is any."""
+class PointInTimeUnreachable(ArchiveError):
+    """The requested point in time cannot be restored from the archive.
 
-    def __init__(self, reason: str, latest: Moment | None) -> None:
-        reached = f"The latest earlier moment that can be reached is {latest}."
-        super().__init__(f"{reason} {reached if latest else 'No earlier moment can be reached.'}")
+    `latest` is the closest earlier point that can be restored, or None if there is no such point.
+    """
+
+    def __init__(self, reason: str, latest: PointInTime | None) -> None:
+        if latest:
+            super().__init__(f"{reason} The closest earlier restore point is {latest}.")
+        else:
+            super().__init__(f"{reason} No earlier restore point is available.")
         self.latest = latest
 
 
 class Timeline:
-    """The files of one history, as of the last `refresh()`. One thread at a time may use it."""
+    """The base backups and segments of one history of a database.
 
-    def __init__(self, place: Location, group: str, name: str) -> None:
-        self.place = place
+    The file listing is cached until the next `refresh()`. This class is not thread-safe.
+    """
+
+    def __init__(self, location: Location, group: str, name: str) -> None:
+        self.location = location
         self.name = name
-        """The cluster's id in hexadecimal digits, a hyphen, and a number that a fork raises."""
+        """The hexadecimal cluster id and the timeline number, separated by a hyphen."""
         self.path = f"{group}/{name}"
         self.bases: list[ArchiveFile] = []
         self.segments: list[ArchiveFile] = []
-        """In the order of their entries. They may overlap."""
+        """The segments, sorted by log index. Their ranges may overlap."""
         self.unusable: dict[ArchiveFile, ArchiveError] = {}
-        """What is wrong with each piece that could not be read. The two lists leave these out."""
+        """The error for each unreadable file. `bases` and `segments` exclude these files."""
 
     @property
     def cluster_id(self) -> bytes:
@@ -82,56 +94,64 @@ class Timeline:
 
     @property
     def number(self) -> int:
-        """The number that a fork raises."""
+        """The timeline number, which increases each time the cluster's history forks."""
         return int(self.name.partition("-")[2])
 
-    def listed(self, directory: str) -> list[ArchiveFile]:
-        """Return the pieces that one of the folders has now."""
+    def list_files(self, directory: str) -> list[ArchiveFile]:
+        """List a subdirectory in sorted order, skipping files that are known to be unusable."""
         path = f"{self.path}/{directory}"
-        found = (files.parse_name(f"{path}/{name}") for name in self.place.list(path)[1])
-        return sorted(each for each in found if each and each not in self.unusable)
+        parsed = (files.parse_name(f"{path}/{name}") for name in self.location.list(path)[1])
+        return sorted(file for file in parsed if file and file not in self.unusable)
 
     def refresh(self) -> None:
-        """List the files anew."""
-        # A merged segment is written before its parts are deleted, so this order misses nothing.
-        self.segments = sorted([*self.listed(files.RECENT), *self.listed(files.MERGED)])
-        self.bases = self.listed(files.BASES)
+        """Reload the lists of segments and base backups from storage."""
+        # List recent segments first. A merged segment is written before its sources are deleted,
+        # so in this order a concurrent merge cannot hide any entries.
+        self.segments = sorted([*self.list_files(files.RECENT), *self.list_files(files.MERGED)])
+        self.bases = self.list_files(files.BASES)
 
     def marks(self) -> set[bytes]:
-        """Return the ids that the main database's cluster has had on the writers' machines."""
-        names = self.place.list(f"{self.path}/{SITE}")[1]
+        """Return the cluster ids of the main database that writers have recorded with `mark()`."""
+        names = self.location.list(f"{self.path}/{SITE}")[1]
         return {bytes.fromhex(name) for name in names if re.fullmatch("[0-9a-f]{32}", name)}
 
     def mark(self, cluster_id: bytes) -> None:
-        """Note that the timeline belongs to the site whose main database has this cluster."""
-        if not self.place.exists(name := f"{self.path}/{SITE}/{cluster_id.hex()}"):
-            self.place.save(name, io.BytesIO(b"\n"))
+        """Record that the timeline belongs to the site whose main database has this cluster id."""
+        name = f"{self.path}/{SITE}/{cluster_id.hex()}"
+        if not self.location.exists(name):
+            self.location.save(name, io.BytesIO(b"\n"))
 
-    # -- what the names tell -------------------------------------------------------------------
+    # -- Metadata derived from file names ------------------------------------------------------
 
     @property
-    def was_filled(self) -> bool:
-        """Whether the timeline has a restore, or starts after log index 1. It must not be empty."""
-        return self.start.first > 1 or any(each.kind == files.RESTORE for each in self.segments)
+    def has_external_data(self) -> bool:
+        """Whether the database may contain data that did not come from this timeline's entries.
+
+        This is the case if the timeline starts after log index 1 or contains a restore. The
+        timeline must not be empty.
+        """
+        if self.start.first > 1:
+            return True
+        return any(segment.kind == files.RESTORE for segment in self.segments)
 
     @property
     def start(self) -> ArchiveFile:
-        """The piece with the first entry. There must be a piece."""
+        """The file that contains the first entry. The timeline must not be empty."""
         return min([*self.bases, *self.segments])
 
     @property
     def end(self) -> ArchiveFile:
-        """The piece with the last entry. There must be a piece."""
-        return max([*self.bases, *self.segments], key=lambda each: each.last)
+        """The file that contains the last entry. The timeline must not be empty."""
+        return max([*self.bases, *self.segments], key=lambda file: file.last)
 
     def times(self) -> tuple[int, int]:
-        """Return the times of the first and the last entry. There must be a piece."""
+        """Return the Unix times of the first and last entries. The timeline must not be empty."""
         return self.start.earliest_ms, self.end.latest_ms
 
     def spans(self) -> list[Span]:
-        """Return the moments that can be reached, if no further piece is damaged."""
+        """Return the ranges of reachable log indexes, assuming that unread files are intact."""
         spans: list[Span] = []
-        for span in self._from_each_base():
+        for span in self._span_of_each_base():
             if spans and span.first <= spans[-1].last + 1:
                 if span.last > spans[-1].last:
                     spans[-1] = spans[-1]._replace(last=span.last, last_ms=span.last_ms)
@@ -140,174 +160,228 @@ class Timeline:
         return spans
 
     def bases_for(self, index: int) -> list[ArchiveFile]:
-        """Return the bases from which an entry can be reached, the newest first."""
-        reach = zip(self.bases, self._from_each_base(), strict=True)
-        return [base for base, span in reach if span.first <= index <= span.last][::-1]
+        """Return the base backups from which a log index is reachable, newest first."""
+        base_spans = zip(self.bases, self._span_of_each_base(), strict=True)
+        return [base for base, span in base_spans if span.first <= index <= span.last][::-1]
 
-    def _from_each_base(self) -> Iterator[Span]:
-        runs: list[Span] = []
-        for each in self.segments:
-            if not runs or each.first > runs[-1].last + 1:
-                runs.append(Span(each.first, each.replayable, each.earliest_ms, each.latest_ms))
-            elif each.replayable > runs[-1].last:
-                runs[-1] = runs[-1]._replace(last=each.replayable, last_ms=each.latest_ms)
+    def _span_of_each_base(self) -> Iterator[Span]:
+        """Yield, for each base backup, the range of log indexes that are reachable from it."""
+        runs = self._replayable_runs()
         for base in self.bases:
-            at = bisect_right(runs, base.last + 1, key=lambda run: run.first)
-            own = Span(base.last, base.last, base.latest_ms, base.latest_ms)
-            end = runs[at - 1] if at and runs[at - 1].last > base.last else own
-            yield own._replace(last=end.last, last_ms=end.last_ms)
+            span = Span(base.last, base.last, base.latest_ms, base.latest_ms)
+            position = bisect_right(runs, base.last + 1, key=lambda run: run.first)
+            if position and runs[position - 1].last > base.last:
+                run = runs[position - 1]
+                span = span._replace(last=run.last, last_ms=run.last_ms)
+            yield span
 
-    # -- finding a moment ----------------------------------------------------------------------
+    def _replayable_runs(self) -> list[Span]:
+        """Return the ranges of entries that are not interrupted by a gap or a restore."""
+        runs: list[Span] = []
+        for segment in self.segments:
+            last = segment.last_replayable
+            if not runs or segment.first > runs[-1].last + 1:
+                runs.append(Span(segment.first, last, segment.earliest_ms, segment.latest_ms))
+            elif last > runs[-1].last:
+                runs[-1] = runs[-1]._replace(last=last, last_ms=segment.latest_ms)
+        return runs
 
-    def latest(self, at_most: int | None = None) -> Moment | None:
-        """Return the last moment that can be reached, up to the entry `at_most`."""
+    # -- Finding a point in time ---------------------------------------------------------------
+
+    def latest(self, at_most: int | None = None) -> PointInTime | None:
+        """Return the latest reachable point, optionally limited to log index `at_most`."""
         for span in reversed(self.spans()):
             if at_most is None or span.last <= at_most:
-                return Moment(self, span.last, span.last_ms)
+                return PointInTime(self, span.last, span.last_ms)
             if span.first <= at_most:
                 try:
                     return self.at_index(at_most)
-                except MomentMissing as missing:
-                    return missing.latest
+                except PointInTimeUnreachable as error:
+                    return error.latest
         return None
 
-    def at_index(self, index: int) -> Moment:
-        """Return the moment after an entry, or raise `MomentMissing`."""
+    def at_index(self, index: int) -> PointInTime:
+        """Return the point just after an entry, or raise `PointInTimeUnreachable`."""
         self.check_reachable(index)
         for base in self.bases:
             if base.last == index:
-                return Moment(self, index, base.latest_ms)
-        return Moment(self, index, next(self.entries(index, index)).time_ms)
+                return PointInTime(self, index, base.latest_ms)
+        return PointInTime(self, index, next(self.entries(index, index)).time_ms)
 
     def without_overlaps(self) -> Iterator[tuple[ArchiveFile, int]]:
-        """Yield pieces in order, each with its first entry that no earlier one has."""
-        done = -1
-        for piece in sorted([*self.segments, *self.bases], key=lambda p: (p.first, -p.last)):
-            if piece.last > done:
-                yield piece, max(piece.first, done + 1)
-                done = piece.last
+        """Yield files in log order, each with the first index that no earlier file covers.
+
+        Files that are entirely covered by earlier files are skipped.
+        """
+        covered_index = -1
+        all_files = [*self.segments, *self.bases]
+        for file in sorted(all_files, key=lambda file: (file.first, -file.last)):
+            if file.last > covered_index:
+                yield file, max(file.first, covered_index + 1)
+                covered_index = file.last
 
     def check_reachable(self, index: int) -> None:
-        """Raise `MomentMissing` unless a base leads to this entry."""
+        """Raise `PointInTimeUnreachable` if a log index is not reachable from any base backup."""
         if self.bases_for(index):
             return
-        ends = [span.last for span in self.spans() if span.last < index]
-        raise self.missing(ends[-1] + 1 if ends else index, wanted=index)
+        span_ends = [span.last for span in self.spans() if span.last < index]
+        first_unreachable = span_ends[-1] + 1 if span_ends else index
+        raise self.unreachable_error(first_unreachable, requested_index=index)
 
-    def missing(self, index: int, wanted: int = 0) -> MomentMissing:
-        """Return the error for the first entry that cannot be reached."""
-        later = [each.first for each in [*self.segments, *self.bases] if each.last >= index]
-        wrong = [
+    def unreachable_error(self, index: int, requested_index: int = 0) -> PointInTimeUnreachable:
+        """Return an exception that explains why `index` is the first unreachable entry.
+
+        Pass `requested_index` if the caller was trying to reach that index from a base backup.
+        """
+        file_errors = [
             str(error)
-            for piece, error in self.unusable.items()
-            if piece.first <= index <= piece.last or (piece.kind == files.BASE and wanted)
+            for file, error in self.unusable.items()
+            if file.first <= index <= file.last or (file.kind == files.BASE and requested_index)
         ]
-        if wrong:
-            reason = " ".join(wrong)
-        elif not later:
-            reason = f"The archive ends before entry {wanted or index}."
-        elif (following := min(later)) > index:
-            reason = f"The entries {index} to {following - 1} are missing in {self.path}."
-        elif not any(each.first <= index <= each.last for each in self.segments):
-            reason = f"Entry {index} is missing in {self.path}."
-        elif any(each.last == index > each.replayable for each in self.segments):
-            reason = f"Entry {index} is a restore, and its base copy is missing in {self.path}."
+        if file_errors:
+            reason = " ".join(file_errors)
         else:
-            reason = f"{self.path} has no base copy from which entry {index} can be reached."
-        return MomentMissing(reason, self.latest(index - 1))
+            reason = self._describe_gap(index, requested_index)
+        return PointInTimeUnreachable(reason, self.latest(index - 1))
 
-    # -- reading -------------------------------------------------------------------------------
+    def _describe_gap(self, index: int, requested_index: int) -> str:
+        """Describe which entries or base backup are missing at `index`."""
+        starts = [file.first for file in [*self.segments, *self.bases] if file.last >= index]
+        if not starts:
+            return f"The archive ends before entry {requested_index or index}."
+        next_start = min(starts)
+        if next_start > index:
+            return f"Entries {index} to {next_start - 1} are missing from timeline {self.path}."
+        if not self._segments_containing(index):
+            return f"Entry {index} is missing from timeline {self.path}."
+        if any(segment.last == index > segment.last_replayable for segment in self.segments):
+            return (
+                f"Entry {index} is a restore, and its base backup is missing from timeline "
+                f"{self.path}."
+            )
+        return f"Timeline {self.path} has no base backup from which entry {index} can be reached."
+
+    def _segments_containing(self, index: int) -> list[ArchiveFile]:
+        return [segment for segment in self.segments if segment.first <= index <= segment.last]
+
+    # -- Reading files -------------------------------------------------------------------------
 
     def entries(self, first: int, last: int) -> Iterator[FeedEntry]:
-        """Yield the entries from `first` to `last`. Raise `MomentMissing` where one is lacking."""
+        """Yield the entries from `first` to `last`, inclusive.
+
+        Raise `PointInTimeUnreachable` on reaching an entry that is missing or unreadable.
+        """
         after_ms = next((base.cluster_ms for base in self.bases if base.last == first - 1), -1)
         while first <= last:
-            entries = self._entries_from(first, after_ms)[: last - first + 1]
-            first, after_ms = entries[-1].index + 1, entries[-1].cluster_ms
+            entries = self._read_from(first, after_ms)[: last - first + 1]
+            first = entries[-1].index + 1
+            after_ms = entries[-1].cluster_ms
             yield from entries
 
-    def _entries_from(self, index: int, after_ms: int) -> list[FeedEntry]:
-        """Return entries from `index` on that follow an entry of the cluster time `after_ms`."""
+    def _read_from(self, index: int, after_ms: int) -> list[FeedEntry]:
+        """Return the entries from `index` to the end of a segment that contains it.
+
+        `after_ms` is the cluster time of the preceding entry, or -1 if it is unknown. Segments
+        that record a different time for that entry belong to a different history and are skipped.
+        """
         foreign: list[ArchiveFile] = []
         while True:
-            found = [p for p in self.segments if p.first <= index <= p.last and p not in foreign]
-            if not found and foreign:
-                reason = f"{foreign[0].name} belongs to another history than the entries before it."
-                raise MomentMissing(reason, self.latest(index - 1))
-            if not found:
-                raise self.missing(index)
-            piece = max(found, key=lambda each: each.last)
+            candidates = [file for file in self._segments_containing(index) if file not in foreign]
+            if not candidates:
+                raise self._no_segment_error(index, foreign)
+            segment = max(candidates, key=lambda file: file.last)
             try:
-                entries, before_ms = self.read_segment(piece)
+                entries, previous_ms = self.read_segment(segment)
             except ArchiveFileMissing:
-                self.refresh()  # A writer has merged it into a larger one.
+                self.refresh()  # A writer may have merged the segment into a larger one.
                 continue
             except ArchiveFileCorrupt:
                 continue
-            if skipped := index - piece.first:
-                before_ms = entries[skipped - 1].cluster_ms
-            if -1 in {before_ms, after_ms} or before_ms == after_ms:
-                return entries[skipped:]
-            foreign.append(piece)
+            offset = index - segment.first
+            if offset:
+                previous_ms = entries[offset - 1].cluster_ms
+            if -1 in {previous_ms, after_ms} or previous_ms == after_ms:
+                return entries[offset:]
+            foreign.append(segment)
 
-    def read_segment(self, piece: ArchiveFile) -> tuple[list[FeedEntry], int]:
-        """Return a segment's entries, and the cluster time of the one before them, or -1."""
-        file = io.BytesIO()
-        self.check(piece, file)
+    def _no_segment_error(self, index: int, foreign: list[ArchiveFile]) -> PointInTimeUnreachable:
+        if not foreign:
+            return self.unreachable_error(index)
+        return PointInTimeUnreachable(
+            f"The archive file {foreign[0].name} belongs to a different history than the entries "
+            "that precede it.",
+            self.latest(index - 1),
+        )
+
+    def read_segment(self, segment: ArchiveFile) -> tuple[list[FeedEntry], int]:
+        """Return a segment's entries and the preceding entry's cluster time (-1 if unknown)."""
+        content = io.BytesIO()
+        self.check(segment, content)
         try:
-            return files.decode_segment(piece, file.getvalue())
+            return files.decode_segment(segment, content.getvalue())
         except ArchiveFileCorrupt as error:
-            self._set_aside(piece, error)
+            self._mark_unusable(segment, error)
             raise
 
     def fetch_base(self, index: int, path: Path, progress: Progress = no_progress) -> int:
-        """Unpack to `path` the newest sound base that leads to `index`, and return its index."""
+        """Extract the newest intact base backup from which `index` is reachable.
+
+        Write the database to `path` and return the log index of the base backup.
+        """
         while True:
             self.check_reachable(index)
             base = self.bases_for(index)[0]
             try:
-                with TemporaryFile(dir=path.parent) as packed:
-                    self.check(base, packed)
-                    _unpack(packed, path, progress)
+                with TemporaryFile(dir=path.parent) as compressed:
+                    self.check(base, compressed)
+                    _decompress(compressed, path, progress)
             except (ArchiveFileMissing, ArchiveFileCorrupt):
                 continue
             except (OSError, EOFError, zlib.error) as error:
-                raise ArchiveError(f"Cannot unpack {base.name} to {path}: {error}.") from error
+                raise ArchiveError(f"Cannot extract {base.name} to {path}: {error}.") from error
             return base.last
 
-    def check(self, piece: ArchiveFile, into: IO[bytes] | None = None) -> None:
-        """Read a piece, if wanted `into` a file. Raise `ArchiveFileMissing` or `ArchiveFileCorrupt`."""
+    def check(self, file: ArchiveFile, into: IO[bytes] | None = None) -> None:
+        """Verify a file's checksum, optionally copying its content to `into`.
+
+        On failure, mark the file as unusable and raise `ArchiveFileMissing` or
+        `ArchiveFileCorrupt`.
+        """
         try:
-            if not self.place.read(piece.name, into).hex().startswith(piece.checksum):
-                raise ArchiveFileCorrupt(f"{piece.name} is damaged: its checksum is wrong.")
+            digest = self.location.read(file.name, into)
+            if not digest.hex().startswith(file.checksum):
+                raise ArchiveFileCorrupt(
+                    f"The archive file {file.name} is corrupt: its checksum does not match."
+                )
         except (ArchiveFileMissing, ArchiveFileCorrupt) as error:
-            self._set_aside(piece, error)
+            self._mark_unusable(file, error)
             raise
 
-    def is_sound(self, piece: ArchiveFile) -> bool:
-        """Read a piece, and return whether it is there and whole."""
+    def is_intact(self, file: ArchiveFile) -> bool:
+        """Return whether a file exists and matches its checksum. This reads the entire file."""
         try:
-            self.check(piece)
+            self.check(file)
         except (ArchiveFileMissing, ArchiveFileCorrupt):
             return False
         return True
 
-    def _set_aside(self, piece: ArchiveFile, error: ArchiveError) -> None:
-        self.unusable[piece] = copy(error)  # A copy has no traceback, which holds the data.
-        self.segments = [each for each in self.segments if each != piece]
-        self.bases = [each for each in self.bases if each != piece]
+    def _mark_unusable(self, file: ArchiveFile, error: ArchiveError) -> None:
+        # Copy the exception to drop its traceback, which would keep the file's content in memory.
+        self.unusable[file] = copy(error)
+        self.segments = [segment for segment in self.segments if segment != file]
+        self.bases = [base for base in self.bases if base != file]
 
 
-def _unpack(packed: IO[bytes], path: Path, progress: Progress) -> None:
-    size = packed.tell()
-    packed.seek(0)
+def _decompress(compressed: IO[bytes], path: Path, progress: Progress) -> None:
+    size = compressed.tell()
+    compressed.seek(0)
     path.touch(PRIVATE_MODE)
-    with gzip.GzipFile(fileobj=packed, mode="rb") as source, path.open("wb") as target:
-        while data := source.read(CHUNK_BYTES):
-            target.write(data)
-            progress(packed.tell(), size)
+    with gzip.GzipFile(fileobj=compressed, mode="rb") as source, path.open("wb") as target:
+        while chunk := source.read(CHUNK_BYTES):
+            target.write(chunk)
+            progress(compressed.tell(), size)
 
 
 def local_time(time_ms: int) -> str:
-    """Return a Unix time as people read it, with the offset of the project's time zone."""
+    """Format a Unix time in the project's time zone, including the UTC offset."""
     return datetime.fromtimestamp(time_ms / 1000).astimezone().isoformat(" ", "seconds")

@@ -1,4 +1,4 @@
-"""Adds segments and bases to a timeline."""
+"""Write segments and base backups to a timeline."""
 
 from __future__ import annotations
 
@@ -24,51 +24,55 @@ if TYPE_CHECKING:
     from raftdjango.fileio.locations import Location
 
 RESTORE_BYTES_MAX = 128
-"""No `Restore` command is longer, so longer commands need not be decoded to find one."""
-_RESTORE_FIELD = b"\x62\x22\x0a\x20"
-"""How the field `restore` of a command begins, with its digest of 32 bytes."""
+"""Maximum size of an encoded `Restore` command. Longer commands are ruled out without decoding."""
+_RESTORE_FIELD_PREFIX = b"\x62\x22\x0a\x20"
+"""The protobuf bytes that precede the 32-byte digest in a command's `restore` field."""
 ENTRY_OVERHEAD_BYTES = 200
-"""What an entry counts for in a segment besides its command, for the memory that it takes."""
+"""Estimated memory overhead per entry, which counts toward the size of a segment."""
 
 
 def open_private_location(where: str | Path) -> Location:
-    """Return the place to write to. Refuse one that visitors of the site can see."""
+    """Open an archive location for writing. Raise `ArchiveError` if it is publicly accessible."""
     if not is_alias(where) and not Path(where).is_absolute():
         raise ArchiveError(f"{where} is neither an alias in STORAGES nor an absolute path.")
     if where in PUBLIC_STORAGES:
-        reason = "holds what visitors of the site can see"
-    else:
-        reason = why_public(
-            get_storage(str(where)) if is_alias(where) else FileSystemStorage(where)
+        raise ArchiveError(
+            f"The archive contains passwords and sessions, but the storage {where} holds files "
+            "that visitors to the site can see."
         )
-    if reason:
-        raise ArchiveError(f"The archive has passwords and sessions, but {where} {reason}.")
+    storage = get_storage(str(where)) if is_alias(where) else FileSystemStorage(where)
+    if reason := why_public(storage):
+        raise ArchiveError(f"The archive contains passwords and sessions, but {where} {reason}.")
     return open_location(where)
 
 
 def is_restore(entry: FeedEntry) -> bool:
-    """Return whether the entry has replaced the database by a file."""
+    """Return whether the entry is a `Restore` command that was applied successfully."""
     command = entry.command or b""
     return (
         len(command) <= RESTORE_BYTES_MAX
-        and _RESTORE_FIELD in command
+        and _RESTORE_FIELD_PREFIX in command
         and entry.is_applied
         and isinstance(decode_command(command).body, Restore)
     )
 
 
-def in_segments(entries: Iterable[FeedEntry]) -> Iterator[list[FeedEntry]]:
-    """Cut consecutive entries into segments. A restore ends its segment, whose name tells of it."""
-    segment: list[FeedEntry] = []
+def split_into_segments(entries: Iterable[FeedEntry]) -> Iterator[list[FeedEntry]]:
+    """Split consecutive entries into batches, one for each segment.
+
+    A restore always ends its segment, so that readers can locate restores from file names alone.
+    """
+    batch: list[FeedEntry] = []
     size = 0
     for entry in entries:
-        segment.append(entry)
+        batch.append(entry)
         size += len(entry.command or b"") + ENTRY_OVERHEAD_BYTES
         if size >= files.SEGMENT_BYTES or is_restore(entry):
-            yield segment
-            segment, size = [], 0
-    if segment:
-        yield segment
+            yield batch
+            batch = []
+            size = 0
+    if batch:
+        yield batch
 
 
 def write_segment(
@@ -79,20 +83,24 @@ def write_segment(
     machine: str,
     directory: str = files.RECENT,
 ) -> ArchiveFile:
-    """Store one result of `in_segments`. `after_ms` is as for `encode_segment`."""
-    file, last = io.BytesIO(files.encode_segment(entries, after_ms)), entries[-1]
-    times = [each.time_ms for each in entries]
-    piece = ArchiveFile(
-        entries[0].index,
-        last.index,
-        min(times),
-        max(times),
-        last.cluster_ms,
-        files.checksum(file),
-        files.in_names(machine),
-        files.RESTORE if is_restore(last) else files.ENTRIES,
+    """Store one batch from `split_into_segments()` as a segment.
+
+    `after_ms` is the cluster time of the preceding entry, or -1 if it is unknown.
+    """
+    content = io.BytesIO(files.encode_segment(entries, after_ms))
+    last_entry = entries[-1]
+    times = [entry.time_ms for entry in entries]
+    segment = ArchiveFile(
+        first=entries[0].index,
+        last=last_entry.index,
+        earliest_ms=min(times),
+        latest_ms=max(times),
+        cluster_ms=last_entry.cluster_ms,
+        checksum=files.checksum(content),
+        machine=files.sanitize_machine_name(machine),
+        kind=files.RESTORE if is_restore(last_entry) else files.ENTRIES,
     )
-    return _save(timeline, directory, piece, file)
+    return _save(timeline, directory, segment, content)
 
 
 def write_base(
@@ -102,43 +110,47 @@ def write_base(
     *,
     entry: FeedEntry,
     machine: str,
-    pause: Callable[[], object] = lambda: None,
+    check_stop: Callable[[], object] = lambda: None,
 ) -> ArchiveFile:
-    """Store a database that is as of `entry`, and read it back to check it.
+    """Store a base backup of the database as of `entry`, and read it back to verify it.
 
-    `scratch` is an empty file for the compressed data. `pause` is called often, and may raise.
+    `scratch` is an empty temporary file for the compressed data. `check_stop` is called after each
+    chunk is compressed, and can raise an exception to abort the backup.
     """
-    with gzip.GzipFile("", "wb", files.GZIP_LEVEL, scratch, mtime=0) as packed:
-        while data := database.read(CHUNK_BYTES):
-            packed.write(data)
-            pause()
-    piece = ArchiveFile(
-        entry.index,
-        entry.index,
-        entry.time_ms,
-        entry.time_ms,
-        entry.cluster_ms,
-        files.checksum(scratch),
-        files.in_names(machine),
-        files.BASE,
+    with gzip.GzipFile("", "wb", files.GZIP_LEVEL, scratch, mtime=0) as compressed:
+        while chunk := database.read(CHUNK_BYTES):
+            compressed.write(chunk)
+            check_stop()
+    base = ArchiveFile(
+        first=entry.index,
+        last=entry.index,
+        earliest_ms=entry.time_ms,
+        latest_ms=entry.time_ms,
+        cluster_ms=entry.cluster_ms,
+        checksum=files.checksum(scratch),
+        machine=files.sanitize_machine_name(machine),
+        kind=files.BASE,
     )
-    piece = _save(timeline, files.BASES, piece, scratch)
+    base = _save(timeline, files.BASES, base, scratch)
     try:
-        timeline.check(piece)
+        timeline.check(base)
     except ArchiveFileCorrupt:
-        timeline.place.delete(piece.name)  # Other nodes would take it for a base.
+        # Delete the file so that other nodes don't mistake it for a valid base backup.
+        timeline.location.delete(base.name)
         raise
-    return piece
+    return base
 
 
-def _save(timeline: Timeline, directory: str, piece: ArchiveFile, file: IO[bytes]) -> ArchiveFile:
-    path = f"{timeline.path}/{directory}/"
-    name = timeline.place.save(path + piece.file_name, file)
-    saved = files.parse_name(name)
-    if saved is None or not name.startswith(path) or saved._replace(name="") != piece:
-        timeline.place.delete(name)
+def _save(timeline: Timeline, directory: str, file: ArchiveFile, content: IO[bytes]) -> ArchiveFile:
+    """Store a file, and check that the storage has preserved the metadata in its name."""
+    prefix = f"{timeline.path}/{directory}/"
+    saved_name = timeline.location.save(prefix + file.file_name, content)
+    saved = files.parse_name(saved_name)
+    if saved is None or not saved_name.startswith(prefix) or saved._replace(name="") != file:
+        timeline.location.delete(saved_name)
         raise ArchiveError(
-            f"Cannot write to {timeline.place.label}: it has renamed {piece.file_name} to {name}, "
-            "and the archive needs its names. Use a storage that keeps them."
+            f"Cannot write to {timeline.location.label} because the storage renamed "
+            f"{file.file_name} to {saved_name}. The archive requires a storage that preserves "
+            "file names."
         )
     return saved

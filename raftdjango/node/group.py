@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from raftcore.types import Role
 from raftdjango.node.archiving.archiver import Archiver
-from raftdjango.node.archiving.feed import Feed, remove_notes
+from raftdjango.node.archiving.feed import Feed, remove_entry_metadata
 from raftdjango.node.context import Parts
 from raftdjango.node.database.local import LocalDatabase
 from raftdjango.node.database.snapshots import SnapshotServer
@@ -85,7 +85,7 @@ class Group:
         self._healer.is_shared = self.comparer.is_shared_by_damaged_members
         self._feed = self._archiver = None
         if lasting.is_from_copy or not state.settings.archive:
-            remove_notes(state.directory)
+            remove_entry_metadata(state.directory)
         if state.settings.archive:
             self._feed = Feed(state, lambda: member_clocks(state.peers))
             self._archiver = Archiver(state, self._feed, self.comparer, raft)

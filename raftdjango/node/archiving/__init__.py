@@ -1,1 +1,1 @@
-"""Reads the applied entries, and writes them to the archive. `raftdjango.archive` has its format."""
+"""Continuous archiving of applied entries. `raftdjango.archive` defines the file format."""

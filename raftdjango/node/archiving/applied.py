@@ -1,4 +1,4 @@
-"""Reads a member's applied entries from its log, for the archive and for replicas."""
+"""Read applied entries from a member's log, on behalf of the archiver and of replicas."""
 
 from __future__ import annotations
 
@@ -14,26 +14,32 @@ if TYPE_CHECKING:
 
 
 class FeedGap(Exception):
-    """This node cannot give the entries that were asked for. Another node may."""
+    """The requested entries are not available on this node, but may be on another node."""
 
 
 def read_log(log: LogReader, after: int, last: int, bytes_max: int) -> list[Entry]:
-    """Return the entries after an index that fit into `bytes_max`, at least one, up to `last`."""
+    """Return the entries from `after + 1` to `last`, or raise `FeedGap`.
+
+    The result is limited to `bytes_max` bytes, but always contains at least one entry.
+    """
     try:
         return list(log.entries(after + 1, last, bytes_max))
     except (IndexError, StorageError, OSError) as error:
-        raise FeedGap(f"its log cannot give entry {after + 1} ({error})") from error
+        raise FeedGap(f"Entry {after + 1} could not be read from the log: {error}") from error
 
 
 def term_and_time(log: LogReader, index: int) -> tuple[int, int]:
-    """Return the term and the cluster time of an entry, or raise `FeedGap`."""
-    if (base := log.snapshot) is not None and base.index == index:
-        return base.term, base.time_ms
+    """Return the term and cluster time of an entry, or raise `FeedGap`."""
+    snapshot = log.snapshot
+    if snapshot is not None and snapshot.index == index:
+        return snapshot.term, snapshot.time_ms
     (entry,) = read_log(log, index - 1, index, 1)
     return entry.term, entry.time_ms
 
 
-def feed_entry(entry: Entry, time_ms: int, verdict: bytes, rejection: str) -> FeedEntry:
-    """Return an entry of the log with what only applying it has shown."""
+def feed_entry(entry: Entry, time_ms: int, apply_result: bytes, rejection: str) -> FeedEntry:
+    """Combine a log entry with its Unix time, encoded apply result and rejection reason."""
     command = entry.data if entry.kind is EntryKind.COMMAND else None
-    return FeedEntry(entry.index, entry.term, entry.time_ms, time_ms, command, verdict, rejection)
+    return FeedEntry(
+        entry.index, entry.term, entry.time_ms, time_ms, command, apply_result, rejection
+    )

@@ -1,8 +1,13 @@
-"""Runs the archiving of one group in two threads, and reports on it.
+"""Run continuous archiving for one Raft group and report its status.
 
-One thread writes entries, and the other does the slow work. The event loop and the applier never
-wait for either, so an archive that is missing, full or slow delays no write. The threads last, unlike
-those of `offload`, because a storage such as S3 keeps its connection in the thread that uses it.
+The *segment thread* writes new entries to the archive. The *maintenance thread* does the slow work:
+taking base backups, merging and pruning. Neither the event loop nor the applier ever waits for
+these threads, so a missing, full or slow archive cannot delay writes. The threads are long-lived,
+unlike those of `offload()`, because storage backends such as S3 keep one connection per thread.
+
+Nodes do not elect a writer. The node that wrote the newest segment keeps writing, and another node
+takes over when entries have remained unarchived for too long. Each node uses a different takeover
+delay, so that they don't all take over at once. See `Archiver._should_write()`.
 """
 
 from __future__ import annotations
@@ -14,19 +19,18 @@ import threading
 from collections import deque
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from raftcore.types import Role
-from raftdjango.archive import Archive, ArchiveError
-from raftdjango.archive import files as pieces
+from raftdjango.archive import Archive, ArchiveError, files
 from raftdjango.archive.writing import open_private_location
 from raftdjango.entries import RESTORE_FORMAT_VERSION, Barrier, member_name
 from raftdjango.fileio.locations import DirectoryLocation
 from raftdjango.fileio.space import shortage
 from raftdjango.node.archiving import maintenance
 from raftdjango.node.archiving.applied import FeedGap
-from raftdjango.node.archiving.base_backups import BaseFiles
-from raftdjango.node.archiving.other_timelines import Neighbours
+from raftdjango.node.archiving.base_backups import BaseBackupStaging
+from raftdjango.node.archiving.other_timelines import OtherTimelines
 from raftdjango.node.archiving.segments import SegmentWriter
 from raftdjango.node.archiving.site_mark import mark_site
 from raftdjango.node.context import Part
@@ -46,394 +50,524 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-WRITE_S = 2.0
-"""The time between two segments, and between two looks of the other nodes is twice as long."""
-TAKE_OVER_S = 4.0
-"""An entry waits so long before the first other node steps in, and `WRITE_S` more for each next."""
-GAP_S = 30.0
-"""How much longer a node waits that would leave a gap. Another may still have the entries."""
-SURVEY_S = 300.0
-"""The time between two surveys of the whole timeline, while nothing calls for one."""
-NEIGHBOURS_S = 30.0
-"""The time between two looks for what other clusters have written."""
+WRITE_INTERVAL_S = 2.0
+"""Interval between segments. Nodes other than the writer poll the archive half as often."""
+TAKEOVER_DELAY_S = 4.0
+"""How long an entry may remain unarchived before the first standby node takes over as writer.
+
+Each subsequent node waits an additional `WRITE_INTERVAL_S`.
+"""
+GAP_DELAY_S = 30.0
+"""Extra takeover delay for a node that would leave a gap, in case another node has the entries."""
+MAINTENANCE_INTERVAL_S = 300.0
+"""Maximum interval between maintenance runs."""
+IDLE_POLL_INTERVAL_S = 30.0
+"""Interval between checks for files that other clusters have written to the archive."""
 RETRY_S = 2.0
-"""The first pause before another survey while something is lacking. It doubles each time."""
+"""Initial delay before retrying maintenance after an error or while a base backup is missing.
+
+The delay doubles after each attempt, up to `RETRY_MAX_S`.
+"""
 RETRY_MAX_S = 30.0
-LAST_WRITE_S = 3.0
-"""How long a clean stop waits for the last entries to be archived."""
-LATE_S = 60.0
-"""A lag or an error is a problem of the cluster's health once it has lasted for so long."""
+SHUTDOWN_TIMEOUT_S = 3.0
+"""How long a graceful shutdown waits for the remaining entries to be archived."""
+PROBLEM_THRESHOLD_S = 60.0
+"""How long archiving must lag or fail before it is reported as a cluster health problem."""
+
+_SEGMENTS_JOB = "segments"
+_MAINTENANCE_JOB = "maintenance"
+_OTHER_TIMELINES_JOB = "other timelines"
+
+
+class _Failure(NamedTuple):
+    """The time at which a job started failing, and its most recent error message."""
+
+    since: float
+    message: str
+
+
+class _PendingEntries(NamedTuple):
+    """A range of applied entries that are not yet known to be archived."""
+
+    since: float
+    last_index: int
 
 
 class Archiver(Part):
-    """Keeps the archive of one group up to date, together with those of the other nodes."""
+    """Keeps one group's archive up to date, in cooperation with the archivers on other nodes."""
 
     def __init__(
         self, state: GroupState, feed: Feed, comparer: Comparer, raft: Replication
     ) -> None:
-        self._state, self._opened, self._feed = state, state.opened, feed
-        self._comparer, self._proposals = comparer, raft.proposals
+        self._state = state
+        self._opened = state.opened
+        self._feed = feed
+        self._comparer = comparer
+        self._proposals = raft.proposals
         loop = asyncio.get_running_loop()
-        compare = partial(post, loop, comparer.propose)
-        self._write_entry = partial(post, loop, raft.proposals.submit_own, Barrier())
-        self._files = BaseFiles(state.database, state.directory, compare=compare)
-        comparer.on_comparison = self._files.on_comparison
+        propose_comparison = partial(post, loop, comparer.propose)
+        self._propose_barrier_threadsafe = partial(post, loop, raft.proposals.submit_own, Barrier())
+        self._staging = BaseBackupStaging(
+            state.database, state.directory, propose_comparison=propose_comparison
+        )
+        comparer.on_comparison = self._staging.on_comparison
         state.opened.applier.on_restore = self._on_restore
         raft.compaction.unneeded_by_feed = feed.unneeded_index
-        state.problems.watch(Kind.ARCHIVE, lambda: self._facts()["problem"])
-        state.problems.watch(Kind.ARCHIVE_HAS_THE_SITE, self._describe_site)
+        state.problems.watch(Kind.ARCHIVE, lambda: self._archive_status()["problem"])
+        state.problems.watch(Kind.ARCHIVE_HAS_THE_SITE, self._empty_cluster_problem)
         self._was_restored = False
         self._archive: Archive | None = None
-        self._neighbours: Neighbours | None = None
-        self._greeted: set[str] = set()
-        self._marked = ""
-        """The timeline that is known to name its site."""
-        self._segments: SegmentWriter | None = None
-        self._upkeep: maintenance.Upkeep | None = None
-        self._waiting: deque[tuple[float, int]] = deque()
-        """Since when entries are not known to be archived, each time with the last of them."""
-        self._rank = 0
-        self._looked_at = self._whole_at = self._nudged_at = state.now()
-        self._look_s = 0.0
-        """How long the last look took. The slower the storage, the longer a writer may need."""
-        self._ahead_since = 0.0
-        self._errors: dict[str, tuple[float, str]] = {}
-        """For each thread whose work fails: since when, and the latest message."""
-        self._is_ending = threading.Event()
+        self._other_timelines: OtherTimelines | None = None
+        self._seen_active_timelines: set[str] = set()
+        self._marked_timeline: str | None = None
+        """Name of the timeline for which `mark_site()` has already succeeded."""
+        self._writer: SegmentWriter | None = None
+        self._maintenance: maintenance.TimelineMaintenance | None = None
+        self._pending: deque[_PendingEntries] = deque()
+        self._takeover_rank = 0
+        now = state.now()
+        self._polled_at = now
+        self._had_base_at = now
+        self._barrier_proposed_at = now
+        self._poll_duration_s = 0.0
+        """Duration of the last poll. Writers are given more time when the storage is slow."""
+        self._archive_ahead_since = 0.0
+        self._failures: dict[str, _Failure] = {}
+        """Failing jobs by name. Other threads read this dict, so it is replaced, never mutated."""
+        self._is_stopping = threading.Event()
         self._is_closed = threading.Event()
-        self._needs_survey = threading.Event()
-        self._threads = [
-            threading.Thread(target=run, name=f"raft-{name}-{state.name}", daemon=True)
-            for name, run in (("archive", self._follow), ("upkeep", self._keep_up))
-        ]
+        self._needs_maintenance = threading.Event()
+        self._segment_thread = threading.Thread(
+            target=self._segment_loop, name=f"raft-archive-{state.name}", daemon=True
+        )
+        self._maintenance_thread = threading.Thread(
+            target=self._maintenance_loop, name=f"raft-maintenance-{state.name}", daemon=True
+        )
 
-    # -- on the event loop ---------------------------------------------------------------------
+    # -- Event loop ----------------------------------------------------------------------------
 
     async def run(self) -> None:
-        for thread in self._threads:
-            thread.start()
+        self._segment_thread.start()
+        self._maintenance_thread.start()
         await every(1.0, self._tick)
 
     def status(self) -> Status:
-        return {"archive": self._facts()}
+        return {"archive": self._archive_status()}
 
     async def finish(self) -> None:
-        """Write the last entries before a clean stop, unless that takes long."""
-        self._is_ending.set()
-        await offload(self._threads[0].join, LAST_WRITE_S)
+        """Archive the remaining entries before shutdown, waiting at most `SHUTDOWN_TIMEOUT_S`."""
+        self._is_stopping.set()
+        await offload(self._segment_thread.join, SHUTDOWN_TIMEOUT_S)
 
     async def close(self) -> None:
-        """Begin no further work. A thread that waits for the storage is left behind."""
+        """Signal both threads to stop. Don't join them, since they may be blocked on storage."""
         self._is_closed.set()
-        self._is_ending.set()
-        self._needs_survey.set()
+        self._is_stopping.set()
+        self._needs_maintenance.set()
 
     def _tick(self) -> None:
-        """Note which entries wait, and this node's place among those that may step in."""
-        state, waiting, now = self._state, self._waiting, self._state.now()
-        archived = self._segments.index if self._segments else self._feed.first_index - 1
-        while waiting and waiting[0][1] <= archived:
-            waiting.popleft()
-        if state.applied_index > (waiting[-1][1] if waiting else archived):
-            # The longer the wait, the fewer times are kept.
-            is_soon = len(waiting) > 1 and 100 * (now - waiting[-1][0]) < now - waiting[0][0]
-            waiting.append((waiting.pop()[0] if is_soon else now, state.applied_index))
-        # The leader comes last, since it has the most to do.
-        leader = member_name(state.leader or "")
-        names = sorted(
-            {*self._opened.roster.members, state.machine}, key=lambda n: (n == leader, n)
-        )
-        self._rank = names.index(state.machine)
-        self._tell_of_neighbours()
-        if not self._lacks_base:
-            self._whole_at = now
+        now = self._state.now()
+        self._track_pending_entries(now)
+        self._update_takeover_rank()
+        self._report_other_writers()
+        if not self._needs_base:
+            self._had_base_at = now
         elif self._is_stalled(now):
-            # Nodes step in for entries that wait. An idle cluster has none, and needs a base too.
-            self._nudged_at = now
+            # Only unarchived entries trigger a takeover. An idle cluster produces no entries, so
+            # propose one to make a node become the writer and take the missing base backup.
+            self._barrier_proposed_at = now
             self._proposals.submit_own(Barrier())
 
-    def _tell_of_neighbours(self) -> None:
-        if (neighbours := self._neighbours) is None:
+    def _track_pending_entries(self, now: float) -> None:
+        """Record newly applied entries as pending, and discard the ranges that are now archived."""
+        pending = self._pending
+        archived_index = self._writer.index if self._writer else self._feed.first_index - 1
+        while pending and pending[0].last_index <= archived_index:
+            pending.popleft()
+        tracked_index = pending[-1].last_index if pending else archived_index
+        if self._state.applied_index <= tracked_index:
             return
-        self._state.problems[Kind.ARCHIVE_IS_SHARED] = neighbours.sharing
-        if new := set(neighbours.writers) - self._greeted:
-            # An entry shows that this site lives, so no reader takes the other for its successor.
-            self._greeted |= new
+        # To keep the queue short during a long outage, extend the newest range if its age is less
+        # than 1% of the total lag.
+        since = now
+        if len(pending) > 1 and 100 * (now - pending[-1].since) < now - pending[0].since:
+            since = pending.pop().since
+        pending.append(_PendingEntries(since, self._state.applied_index))
+
+    def _update_takeover_rank(self) -> None:
+        """Compute this node's position in the order in which nodes take over as writer."""
+        state = self._state
+        # The leader is ranked last because it has the highest load.
+        leader = member_name(state.leader or "")
+        machines = sorted(
+            {*self._opened.roster.members, state.machine}, key=lambda name: (name == leader, name)
+        )
+        self._takeover_rank = machines.index(state.machine)
+
+    def _report_other_writers(self) -> None:
+        other_timelines = self._other_timelines
+        if other_timelines is None:
+            return
+        self._state.problems[Kind.ARCHIVE_IS_SHARED] = other_timelines.shared_archive_problem
+        if new_timelines := set(other_timelines.active_names) - self._seen_active_timelines:
+            # Write an entry to show that this site is still active. Otherwise, readers could
+            # mistake the other cluster for this cluster's successor.
+            self._seen_active_timelines |= new_timelines
             self._proposals.submit_own(Barrier())
 
-    def _describe_site(self) -> str:
-        # The next look may be minutes away, and a second restore would undo the writes until then.
-        return self._neighbours.site if self._neighbours and not self._was_restored else ""
+    def _empty_cluster_problem(self) -> str:
+        # Withdraw the advice to restore as soon as a restore is applied. The next check may be
+        # minutes away, and a second restore would discard all writes made in the meantime.
+        if self._other_timelines and not self._was_restored:
+            return self._other_timelines.empty_cluster_problem
+        return ""
 
     def _on_restore(self, index: int, path: Path) -> None:
         self._was_restored = True
-        self._files.on_restore(index, path)
+        self._staging.on_restore(index, path)
 
     def _is_stalled(self, now: float) -> bool:
-        segments = self._segments
-        if segments is None or self._errors or self._is_distrusted():
+        """Return whether a new entry is needed before this node can take a base backup."""
+        writer = self._writer
+        if writer is None or self._failures or self._is_blocked():
             return False
-        has_entries = self._waiting and self._feed.first_index <= self._state.applied_index
-        if has_entries or (segments.is_writer and not segments.would_leave_gap):
+        if self._pending and self._feed.first_index <= self._state.applied_index:
             return False
-        return now - max(self._whole_at, self._nudged_at) >= TAKE_OVER_S
+        if writer.is_writer and not writer.would_leave_gap:
+            return False
+        return now - max(self._had_base_at, self._barrier_proposed_at) >= TAKEOVER_DELAY_S
 
     @property
-    def _lacks_base(self) -> bool:
-        """Whether no base is known to lead to this node's entries."""
-        if self._upkeep is None or self._segments is None:
+    def _needs_base(self) -> bool:
+        """Whether this node's latest entries are not known to be reachable from a base backup."""
+        if self._maintenance is None or self._writer is None:
             return True
-        has_gap = self._segments.would_leave_gap and not self._is_distrusted()
-        return self._upkeep.lacks_base or has_gap
+        has_gap = self._writer.would_leave_gap and not self._is_blocked()
+        return self._maintenance.needs_base or has_gap
 
-    def _facts(self) -> ArchiveStatus:
-        """Return what this node knows of the archive, for its status."""
-        now, segments = self._state.now(), self._segments
-        spans = self._upkeep.spans if self._upkeep else []
-        is_whole = not self._lacks_base
-        # Between two looks, the writer is taken to keep its pace.
-        is_current = now - self._looked_at < 3 * WRITE_S and "archive" not in self._errors
-        lag_s = self._waited_s(self._looked_at if is_current else now)
-        since, error = min(self._errors.values(), default=(now, ""))
-        problem, machine = "", self._state.machine
-        if lag_s >= LATE_S:
-            problem = f"{machine} finds the latest writes missing in the archive. {error}"
-        elif now - self._whole_at >= LATE_S and not is_whole:
-            problem = f"The archive has no base copy for the latest writes yet. {error}"
-        elif now - since >= LATE_S:
-            problem = f"{machine} has trouble with the archive. {error}"
-        elif self._upkeep and self._upkeep.damage:
-            problem = f"In the archive, {self._upkeep.damage[0]} Delete it."
+    def _archive_status(self) -> ArchiveStatus:
+        """Return the archive section of this node's status."""
+        now = self._state.now()
+        writer = self._writer
+        spans = self._maintenance.spans if self._maintenance else []
+        has_base = not self._needs_base
+        lag_s = self._estimate_lag_s(now)
+        failure = min(self._failures.values(), default=_Failure(now, ""))
+        problem = self._describe_problem(now, lag_s, failure, has_base=has_base)
+        timeline_name, index, writer_name = _writer_status(writer)
         return {
             "place": str(self._state.settings.archive),
-            "timeline": segments.timeline.name if segments and not segments.is_guess else None,
-            "index": (segments.own_index or None) if segments else None,
-            "writer": end.machine if segments and (end := segments.end) else None,
+            "timeline": timeline_name,
+            "index": index,
+            "writer": writer_name,
             "lag_s": round(lag_s, 1),
             "oldest_time": spans[0].first_ms / 1000 if spans else None,
-            "complete_since": spans[-1].first_ms / 1000 if spans and is_whole else None,
+            "complete_since": spans[-1].first_ms / 1000 if spans and has_base else None,
             "clock_ahead_s": round(self._feed.clock.ahead_ms() / 1000),
-            "error": error,
-            "problem": problem and sentence(problem.strip()),
+            "error": failure.message,
+            "problem": sentence(problem.strip()) if problem else "",
         }
 
-    # -- the thread that writes entries --------------------------------------------------------
+    def _estimate_lag_s(self, now: float) -> float:
+        # If the last poll is recent and succeeded, assume that the writer has kept up since then.
+        if now - self._polled_at < 3 * WRITE_INTERVAL_S and _SEGMENTS_JOB not in self._failures:
+            return self._oldest_pending_age_s(self._polled_at)
+        return self._oldest_pending_age_s(now)
 
-    def _follow(self) -> None:
-        while True:
-            # An empty timeline has no moment at all, so its first base is urgent.
-            is_begun = self._errors or (self._segments is not None and self._segments.end)
-            if self._is_ending.wait(WRITE_S if is_begun else WRITE_S / 4):
-                break
-            self._attempt("archive", self._round)
-        self._attempt("archive", self._round)
+    def _describe_problem(
+        self, now: float, lag_s: float, failure: _Failure, *, has_base: bool
+    ) -> str | None:
+        """Describe the most serious archiving problem, or return None if there is none."""
+        machine = self._state.machine
+        if lag_s >= PROBLEM_THRESHOLD_S:
+            return (
+                f"Node {machine} reports that the latest writes have not been archived. "
+                f"{failure.message}"
+            )
+        if now - self._had_base_at >= PROBLEM_THRESHOLD_S and not has_base:
+            return (
+                "The archive does not yet have a base backup from which the latest writes can be "
+                f"restored. {failure.message}"
+            )
+        if now - failure.since >= PROBLEM_THRESHOLD_S:
+            return f"Archiving is failing on node {machine}. {failure.message}"
+        if self._maintenance and self._maintenance.corruption_errors:
+            return f"{self._maintenance.corruption_errors[0]} Delete this file."
+        return None
 
-    def _round(self) -> None:
-        state, feed = self._state, self._feed
-        if any(state.problems[kind] for kind in DIFFERING):
-            feed.forget()
-            for index in self._files.restores():
-                self._files.drop(index)
-        if feed.knows_time or self._is_ending.is_set():
-            feed.catch_up()
-        # A base needs a comparison, and so that level.
+    # -- Segment thread ------------------------------------------------------------------------
+
+    def _segment_loop(self) -> None:
+        while not self._is_stopping.wait(self._segment_interval_s()):
+            self._run_job(_SEGMENTS_JOB, self._archive_new_entries)
+        self._run_job(_SEGMENTS_JOB, self._archive_new_entries)
+
+    def _segment_interval_s(self) -> float:
+        if self._failures or (self._writer is not None and self._writer.end):
+            return WRITE_INTERVAL_S
+        # Nothing can be restored from an empty timeline, so its first base backup is urgent.
+        return WRITE_INTERVAL_S / 4
+
+    def _archive_new_entries(self) -> None:
+        """Poll the archive, and write any new entries if this node should be the writer."""
+        state = self._state
+        self._update_feed()
+        # Base backups depend on database comparisons, which require this format version.
         if not state.cluster_id or state.level < RESTORE_FORMAT_VERSION:
             return
-        if self._segments is None:
-            self._archive = Archive(open_private_location(self._state.settings.archive), state.name)
-            self._segments = SegmentWriter(
-                self._archive, feed, cluster_id=state.cluster_id, machine=state.machine
+        if self._writer is None:
+            self._archive = Archive(open_private_location(state.settings.archive), state.name)
+            self._writer = SegmentWriter(
+                self._archive, self._feed, cluster_id=state.cluster_id, machine=state.machine
             )
-        elif not self._is_look_due(self._segments):
+        elif not self._is_poll_due(self._writer):
             return
-        self._look(self._segments)
-        if not self._is_distrusted():
-            self._segments.fill_gaps(self._before_segment)
-            self._write(self._segments)
-        if self._files.restores():
-            self._needs_survey.set()
-        self._looked_at = state.now()
-        if (end := self._segments.end) is not None:
-            # The last segment may be unfinished, or another history's.
-            self._feed.read_index = min(end.first - 2, self._segments.own_index - 1)
+        writer = self._writer
+        self._poll(writer)
+        if not self._is_blocked():
+            writer.fill_gaps(self._before_segment)
+            self._write_if_due(writer)
+        if self._staging.restore_indexes():
+            self._needs_maintenance.set()
+        self._polled_at = state.now()
+        if writer.end is not None:
+            # Keep the last segment's entries in the log, because that segment may be incomplete
+            # or belong to a different history.
+            self._feed.read_index = min(writer.end.first - 2, writer.own_index - 1)
 
-    def _look(self, segments: SegmentWriter) -> None:
-        before, name, began = segments.end, segments.timeline.name, self._state.now()
-        segments.look()
-        self._look_s = self._state.now() - began
-        self._check_lead(segments)
-        end, is_same = segments.end, segments.timeline.name == name
-        if before is None or end is None or end.last < before.last or not is_same:
-            self._needs_survey.set()
-
-    def _write(self, segments: SegmentWriter) -> None:
+    def _update_feed(self) -> None:
+        """Bring the feed up to date, first discarding unreliable data if this node has diverged."""
         feed = self._feed
-        has_entries = feed.last_index > max(segments.index, feed.first_index - 1)
-        if has_entries and self._is_own_turn(segments):
-            is_new, restores = segments.would_leave_gap or not segments.is_writer, segments.restores
-            try:
-                segments.write(self._before_segment)
-            finally:
-                is_new |= segments.restores > restores
-                if segments.is_writer and (is_new or segments.recent >= maintenance.MERGE_COUNT):
-                    self._needs_survey.set()
+        if any(self._state.problems[kind] for kind in DIFFERING):
+            feed.forget()
+            for index in self._staging.restore_indexes():
+                self._staging.delete_restore(index)
+        if feed.is_clock_ready or self._is_stopping.is_set():
+            feed.catch_up()
 
-    def _is_look_due(self, segments: SegmentWriter) -> bool:
-        waited_s = self._state.now() - self._looked_at
-        if segments.is_up_to_date and "archive" not in self._errors:
-            return waited_s >= NEIGHBOURS_S
-        return waited_s >= 1.5 * WRITE_S or self._is_own_turn(segments)
+    def _poll(self, writer: SegmentWriter) -> None:
+        """Find the end of the timeline, and request maintenance unless it has simply advanced."""
+        previous_end = writer.end
+        previous_name = writer.timeline.name
+        started_at = self._state.now()
+        writer.poll()
+        self._poll_duration_s = self._state.now() - started_at
+        self._check_archive_ahead(writer)
+        if (
+            previous_end is None
+            or writer.end is None
+            or writer.end.last < previous_end.last
+            or writer.timeline.name != previous_name
+        ):
+            self._needs_maintenance.set()
 
-    def _is_own_turn(self, segments: SegmentWriter) -> bool:
+    def _write_if_due(self, writer: SegmentWriter) -> None:
+        feed = self._feed
+        has_new_entries = feed.last_index > max(writer.index, feed.first_index - 1)
+        if not has_new_entries or not self._should_write(writer):
+            return
+        may_need_base = writer.would_leave_gap or not writer.is_writer
+        previous_restore_count = writer.restore_count
+        try:
+            writer.write(self._before_segment)
+        finally:
+            if writer.restore_count > previous_restore_count:
+                may_need_base = True
+            is_merge_due = writer.recent_count >= maintenance.MERGE_COUNT
+            if writer.is_writer and (may_need_base or is_merge_due):
+                self._needs_maintenance.set()
+
+    def _is_poll_due(self, writer: SegmentWriter) -> bool:
+        elapsed_s = self._state.now() - self._polled_at
+        if writer.is_up_to_date and _SEGMENTS_JOB not in self._failures:
+            return elapsed_s >= IDLE_POLL_INTERVAL_S
+        return elapsed_s >= 1.5 * WRITE_INTERVAL_S or self._should_write(writer)
+
+    def _should_write(self, writer: SegmentWriter) -> bool:
+        """Return whether this node should write now, as the current writer or by taking over."""
         if len(self._opened.roster.members) == 1:
             return True
-        patience_s = TAKE_OVER_S + self._rank * WRITE_S + 4 * self._look_s
-        if segments.would_leave_gap:
-            patience_s += GAP_S
-        elif self._is_ending.is_set():
+        delay_s = (
+            TAKEOVER_DELAY_S + self._takeover_rank * WRITE_INTERVAL_S + 4 * self._poll_duration_s
+        )
+        if writer.would_leave_gap:
+            delay_s += GAP_DELAY_S
+        elif self._is_stopping.is_set():
             return True
-        elif segments.is_writer:
-            if self._state.now() - self._errors.get("upkeep", (math.inf,))[0] < LATE_S:
+        elif writer.is_writer:
+            failure = self._failures.get(_MAINTENANCE_JOB)
+            if failure is None or self._state.now() - failure.since < PROBLEM_THRESHOLD_S:
                 return True
-            patience_s += GAP_S  # Another node may have the space for a base.
-        elif segments.end is None:
-            patience_s -= TAKE_OVER_S
-        return self._waited_s(self._state.now()) >= patience_s
+            # Maintenance keeps failing on this node. Let another node take over, since it may
+            # have enough disk space for a base backup.
+            delay_s += GAP_DELAY_S
+        elif writer.end is None:
+            delay_s -= TAKEOVER_DELAY_S
+        return self._oldest_pending_age_s(self._state.now()) >= delay_s
 
-    def _waited_s(self, now: float) -> float:
-        """Return for how long the oldest entry has waited that is not known to be archived."""
-        archived = self._segments.index if self._segments else 0
-        since = next((at for at, index in self._waiting.copy() if index > archived), now)
-        return max(now - since, 0.0)
+    def _oldest_pending_age_s(self, now: float) -> float:
+        """Return the age of the oldest applied entry that is not known to be archived."""
+        archived_index = self._writer.index if self._writer else 0
+        # Iterate over a copy because the event loop modifies the queue concurrently.
+        for pending in self._pending.copy():
+            if pending.last_index > archived_index:
+                return max(now - pending.since, 0.0)
+        return 0.0
 
-    def _check_lead(self, segments: SegmentWriter) -> None:
+    def _check_archive_ahead(self, writer: SegmentWriter) -> None:
+        """Check for a diverged history if the archive stays ahead of this node for too long."""
         state = self._state
-        if segments.index <= self._feed.last_index:
-            self._ahead_since = 0.0
-        elif state.now() - (since := self._ahead_since or state.now()) < TAKE_OVER_S:
-            self._ahead_since = since
-        else:
-            self._ahead_since = 0.0
-            has_all = state.role is Role.LEADER and state.core.commit_index < segments.index
-            segments.check_lead(has_all_entries=has_all and state.has_caught_up)
-            if has_all and segments.index > self._feed.last_index:
-                self._write_entry()  # If the archive has another in its place, all nodes fork.
+        if writer.index <= self._feed.last_index:
+            self._archive_ahead_since = 0.0
+            return
+        ahead_since = self._archive_ahead_since or state.now()
+        if state.now() - ahead_since < TAKEOVER_DELAY_S:
+            self._archive_ahead_since = ahead_since
+            return
+        self._archive_ahead_since = 0.0
+        is_leader_behind = state.role is Role.LEADER and state.core.commit_index < writer.index
+        writer.check_archive_ahead(has_all_entries=is_leader_behind and state.has_caught_up)
+        if is_leader_behind and writer.index > self._feed.last_index:
+            # Append an entry. If the archive has a different entry at the same index, every node
+            # will detect the mismatch and start a new timeline.
+            self._propose_barrier_threadsafe()
 
     def _before_segment(self) -> None:
-        self._pause()
-        self._check_space(pieces.SEGMENT_BYTES)
+        self._check_stop()
+        self._check_space(files.SEGMENT_BYTES)
 
-    # -- the thread that does the slow work ----------------------------------------------------
+    # -- Maintenance thread --------------------------------------------------------------------
 
-    def _keep_up(self) -> None:
-        every_s = min(SURVEY_S, self._kept_ms / 4000)
+    def _maintenance_loop(self) -> None:
+        # Run at least four times per retention period.
+        interval_s = min(MAINTENANCE_INTERVAL_S, self._retention_ms / 4000)
         retry_s = RETRY_S
-        self._needs_survey.wait()
+        self._needs_maintenance.wait()
         while not self._is_closed.is_set():
-            self._needs_survey.clear()
-            self._attempt("upkeep", self._survey)
-            self._attempt("neighbours", self._look_around)
-            if "upkeep" in self._errors:
+            self._needs_maintenance.clear()
+            self._run_job(_MAINTENANCE_JOB, self._run_maintenance)
+            self._run_job(_OTHER_TIMELINES_JOB, self._check_other_timelines)
+            if _MAINTENANCE_JOB in self._failures:
                 self._is_closed.wait(retry_s)
-            elif self._lacks_base:
-                self._needs_survey.wait(retry_s)
+            elif self._needs_base:
+                self._needs_maintenance.wait(retry_s)
             else:
-                self._rest(every_s)
-                retry_s = RETRY_S / 2
+                self._wait_for_next_maintenance(interval_s)
+                retry_s = RETRY_S
+                continue
             retry_s = min(2 * retry_s, RETRY_MAX_S)
 
-    def _rest(self, seconds: float) -> None:
-        """Wait for the next survey, and look for other timelines meanwhile."""
-        for _ in range(looks := math.ceil(seconds / NEIGHBOURS_S)):
-            if self._needs_survey.wait(seconds / looks):
+    def _wait_for_next_maintenance(self, interval_s: float) -> None:
+        """Wait until maintenance is due or requested, periodically checking other timelines."""
+        check_count = math.ceil(interval_s / IDLE_POLL_INTERVAL_S)
+        for _ in range(check_count):
+            if self._needs_maintenance.wait(interval_s / check_count):
                 return
-            self._attempt("neighbours", self._look_around)
+            self._run_job(_OTHER_TIMELINES_JOB, self._check_other_timelines)
 
-    def _look_around(self) -> None:
-        if self._archive is not None and self._segments is not None and not self._segments.is_guess:
-            self._neighbours = self._neighbours or Neighbours(self._archive, self._state.database)
-            with suppress(ArchiveError):  # The survey tells of an archive that fails.
-                timeline, data_dir = self._segments.timeline, self._state.settings.data_dir
-                self._neighbours.look(timeline.name, self._feed.clock.now_ms())
-                if self._marked != timeline.name and mark_site(timeline, data_dir):
-                    self._marked = timeline.name
-
-    def _survey(self) -> None:
-        archive, segments = self._archive, self._segments
-        if archive is None or segments is None:
+    def _check_other_timelines(self) -> None:
+        """Inspect the archive's other timelines, and mark this timeline with its site."""
+        if self._archive is None or self._writer is None or self._writer.is_timeline_uncertain:
             return
-        if self._upkeep is None or self._upkeep.timeline.name != segments.timeline.name:
-            self._upkeep = maintenance.Upkeep(
+        if self._other_timelines is None:
+            self._other_timelines = OtherTimelines(self._archive, self._state.database)
+        with suppress(ArchiveError):  # The maintenance job already reports storage errors.
+            timeline = self._writer.timeline
+            data_dir = self._state.settings.data_dir
+            self._other_timelines.refresh(timeline.name, self._feed.clock.now_ms())
+            if self._marked_timeline != timeline.name and mark_site(timeline, data_dir):
+                self._marked_timeline = timeline.name
+
+    def _run_maintenance(self) -> None:
+        archive = self._archive
+        writer = self._writer
+        if archive is None or writer is None:
+            return
+        if self._maintenance is None or self._maintenance.timeline.name != writer.timeline.name:
+            self._maintenance = maintenance.TimelineMaintenance(
                 archive,
-                segments.timeline.name,
-                files=self._files,
+                writer.timeline.name,
+                staging=self._staging,
                 machine=self._state.machine,
-                kept_ms=self._kept_ms,
-                pause=self._pause,
+                retention_ms=self._retention_ms,
+                check_stop=self._check_stop,
                 check_space=self._check_space,
             )
-        self._upkeep.run(
-            is_writer=segments.is_writer,
-            is_trusted=not self._is_distrusted(),
+        self._maintenance.run(
+            is_writer=writer.is_writer,
+            is_trusted=not self._is_blocked(),
             cluster_ms=self._opened.applier.state.time_ms,
             base_after=self._comparer.foreign_write_after,
         )
 
     @property
-    def _kept_ms(self) -> int:
+    def _retention_ms(self) -> int:
         return int(self._state.settings.archive_days * 24 * maintenance.HOUR_MS)
 
-    # -- both threads --------------------------------------------------------------------------
+    # -- Shared by both threads ----------------------------------------------------------------
 
-    def _attempt(self, job: str, work: Callable[[], None]) -> None:
+    def _run_job(self, job: str, function: Callable[[], None]) -> None:
+        """Call `function`, and record whether the job succeeded instead of propagating errors."""
         try:
-            self._pause()
-            work()
+            self._check_stop()
+            function()
         except Stopped:
             return
         except Exception as error:
-            if self._is_closed.is_set():
-                return
-            reason = str(error)
-            if not isinstance(error, ArchiveError):
-                reason = (
-                    f"Node {self._state.machine} cannot write to the archive: {reason.rstrip('.')}."
-                )
-            since, before = self._errors.get(job, (self._state.now(), ""))
-            self._errors = self._errors | {job: (since, reason)}
-            if not before:
-                is_expected = isinstance(error, ArchiveError | FeedGap | OSError)
-                logger.warning(
-                    "Group %s: %s Writes go on, and the node keeps trying.",
-                    self._state.name,
-                    reason,
-                    exc_info=not is_expected,
-                )
+            if not self._is_closed.is_set():
+                self._record_failure(job, error)
         else:
-            if job in self._errors:
-                self._errors = {
-                    each: reason for each, reason in self._errors.items() if each != job
+            if job in self._failures:
+                self._failures = {
+                    name: failure for name, failure in self._failures.items() if name != job
                 }
-                logger.info("Group %s: the archive works again", self._state.name)
+                logger.info("Group %s: Archiving is working again.", self._state.name)
 
-    def _is_distrusted(self) -> bool:
-        """Return whether this node's verdicts or rows may be wrong. It then only reads."""
+    def _record_failure(self, job: str, error: Exception) -> None:
+        """Store a job's error for the status, and log it unless the job was already failing."""
+        message = str(error)
+        if not isinstance(error, ArchiveError):
+            message = (
+                f"Node {self._state.machine} cannot write to the archive: {message.rstrip('.')}."
+            )
+        previous = self._failures.get(job, _Failure(self._state.now(), ""))
+        self._failures = self._failures | {job: _Failure(previous.since, message)}
+        if not previous.message:
+            is_expected = isinstance(error, ArchiveError | FeedGap | OSError)
+            logger.warning(
+                "Group %s: %s Database writes are not affected, and the node will keep retrying.",
+                self._state.name,
+                message,
+                exc_info=not is_expected,
+            )
+
+    def _is_blocked(self) -> bool:
+        """Return whether this node must not write to the archive because its data may be wrong."""
         return bool(self._state.problems.blocking(Blocks.ARCHIVE))
 
-    def _pause(self) -> None:
+    def _check_stop(self) -> None:
         if self._is_closed.is_set():
             raise Stopped
 
     def _check_space(self, size: int) -> None:
-        """Refuse to fill a disk that the database or the log needs."""
+        """Raise `ArchiveError` if writing `size` bytes could fill the database's or log's disk."""
         assert self._archive is not None
-        if (
-            not isinstance(place := self._archive.place, DirectoryLocation)
-            or not place.root.is_dir()
-        ):
+        location = self._archive.location
+        if not isinstance(location, DirectoryLocation) or not location.root.is_dir():
             return
-        own = {each.stat().st_dev for each in (self._opened.group_dir, self._opened.database)}
-        if place.root.stat().st_dev in own and (
-            reason := shortage([place.root]) or shortage([place.root], size + LOG_KEPT_BYTES, 1)
-        ):
+        devices = {path.stat().st_dev for path in (self._opened.group_dir, self._opened.database)}
+        if location.root.stat().st_dev not in devices:
+            return
+        reason = shortage([location.root]) or shortage([location.root], size + LOG_KEPT_BYTES, 1)
+        if reason:
             raise ArchiveError(f"The archive shares a disk with the database, and {reason}.")
+
+
+def _writer_status(writer: SegmentWriter | None) -> tuple[str | None, int | None, str | None]:
+    """Return the timeline name, the last verified index and the writing machine, where known."""
+    if writer is None:
+        return None, None, None
+    timeline_name = None if writer.is_timeline_uncertain else writer.timeline.name
+    index = writer.own_index or None
+    end = writer.end
+    return timeline_name, index, end.machine if end else None

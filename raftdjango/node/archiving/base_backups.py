@@ -1,4 +1,8 @@
-"""Makes the files that become bases: copies that a comparison has confirmed, and restored files."""
+"""Prepare the local database files that are uploaded to the archive as base backups.
+
+A base backup is either a snapshot that has been verified against the other members' databases, or
+the file that was installed by a restore.
+"""
 
 from __future__ import annotations
 
@@ -27,108 +31,118 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 RESTORES_KEPT_MAX = 3
-"""The most restored files that wait for the archive. Each is as large as a database."""
-POLL_S = 0.25
-PROPOSAL_POLLS = 40
-"""For how many polls a proposed comparison may stay away."""
+"""Maximum number of restored files awaiting upload. Each is a full copy of the database."""
+POLL_INTERVAL_S = 0.25
+COMPARISON_POLLS_MAX = 40
+"""Maximum number of polls while waiting for a proposed comparison to start."""
 
 
-class BaseFiles:
-    """The files of one group that are on their way into the archive."""
+class BaseBackupStaging:
+    """Manages the directory in which a group's base backups are kept until they are uploaded."""
 
-    def __init__(self, database: Path, group_dir: Path, *, compare: Callable[[], None]) -> None:
-        """`compare()` proposes a comparison. A thread calls it."""
+    def __init__(
+        self, database: Path, group_dir: Path, *, propose_comparison: Callable[[], None]
+    ) -> None:
+        """`propose_comparison` must be safe to call from outside the event loop."""
         self._database = database
         self.directory = group_dir / layout.ARCHIVE_DIR
-        self._compare = compare
+        self._propose_comparison = propose_comparison
         self._lock = threading.Lock()
-        self._is_wanted = False
+        self._is_snapshot_requested = False
         self._snapshots: SimpleQueue[tuple[int, sqlite3.Connection, Future[bool]]] = SimpleQueue()
         with suppress(OSError):
             remove_database(self.directory / layout.BASE_BACKUP)
 
-    # -- in the thread that applies ------------------------------------------------------------
+    # -- Applier thread ------------------------------------------------------------------------
 
     def on_comparison(self, index: int, is_equal: Future[bool]) -> None:
-        """If a copy is wanted, begin a read transaction as of the comparison's entry."""
+        """Open a read transaction at the comparison's log index if a snapshot was requested."""
         with self._lock:
-            if self._is_wanted:
-                self._is_wanted = False
-                with suppress(Exception):  # The archive must not stop the applier.
+            if self._is_snapshot_requested:
+                self._is_snapshot_requested = False
+                with suppress(Exception):  # An archiving error must never stop the applier.
                     self._snapshots.put((index, open_snapshot(self._database), is_equal))
 
     def on_restore(self, index: int, path: Path) -> None:
-        """Keep a file that is the database as of a `Restore` entry, and is about to be deleted."""
+        """Hard-link the file installed by a `Restore` entry before the original is deleted."""
         try:
             self.directory.mkdir(mode=0o700, exist_ok=True)
-            self.drop(index)
-            for older in self.restores()[: 1 - RESTORES_KEPT_MAX]:
-                self.drop(older)
-            os.link(path, self.restored(index))
+            self.delete_restore(index)
+            for old_index in self.restore_indexes()[: 1 - RESTORES_KEPT_MAX]:
+                self.delete_restore(old_index)
+            os.link(path, self.restore_path(index))
             sync_directory(self.directory)
         except OSError as error:
-            logger.warning("The restored file cannot be kept for the archive: %s", error)
+            logger.warning("Could not keep the restored database file for archiving: %s", error)
 
-    # -- in the archive's thread ---------------------------------------------------------------
+    # -- Archiver threads ----------------------------------------------------------------------
 
-    def restores(self) -> list[int]:
-        """Return the indexes of the restores whose files are kept."""
+    def restore_indexes(self) -> list[int]:
+        """Return the sorted log indexes of the restores that have a staged file."""
         return sorted(
             int(path.stem) for path in self.directory.glob(layout.RESTORED_BASE.format("*"))
         )
 
-    def restored(self, index: int) -> Path:
-        """Return the file of a restore."""
+    def restore_path(self, index: int) -> Path:
+        """Return the path of the staged file for the restore at a log index."""
         return self.directory / layout.RESTORED_BASE.format(index)
 
-    def is_finished(self, index: int) -> bool:
-        """Return whether a restore's file is as of its entry. A crash may have left it half made."""
-        state = local_state(self.restored(index))
+    def is_restore_complete(self, index: int) -> bool:
+        """Return whether a restore's staged file is complete, which may not hold after a crash."""
+        state = local_state(self.restore_path(index))
         return state is not None and state.applied_index == index
 
-    def drop(self, index: int) -> None:
-        """Delete the file of a restore."""
-        self.restored(index).unlink(missing_ok=True)
+    def delete_restore(self, index: int) -> None:
+        """Delete the staged file for the restore at a log index, if it exists."""
+        self.restore_path(index).unlink(missing_ok=True)
 
     def check_space(self, size: int) -> None:
-        """Refuse to use so many bytes here if that could leave too few for writes."""
+        """Raise `ArchiveError` if staging `size` bytes would leave too little space for writes."""
         self.directory.mkdir(mode=0o700, exist_ok=True)
         if reason := shortage([self.directory], size + LOG_KEPT_BYTES, 1):
-            raise ArchiveError(f"There is no space to make a base copy: {reason}.")
+            raise ArchiveError(f"Cannot take a base backup because {reason}.")
 
     @contextmanager
-    def confirmed_copy(self, pause: Callable[[], None]) -> Iterator[tuple[int, Path]]:
-        """Yield an index, and a copy of the database as of it that equals the other members'.
+    def verified_snapshot(self, check_stop: Callable[[], None]) -> Iterator[tuple[int, Path]]:
+        """Take a snapshot, verify it against the other members, and yield its index and path.
 
-        A node may not know that its database differs, and every restore would inherit that.
+        Verification is necessary because this node's database may have diverged undetected, in
+        which case every restore from the base backup would contain the wrong data.
         """
         self.check_space(2 * self._database.stat().st_size)
         path = self.directory / layout.BASE_BACKUP
         try:
-            index, connection, is_equal = self._next_snapshot(pause)
+            index, connection, is_equal = self._request_snapshot(check_stop)
             with closing(connection):
-                copy_database(connection, path, progress=lambda done, total: pause())
-            while not wait([is_equal], POLL_S).done:
-                pause()
+                copy_database(connection, path, progress=lambda done, total: check_stop())
+            while not wait([is_equal], POLL_INTERVAL_S).done:
+                check_stop()
             if not is_equal.result():
-                raise ArchiveError("No other member has confirmed this node's base copy.")
+                raise ArchiveError(
+                    "The base backup was discarded because no other member confirmed that its "
+                    "database matches this node's database."
+                )
             yield index, path
         finally:
             remove_database(path)
 
-    def _next_snapshot(
-        self, pause: Callable[[], None]
+    def _request_snapshot(
+        self, check_stop: Callable[[], None]
     ) -> tuple[int, sqlite3.Connection, Future[bool]]:
-        self._is_wanted = True
+        """Propose a comparison, and wait for `on_comparison()` to open a snapshot."""
+        self._is_snapshot_requested = True
         try:
-            self._compare()
-            for _ in range(PROPOSAL_POLLS):
+            self._propose_comparison()
+            for _ in range(COMPARISON_POLLS_MAX):
                 with suppress(Empty):
-                    return self._snapshots.get(timeout=POLL_S)
-                pause()
-            raise ArchiveError("A base copy needs a comparison of the databases, and none began.")
+                    return self._snapshots.get(timeout=POLL_INTERVAL_S)
+                check_stop()
+            raise ArchiveError(
+                "Timed out waiting for the database comparison that is required for a base backup."
+            )
         finally:
             with self._lock:
-                self._is_wanted = False
+                self._is_snapshot_requested = False
                 if not self._snapshots.empty():
-                    self._snapshots.get()[1].close()
+                    _, unused_connection, _ = self._snapshots.get()
+                    unused_connection.close()

@@ -1,72 +1,103 @@
-"""The time of day by which a node dates entries. One machine's wrong clock does not move it."""
+"""The clock used to timestamp archived entries, which tolerates one machine's clock being wrong."""
 
 from __future__ import annotations
 
 import time
 from statistics import median_low
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.archive.time_index import BRIEF_MS, SKEW_MS
+from raftdjango.archive.time_index import SKEW_MS, UNCONFIRMED_JUMP_WAIT_MS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-CONFIRMED_MS = 5000
-"""How long a majority's jump must last. The reports that waited for a stalled node look like one."""
+CONFIRMED_JUMP_WAIT_MS = 5000
+"""How long to wait before accepting a clock jump that a majority has confirmed.
+
+The wait is necessary because clock readings that were queued while this node was stalled look like
+such a jump.
+"""
 
 
 def unix_ms() -> int:
-    """Return the time of day."""
+    """Return the current Unix time in milliseconds."""
     return time.time_ns() // 1_000_000
 
 
 def uptime_ms() -> int:
-    """Return a time that nobody can set. Linux's monotonic clock would leave a suspension out."""
-    if (clock := getattr(time, "CLOCK_BOOTTIME", None)) is not None:
-        return time.clock_gettime_ns(clock) // 1_000_000
+    """Return the value of a monotonic clock in milliseconds.
+
+    Prefer CLOCK_BOOTTIME, because CLOCK_MONOTONIC stops while a Linux system is suspended.
+    """
+    clock_id = getattr(time, "CLOCK_BOOTTIME", None)
+    if clock_id is not None:
+        return time.clock_gettime_ns(clock_id) // 1_000_000
     return time.monotonic_ns() // 1_000_000
 
 
-class SteadyClock:
-    """Counts on from the last time that it could trust. Any thread may call `now_ms()`.
+class _PendingJump(NamedTuple):
+    """A clock jump that has been observed but not yet accepted."""
 
-    It trusts what most members' clocks show. Without such a majority it follows a jump only once
-    that has lasted, since it may then be a correction.
+    since_uptime_ms: int
+    boot_ms: int
+    """The Unix time of the system boot, according to the clocks that jumped."""
+
+
+class SteadyClock:
+    """A wall clock that advances monotonically from the last trusted reading.
+
+    The clock follows the majority of the members' clocks. Without a majority, it accepts a jump
+    only if the jump persists, which suggests that it was a deliberate correction.
+
+    `now_ms()` can be called from any thread.
     """
 
     def __init__(
         self, wall_ms: Callable[[], int] = unix_ms, uptime_ms: Callable[[], int] = uptime_ms
     ) -> None:
-        self._wall_ms, self._uptime_ms = wall_ms, uptime_ms
+        self._wall_ms = wall_ms
+        self._uptime_ms = uptime_ms
         self._boot_ms = wall_ms() - uptime_ms()
         self.was_confirmed = False
-        """Whether a majority of clocks has agreed with it yet."""
-        self._jumped: tuple[int, int] | None = None
-        """Since which uptime the clocks are elsewhere, and the time of boot that they give."""
+        """Whether a majority of the members' clocks has ever agreed with this clock."""
+        self._pending_jump: _PendingJump | None = None
 
     def now_ms(self) -> int:
-        """Return the Unix time."""
+        """Return the current Unix time in milliseconds."""
         return self._boot_ms + self._uptime_ms()
 
     def ahead_ms(self) -> int:
-        """Return how far this machine's own clock is ahead."""
+        """Return how far the machine's system clock is ahead of this clock."""
         return self._wall_ms() - self.now_ms()
 
     def compare(self, others_ms: Sequence[int]) -> None:
-        """Read this machine's clock, given what those of other members show now."""
+        """Adjust this clock based on the system clock and the other members' current times."""
         uptime = self._uptime_ms()
-        boots = [each - uptime for each in (self._wall_ms(), *others_ms)]
-        middle = median_low(boots)
-        agreeing = [each for each in boots if abs(each - middle) <= SKEW_MS]
-        is_majority = len(agreeing) > max(len(boots) / 2, 1)
-        near = [each for each in boots if abs(each - self._boot_ms) <= SKEW_MS]
-        best = (agreeing if is_majority else near or boots)[0]  # Its own clock has no delay.
-        if self._jumped is None or abs(best - self._jumped[1]) > SKEW_MS:
-            self._jumped = uptime, best
+        boot_times = [time_ms - uptime for time_ms in (self._wall_ms(), *others_ms)]
+        boot_ms, is_majority = self._select_boot_time(boot_times)
+        if self._pending_jump is None or abs(boot_ms - self._pending_jump.boot_ms) > SKEW_MS:
+            self._pending_jump = _PendingJump(uptime, boot_ms)
+        wait_ms = CONFIRMED_JUMP_WAIT_MS if is_majority else UNCONFIRMED_JUMP_WAIT_MS
         if (
-            abs(best - self._boot_ms) <= SKEW_MS
+            abs(boot_ms - self._boot_ms) <= SKEW_MS
             or (is_majority and not self.was_confirmed)
-            or uptime - self._jumped[0] >= (CONFIRMED_MS if is_majority else BRIEF_MS)
+            or uptime - self._pending_jump.since_uptime_ms >= wait_ms
         ):
-            self._boot_ms, self._jumped = best, None
-            self.was_confirmed |= is_majority
+            self._boot_ms = boot_ms
+            self._pending_jump = None
+            if is_majority:
+                self.was_confirmed = True
+
+    def _select_boot_time(self, boot_times: list[int]) -> tuple[int, bool]:
+        """Return the most plausible boot time, and whether a majority of the clocks supports it.
+
+        The local reading is first in the list. It is preferred because it has no network delay.
+        """
+        median_ms = median_low(boot_times)
+        agreeing = [boot_ms for boot_ms in boot_times if abs(boot_ms - median_ms) <= SKEW_MS]
+        if len(agreeing) > max(len(boot_times) / 2, 1):
+            return agreeing[0], True
+        for boot_ms in boot_times:
+            if abs(boot_ms - self._boot_ms) <= SKEW_MS:
+                return boot_ms, False
+        return boot_times[0], False

@@ -1,4 +1,4 @@
-"""Keeps what the log lacks of each applied entry, in a file beside it: the verdict and the time."""
+"""Store the apply result and Unix time of each applied entry, which the log does not record."""
 
 from __future__ import annotations
 
@@ -14,56 +14,64 @@ from raftdjango.fileio.modes import create_private
 if TYPE_CHECKING:
     from pathlib import Path
 
-Note = tuple[int, bytes, str]
-"""The Unix time, the verdict and the rejection of a `FeedEntry`."""
+EntryMetadata = tuple[int, bytes, str]
+"""The Unix time, encoded apply result and rejection reason of an entry."""
 
 
-class Notes:
-    """The notes of consecutive entries. One thread at a time may use it, and gets `sqlite3.Error`."""
+class EntryMetadataStore:
+    """A SQLite file that holds the metadata of consecutive entries, one batch per row.
+
+    This class is not thread-safe. Callers must handle `sqlite3.Error`.
+    """
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._connection: sqlite3.Connection | None = None
 
-    def extent(self) -> tuple[int, int] | None:
-        """Return the first and the last index, or None if there is no note."""
+    def index_range(self) -> tuple[int, int] | None:
+        """Return the first and last stored log indexes, or None if the store is empty."""
         first, last = self._execute("SELECT min(first), max(last) FROM notes").fetchone()
         return None if first is None else (first, last)
 
-    def add(self, first: int, notes: list[Note]) -> None:
-        """Store the notes of the entries that follow the last one."""
-        data = msgpack.packb(notes)
-        row = first + len(notes) - 1, first, data, zlib.crc32(data)
-        self._execute("INSERT INTO notes VALUES (?, ?, ?, ?)", *row)
+    def append(self, first: int, batch: list[EntryMetadata]) -> None:
+        """Store a batch that starts at log index `first`, directly after the last stored entry."""
+        data = msgpack.packb(batch)
+        last = first + len(batch) - 1
+        self._execute("INSERT INTO notes VALUES (?, ?, ?, ?)", last, first, data, zlib.crc32(data))
 
-    def read(self, first: int, last: int) -> list[Note]:
-        """Return the notes of these entries, which must all be there."""
-        notes: list[Note] = []
+    def read(self, first: int, last: int) -> list[EntryMetadata]:
+        """Return the metadata of the entries from `first` to `last`, inclusive.
+
+        Raise `sqlite3.DatabaseError` if any of it is missing or corrupt.
+        """
+        metadata: list[EntryMetadata] = []
+        next_index = first
         rows = self._execute("SELECT first, data, crc FROM notes WHERE last >= ?", first)
-        for begins, data, crc in rows:
-            if begins > first + len(notes) or zlib.crc32(data) != crc:
+        for batch_first, data, crc in rows:
+            if batch_first > next_index or zlib.crc32(data) != crc:
                 break
-            notes += msgpack.unpackb(data, use_list=False)[first + len(notes) - begins :]
-            if first + len(notes) > last:
+            metadata += msgpack.unpackb(data, use_list=False)[next_index - batch_first :]
+            next_index = first + len(metadata)
+            if next_index > last:
                 rows.close()
-                return notes[: last - first + 1]
-        raise sqlite3.DatabaseError(f"the note of entry {first + len(notes)} is damaged")
+                return metadata[: last - first + 1]
+        raise sqlite3.DatabaseError(f"The metadata for entry {next_index} is missing or corrupt.")
 
-    def drop_before(self, index: int) -> None:
-        """Delete notes before this index. A few may stay."""
+    def delete_before(self, index: int) -> None:
+        """Delete the batches that end before `index`. Some earlier entries may remain."""
         self._execute("DELETE FROM notes WHERE last < ?", index)
 
-    def drop_after(self, index: int) -> None:
-        """Delete all notes after this index, and perhaps a few before."""
+    def delete_after(self, index: int) -> None:
+        """Delete the batches that end after `index`, including any earlier entries they contain."""
         self._execute("DELETE FROM notes WHERE last > ?", index)
 
     def remove(self) -> None:
-        """Delete the file."""
+        """Close the connection and delete the database file."""
         self.close()
         remove_database(self._path)
 
     def close(self) -> None:
-        """Close the file."""
+        """Close the connection if it is open."""
         if self._connection is not None:
             self._connection.close()
             self._connection = None
@@ -74,7 +82,8 @@ class Notes:
             self._connection = sqlite3.connect(
                 self._path, isolation_level=None, check_same_thread=False
             )
-            # A power cut may take the last notes. The database still has their verdicts.
+            # With synchronous = NORMAL, a power failure can lose the most recent batches. That is
+            # acceptable because their apply results can be recovered from the main database.
             self._connection.executescript(
                 "PRAGMA auto_vacuum = FULL; PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL;"
                 "PRAGMA wal_autocheckpoint = 100;"

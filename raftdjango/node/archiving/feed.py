@@ -1,9 +1,10 @@
-"""Gives this node's applied entries to the archive, with their verdicts and times.
+"""Supply the archiver with this node's applied entries, including their results and Unix times.
 
-The entries come from the log, which is not compacted past the archive, within a bound. The database
-keeps a verdict for minutes only, so `entry_metadata.py` keeps it for as long as the log has its entry.
+Entries are read from the log, which retains unarchived entries up to a size limit. The database
+keeps apply results for only a few minutes, so they are also saved in an `EntryMetadataStore` for as
+long as the entry remains in the log.
 
-The event loop only queues each applied batch; threads do the rest.
+The event loop only queues each applied batch. All other work is done in background threads.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from raftdjango.entries import encode_apply_result, entry_pb2
 from raftdjango.entries.feed import FeedEntry
 from raftdjango.node.archiving.applied import FeedGap, feed_entry, read_log, term_and_time
 from raftdjango.node.archiving.clock import SteadyClock
-from raftdjango.node.archiving.entry_metadata import Notes
+from raftdjango.node.archiving.entry_metadata import EntryMetadataStore
 from raftdjango.node.archiving.times import CommitTimes
 from raftdjango.node.context import Part
 from raftdjango.node.limits import APPLY_BATCH_BYTES_MAX, FEED_KEPT_BYTES, LOG_COMPACT_BYTES
@@ -45,233 +46,250 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 
-CLOSE_S = 5.0
-CLOCK_TICKS = 5
-"""For how many seconds the first entries wait for the other members to confirm the time."""
+CLOSE_TIMEOUT_S = 5.0
+CLOCK_WAIT_TICKS = 5
+"""Number of one-second ticks to delay the first entries while other members confirm the time."""
 
 
-def remove_notes(group_dir: Path) -> None:
-    """Delete the notes of an earlier run, which no archive reads or another database has made."""
+def remove_entry_metadata(group_dir: Path) -> None:
+    """Delete entry metadata that is no longer needed or that belongs to a previous database."""
     with suppress(OSError):
-        Notes(group_dir / layout.FEED).remove()
+        EntryMetadataStore(group_dir / layout.FEED).remove()
 
 
 class Feed(Part):
-    """The feed of one group on this node. Create it before the applier starts."""
+    """The stream of a group's applied entries. It must be created before the applier starts."""
 
     def __init__(self, state: GroupState, clocks: Callable[[], Sequence[int]] = tuple) -> None:
-        """`clocks()` gives the present Unix time in milliseconds by each member that is heard."""
-        self._state, self._log = state, state.opened.store
-        self._notes = Notes(state.directory / layout.FEED)
-        self._clocks = clocks
-        self._ticks_left = CLOCK_TICKS
+        """`clocks()` returns the current Unix time, in milliseconds, of each reachable member."""
+        self._state = state
+        self._log = state.opened.store
+        self._metadata = EntryMetadataStore(state.directory / layout.FEED)
+        self._member_clocks = clocks
+        self._clock_wait_ticks = CLOCK_WAIT_TICKS
         self.clock = SteadyClock()
-        self._times = CommitTimes(monotonic_ms, self.clock.now_ms)
+        self._commit_times = CommitTimes(monotonic_ms, self.clock.now_ms)
         self.read_index = 0
-        """The archive needs no entry up to this one. Any thread may set it."""
-        self._is_let_go = False
-        """Whether the archive is so far behind that the log is not kept for it."""
-        self._queued: deque[tuple[list[Applied], int, int]] = deque()
-        """Batches with their last term, and the time at which they were applied, or 0 if late."""
+        """The archiver no longer needs the entries up to this index. Any thread may set it."""
+        self._is_over_limit = False
+        """Whether the archive is so far behind that log entries are no longer retained for it."""
+        self._queue: deque[tuple[list[Applied], int, int | None]] = deque()
+        """Applied batches, each with its last term and the monotonic time at which it was applied.
+
+        The time is None if the node was still catching up or the batch is from an earlier term.
+        """
         self._lock = threading.Lock()
-        self._noting: asyncio.Task[None] | None = None
-        self._is_closed = self._has_failed = False
-        self._first = state.applied_index + 1
+        self._catch_up_task: asyncio.Task[None] | None = None
+        self._is_closed = False
+        self._has_failed = False
+        self._first_metadata_index = state.applied_index + 1
         self.last_index = state.applied_index
-        """The last entry that can be read. `catch_up()` brings it to the applied index."""
+        """Index of the last readable entry. `catch_up()` advances it to the applied index."""
         try:
             self._resume(state.opened.connection, state.opened.applier.state)
         except (sqlite3.Error, StorageError, OSError) as error:
             self.last_index = state.applied_index
-            self._begin_anew(error)
+            self._reset_after_error(error)
 
     @property
     def first_index(self) -> int:
-        """The first entry that can be read, or the next one to come."""
-        return max(self._first, self._log.first_index)
+        """Index of the first readable entry, or of the next entry if the feed is empty."""
+        return max(self._first_metadata_index, self._log.first_index)
 
     @property
-    def knows_time(self) -> bool:
-        """Whether entries can be dated. A machine may have started with a wrong clock."""
-        is_alone = self._state.is_alone and len(self._state.settings.nodes) < 2
-        return self.clock.was_confirmed or is_alone or self._ticks_left <= 0
+    def is_clock_ready(self) -> bool:
+        """Whether entries can be timestamped yet.
 
-    # -- on the event loop ---------------------------------------------------------------------
+        The system clock may be wrong at startup, so wait briefly for other members to confirm it.
+        """
+        is_single_node = self._state.is_alone and len(self._state.settings.nodes) < 2
+        return self.clock.was_confirmed or is_single_node or self._clock_wait_ticks <= 0
+
+    # -- Event loop ----------------------------------------------------------------------------
 
     async def run(self) -> None:
         await every(1.0, self._tick)
 
     async def close(self) -> None:
-        """Note what is queued, and close the file."""
+        """Save the metadata of any queued batches and close the metadata store."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(CLOSE_S):
+            async with asyncio.timeout(CLOSE_TIMEOUT_S):
                 await offload(self._close)
 
     def on_applied(self, batch: AppliedBatch) -> None:
-        """Queue an applied batch."""
+        """Queue an applied batch for `catch_up()`."""
         is_live = self._state.has_caught_up and batch.last_term == self._state.term
-        self._queued.append((batch.applied, batch.last_term, is_live and monotonic_ms()))
+        applied_at_ms = monotonic_ms() if is_live else None
+        self._queue.append((batch.applied, batch.last_term, applied_at_ms))
 
     def unneeded_index(self, index: int) -> int:
-        """Return the last entry up to `index` that the log need not keep for the archive."""
-        # On a disk that is nearly full, writes matter more than the archive.
-        kept_bytes = LOG_COMPACT_BYTES if self._state.problems[Kind.DISK_LOW] else FEED_KEPT_BYTES
-        read = max(self.read_index, self.first_index - 1)
-        unread = self._log.bytes_after(read) - self._log.bytes_after(index)
-        was_let_go, self._is_let_go = self._is_let_go, unread > kept_bytes
-        if self._is_let_go and not was_let_go:
+        """Return the highest index, at most `index`, up to which the log may be compacted."""
+        # When the disk is nearly full, accepting writes takes priority over archiving.
+        limit_bytes = LOG_COMPACT_BYTES if self._state.problems[Kind.DISK_LOW] else FEED_KEPT_BYTES
+        read_index = max(self.read_index, self.first_index - 1)
+        unread_bytes = self._log.bytes_after(read_index) - self._log.bytes_after(index)
+        was_over_limit = self._is_over_limit
+        self._is_over_limit = unread_bytes > limit_bytes
+        if self._is_over_limit and not was_over_limit:
             logger.error(
-                "Group %s: the archive has not read the %d MiB of entries after entry %d. This "
-                "node stops keeping them for it.",
+                "Group %s: %d MiB of log entries after entry %d have not been archived. This node "
+                "will no longer retain them for the archive.",
                 self._state.name,
-                unread >> 20,
-                read,
+                unread_bytes >> 20,
+                read_index,
             )
-        return index if self._is_let_go else min(index, read)
+        return index if self._is_over_limit else min(index, read_index)
 
     def _tick(self) -> None:
-        """Have the queued batches noted, even while the archive does not ask for them."""
-        self.clock.compare(self._clocks())
-        self._ticks_left -= bool(self._queued)
-        if self._queued and self.knows_time and (self._noting is None or self._noting.done()):
-            self._noting = self._state.tasks.start(offload(self.catch_up))
+        """Adjust the clock and drain the queue, even if the archiver is not reading the feed."""
+        self.clock.compare(self._member_clocks())
+        if not self._queue:
+            return
+        self._clock_wait_ticks -= 1
+        if self.is_clock_ready and (self._catch_up_task is None or self._catch_up_task.done()):
+            self._catch_up_task = self._state.tasks.start(offload(self.catch_up))
 
-    # -- in threads ----------------------------------------------------------------------------
+    # -- Background threads --------------------------------------------------------------------
 
     def read(self, after: int, bytes_max: int) -> list[FeedEntry]:
-        """Return the entries after an index that fit into `bytes_max`, and at least one if any is
-        there. Raise `FeedGap` if the first of them is gone.
+        """Return up to `bytes_max` bytes of entries, starting at index `after + 1`.
+
+        Return at least one entry if there are any. Raise `FeedGap` if the first entry is no longer
+        available.
         """
         if after >= self.last_index:
             return []
         entries = read_log(self._log, after, self.last_index, bytes_max)
         with self._lock:
-            if self._is_closed or after + 1 < self._first:
-                raise FeedGap(f"it does not have the verdict of entry {after + 1}")
+            if self._is_closed or after + 1 < self._first_metadata_index:
+                raise FeedGap(f"The apply result of entry {after + 1} is no longer available.")
             try:
-                notes = self._notes.read(after + 1, entries[-1].index)
+                batch = self._metadata.read(after + 1, entries[-1].index)
             except sqlite3.Error as error:
-                self._begin_anew(error)
+                self._reset_after_error(error)
                 raise FeedGap(str(error)) from error
-        return [feed_entry(each, *note) for each, note in zip(entries, notes, strict=True)]
+        return [
+            feed_entry(entry, *metadata) for entry, metadata in zip(entries, batch, strict=True)
+        ]
 
     def cluster_ms(self, index: int) -> int | None:
-        """Return the cluster time of an applied entry, or None if this node does not know it."""
+        """Return the cluster time of an applied entry, or None if the entry is unavailable."""
         with suppress(FeedGap):
             if index <= self.last_index:
                 return term_and_time(self._log, index)[1]
         return None
 
     def catch_up(self) -> None:
-        """Make the queued batches readable."""
+        """Save the metadata of all queued batches, which makes their entries readable."""
         with self._lock:
-            batches = [self._queued.popleft() for _ in range(len(self._queued))]
+            batches = [self._queue.popleft() for _ in range(len(self._queue))]
             if not batches or self._is_closed:
                 return
+            entries: list[Applied] = []
             for applied, term, applied_at_ms in batches:
                 if applied_at_ms:
-                    self._times.observe(term, applied[-1].time_ms, applied_at_ms)
-            entries = [each for applied, _, _ in batches for each in applied]
+                    self._commit_times.observe(term, applied[-1].time_ms, applied_at_ms)
+                entries.extend(applied)
             try:
-                self._note(entries)
-                self._notes.drop_before(self._log.first_index)
+                self._save_metadata(entries)
+                self._metadata.delete_before(self._log.first_index)
             except (sqlite3.Error, IndexError) as error:
                 self.last_index = entries[-1].index
-                self._begin_anew(error)
+                self._reset_after_error(error)
 
     def forget(self) -> None:
-        """Drop all verdicts so far, because this node's database may have given wrong ones."""
+        """Discard all saved apply results, because this node's database may have diverged."""
         self.catch_up()
         with self._lock:
             if not self._is_closed:
-                self._remove_notes()
+                self._clear_metadata()
 
     def _close(self) -> None:
         self.catch_up()
         with self._lock:
             self._is_closed = True
-            self._notes.close()
+            self._metadata.close()
 
-    def _note(self, entries: list[Applied]) -> None:
-        first, last = entries[0].index, entries[-1].index
-        times, rejected, term_of = (
-            self._times,
-            self._state.opened.rejections.rejected,
-            self._log.term,
-        )
-        term = term_of(last)
-        is_one_term = term_of(first) == term
-        times.read_clock(self._state.cluster_time_ms())
-        notes = [
-            (
-                times.time_of(
-                    term if is_one_term else term_of(each.index), each.time_ms, each.proposal_id
-                ),
-                each.recorded,
-                rejected.get(each.index, ""),
-            )
-            for each in entries
-        ]
-        times.forget_before(term)
-        self._notes.add(first, notes)
-        self.last_index, self._has_failed = last, False
+    def _save_metadata(self, entries: list[Applied]) -> None:
+        first = entries[0].index
+        last = entries[-1].index
+        commit_times = self._commit_times
+        rejections = self._state.opened.rejections.rejected
+        term_of = self._log.term
+        last_term = term_of(last)
+        is_single_term = term_of(first) == last_term
+        commit_times.read_clock(self._state.cluster_time_ms())
+        batch = []
+        for entry in entries:
+            term = last_term if is_single_term else term_of(entry.index)
+            time_ms = commit_times.time_of(term, entry.time_ms, entry.proposal_id)
+            batch.append((time_ms, entry.recorded, rejections.get(entry.index, "")))
+        commit_times.forget_before(last_term)
+        self._metadata.append(first, batch)
+        self.last_index = last
+        self._has_failed = False
 
-    def _resume(self, database: sqlite3.Connection, applied: AppliedState) -> None:
-        """Complete the notes up to the applied index. A crash leaves them short, or ahead."""
-        index = applied.applied_index
-        self._notes.drop_after(index)
-        first, last = self._notes.extent() or (0, -1)
+    def _resume(self, database: sqlite3.Connection, applied_state: AppliedState) -> None:
+        """Align the metadata store with the applied index, since a crash can leave them apart."""
+        applied_index = applied_state.applied_index
+        self._metadata.delete_after(applied_index)
+        first, last = self._metadata.index_range() or (0, -1)
         if last < self._log.first_index - 1:
-            self._remove_notes()
+            self._clear_metadata()
             return
-        self._first, self.last_index = first, last
+        self._first_metadata_index = first
+        self.last_index = last
         if last >= self._log.first_index:
             (entry,) = self._log.entries(last, last, 1)
-            self._times.resume(entry.term, entry.time_ms, self._notes.read(last, last)[0][0])
-        found = []
-        for entry in self._entries(last + 1, index):
-            if (done := _as_it_was_applied(entry, database, applied.time_ms)) is None:
-                self.last_index = index
-                self._remove_notes()
+            time_ms, _, _ = self._metadata.read(last, last)[0]
+            self._commit_times.resume(entry.term, entry.time_ms, time_ms)
+        recovered = []
+        for entry in self._iter_log(last + 1, applied_index):
+            applied = _recover_apply_result(entry, database, applied_state.time_ms)
+            if applied is None:
+                self.last_index = applied_index
+                self._clear_metadata()
                 return
-            found.append(done)
-        if found:
-            self._note(found)
+            recovered.append(applied)
+        if recovered:
+            self._save_metadata(recovered)
 
-    def _entries(self, first: int, last: int) -> Iterator[Entry]:
+    def _iter_log(self, first: int, last: int) -> Iterator[Entry]:
         while first <= last:
             entries = self._log.entries(first, last, APPLY_BATCH_BYTES_MAX)
             first = entries[-1].index + 1
             yield from entries
 
-    def _begin_anew(self, error: Exception) -> None:
+    def _reset_after_error(self, error: Exception) -> None:
         if not self._has_failed:
             logger.warning(
-                "Group %s: %s cannot be used, so this node gives no entry up to %d to the "
-                "archive: %s",
+                "Group %s: The file %s is unusable, so this node cannot archive entries up to log "
+                "index %d: %s",
                 self._state.name,
                 layout.FEED,
                 self.last_index,
                 error,
             )
         self._has_failed = True
-        self._remove_notes()
+        self._clear_metadata()
 
-    def _remove_notes(self) -> None:
-        self._first = self.last_index + 1
+    def _clear_metadata(self) -> None:
+        self._first_metadata_index = self.last_index + 1
         with suppress(OSError):
-            self._notes.remove()
+            self._metadata.remove()
 
 
-def _as_it_was_applied(entry: Entry, database: sqlite3.Connection, now_ms: int) -> Applied | None:
-    """Look an entry's verdict up in the database. Return None if that may have pruned it."""
+def _recover_apply_result(
+    entry: Entry, database: sqlite3.Connection, now_ms: int
+) -> Applied | None:
+    """Look up an entry's apply result in the database. Return None if it may have been pruned."""
     if entry.kind is not EntryKind.COMMAND:
         return Applied(entry.index, None, None, entry.time_ms)
     command = entry_pb2.Command.FromString(entry.data)
-    verdict, index = stored_outcome(database, command.proposal_id) or (None, 0)
+    result, result_index = stored_outcome(database, command.proposal_id) or (None, 0)
     has_expired = 0 < command.expires_at_ms < entry.time_ms
     may_be_pruned = (command.expires_at_ms or entry.time_ms) < now_ms - OUTCOME_GRACE_MS
-    if verdict is None and may_be_pruned and not has_expired:
+    if result is None and may_be_pruned and not has_expired:
         return None
-    recorded = encode_apply_result(verdict) if verdict and index == entry.index else b""
-    return Applied(entry.index, command.proposal_id, verdict, entry.time_ms, recorded)
+    recorded = encode_apply_result(result) if result and result_index == entry.index else b""
+    return Applied(entry.index, command.proposal_id, result, entry.time_ms, recorded)

@@ -1,4 +1,7 @@
-"""The slow work on a timeline, beside the writing of entries: bases, merging and pruning."""
+"""Timeline maintenance: taking base backups, merging segments and enforcing retention.
+
+These operations are slow, so they run in a different thread from the one that writes new segments.
+"""
 
 from __future__ import annotations
 
@@ -9,8 +12,7 @@ from functools import partial
 from tempfile import TemporaryFile
 from typing import TYPE_CHECKING
 
-from raftdjango.archive import ArchiveError, retention
-from raftdjango.archive import files as pieces
+from raftdjango.archive import ArchiveError, files, retention
 from raftdjango.archive.errors import ArchiveFileCorrupt
 from raftdjango.archive.writing import write_base
 from raftdjango.client.local_database import local_state
@@ -23,187 +25,252 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from raftdjango.archive import Archive, ArchiveFile, Span, Timeline
-    from raftdjango.node.archiving.base_backups import BaseFiles
+    from raftdjango.node.archiving.base_backups import BaseBackupStaging
 
 logger = logging.getLogger("raftdjango.node")
 
 HOUR_MS = 3_600_000
-BASE_EVERY_MS = 24 * HOUR_MS
-BASE_ENTRIES = 1_000_000
-"""So many entries get a new base sooner, but not within an hour. That keeps restores short."""
+BASE_INTERVAL_MS = 24 * HOUR_MS
+EARLY_BASE_ENTRIES = 1_000_000
+"""Number of entries that triggers an early base backup, at most hourly, to keep restores fast."""
 MERGE_COUNT = 150
-"""So many recent segments are merged: five minutes' worth on a busy site."""
-POLL_S, SEGMENT_POLLS = 0.5, 120
+"""Number of recent segments that triggers a merge. A busy site writes this many in five minutes."""
+POLL_INTERVAL_S = 0.5
+SEGMENT_POLLS_MAX = 120
+"""Maximum number of polls while waiting for a base backup's entry to be archived."""
 RESTORE_WAIT_S = 600.0
-"""How long a node waits for the writer to upload a restored file, before it uploads its own."""
+"""How long a node waits for the writer to upload a restored file before uploading its own copy."""
 
 
-class Upkeep:
-    """Looks after one timeline. One thread uses it, and the event loop reads its attributes."""
+class TimelineMaintenance:
+    """Runs the maintenance tasks for one timeline.
+
+    Only the maintenance thread calls its methods, but the event loop reads its public attributes.
+    """
 
     def __init__(
         self,
         archive: Archive,
         name: str,
         *,
-        files: BaseFiles,
+        staging: BaseBackupStaging,
         machine: str,
-        kept_ms: int,
-        pause: Callable[[], None],
+        retention_ms: int,
+        check_stop: Callable[[], None],
         check_space: Callable[[int], None],
     ) -> None:
-        """`pause()` raises when the work must end, and `check_space(bytes)` if those do not fit."""
+        """Both callbacks abort the current task by raising an exception.
+
+        `check_stop()` raises on shutdown, and `check_space(size)` raises if the archive does not
+        have room for `size` bytes.
+        """
         self._archive = archive
         self.timeline: Timeline = archive.timeline(name)
-        self._files = files
+        self._staging = staging
         self._machine = machine
-        self._kept_ms = kept_ms
-        self._pause = pause
+        self._retention_ms = retention_ms
+        self._check_stop = check_stop
         self._check_space = check_space
-        self._unlisted: list[ArchiveFile] = []
-        """What this node has written, and a storage that lists slowly may not show yet."""
-        self._restores_seen: dict[int, float] = {}
+        self._unlisted_files: list[ArchiveFile] = []
+        """Files written by this node that an eventually consistent storage may not list yet."""
+        self._restore_seen_at: dict[int, float] = {}
         self.spans: list[Span] = []
-        self.lacks_base = True
-        """Whether no base leads to the end of the timeline."""
-        self.damage: list[str] = []
+        self.needs_base = True
+        """Whether the end of the timeline is unreachable from every base backup."""
+        self.corruption_errors: list[str] = []
 
     def run(self, *, is_writer: bool, is_trusted: bool, cluster_ms: int, base_after: int) -> None:
-        """Survey the timeline, and as its writer do what is due.
+        """Refresh the timeline and run the maintenance tasks that are due.
 
-        `base_after` is an entry across which replaying may not give the database as it was, or 0.
+        Only the writer takes regular base backups, merges and prunes. A node whose data is not
+        trusted does not modify the archive at all.
+
+        If `base_after` is not 0, replaying past that log index may not reproduce the database, so
+        a newer base backup is required.
         """
-        timeline = self.timeline
-        for piece in [each for each in timeline.unusable if not timeline.place.exists(each.name)]:
-            del timeline.unusable[piece]
-        timeline.refresh()
-        unlisted = self._add_unlisted()
-        self._survey()
+        self._forget_deleted_files()
+        self.timeline.refresh()
+        has_unlisted_files = self._add_unlisted_files()
+        self._update_status()
         if not is_trusted:
             return
-        steps: list[Callable[[], None]] = [partial(self._write_restores, is_writer=is_writer)]
+        tasks: list[Callable[[], None]] = []
+        # Readers must be able to list a merged segment before its source segments are deleted.
+        if is_writer and not has_unlisted_files:
+            tasks.append(partial(retention.delete_merged, self.timeline, self._check_stop))
+        tasks.append(partial(self._upload_restored_files, is_writer=is_writer))
         if is_writer:
-            steps += [
-                partial(self._prune, cluster_ms),  # This may make room for the others.
-                partial(self._renew_base, cluster_ms, base_after),
-                self._merge,
-            ]
-            if not unlisted:  # A reader must find the merged segment before its parts go.
-                steps.insert(0, partial(retention.delete_merged, self.timeline, self._pause))
+            # Prune first, since that may free up space for the remaining tasks.
+            tasks.append(partial(self._prune, cluster_ms))
+            tasks.append(partial(self._take_base_if_due, cluster_ms, base_after))
+            tasks.append(self._merge_if_due)
+        self._run_tasks(tasks)
+
+    def _run_tasks(self, tasks: list[Callable[[], None]]) -> None:
+        """Run all tasks even if some fail, and then raise the first `ArchiveError`.
+
+        For example, a storage that denies deletions must still receive base backups.
+        """
         errors = []
-        for step in steps:
+        for task in tasks:
             try:
-                step()
-            except ArchiveError as error:  # A storage that deletes nothing still gets bases.
+                task()
+            except ArchiveError as error:
                 errors.append(error)
-            self._survey()
+            self._update_status()
         if errors:
             raise errors[0]
 
-    def _add_unlisted(self) -> bool:
+    def _forget_deleted_files(self) -> None:
+        """Stop tracking unusable files that no longer exist."""
         timeline = self.timeline
-        known = {*timeline.bases, *timeline.segments, *timeline.unusable}
-        unlisted, self._unlisted = self._unlisted, []
-        for piece in unlisted:
-            if piece not in known and timeline.place.exists(piece.name):
-                self._add(piece)
-        return bool(self._unlisted)
+        deleted = [file for file in timeline.unusable if not timeline.location.exists(file.name)]
+        for file in deleted:
+            del timeline.unusable[file]
 
-    def _add(self, piece: ArchiveFile) -> None:
-        self._unlisted.append(piece)
-        listed = self.timeline.bases if piece.kind == pieces.BASE else self.timeline.segments
-        listed.append(piece)
-        listed.sort()
-
-    def _survey(self) -> None:
+    def _add_unlisted_files(self) -> bool:
+        """Add this node's files that the listing omitted, and return whether there were any."""
         timeline = self.timeline
-        self.spans = spans = timeline.spans()
-        end = max((each.last for each in timeline.segments), default=0)
-        self.lacks_base = not spans or spans[-1].last < end
-        damage = [
-            str(each) for each in timeline.unusable.values() if isinstance(each, ArchiveFileCorrupt)
+        known_files = {*timeline.bases, *timeline.segments, *timeline.unusable}
+        candidates = self._unlisted_files
+        self._unlisted_files = []
+        for file in candidates:
+            if file not in known_files and timeline.location.exists(file.name):
+                self._add_file(file)
+        return bool(self._unlisted_files)
+
+    def _add_file(self, file: ArchiveFile) -> None:
+        self._unlisted_files.append(file)
+        listing = self.timeline.bases if file.kind == files.BASE else self.timeline.segments
+        listing.append(file)
+        listing.sort()
+
+    def _last_archived_index(self) -> int:
+        return max((segment.last for segment in self.timeline.segments), default=0)
+
+    def _update_status(self) -> None:
+        """Update the public attributes, and log any newly detected corruption."""
+        timeline = self.timeline
+        spans = timeline.spans()
+        self.spans = spans
+        self.needs_base = not spans or spans[-1].last < self._last_archived_index()
+        messages = [
+            str(error)
+            for error in timeline.unusable.values()
+            if isinstance(error, ArchiveFileCorrupt)
         ]
-        for reason in damage:
-            if reason not in self.damage:
-                logger.error("In the archive in %s, %s", timeline.place.label, reason)
-        self.damage = damage
+        for message in messages:
+            if message not in self.corruption_errors:
+                logger.error("Found corruption in %s. %s", timeline.location.label, message)
+        self.corruption_errors = messages
 
-    # -- bases ---------------------------------------------------------------------------------
+    # -- Base backups --------------------------------------------------------------------------
 
-    def _renew_base(self, cluster_ms: int, base_after: int) -> None:
+    def _take_base_if_due(self, cluster_ms: int, base_after: int) -> None:
         if self._is_base_due(cluster_ms, base_after):
-            with self._files.confirmed_copy(self._pause) as (index, path):
-                self._write_base(path, self._archived_entry(index))
+            with self._staging.verified_snapshot(self._check_stop) as (index, path):
+                self._upload_base(path, self._wait_for_archived_entry(index))
 
     def _is_base_due(self, cluster_ms: int, base_after: int) -> bool:
-        if self.lacks_base or (base := self.timeline.bases[-1]).last <= base_after:
+        if self.needs_base:
             return True
-        entries, age_ms = self.spans[-1].last - base.last, cluster_ms - base.cluster_ms
-        if entries >= BASE_ENTRIES and age_ms >= HOUR_MS:
+        newest_base = self.timeline.bases[-1]
+        if newest_base.last <= base_after:
             return True
-        return entries > 0 and age_ms >= min(BASE_EVERY_MS, self._kept_ms // 2)
+        entry_count = self.spans[-1].last - newest_base.last
+        age_ms = cluster_ms - newest_base.cluster_ms
+        if entry_count >= EARLY_BASE_ENTRIES and age_ms >= HOUR_MS:
+            return True
+        return entry_count > 0 and age_ms >= min(BASE_INTERVAL_MS, self._retention_ms // 2)
 
-    def _archived_entry(self, index: int) -> FeedEntry:
-        """Wait for the segment with this entry. A base that came first would follow a gap."""
-        for _ in range(SEGMENT_POLLS):
+    def _wait_for_archived_entry(self, index: int) -> FeedEntry:
+        """Wait until an entry has been archived, and return it.
+
+        Uploading a base backup before its entry would leave a gap in the timeline.
+        """
+        for _ in range(SEGMENT_POLLS_MAX):
             self.timeline.refresh()
-            self._add_unlisted()
-            if any(each.first <= index <= each.last for each in self.timeline.segments):
+            self._add_unlisted_files()
+            if any(segment.first <= index <= segment.last for segment in self.timeline.segments):
                 return next(self.timeline.entries(index, index))
-            self._pause()
-            time.sleep(POLL_S)
-        raise ArchiveError(f"A base copy is ready, but the archive still lacks its entry {index}.")
-
-    def _write_restores(self, *, is_writer: bool) -> None:
-        timeline = self.timeline
-        ends = {each.last: each for each in timeline.segments if each.kind == pieces.RESTORE}
-        end = max((each.last for each in timeline.segments), default=0)
-        for index in [each for each in self._files.restores() if each <= end]:
-            piece = ends.get(index)
-            is_wanted = piece is not None and all(base.last != index for base in timeline.bases)
-            if piece is not None and is_wanted and self._files.is_finished(index):
-                seen_at = self._restores_seen.setdefault(index, time.monotonic())
-                if not is_writer and time.monotonic() - seen_at < RESTORE_WAIT_S:
-                    continue
-                path = self._files.restored(index)
-                self._files.check_space(path.stat().st_size)
-                self._write_base(path, FeedEntry(index, 0, piece.cluster_ms, piece.latest_ms, None))
-            self._files.drop(index)
-
-    def _write_base(self, path: Path, entry: FeedEntry) -> None:
-        # Another history may have continued the timeline while the file was made.
-        if (state := local_state(path)) is None or state.time_ms != entry.cluster_ms:
-            raise ArchiveError(
-                f"A base copy is ready, but entry {entry.index} of {self.timeline.path} is not "
-                "this cluster's."
-            )
-        self._check_space(path.stat().st_size)
-        with path.open("rb") as file, TemporaryFile(dir=self._files.directory) as scratch:
-            base = write_base(
-                self.timeline, file, scratch, entry=entry, machine=self._machine, pause=self._pause
-            )
-        self._add(base)
-        logger.info(
-            "Group %s: the archive has a base copy at entry %d", self._archive.group, base.last
+            self._check_stop()
+            time.sleep(POLL_INTERVAL_S)
+        raise ArchiveError(
+            f"Cannot upload the base backup because entry {index} has not been archived yet."
         )
 
-    # -- merging and pruning -------------------------------------------------------------------
+    def _upload_restored_files(self, *, is_writer: bool) -> None:
+        """Upload staged restore files as base backups, and delete them once no longer needed."""
+        restore_segments = {
+            segment.last: segment
+            for segment in self.timeline.segments
+            if segment.kind == files.RESTORE
+        }
+        last_archived_index = self._last_archived_index()
+        for index in self._staging.restore_indexes():
+            if index > last_archived_index:
+                continue
+            segment = restore_segments.get(index)
+            if segment is not None and self._should_upload_restore(index):
+                seen_at = self._restore_seen_at.setdefault(index, time.monotonic())
+                if not is_writer and time.monotonic() - seen_at < RESTORE_WAIT_S:
+                    continue
+                path = self._staging.restore_path(index)
+                self._staging.check_space(path.stat().st_size)
+                entry = FeedEntry(index, 0, segment.cluster_ms, segment.latest_ms, None)
+                self._upload_base(path, entry)
+            self._staging.delete_restore(index)
 
-    def _merge(self) -> None:
-        timeline = self.timeline
-        if len(waiting := retention.unmerged(timeline)) >= MERGE_COUNT:
-            self._check_space(0)
-            for piece in retention.merge(
-                timeline, deque(waiting), machine=self._machine, pause=self._pause
-            ):
-                self._add(piece)
+    def _should_upload_restore(self, index: int) -> bool:
+        has_base = any(base.last == index for base in self.timeline.bases)
+        return not has_base and self._staging.is_restore_complete(index)
+
+    def _upload_base(self, path: Path, entry: FeedEntry) -> None:
+        # A cluster with a diverged history may have extended the timeline while the file was
+        # being prepared.
+        state = local_state(path)
+        if state is None or state.time_ms != entry.cluster_ms:
+            raise ArchiveError(
+                f"Cannot upload the base backup because entry {entry.index} of timeline "
+                f"{self.timeline.path} was not written by this cluster."
+            )
+        self._check_space(path.stat().st_size)
+        with path.open("rb") as database, TemporaryFile(dir=self._staging.directory) as scratch:
+            base = write_base(
+                self.timeline,
+                database,
+                scratch,
+                entry=entry,
+                machine=self._machine,
+                check_stop=self._check_stop,
+            )
+        self._add_file(base)
+        logger.info(
+            "Group %s: Archived a base backup at log index %d.", self._archive.group, base.last
+        )
+
+    # -- Merging and pruning -------------------------------------------------------------------
+
+    def _merge_if_due(self) -> None:
+        unmerged = retention.unmerged(self.timeline)
+        if len(unmerged) < MERGE_COUNT:
+            return
+        self._check_space(0)
+        for segment in retention.merge(
+            self.timeline, deque(unmerged), machine=self._machine, check_stop=self._check_stop
+        ):
+            self._add_file(segment)
 
     def _prune(self, cluster_ms: int) -> None:
-        def is_old(base: ArchiveFile) -> bool:
-            # A clock may jump ahead. Cluster time does not, but it stands still during outages.
-            return min(cluster_ms - base.cluster_ms, unix_ms() - base.latest_ms) >= self._kept_ms
+        def is_expired(base: ArchiveFile) -> bool:
+            # Require both clocks to agree. The wall clock can jump forward, whereas cluster time
+            # never jumps but is paused during outages.
+            age_ms = min(cluster_ms - base.cluster_ms, unix_ms() - base.latest_ms)
+            return age_ms >= self._retention_ms
 
-        if isinstance(place := self.timeline.place, DirectoryLocation):
-            place.remove_abandoned(self.timeline.path)
-        # Other timelines stay whole: nothing shows whether their site has ended or is only quiet.
-        retention.prune(self.timeline, is_old, self._pause)
+        location = self.timeline.location
+        if isinstance(location, DirectoryLocation):
+            location.remove_abandoned(self.timeline.path)
+        # Other timelines are never pruned, because there is no way to tell whether their site has
+        # been shut down or is merely idle.
+        retention.prune(self.timeline, is_expired, self._check_stop)

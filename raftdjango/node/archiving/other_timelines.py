@@ -1,4 +1,8 @@
-"""Tells the operator of the other timelines in the archive: another site's, or this site's data."""
+"""Warn the operator about other timelines in the archive.
+
+Two situations are reported: another cluster is writing to the same archive, or this cluster is
+empty while the archive contains data that the operator may want to restore.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +12,7 @@ from typing import TYPE_CHECKING
 from django.db import DEFAULT_DB_ALIAS
 
 from raftdjango.archive import ArchiveError, files
-from raftdjango.archive.reader import has_data, wrote_beside
+from raftdjango.archive.reader import has_data, is_after_start
 from raftdjango.archive.timeline import local_time
 from raftdjango.client.local_database import has_project_tables
 from raftdjango.conf import replicated_aliases
@@ -19,66 +23,93 @@ if TYPE_CHECKING:
     from raftdjango.archive import Archive, Timeline
 
 ACTIVE_MS = 24 * 3_600_000
-"""For how long after its last write another cluster counts as a writer."""
+"""How long another cluster's timeline is considered active after its last write."""
 
 
-class Neighbours:
-    """What a node has last seen of the other timelines. The event loop reads its attributes."""
+class OtherTimelines:
+    """The state of the archive's other timelines as of the last `refresh()`.
+
+    The maintenance thread updates this object, and the event loop reads its public attributes.
+    """
 
     def __init__(self, archive: Archive, database: Path) -> None:
-        self._archive, self._database = archive, database
+        self._archive = archive
+        self._database = database
         self._has_data = False
-        self.writers: list[str] = []
-        """The timelines that other clusters write."""
-        self.site = ""
-        """The text of the problem that this cluster is empty and another timeline is not."""
+        self.active_names: list[str] = []
+        """Names of the timelines that other clusters are writing to."""
+        self.empty_cluster_problem = ""
+        """The warning shown if this cluster is empty but another timeline has data, or ""."""
 
     @property
-    def sharing(self) -> str:
-        """The text of the problem that another cluster writes here."""
-        directories = " and ".join(f"{self._archive.group}/{name}" for name in self.writers)
-        return directories and (
-            f"Another cluster writes to the archive in {self._archive.place.label} too, in "
-            f"{directories}. Commands here leave that alone. Give the site that came later, such as "
-            "staging, an ARCHIVE of its own, and restart its raftnodes. Then move that site's "
-            "folder out of this archive, which ends this warning a little later, or wait a day."
-        )
-
-    def look(self, own_name: str, now_ms: int) -> None:
-        """List the archive. Without other timelines, that is one request."""
-        archive = self._archive
-        others = [archive.timeline(name) for name in sorted(archive.names()) if name != own_name]
-        own = archive.timeline(own_name)
-        self.writers = [each.name for each in others if _is_written(each, own, now_ms)]
-        self.site = self._describe_site(own, others) if others else ""
-
-    def _describe_site(self, own: Timeline, others: list[Timeline]) -> str:
-        has_tables = has_project_tables(self._database)
-        # Other databases, such as a shard without tenants, may stay as `migrate` has left them.
-        if self._has_data or (has_tables and self._archive.group != DEFAULT_DB_ALIAS):
+    def shared_archive_problem(self) -> str:
+        """The warning shown if another cluster is writing to this archive, or ""."""
+        directories = " and ".join(f"{self._archive.group}/{name}" for name in self.active_names)
+        if not directories:
             return ""
-        own.refresh()
-        if (has_tables and not own.segments) or (own.segments and has_data(own)):
-            self._has_data = bool(own.segments)
-            return ""
-        for each in others:
-            each.refresh()
-        if not (full := [each for each in others if each.bases and has_data(each)]):
-            return ""
-        command = "manage.py raftctl restore --all --as-of latest"
-        if len(replicated_aliases()) > 1 and not has_tables:
-            command += ". If the other databases have their data, replace --all by --database"
         return (
-            f"This cluster has no data, but the archive in {self._archive.place.label} has a "
-            f"site, up to {local_time(max(each.end.latest_ms for each in full))}. To bring that "
-            f"back: {command}. If this is another site, give it an ARCHIVE of its own."
+            f"Another cluster is also writing to the archive in {self._archive.location.label}, "
+            f"under {directories}. Commands run on this site ignore those files. Configure a "
+            "separate ARCHIVE for the newer site (for example, staging) and restart its "
+            "raftnodes. This warning clears shortly after you move that site's directory out of "
+            "this archive, or one day after its last write."
         )
 
+    def refresh(self, own_name: str, now_ms: int) -> None:
+        """Inspect the archive. This takes only one request if there are no other timelines."""
+        archive = self._archive
+        others = [
+            archive.timeline(name) for name in sorted(archive.timeline_names()) if name != own_name
+        ]
+        own = archive.timeline(own_name)
+        self.active_names = [other.name for other in others if _is_active(other, own, now_ms)]
+        self.empty_cluster_problem = self._describe_empty_cluster(own, others) if others else ""
 
-def _is_written(other: Timeline, own: Timeline, now_ms: int) -> bool:
-    with suppress(ArchiveError):  # Another site's folder may be closed to this one.
-        end = max(other.listed(files.RECENT), key=lambda each: each.last, default=None)
+    def _describe_empty_cluster(self, own: Timeline, others: list[Timeline]) -> str:
+        has_tables = has_project_tables(self._database)
+        if not self._is_cluster_empty(own, has_tables=has_tables):
+            return ""
+        for timeline in others:
+            timeline.refresh()
+        restorable = [timeline for timeline in others if timeline.bases and has_data(timeline)]
+        if not restorable:
+            return ""
+        latest_ms = max(timeline.end.latest_ms for timeline in restorable)
+        sentences = [
+            f"This cluster has no data, but the archive in {self._archive.location.label} "
+            f"contains a site's data up to {local_time(latest_ms)}. To restore it, run "
+            "manage.py raftctl restore --all --as-of latest."
+        ]
+        if len(replicated_aliases()) > 1 and not has_tables:
+            sentences.append(
+                "If the other databases still have their data, use --database instead of --all."
+            )
+        sentences.append("If this is a different site, configure a separate ARCHIVE for it.")
+        return " ".join(sentences)
+
+    def _is_cluster_empty(self, own: Timeline, *, has_tables: bool) -> bool:
+        if self._has_data:
+            return False
+        # It is normal for a non-default database, such as a shard without tenants, to contain only
+        # what `migrate` created.
+        if has_tables and self._archive.group != DEFAULT_DB_ALIAS:
+            return False
+        own.refresh()
+        if not own.segments:
+            return not has_tables
+        if not has_data(own):
+            return True
+        # Cache the result, unless `has_data()` found every segment to be unreadable.
+        self._has_data = bool(own.segments)
+        return False
+
+
+def _is_active(other: Timeline, own: Timeline, now_ms: int) -> bool:
+    """Return whether `other` was written to recently, and after `own` had started."""
+    with suppress(ArchiveError):  # This site may not have access to another site's directory.
+        end = max(other.list_files(files.RECENT), key=lambda segment: segment.last, default=None)
         if end is not None and now_ms - end.latest_ms < ACTIVE_MS:
-            own.bases = own.bases or own.listed(files.BASES)
-            return bool(own.bases) and wrote_beside(end, own)
+            if not own.bases:
+                own.bases = own.list_files(files.BASES)
+            return bool(own.bases) and is_after_start(end, own)
     return False

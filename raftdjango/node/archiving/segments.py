@@ -1,12 +1,15 @@
-"""Writes this node's entries to the archive, unless another node does so.
+"""Write this node's entries to the archive as segments, unless another node is already doing so.
 
-Nodes agree on no writer. Each looks at the end of the archive: the one that wrote it goes on, and
-the others step in, one after another, when entries have waited for too long. So it does not matter
-why a writer has stopped: it may be down, cut off, or unable to reach the storage. Committed entries
-are the same on every node, so two writers only make segments overlap.
+Nodes do not elect a writer. Instead, each node polls the end of the archive. The node that wrote
+the last segment keeps writing, and the others take over in turn if entries remain unarchived for
+too long. This works regardless of whether the previous writer is down, partitioned or unable to
+reach the storage. Committed entries are identical on every node, so concurrent writers merely
+produce overlapping segments.
 
-A copy of the disks, and disks that were put back, have the cluster's id but another history. A node
-tells them apart by the cluster times of entries, and leaves a timeline that has one of theirs.
+A cluster that runs on cloned disks, or on disks that were reverted to an earlier state, has the
+same cluster id as the original but a different history. A node detects this by comparing the
+cluster times of archived entries with its own log. If a timeline contains an entry from a different
+history (a *foreign* entry), the node forks: it abandons that timeline and starts a new one.
 """
 
 from __future__ import annotations
@@ -15,8 +18,8 @@ import logging
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from raftdjango.archive import MomentMissing, files
-from raftdjango.archive.writing import in_segments, write_segment
+from raftdjango.archive import PointInTimeUnreachable, files
+from raftdjango.archive.writing import split_into_segments, write_segment
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -27,217 +30,275 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-READ_BYTES = 2 * 1024 * 1024
-"""The most log that is read at once. The event loop cannot run while a segment is encoded."""
-HELD_MS_MAX = 24 * 3_600_000
-"""How long the times may stand still. One entry that is dated years ahead must not end them."""
+READ_BYTES_MAX = 2 * 1024 * 1024
+"""Maximum number of log bytes to read at once, since encoding a segment stalls the event loop."""
+CLAMP_MS_MAX = 24 * 3_600_000
+"""Maximum amount by which a timestamp is increased to keep timestamps from going backward.
+
+Without this limit, a single entry dated years in the future would freeze all later timestamps.
+"""
 
 
 class SegmentWriter:
-    """Follows and extends the end of the cluster's timeline. One thread uses it."""
+    """Tracks the end of the cluster's timeline and appends segments to it.
+
+    Only the archiver's segment thread may modify this object.
+    """
 
     def __init__(self, archive: Archive, feed: Feed, *, cluster_id: bytes, machine: str) -> None:
         self._archive = archive
         self._feed = feed
-        self._cluster = cluster_id.hex()
+        self._cluster_hex = cluster_id.hex()
         self._machine = machine
-        self._start = feed.first_index - 1
-        """The entry after which an empty timeline begins."""
+        self._start_after_index = feed.first_index - 1
+        """If the timeline is empty, archiving starts after this log index."""
         self._checked_index = 0
-        self._written: ArchiveFile | None = None
+        self._last_written: ArchiveFile | None = None
         self._gaps: set[tuple[int, int]] = set()
-        """What other writers have skipped: the entry before each gap, and its last."""
-        self._compared: set[ArchiveFile] = set()
-        self._left: set[int] = set()
-        """The numbers of the timelines that have another history's entries."""
-        self._numbers = self._find_numbers()
-        self.timeline: Timeline = self._numbered(max(self._numbers, default=1))
+        """Ranges that other writers skipped, as (index before the gap, last missing index)."""
+        self._compared_segments: set[ArchiveFile] = set()
+        self._abandoned_numbers: set[int] = set()
+        """Numbers of the timelines that this node has abandoned."""
+        self._timeline_numbers = self._list_timeline_numbers()
+        self.timeline: Timeline = self._get_timeline(max(self._timeline_numbers, default=1))
         self.own_index = 0
-        """The last entry of the timeline that is known to be this node's."""
+        """Index of the last archived entry that is known to match this node's log."""
         self.end: ArchiveFile | None = None
-        """The segment with the last entry of the timeline."""
-        self.recent = 0
-        """The number of segments that are not merged yet."""
-        self.restores = 0
-        """How many restores this node has written. Each needs a base."""
+        """The segment that contains the last entry of the timeline."""
+        self.recent_count = 0
+        """Number of segments in the timeline's directory of recent segments."""
+        self.restore_count = 0
+        """Number of restore entries that this node has archived. Each requires a base backup."""
 
     @property
     def index(self) -> int:
-        """The last entry that need not be written."""
-        return self.end.last if self.end else max(self._start, self._feed.first_index - 1)
+        """The log index after which archiving should continue."""
+        if self.end:
+            return self.end.last
+        return max(self._start_after_index, self._feed.first_index - 1)
 
     @property
     def is_writer(self) -> bool:
-        """Whether this machine wrote the end of the timeline. A copy of it has the same name."""
-        end, name = self.end, files.in_names(self._machine)
-        return end is not None and end.last == self.own_index and end.machine == name
+        """Whether this machine wrote the last segment of the timeline.
+
+        Comparing machine names is not enough, because a clone of this machine has the same name.
+        """
+        end = self.end
+        machine = files.sanitize_machine_name(self._machine)
+        return end is not None and end.last == self.own_index and end.machine == machine
 
     @property
-    def is_guess(self) -> bool:
-        """Whether the cluster's id has several timelines, and this one may be another history's."""
-        return self.end is not None and not self.own_index and len(self._numbers) > 1
+    def is_timeline_uncertain(self) -> bool:
+        """Whether the cluster id has several timelines and the current choice is unverified."""
+        return self.end is not None and not self.own_index and len(self._timeline_numbers) > 1
 
     @property
     def would_leave_gap(self) -> bool:
-        """Whether this node lacks the entry that the timeline needs next."""
+        """Whether the next entry that the timeline needs is no longer available on this node."""
         return self.index + 1 < self._feed.first_index
 
     @property
     def is_up_to_date(self) -> bool:
-        """Whether the timeline ends with this node's last entry, and not with another's."""
+        """Whether the timeline ends with this node's last entry."""
         return self._feed.last_index == self.index and not (self.end and self._is_foreign(self.end))
 
-    def look(self) -> None:
-        """Find the end of the timeline, or of a new one if it has another history's entries."""
+    def poll(self) -> None:
+        """Find the end of the timeline, forking first if the timeline contains foreign entries."""
         while True:
             if not self.own_index:
-                self._choose()
-            found = self._list()
-            if (foreign := self._compare(found)) is None:
+                self._select_timeline()
+            segments = self._list_latest_segments()
+            foreign_segment = self._compare_with_log(segments)
+            if foreign_segment is None:
                 break
-            self._fork(foreign.last - 1)
-        # Of two writers that got equally far, all nodes take the same one for the writer.
-        self.end = max(found, key=lambda each: (each.last, each.machine), default=None)
+            self._fork(foreign_segment.last - 1)
+        # Break ties by machine name, so that all nodes agree on which node is the writer.
+        self.end = max(segments, key=lambda segment: (segment.last, segment.machine), default=None)
         self.own_index = min(self.own_index, self.end.last if self.end else 0)
 
-    def check_lead(self, *, has_all_entries: bool) -> None:
-        """Find out why the archive stays ahead: this node lags, or its disk was put back."""
+    def check_archive_ahead(self, *, has_all_entries: bool) -> None:
+        """Determine why the archive is ahead of this node, and fork if the histories differ.
+
+        Either this node is merely lagging, or its disk was reverted to an earlier state.
+        `has_all_entries` rules out lag: it means that this node has every committed entry.
+        """
         index = self._feed.last_index
-        if index == self._checked_index or (mine := self._feed.cluster_ms(index)) is None:
+        if index == self._checked_index:
+            return
+        local_cluster_ms = self._feed.cluster_ms(index)
+        if local_cluster_ms is None:
             return
         self.timeline.refresh()
         try:
-            is_same = next(self.timeline.entries(index, index)).cluster_ms == mine
-        except MomentMissing:
+            matches = next(self.timeline.entries(index, index)).cluster_ms == local_cluster_ms
+        except PointInTimeUnreachable:
             if not has_all_entries:
                 return
-            is_same = False
+            matches = False
         self._checked_index = index
-        if not is_same:
+        if not matches:
             self._fork(index - 1)
-            self.look()
+            self.poll()
 
-    def write(self, before_each: Callable[[], None]) -> None:
-        """Write the entries that the feed has beyond the end. `before_each` segment may raise."""
-        while self.end is not None and self.end != self._written:
-            if self.is_guess and self.would_leave_gap:
-                self._fork(0)  # After a gap, no reader could tell two histories apart.
-            elif self.timeline.is_sound(self.end):  # Its writer may have died while it wrote.
-                break
-            self.look()
-        feed, after, last = self._feed, self.index, self._feed.last_index
+    def write(self, before_segment: Callable[[], None]) -> None:
+        """Archive all entries in the feed that follow the end of the timeline.
+
+        `before_segment` is called before each segment is written, and can raise to abort.
+        """
+        self._verify_end()
+        after = self.index
+        last = self._feed.last_index
         if self.would_leave_gap:
             logger.error(
-                "Group %s: no node has archived the entries %d to %d, and this one does not have "
-                "them. The archive has a gap there, unless another node fills it.",
+                "Group %s: Entries %d to %d have not been archived and are not available on this "
+                "node. The archive will have a gap unless another node can supply them.",
                 self._archive.group,
                 after + 1,
-                feed.first_index - 1,
+                self._feed.first_index - 1,
             )
-            after = feed.first_index - 1
-        for piece in self._write(after, last, before_each, self.end.latest_ms if self.end else 0):
-            self.end, self._written, self.own_index = piece, piece, piece.last
+            after = self._feed.first_index - 1
+        previous_time_ms = self.end.latest_ms if self.end else 0
+        for segment in self._write_range(after, last, before_segment, previous_time_ms):
+            self.end = segment
+            self._last_written = segment
+            self.own_index = segment.last
 
-    def fill_gaps(self, before_each: Callable[[], None]) -> None:
-        """Write the entries that another writer lacked, if this node has them."""
-        for after, last in sorted(gap for gap in self._gaps if gap[1] < self.own_index):
+    def _verify_end(self) -> None:
+        """Ensure that it is safe to append after a segment that another writer created."""
+        while self.end is not None and self.end != self._last_written:
+            if self.is_timeline_uncertain and self.would_leave_gap:
+                # Readers cannot detect a change of history across a gap, so use a new timeline.
+                self._fork(0)
+            elif self.timeline.is_intact(self.end):  # The writer may have crashed mid-upload.
+                return
+            self.poll()
+
+    def fill_gaps(self, before_segment: Callable[[], None]) -> None:
+        """Archive the entries that other writers skipped, if they are available on this node."""
+        gaps = sorted((after, last) for after, last in self._gaps if last < self.own_index)
+        for after, last in gaps:
             if self._feed.first_index <= after + 1:
-                list(self._write(after, last, before_each))
+                list(self._write_range(after, last, before_segment))
             self._gaps.remove((after, last))
 
-    def _write(
-        self, after: int, last: int, before_each: Callable[[], None], since_ms: int = 0
+    def _write_range(
+        self, after: int, last: int, before_segment: Callable[[], None], previous_time_ms: int = 0
     ) -> Iterator[ArchiveFile]:
-        known_ms = self._feed.cluster_ms(after)
-        after_ms = -1 if known_ms is None else known_ms
+        """Archive the entries from `after + 1` to `last`, and yield each segment once written."""
+        after_ms = self._feed.cluster_ms(after)
+        if after_ms is None:
+            after_ms = -1
         while after < last:
-            entries = self._feed.read(after, READ_BYTES)[: last - after]
-            for segment in in_segments(_never_backwards(since_ms, entries)):
-                before_each()
-                piece = write_segment(
-                    self.timeline, segment, after_ms=after_ms, machine=self._machine
+            entries = self._feed.read(after, READ_BYTES_MAX)[: last - after]
+            for batch in split_into_segments(_clamp_timestamps(previous_time_ms, entries)):
+                before_segment()
+                segment = write_segment(
+                    self.timeline, batch, after_ms=after_ms, machine=self._machine
                 )
-                after, after_ms, since_ms = piece.last, piece.cluster_ms, segment[-1].time_ms
-                self.restores += piece.kind == files.RESTORE
-                yield piece
+                after = segment.last
+                after_ms = segment.cluster_ms
+                previous_time_ms = batch[-1].time_ms
+                if segment.kind == files.RESTORE:
+                    self.restore_count += 1
+                yield segment
 
-    def _is_foreign(self, piece: ArchiveFile) -> bool:
-        return self._feed.cluster_ms(piece.last) not in {None, piece.cluster_ms}
+    def _is_foreign(self, segment: ArchiveFile) -> bool:
+        return self._feed.cluster_ms(segment.last) not in {None, segment.cluster_ms}
 
-    def _compare(self, found: list[ArchiveFile]) -> ArchiveFile | None:
-        """Return the first piece that is another history's. Two may have written at once."""
-        self._compared.intersection_update(found)
-        for piece in found:
-            if piece not in self._compared and piece.last <= self._feed.last_index:
-                if (mine := self._feed.cluster_ms(piece.last)) == piece.cluster_ms:
-                    self.own_index = max(self.own_index, piece.last)
-                elif mine is not None:
-                    return piece
-                self._compared.add(piece)
+    def _compare_with_log(self, segments: list[ArchiveFile]) -> ArchiveFile | None:
+        """Advance `own_index` over matching segments, and return the first foreign segment, if any.
+
+        Checking only the last segment is not enough, because two diverged clusters may have
+        written to the timeline concurrently.
+        """
+        self._compared_segments.intersection_update(segments)
+        for segment in segments:
+            if segment in self._compared_segments or segment.last > self._feed.last_index:
+                continue
+            local_cluster_ms = self._feed.cluster_ms(segment.last)
+            if local_cluster_ms == segment.cluster_ms:
+                self.own_index = max(self.own_index, segment.last)
+            elif local_cluster_ms is not None:
+                return segment
+            self._compared_segments.add(segment)
         return None
 
-    def _numbered(self, number: int) -> Timeline:
-        return self._archive.timeline(f"{self._cluster}-{number}")
+    def _get_timeline(self, number: int) -> Timeline:
+        return self._archive.timeline(f"{self._cluster_hex}-{number}")
 
-    def _find_numbers(self) -> set[int]:
-        found = [name.partition("-") for name in self._archive.names()]
-        return {int(number) for cluster, _, number in found if cluster == self._cluster}
+    def _list_timeline_numbers(self) -> set[int]:
+        parts = [name.partition("-") for name in self._archive.timeline_names()]
+        return {int(number) for cluster_hex, _, number in parts if cluster_hex == self._cluster_hex}
 
-    def _choose(self) -> None:
-        """Go to the newest timeline that ends with one of this node's entries, if there is one."""
-        self._numbers = self._find_numbers()
-        if not (numbers := self._numbers - self._left) - {self.timeline.number}:
+    def _select_timeline(self) -> None:
+        """Switch to the newest timeline whose last entry matches this node's log, if any does."""
+        self._timeline_numbers = self._list_timeline_numbers()
+        candidates = self._timeline_numbers - self._abandoned_numbers
+        if candidates <= {self.timeline.number}:
             return
-        for timeline in map(self._numbered, sorted(numbers, reverse=True)):
-            end = max(timeline.listed(files.RECENT), key=lambda each: each.last, default=None)
+        for number in sorted(candidates, reverse=True):
+            timeline = self._get_timeline(number)
+            recent = timeline.list_files(files.RECENT)
+            end = max(recent, key=lambda segment: segment.last, default=None)
             if end is not None and self._feed.cluster_ms(end.last) == end.cluster_ms:
                 if timeline.name != self.timeline.name:
-                    self._enter(timeline)
+                    self._switch_to(timeline)
                 return
 
-    def _enter(self, timeline: Timeline) -> None:
-        self.timeline, self.end, self._written, self.own_index = timeline, None, None, 0
+    def _switch_to(self, timeline: Timeline) -> None:
+        self.timeline = timeline
+        self.end = None
+        self._last_written = None
+        self.own_index = 0
         self._checked_index = 0
         self._gaps.clear()
 
-    def _list(self) -> list[ArchiveFile]:
-        """Return the timeline's last segments, and note the gaps between them."""
-        recent = self.timeline.listed(files.RECENT)
-        self.recent = len(recent)
-        reach = self.end.last if self.end and self.end in recent else None
-        for piece in recent:
-            if reach is not None and piece.first > reach + 1:
-                self._gaps.add((reach, piece.first - 1))
-            reach = max(reach or 0, piece.last)
-        found = recent or self.timeline.listed(files.MERGED)
-        written = self._written
-        if written and all(each.last < written.last for each in found) and self._exists(written):
-            found.append(written)  # The storage does not list it yet.
-        return found
+    def _list_latest_segments(self) -> list[ArchiveFile]:
+        """Return the recent segments, or the merged segments if there are no recent segments."""
+        recent = self.timeline.list_files(files.RECENT)
+        self.recent_count = len(recent)
+        self._record_gaps(recent)
+        segments = recent or self.timeline.list_files(files.MERGED)
+        written = self._last_written
+        if (
+            written
+            and all(segment.last < written.last for segment in segments)
+            and self._exists(written)
+        ):
+            segments.append(written)  # The storage's listing does not include this segment yet.
+        return segments
 
-    def _exists(self, piece: ArchiveFile) -> bool:
-        return piece not in self.timeline.unusable and self.timeline.place.exists(piece.name)
+    def _record_gaps(self, recent: list[ArchiveFile]) -> None:
+        covered_index = self.end.last if self.end and self.end in recent else None
+        for segment in recent:
+            if covered_index is not None and segment.first > covered_index + 1:
+                self._gaps.add((covered_index, segment.first - 1))
+            covered_index = max(covered_index or 0, segment.last)
 
-    def _fork(self, same_at_most: int) -> None:
-        former = self.timeline
-        self._left.add(former.number)
-        self._enter(self._numbered(max(self._left) + 1))
-        self._start = min(same_at_most, self._feed.last_index - 1)
+    def _exists(self, segment: ArchiveFile) -> bool:
+        return segment not in self.timeline.unusable and self.timeline.location.exists(segment.name)
+
+    def _fork(self, common_index_max: int) -> None:
+        """Start a new timeline. The two histories agree at most up to `common_index_max`."""
+        previous = self.timeline
+        self._abandoned_numbers.add(previous.number)
+        self._switch_to(self._get_timeline(max(self._abandoned_numbers) + 1))
+        self._start_after_index = min(common_index_max, self._feed.last_index - 1)
         logger.warning(
-            "Group %s: the archive's timeline %s has other entries than this node. Were the disks "
-            "put back to an earlier state, or does a copy of this cluster write there? This node "
-            "goes on in %s.",
+            "Group %s: Archive timeline %s does not match this node's log. Either the disks were "
+            "reverted to an earlier state, or a clone of this cluster is writing to the same "
+            "archive. This node is switching to timeline %s.",
             self._archive.group,
-            former.name,
+            previous.name,
             self.timeline.name,
         )
 
 
-def _never_backwards(time_ms: int, entries: Iterable[FeedEntry]) -> Iterator[FeedEntry]:
-    """Give each entry the time of the one before it, while this node's clock is behind that."""
+def _clamp_timestamps(previous_time_ms: int, entries: Iterable[FeedEntry]) -> Iterator[FeedEntry]:
+    """Keep timestamps from going backward by repeating the previous timestamp where necessary."""
     for entry in entries:
-        if 0 < time_ms - entry.time_ms <= HELD_MS_MAX:
-            yield replace(entry, time_ms=time_ms)
+        if 0 < previous_time_ms - entry.time_ms <= CLAMP_MS_MAX:
+            yield replace(entry, time_ms=previous_time_ms)
         else:
-            time_ms = entry.time_ms
+            previous_time_ms = entry.time_ms
             yield entry

@@ -1,4 +1,8 @@
-"""Notes in a timeline which site it belongs to, so that one name stands for all databases."""
+"""Record which site a timeline belongs to.
+
+This allows an operator to select the timelines of all databases by naming only the timeline of the
+main database.
+"""
 
 from __future__ import annotations
 
@@ -14,9 +18,14 @@ if TYPE_CHECKING:
 
 
 def mark_site(timeline: Timeline, data_dir: Path) -> bool:
-    """Mark a timeline with the main database's cluster. Return False if that has not formed yet."""
+    """Mark a timeline with the cluster id of the site's main database.
+
+    Return False if the main database's cluster has not formed yet.
+    """
     ids = cluster_ids(data_dir)
-    main = ids[main_group(ids)] if ids else b""
-    if main and main != timeline.cluster_id:
-        timeline.mark(main)
-    return bool(main)
+    main_cluster_id = ids[main_group(ids)] if ids else None
+    if not main_cluster_id:
+        return False
+    if main_cluster_id != timeline.cluster_id:
+        timeline.mark(main_cluster_id)
+    return True

@@ -1,8 +1,9 @@
-"""Gives committed entries a time of day. The log has only their cluster time.
+"""Estimate the Unix time at which each entry was committed. The log only records cluster time.
 
-Within one term, cluster time is the leader's monotonic clock plus a constant. The entry that this
-node has applied the soonest shows that constant best, so an entry that waited for the applier still
-gets the time of its commit. Between terms, cluster time may have stood still.
+Within a term, cluster time is the leader's monotonic clock plus a constant. The best estimate of
+that constant comes from the entry that this node applied with the least delay. Using it for the
+whole term gives every entry its commit time, even if the entry had to wait for the applier. Each
+term needs its own estimate, because cluster time may be paused between terms.
 """
 
 from __future__ import annotations
@@ -13,56 +14,68 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 DRIFT = 1e-4
-"""How much faster this machine's clock may run than the leader's."""
+"""Maximum relative rate at which this machine's clock is assumed to gain on the leader's clock."""
 
 
 class CommitTimes:
-    """Computes the times of entries, in the order of the log."""
+    """Converts cluster times to Unix times. Entries must be processed in log order."""
 
     def __init__(self, monotonic_ms: Callable[[], int], wall_ms: Callable[[], int]) -> None:
         self._monotonic_ms = monotonic_ms
         self._wall_ms = wall_ms
-        self._soonest: dict[int, tuple[int, int]] = {}
-        """By term: the least of monotonic time minus cluster time, and when that was seen."""
+        self._min_delays: dict[int, tuple[int, int]] = {}
+        """For each term, the smallest delay (monotonic minus cluster time) and when it was seen."""
         self._offsets: dict[int, int] = {}
-        """By term: Unix time minus cluster time."""
+        """For each term, the difference between Unix time and cluster time."""
         self._last_offset: int | None = None
-        self._present_offset = 0
+        self._current_offset = 0
 
     def resume(self, term: int, cluster_ms: int, time_ms: int) -> None:
-        """Go on after an entry to which an earlier run has given this time."""
-        self._offsets[term] = self._last_offset = time_ms - cluster_ms
+        """Resume after a restart, given the last entry that already has a Unix time."""
+        offset = time_ms - cluster_ms
+        self._offsets[term] = offset
+        self._last_offset = offset
 
     def observe(self, term: int, cluster_ms: int, applied_at_ms: int) -> None:
-        """Note the monotonic time at which this node, having caught up, applied an entry."""
+        """Record the monotonic time at which an entry was applied while the node was caught up."""
         delay = applied_at_ms - cluster_ms
-        least, seen_at = self._soonest.get(term, (delay, applied_at_ms))
-        if delay <= least + DRIFT * (applied_at_ms - seen_at):
-            self._soonest[term] = delay, applied_at_ms
+        min_delay, seen_at_ms = self._min_delays.get(term, (delay, applied_at_ms))
+        if delay <= min_delay + DRIFT * (applied_at_ms - seen_at_ms):
+            self._min_delays[term] = (delay, applied_at_ms)
 
     def read_clock(self, cluster_ms: int) -> None:
-        """Read the time of day, by which `time_of` goes from now on, at this cluster time."""
-        self._present_offset = self._wall_ms() - cluster_ms
-        ahead_ms = self._wall_ms() - self._monotonic_ms()
-        for term, (delay, _) in self._soonest.items():
-            self._offsets[term] = delay + ahead_ms
+        """Update the offsets from the wall clock. `cluster_ms` is the current cluster time."""
+        self._current_offset = self._wall_ms() - cluster_ms
+        monotonic_to_unix_ms = self._wall_ms() - self._monotonic_ms()
+        for term, (delay, _) in self._min_delays.items():
+            self._offsets[term] = delay + monotonic_to_unix_ms
 
     def time_of(self, term: int, cluster_ms: int, proposal_id: bytes | None) -> int:
-        """Return the Unix time of the next entry."""
-        if (offset := self._offsets.get(term)) is None:
-            # This node did not see the term. A proposal's id begins with the time of its worker,
-            # whose clock counts only as far as cluster time may have stood still.
-            offset, least = self._present_offset, self._last_offset
-            if proposal_id or least is not None:
-                proposed_ms = int.from_bytes((proposal_id or b"")[:8]) // 1_000_000
-                offset = min(proposed_ms - cluster_ms, offset)
-            if least is not None:
-                offset = max(offset, least)
+        """Return the Unix time of the next entry in the log."""
+        offset = self._offsets.get(term)
+        if offset is None:
+            offset = self._estimate_offset(cluster_ms, proposal_id)
         self._last_offset = offset
         return cluster_ms + offset
 
+    def _estimate_offset(self, cluster_ms: int, proposal_id: bytes | None) -> int:
+        """Estimate the offset of an entry from a term that this node did not observe.
+
+        A proposal id starts with a timestamp from the application process, whose clock may be
+        wrong. The true offset only grows, when cluster time is paused, so the estimate is clamped
+        between the previous entry's offset and the current offset.
+        """
+        offset = self._current_offset
+        if proposal_id or self._last_offset is not None:
+            proposed_ms = int.from_bytes((proposal_id or b"")[:8]) // 1_000_000
+            offset = min(proposed_ms - cluster_ms, offset)
+        if self._last_offset is not None:
+            offset = max(offset, self._last_offset)
+        return offset
+
     def forget_before(self, term: int) -> None:
-        """Drop what is known of earlier terms."""
-        for each in [each for each in self._offsets if each < term]:
-            del self._offsets[each]
-            self._soonest.pop(each, None)
+        """Discard the estimates for all terms before `term`."""
+        old_terms = [known_term for known_term in self._offsets if known_term < term]
+        for old_term in old_terms:
+            del self._offsets[old_term]
+            self._min_delays.pop(old_term, None)

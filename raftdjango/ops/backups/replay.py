@@ -133,7 +133,7 @@ def damage_met(timeline: Timeline) -> list[str]:
     """Return what is wrong with the pieces that the reader has found a way around."""
     # A piece that has gone since it was listed was merged into a larger one, or was too old.
     unusable = timeline.unusable.items()
-    return [str(error) for piece, error in unusable if timeline.place.exists(piece.name)]
+    return [str(error) for piece, error in unusable if timeline.location.exists(piece.name)]
 
 
 def batches(entries: Iterable[FeedEntry], length: int) -> Iterator[list[FeedEntry]]:

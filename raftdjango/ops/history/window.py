@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from django.utils.translation import gettext
 
-from raftdjango.archive.time_index import Dating
+from raftdjango.archive.time_index import TimeIndex
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore.local_cluster import lags
 from raftdjango.ops.restore.resolver import Scope, TimelineResolver
@@ -16,7 +16,7 @@ from raftdjango.ops.text.times import format_time, parse_index, parse_time
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from raftdjango.archive import Archive, Moment, Timeline
+    from raftdjango.archive import Archive, PointInTime, Timeline
 
 AROUND_MS, LENGTH_MS = 5 * 60_000, 60 * 60_000
 """How far a window reaches to both sides of a time, and how long it is without a beginning."""
@@ -47,7 +47,7 @@ def find_window(
     choice = resolver.timelines(alias, archive)
     clock = present(alias)
     now = clock.now_ms
-    named: dict[str | None, Moment] = {}
+    named: dict[str | None, PointInTime] = {}
     """The entries that are named by their indexes. They count, whatever their times are."""
 
     def parse(text: str) -> int:
@@ -76,22 +76,26 @@ def find_window(
     else:
         timeline = choice.newest() if is_open else choice.running_at(until_ms)
     is_behind = (is_open or until_ms >= timeline.times()[1]) and lags(alias, timeline)
-    dating = Dating(timeline, since_ms - 1, until_ms, present=clock)
-    first, last = dating.meaning(since_ms - 1), dating.meaning(until_ms)
+    dating = TimeIndex(timeline, since_ms - 1, until_ms, local_clock=clock)
+    first, last = dating.look_up(since_ms - 1), dating.look_up(until_ms)
     after = first.indexes[0] if first.last else 0
     # Entries that are missing before `following` may be of that time too.
-    up_to = timeline.end.last if is_open else max([last.following - 1, *last.indexes])
+    up_to = timeline.end.last if is_open else max([last.next_index - 1, *last.indexes])
     for moment in [each for each in named.values() if each.timeline is timeline]:
         after, up_to = min(after, moment.index - 1), max(up_to, moment.index)
     after = max([after, *(span.first for span in timeline.spans()[:1])])
-    up_to = min(up_to, choice.last_of(timeline))
+    up_to = min(up_to, choice.last_index_of(timeline))
     resolver.check_entries(alias, timeline, up_to)
     window = Window(since_ms, until_ms, timeline, after, up_to, [])
-    window.notes.extend(_notes(archive, window, first.doubt or last.doubt, is_behind=is_behind))
+    window.notes.extend(
+        _notes(archive, window, first.ambiguity or last.ambiguity, is_behind=is_behind)
+    )
     return window
 
 
-def _notes(archive: Archive, window: Window, doubt: str, *, is_behind: bool) -> Iterator[str]:
+def _notes(
+    archive: Archive, window: Window, doubt: str | None, *, is_behind: bool
+) -> Iterator[str]:
     """Yield why the window may lack what the operator looks for, or have more."""
     timeline, since_ms = window.timeline, window.since_ms
     others = other_timelines(archive, timeline)

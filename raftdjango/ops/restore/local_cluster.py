@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING
 
 from django.utils.translation import gettext
 
-from raftdjango.archive import MomentMissing
-from raftdjango.archive.reader import described
+from raftdjango.archive import PointInTimeUnreachable
+from raftdjango.archive.reader import describe_timelines
 from raftdjango.client.local_database import has_project_tables, local_state
 from raftdjango.conf import database_path, get_settings, group_of
 from raftdjango.data_dir.cluster_id import ORIGIN_BYTES, recoveries
@@ -58,7 +58,7 @@ def cluster_state(alias: str) -> AppliedState | None:
 def writes_to(archive: Archive) -> bool:
     """Return whether `archive` is the one that the `ARCHIVE` setting names."""
     location = get_settings().archive
-    return bool(location) and open_location(location).label == archive.place.label
+    return bool(location) and open_location(location).label == archive.location.label
 
 
 def archive_status(alias: str) -> ArchiveStatus | None:
@@ -110,7 +110,7 @@ def own_timeline(
             "This cluster's history has forked, and only its raftnode knows which timeline is its "
             "own. Start that, or name one with --timeline: %(found)s."
         )
-        % {"found": described(branches)}
+        % {"found": describe_timelines(branches)}
     )
 
 
@@ -134,7 +134,7 @@ def _parent(child: Timeline, timelines: list[Timeline]) -> Timeline | None:
     if not earlier or not child.segments:
         return None
     first_segment = child.segments[0]
-    if not child.is_sound(first_segment):
+    if not child.is_intact(first_segment):
         return None
     index = first_segment.first - 1
     _, cluster_ms = child.read_segment(first_segment)
@@ -153,7 +153,7 @@ def _parent(child: Timeline, timelines: list[Timeline]) -> Timeline | None:
 def _contains(timeline: Timeline, index: int, cluster_ms: int) -> bool:
     try:
         return next(timeline.entries(index, index)).cluster_ms == cluster_ms
-    except MomentMissing:
+    except PointInTimeUnreachable:
         return False
 
 
@@ -253,7 +253,7 @@ def _has_foreign_entries(alias: str, timeline: Timeline, index: int) -> bool:
         status = get_status(alias, timeout_s=COMPARE_TIMEOUT_S)
         if (state := local_state(database_path(alias))) is None:
             break
-        with suppress(MomentMissing):
+        with suppress(PointInTimeUnreachable):
             (entry,) = timeline.entries(state.applied_index, state.applied_index)
             if entry.cluster_ms != state.time_ms:
                 return True

@@ -105,7 +105,7 @@ from django.db import DEFAULT_DB_ALIAS
 from django.utils.translation import gettext
 
 from raftdjango.archive import ArchiveError
-from raftdjango.archive.reader import Choice, described, has_writes, is_blank
+from raftdjango.archive.reader import TimelineSelector, describe_timelines, has_writes, is_blank
 from raftdjango.conf import replicated_aliases
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore import local_cluster
@@ -164,7 +164,7 @@ class TimelineResolver:
             self._catalog = SiteCatalog(archive_location, ignore_local=ignore_local)
             self._site = _choose_site(self._catalog, scope, timeline_name, time_ms)
 
-    def timelines(self, alias: str, archive: Archive) -> Choice:
+    def timelines(self, alias: str, archive: Archive) -> TimelineSelector:
         """Run step 2: return the timelines to read for one database, oldest first."""
         catalog, site = self._catalog, self._site
         if catalog is None or site is None:
@@ -249,13 +249,13 @@ def _named_sites(sites: list[Site], name: str) -> list[Site]:
         ]
         if found:
             return found
-    available = described(_main_timelines(sites)) or "none"
+    available = describe_timelines(_main_timelines(sites)) or "none"
     raise ArchiveError(f"The archive has no timeline {name}. It has: {available}.")
 
 
 def _newest(sites: list[Site], time_ms: int | None) -> Site:
-    """Return the site that started last, or last before `time_ms`. `Choice` enforces note (*)."""
-    choice = Choice(_main_timelines(sites))
+    """Return the site that started last, or last before `time_ms`. `TimelineSelector` enforces note (*)."""
+    choice = TimelineSelector(_main_timelines(sites))
     main = choice.newest() if time_ms is None else choice.running_at(time_ms)
     return next(site for site in sites if site.main is main)
 
@@ -272,14 +272,14 @@ def _check_continues_previous(chosen: Site, candidates: list[Site]) -> None:
             "%(old)s, and has been written to. To bring the earlier one back, in place of "
             "those writes, add: --timeline %(name)s. Or name the later one."
         )
-        % {"new": described([new]), "old": described([old]), "name": old.name}
+        % {"new": describe_timelines([new]), "old": describe_timelines([old]), "name": old.name}
     )
 
 
-def _timelines_of_other_site(catalog: SiteCatalog, site: Site, alias: str) -> Choice:
+def _timelines_of_other_site(catalog: SiteCatalog, site: Site, alias: str) -> TimelineSelector:
     """Apply row D1."""
     if timelines := site.timelines[alias]:
-        return Choice(timelines)
+        return TimelineSelector(timelines)
     raise OperationAborted(
         gettext(
             "The archive does not tell which timeline of %(alias)s is that of the site "
@@ -288,22 +288,24 @@ def _timelines_of_other_site(catalog: SiteCatalog, site: Site, alias: str) -> Ch
         )
         % {
             "alias": alias,
-            "site": described(_main_timelines([site])),
-            "found": described(catalog.timelines[alias]) or gettext("none"),
+            "site": describe_timelines(_main_timelines([site])),
+            "found": describe_timelines(catalog.timelines[alias]) or gettext("none"),
         }
     )
 
 
-def _choose_for_database(alias: str, archive: Archive, name: str, *, site_has_data: bool) -> Choice:
+def _choose_for_database(
+    alias: str, archive: Archive, name: str, *, site_has_data: bool
+) -> TimelineSelector:
     """Apply rows D2 to D5. If the archive has no timeline of the database, raise `ArchiveError`."""
-    timelines = archive.existing(name)
+    timelines = archive.find_timelines(name)
     if name:  # D2
-        return Choice(timelines)
+        return TimelineSelector(timelines)
 
     own = local_cluster.own_timeline(alias, archive, timelines)
     has_data = site_has_data or local_cluster.has_tables(alias)
     if own is not None and (has_data or has_writes(own)):  # D3
-        return Choice(local_cluster.with_ancestors(own, timelines), is_one_site=True)
+        return TimelineSelector(local_cluster.with_ancestors(own, timelines), is_one_site=True)
 
     if has_data and local_cluster.cluster_state(alias) and local_cluster.writes_to(archive):  # D4
         raise OperationAborted(
@@ -312,11 +314,11 @@ def _choose_for_database(alias: str, archive: Archive, name: str, *, site_has_da
                 "status. It has %(others)s. To take another cluster's data, name it, as in: "
                 "--timeline %(name)s"
             )
-            % {"others": described(timelines), "name": timelines[-1].name}
+            % {"others": describe_timelines(timelines), "name": timelines[-1].name}
         )
 
     others = [timeline for timeline in timelines if timeline is not own and not is_blank(timeline)]
-    return Choice(others or timelines)  # D5
+    return TimelineSelector(others or timelines)  # D5
 
 
 def _main_timelines(sites: list[Site]) -> list[Timeline]:

@@ -8,16 +8,16 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from django.utils.translation import gettext
 
-from raftdjango.archive import MomentMissing
-from raftdjango.archive.reader import described
-from raftdjango.archive.time_index import Present
+from raftdjango.archive import PointInTimeUnreachable
+from raftdjango.archive.reader import describe_timelines
+from raftdjango.archive.time_index import LocalClock
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore import local_cluster
 from raftdjango.ops.text.times import format_time, parse_index, parse_time
 
 if TYPE_CHECKING:
-    from raftdjango.archive import Archive, Moment, Timeline
-    from raftdjango.archive.reader import Choice
+    from raftdjango.archive import Archive, PointInTime, Timeline
+    from raftdjango.archive.reader import TimelineSelector
     from raftdjango.ops.restore.resolver import TimelineResolver
 
 LATEST = "latest"
@@ -36,7 +36,7 @@ class RestorePoint(NamedTuple):
 
     as_of: str
     """The text that the operator typed."""
-    moment: Moment
+    moment: PointInTime
     asked_ms: int | None
     """The time that was asked for, or None for a log index and for "latest"."""
     is_latest: bool
@@ -49,11 +49,11 @@ def now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-def present(alias: str) -> Present:
+def present(alias: str) -> LocalClock:
     """Return this machine's time, and how far ahead its raftnode believes the clock to be."""
     status = local_cluster.archive_status(alias)
     ahead_s = status.get("clock_ahead_s", 0) if status else 0
-    return Present(now_ms(), 1000 * ahead_s)
+    return LocalClock(now_ms(), 1000 * ahead_s)
 
 
 def parse_target(as_of: str, started_ms: int | None = None) -> Target:
@@ -76,12 +76,12 @@ def find_restore_point(
     archive_lags = _needs_last_entries(target, newest) and local_cluster.lags(alias, newest)
     try:
         moment = _find_moment(alias, choice, target)
-    except MomentMissing as missing:
+    except PointInTimeUnreachable as missing:
         if not (others := other_timelines(archive, newest)):
             raise
         raise OperationAborted(
             gettext("%(reason)s With --timeline you can choose %(others)s.")
-            % {"reason": missing, "others": described(others)}
+            % {"reason": missing, "others": describe_timelines(others)}
         ) from missing
     resolver.check_entries(alias, moment.timeline, moment.index)
     is_latest = moment.index >= moment.timeline.end.last
@@ -104,7 +104,7 @@ def find_restore_point(
 
 def other_timelines(archive: Archive, timeline: Timeline) -> list[Timeline]:
     """Return all timelines of the archive except `timeline`."""
-    if len(archive.names()) < 2:
+    if len(archive.timeline_names()) < 2:
         return []
     return [other for other in archive.timelines() if other.name != timeline.name]
 
@@ -116,7 +116,7 @@ def _needs_last_entries(target: Target, timeline: Timeline) -> bool:
     return not target.time_ms or target.time_ms >= timeline.end.latest_ms
 
 
-def _find_moment(alias: str, choice: Choice, target: Target) -> Moment:
+def _find_moment(alias: str, choice: TimelineSelector, target: Target) -> PointInTime:
     if target.index is not None:
         return choice.at_index(target.index)
     if target.time_ms is not None:

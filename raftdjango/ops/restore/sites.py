@@ -43,7 +43,7 @@ class Site:
         """Whether anything other than `migrate` and `restore` has written to it, or may have."""
         if self._has_unarchived_entries:
             return True
-        return any(has_writes(timeline, by_use=True) for timeline in self.all_timelines)
+        return any(has_writes(timeline, application_only=True) for timeline in self.all_timelines)
 
     @cached_property
     def seeded_aliases(self) -> set[str]:
@@ -51,7 +51,7 @@ class Site:
         return {
             alias
             for alias, timelines in self.timelines.items()
-            if any(timeline.was_filled for timeline in timelines)
+            if any(timeline.has_external_data for timeline in timelines)
         }
 
     def continues(self, earlier: Site) -> bool:
@@ -85,7 +85,7 @@ class SiteCatalog:
         aliases = {group_of(alias): alias for alias in replicated_aliases()}
         self.main_alias = aliases[main_group(aliases)]
         self._archives = {alias: open_archive(group, location) for group, alias in aliases.items()}
-        self.location_label = self._archives[self.main_alias].place.label
+        self.location_label = self._archives[self.main_alias].location.label
         self._marks = cache(Timeline.marks)
         self.timelines = self._list_timelines()
         """All timelines by database alias, oldest first."""

@@ -152,5 +152,5 @@ def find_archive_undo(alias: str, timeline: Timeline, restore_index: int) -> Arc
     has_other_timelines = True
     with suppress(ArchiveError):  # The restore has succeeded, even if the archive fails now.
         is_archived = wait_for_archive(alias, timeline, index)
-        has_other_timelines = len(open_archive(group_of(alias)).names()) > 1
+        has_other_timelines = len(open_archive(group_of(alias)).timeline_names()) > 1
     return ArchiveUndo(index, timeline.name if has_other_timelines else "", is_archived)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.archive.reader import described
+from raftdjango.archive.reader import describe_timelines
 from raftdjango.ops.history.summary import deleted_first, told
 from raftdjango.ops.subcommands.formatting import format_number, format_table, shell_word
 from raftdjango.ops.text.escaping import plain
@@ -63,8 +63,8 @@ def format_restore_point(point: RestorePoint) -> str:
         lines.append("The archive ends there.")
     if others := point.other_timelines:
         lines.append(
-            f"The archive has several timelines. This is {described([moment.timeline])}. With "
-            f"--timeline you can choose {described(others)}."
+            f"The archive has several timelines. This is {describe_timelines([moment.timeline])}. With "
+            f"--timeline you can choose {describe_timelines(others)}."
         )
     return "\n".join(lines)
 

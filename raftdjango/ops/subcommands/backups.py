@@ -440,7 +440,7 @@ class History(Operation):
         dialog.say(text.format_history(window, summary, reader.problems))
         if summary.suspect is not None:
             place = {"database": options.database, "archive": options.archive}
-            timeline = window.timeline.name if len(archive.names()) > 1 else ""
+            timeline = window.timeline.name if len(archive.timeline_names()) > 1 else ""
             dialog.say(
                 text.format_advice(summary.suspect, reader.parents, **place, timeline=timeline)
             )

@@ -1,4 +1,4 @@
-"""The reader finds moments by time and index, and names what is damaged or missing."""
+"""The reader finds moments by time and index, and names what is corrupt or missing."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from dataclasses import replace
 import pytest
 from django.core.files.storage import InMemoryStorage
 
-from raftdjango.archive import ArchiveError, MomentMissing, files, open_archive
-from raftdjango.archive.reader import Choice
+from raftdjango.archive import ArchiveError, PointInTimeUnreachable, files, open_archive
+from raftdjango.archive.reader import TimelineSelector
 from raftdjango.archive.writing import write_segment
 from raftdjango.entries import Barrier, Command, Restore
 from raftdjango.fileio.locations import StorageLocation
@@ -41,7 +41,7 @@ def add(source, count, time_ms=None):
 
 
 def any_of(archive):
-    return Choice(archive.existing(""))
+    return TimelineSelector(archive.find_timelines(""))
 
 
 def at(seconds):
@@ -59,9 +59,9 @@ def test_a_time_gives_the_last_entry_up_to_it(source, directory):
     times = [0, 0.999, 1, 3, 3.5, 4, 9, 1000]
     assert [any_of(archive).at_time(at(each)).index for each in times] == [2, 2, 3, 5, 5, 6, 11, 11]
     assert any_of(archive).at_index(7).time_ms == at(5)
-    with pytest.raises(MomentMissing, match=r"begins after .* No earlier moment"):
+    with pytest.raises(PointInTimeUnreachable, match=r"begins after .* No earlier restore point"):
         any_of(archive).at_time(at(-1))
-    with pytest.raises(MomentMissing, match=r"ends before entry 20\. .* is entry 11 of"):
+    with pytest.raises(PointInTimeUnreachable, match=r"ends before entry 20\. .* is entry 11 at"):
         any_of(archive).at_index(20)
 
 
@@ -91,13 +91,13 @@ def test_a_harmed_segment_is_named_with_the_latest_moment(source, directory, har
         path.unlink()
     if harm == "deleted":
         timeline.refresh()
-    with pytest.raises(MomentMissing) as raised:
+    with pytest.raises(PointInTimeUnreachable) as raised:
         list(timeline.entries(3, 11))
-    assert ("entries 6 to 8 are missing" if harm == "deleted" else piece.name) in str(raised.value)
+    assert ("Entries 6 to 8 are missing" if harm == "deleted" else piece.name) in str(raised.value)
     assert (raised.value.latest.index, raised.value.latest.time_ms) == (5, at(3))
     for seconds in (3.5, 5, 8):
-        with pytest.raises(MomentMissing, match="is entry 5 of"):
-            Choice([timeline]).at_time(at(seconds))
+        with pytest.raises(PointInTimeUnreachable, match="is entry 5 at"):
+            TimelineSelector([timeline]).at_time(at(seconds))
     source.base()
     assert any_of(source.archive).at_time(at(9)).index == 11
 
@@ -111,7 +111,9 @@ def test_a_damaged_base_gives_way_to_an_older_one(source, directory, tmp_path):
     with closing(sqlite3.connect(path)) as base:
         assert base.execute("SELECT applied_index FROM raftdjango_state").fetchall() == [(2,)]
     flip_a_bit(directory / (older := timeline.bases[0]).name)
-    with pytest.raises(MomentMissing, match=f"{older.name} is damaged.* No earlier moment"):
+    with pytest.raises(
+        PointInTimeUnreachable, match=f"{older.name} is corrupt.* No earlier restore point"
+    ):
         timeline.fetch_base(11, path)
 
 
@@ -120,7 +122,7 @@ def test_a_restore_is_reached_only_by_its_own_base(source, tmp_path):
     source.applier.find_file = lambda digest: file
     source.apply(Restore(bytes(32)))
     source.flush()
-    with pytest.raises(MomentMissing, match=r"Entry 12 is a restore.* is entry 11 of"):
+    with pytest.raises(PointInTimeUnreachable, match=r"Entry 12 is a restore.* is entry 11 at"):
         any_of(source.archive).at_index(12)
     source.base()
     add(source, 2)
@@ -138,7 +140,7 @@ def test_segments_may_overlap_and_be_merged_under_a_reader(source, directory):
         write_segment(timeline, part, after_ms=-1, machine="n.2", directory=files.MERGED)
     shutil.rmtree(directory / timeline.path / files.RECENT)
     assert [first, *reading] == entries
-    assert Choice([timeline]).at_time(at(6)).index == 8
+    assert TimelineSelector([timeline]).at_time(at(6)).index == 8
 
 
 @pytest.mark.parametrize("first", [10, 12])
@@ -147,7 +149,7 @@ def test_entries_of_two_histories_are_never_joined(source, first):
     other = [replace(source.last, index=index, cluster_ms=77) for index in range(first, 14)]
     write_segment(timeline, other, after_ms=77, machine="n1")
     timeline.refresh()
-    with pytest.raises(MomentMissing, match="belongs to another history"):
+    with pytest.raises(PointInTimeUnreachable, match="belongs to a different history"):
         list(timeline.entries(3, 13))
 
 
@@ -166,9 +168,9 @@ def test_the_time_chooses_among_clusters_unless_they_ran_at_once(source, directo
     add(source, 1, at(70))
     with pytest.raises(ArchiveError, match=r"Several clusters .* aa-1 \("):
         any_of(archive).at_time(at(65))
-    assert Choice(archive.existing("0001")).at_time(at(65)).index == 11
+    assert TimelineSelector(archive.find_timelines("0001")).at_time(at(65)).index == 11
     with pytest.raises(ArchiveError, match="has no timeline bb"):
-        archive.existing("bb")
+        archive.find_timelines("bb")
 
 
 def test_a_storage_may_add_to_a_name_but_not_replace_it(tmp_path):
@@ -179,7 +181,7 @@ def test_a_storage_may_add_to_a_name_but_not_replace_it(tmp_path):
         assert first.name != second.name
         assert any_of(source.archive).at_index(2).timeline.fetch_base(2, tmp_path / "base") == 2
         storage.get_available_name = lambda name, max_length: "random"
-        with pytest.raises(ArchiveError, match="it has renamed"):
+        with pytest.raises(ArchiveError, match="the storage renamed"):
             source.base()
         del storage.get_available_name
 
@@ -195,5 +197,5 @@ def test_a_newer_format_asks_for_an_upgrade(source, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(files, "FORMAT", 2)
         add(source, 1)
-    with pytest.raises(ArchiveError, match="Upgrade this machine"):
+    with pytest.raises(ArchiveError, match="Upgrade raftdjango on this machine"):
         any_of(source.archive).at_index(12)

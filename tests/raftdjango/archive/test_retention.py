@@ -12,8 +12,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftdjango.archive import ArchiveError, retention
-from raftdjango.archive import files as pieces
+from raftdjango.archive import ArchiveError, files, retention
 from raftdjango.archive.writing import write_segment
 from raftdjango.entries import Barrier
 from raftdjango.fileio.locations import StorageLocation
@@ -45,8 +44,12 @@ def filled(source):
     return source
 
 
-def merge(timeline, pause=lambda: None):
-    list(retention.merge(timeline, deque(retention.unmerged(timeline)), machine="n2", pause=pause))
+def merge(timeline, check_stop=lambda: None):
+    list(
+        retention.merge(
+            timeline, deque(retention.unmerged(timeline)), machine="n2", check_stop=check_stop
+        )
+    )
     timeline.refresh()
 
 
@@ -55,23 +58,25 @@ def ranges(timeline):
     return [(each.first, each.last) for each in timeline.segments]
 
 
-def make_upkeep(source, *, kept_s=10**6):
+def make_maintenance(source, *, kept_s=10**6):
     copies = []
 
-    def confirmed_copy(pause):
+    def verified_snapshot(check_stop):
         copies.append(path := directory / "copy")
         with closing(sqlite3.connect(path)) as copy:
             source.connection.backup(copy)
         return nullcontext((source.last.index, path))
 
     directory = Path(database_path(source.connection)).parent
-    keeper = maintenance.Upkeep(
+    keeper = maintenance.TimelineMaintenance(
         source.archive,
         source.timeline.name,
-        files=SimpleNamespace(restores=list, confirmed_copy=confirmed_copy, directory=directory),
+        staging=SimpleNamespace(
+            restore_indexes=list, verified_snapshot=verified_snapshot, directory=directory
+        ),
         machine="n1",
-        kept_ms=1000 * kept_s,
-        pause=lambda: None,
+        retention_ms=1000 * kept_s,
+        check_stop=lambda: None,
         check_space=lambda size: None,
     )
     return keeper, copies
@@ -91,7 +96,7 @@ def test_merging_leaves_few_files_with_the_same_entries(source, monkeypatch):
     entries = list(timeline.entries(1, 20))
     write_segment(timeline, entries[4:9], after_ms=entries[3].cluster_ms, machine="n3")
     timeline.refresh()
-    monkeypatch.setattr(pieces, "SEGMENT_BYTES", 3000)
+    monkeypatch.setattr(files, "SEGMENT_BYTES", 3000)
     merge(timeline)
     retention.delete_merged(timeline, lambda: None)
     assert ranges(timeline) == [(1, 13), (14, 20), (19, 20)]
@@ -101,7 +106,7 @@ def test_merging_leaves_few_files_with_the_same_entries(source, monkeypatch):
 def test_nothing_is_deleted_for_a_merged_segment_that_is_damaged(source, directory):
     timeline, before = source.timeline, ranges(source.timeline)
     merge(timeline)
-    flip_a_bit(directory / timeline.listed(pieces.MERGED)[0].name)
+    flip_a_bit(directory / timeline.list_files(files.MERGED)[0].name)
     retention.delete_merged(timeline, lambda: None)
     assert ranges(timeline) == before
 
@@ -141,7 +146,7 @@ def test_pruning_does_not_rely_on_a_damaged_base(source, directory):
 )
 def test_a_base_is_old_only_by_both_clocks(source, monkeypatch, clock_s, cluster_s, oldest):
     monkeypatch.setattr(maintenance, "unix_ms", lambda: at(clock_s))
-    keeper, _ = make_upkeep(source, kept_s=10)
+    keeper, _ = make_maintenance(source, kept_s=10)
     run(keeper, source, source.last.cluster_ms + 1000 * cluster_s)
     assert [span[:2] for span in source.archive.timelines()[0].spans()] == [(oldest, 20)]
 
@@ -152,7 +157,7 @@ def test_another_cluster_is_never_pruned_however_long_it_is_quiet(
     monkeypatch.setattr(maintenance, "unix_ms", lambda: at(1000))
     later = ArchivedDatabase(directory, tmp_path / "later", cluster_id=b"\xaa", time_ms=at(60))
     with closing(later):
-        keeper, _ = make_upkeep(later, kept_s=10)
+        keeper, _ = make_maintenance(later, kept_s=10)
         run(keeper, later, 10**6)
         assert source.archive.timelines()[0].spans()[0][:2] == (2, 20)
 
@@ -161,36 +166,36 @@ def test_damage_that_cuts_off_the_present_gets_a_new_base(source, directory, mon
     monkeypatch.setattr(maintenance, "MERGE_COUNT", 5)
     flip_a_bit(directory / add(source, 1).name)
     add(source, 1)
-    keeper, copies = make_upkeep(source)
+    keeper, copies = make_maintenance(source)
     run(keeper, source)
-    assert (keeper.lacks_base, copies) == (True, [])
-    assert "its checksum is wrong" in keeper.damage[0]
+    assert (keeper.needs_base, copies) == (True, [])
+    assert "its checksum does not match" in keeper.corruption_errors[0]
     run(keeper, source)
     assert [span[:2] for span in keeper.spans] == [(2, 20), (22, 22)]
     (directory / next(iter(keeper.timeline.unusable)).name).unlink()
     run(keeper, source)
-    assert not keeper.damage
+    assert not keeper.corruption_errors
 
 
 def test_no_base_is_stored_under_the_entry_of_another_history(source):
     mine = source.apply(Barrier())
     theirs = replace(mine, cluster_ms=mine.cluster_ms + 1)
     write_segment(source.timeline, [theirs], after_ms=source._after_ms, machine="n1")
-    keeper, _ = make_upkeep(source)
-    with pytest.raises(ArchiveError, match=r"entry 21 of .* is not this cluster's"):
-        run(keeper, source, 2 * maintenance.BASE_EVERY_MS)
+    keeper, _ = make_maintenance(source)
+    with pytest.raises(ArchiveError, match=r"entry 21 of .* was not written by this cluster"):
+        run(keeper, source, 2 * maintenance.BASE_INTERVAL_MS)
     assert source.archive.timelines()[0].bases[-1].last == 20
 
 
 def test_a_piece_that_has_gone_is_no_damage(source, directory):
-    keeper, _ = make_upkeep(source)
+    keeper, _ = make_maintenance(source)
     piece = add(source, 1)
     content = (directory / piece.name).read_bytes()
     (directory / piece.name).unlink()
-    assert not keeper.timeline.is_sound(piece)
+    assert not keeper.timeline.is_intact(piece)
     (directory / piece.name).write_bytes(content)  # So the survey does not forget the piece.
     run(keeper, source)
-    assert (list(keeper.timeline.unusable), keeper.damage) == ([piece], [])
+    assert (list(keeper.timeline.unusable), keeper.corruption_errors) == ([piece], [])
 
 
 def test_a_slow_listing_causes_no_gap_and_no_work_twice(tmp_path, monkeypatch):
@@ -200,9 +205,9 @@ def test_a_slow_listing_causes_no_gap_and_no_work_twice(tmp_path, monkeypatch):
         filled(source).apply(Barrier())
         source.flush()
         storage.settle()
-        keeper, copies = make_upkeep(source)
+        keeper, copies = make_maintenance(source)
         for _ in range(3):
-            run(keeper, source, 2 * maintenance.BASE_EVERY_MS)
+            run(keeper, source, 2 * maintenance.BASE_INTERVAL_MS)
             assert len(list(source.archive.timelines()[0].entries(1, 21))) == 21
         storage.settle()
         run(keeper, source)
@@ -215,8 +220,8 @@ def test_a_storage_that_deletes_nothing_still_gets_bases(source, monkeypatch):
 
     add(source, 1)
     monkeypatch.setattr(maintenance, "unix_ms", lambda: at(1000))
-    monkeypatch.setattr(source.archive.place, "_delete", refuse)
-    keeper, copies = make_upkeep(source, kept_s=10)
+    monkeypatch.setattr(source.archive.location, "_delete", refuse)
+    keeper, copies = make_maintenance(source, kept_s=10)
     with pytest.raises(ArchiveError, match=r"Cannot delete .*: Access denied"):
         run(keeper, source, 10**6)
     assert len(copies) == 1

@@ -3,7 +3,7 @@
 import tracemalloc
 from types import SimpleNamespace
 
-from raftdjango.archive.time_index import Dating
+from raftdjango.archive.time_index import TimeIndex
 
 ENTRIES = 2000
 
@@ -23,7 +23,7 @@ def peak_bytes(segments):
 
     tracemalloc.start()
     try:
-        Dating(SimpleNamespace(entries=entries, without_overlaps=pieces))
+        TimeIndex(SimpleNamespace(entries=entries, without_overlaps=pieces))
         return tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()

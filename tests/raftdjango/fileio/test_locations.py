@@ -179,8 +179,8 @@ def test_the_archive_is_written_merged_pruned_and_backed_up(
 ) -> None:
     settings.RAFTDJANGO |= {"ARCHIVE": "there"}
     assert check_archive() == []
-    assert open_archive("default").names() == []
-    shop.timeline.place = open_private_location("there")
+    assert open_archive("default").timeline_names() == []
+    shop.timeline.location = open_private_location("there")
     shop.base()
     for _ in range(5):
         shop.order()
@@ -196,13 +196,13 @@ def test_the_archive_is_written_merged_pruned_and_backed_up(
     (timeline,) = open_archive("default").timelines()
     assert len(timeline.segments) >= 6
     waiting = deque(retention.unmerged(timeline))
-    assert list(retention.merge(timeline, waiting, machine="n1", pause=lambda: None))
+    assert list(retention.merge(timeline, waiting, machine="n1", check_stop=lambda: None))
     timeline.refresh()
     retention.delete_merged(timeline, lambda: None)
     assert retention.prune(timeline, lambda piece: True, lambda: None) == base
     timeline.refresh()
     assert (timeline.bases, len(timeline.segments)) == ([base], 2)
-    assert not timeline.is_sound(base._replace(name=f"{base.name}-gone"))
+    assert not timeline.is_intact(base._replace(name=f"{base.name}-gone"))
 
     assert back_up("--as-of", "latest")["index"] == index
     assert stored() == shop.states[index]

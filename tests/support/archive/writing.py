@@ -11,7 +11,7 @@ from pathlib import Path
 
 from raftdjango.applier import Applier, Gate, LogEntry, open_database
 from raftdjango.archive import Archive, ArchiveFile, Timeline, files
-from raftdjango.archive.writing import in_segments, write_base, write_segment
+from raftdjango.archive.writing import split_into_segments, write_base, write_segment
 from raftdjango.entries import (
     Barrier,
     Body,
@@ -101,7 +101,7 @@ class ArchivedDatabase:
     def flush(self, directory: str = files.RECENT) -> list[ArchiveFile]:
         """Write the entries since the last call as one segment, or more if they need it."""
         written = []
-        for segment in in_segments(self._pending):
+        for segment in split_into_segments(self._pending):
             written.append(
                 write_segment(
                     self.timeline,

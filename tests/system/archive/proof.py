@@ -28,7 +28,7 @@ from unittest import mock
 import django
 
 from raftdjango.archive import Archive, Timeline
-from raftdjango.archive.reader import Choice
+from raftdjango.archive.reader import TimelineSelector
 from raftdjango.entries import entry_pb2
 from raftdjango.fileio.locations import DirectoryLocation, StorageLocation
 from tests.support.archive.s3 import S3Server
@@ -195,7 +195,9 @@ def prove(
         for name in cluster.names:
             cluster.lose_disk(name)
         timelines = {each.cluster_id: each for each in archive.timelines()}
-        assert len(timelines) == len(archive.names()), f"a history has forked: {archive.names()}"
+        assert len(timelines) == len(archive.timeline_names()), (
+            f"a history has forked: {archive.timeline_names()}"
+        )
         kept = _kept(seen, list(timelines.values()))
         chosen = rng.sample(kept, min(moments, len(kept)))
         worker = cluster.worker("n1", ARCHIVE_SCRIPTS="tests.system.archive.scripts")
@@ -239,7 +241,7 @@ def _kept(seen: list[Sighting], timelines: list[Timeline]) -> list[Sighting]:
 def _check_time(timeline: Timeline, seen: Sighting) -> None:
     """An entry is dated after its worker began it, and before the witness saw it."""
     entry = next(timeline.entries(seen.index, seen.index))
-    assert Choice([timeline]).at_time(seen.time_ms + LATENESS_MS).index >= seen.index, (
+    assert TimelineSelector([timeline]).at_time(seen.time_ms + LATENESS_MS).index >= seen.index, (
         seen[:3],
         entry,
     )

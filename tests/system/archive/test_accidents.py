@@ -76,7 +76,7 @@ def test_a_second_site_and_an_empty_cluster_are_problems_whose_advice_works(tmp_
         new.settings["ARCHIVE"] = str(elsewhere.parent)
         new.dismiss_workers()
         assert new.stop("n1") == 0
-        shutil.move(directory / re.search(r"in (default/\S+)\. ", advice)[1], elsewhere)
+        shutil.move(directory / re.search(r"under (default/\S+)\. ", advice)[1], elsewhere)
         new.start()
         restart(site)
         for each in (site, new):

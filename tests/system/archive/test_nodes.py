@@ -157,12 +157,12 @@ def test_a_long_outage_is_a_problem_and_the_log_is_kept_for_it(tmp_path):
             return cluster.await_status("n1")
 
         wait_until(
-            lambda: "archive. The folder" in await_problem(Kind.ARCHIVE, status), "the cause"
+            lambda: "archived. The folder" in await_problem(Kind.ARCHIVE, status), "the cause"
         )
         assert not cluster.await_status("n2")["log_compacted"]
         cluster.signal(signal.SIGSTOP, "n2", "n3")
         (tmp_path / "away").rename(directory)
-        wait_until(lambda: "has a gap there" in cluster.log_of("n1"), "n1 to go on")
+        wait_until(lambda: "will have a gap" in cluster.log_of("n1"), "n1 to go on")
         cluster.signal(signal.SIGCONT, "n2", "n3")
         archived(cluster, "n2", directory, first)
         wait_until(lambda: cluster.await_status("n2")["log_compacted"], "a compaction")

@@ -89,7 +89,7 @@ def test_writes_that_the_cluster_has_lost_are_taken_only_by_name_and_unmixed(tmp
         cluster.worker("n2").call("create_item", "new")
 
         found = items(cluster, "n2")
-        assert found == {"early", "new"} or re.search(r"timeline|base copy", str(found)), found
+        assert found == {"early", "new"} or re.search(r"[Tt]imeline|base backup", str(found)), found
         await_new_timeline(cluster, "n2", directory)
         cluster.start("n1")
         wait_until(lambda: "has lost" in str(cluster.status("n1").get("not_ready_reason")), "n1")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.archive.time_index import BRIEF_MS
+from raftdjango.archive.time_index import UNCONFIRMED_JUMP_WAIT_MS
 from raftdjango.node.archiving.clock import SteadyClock
 
 HOURS = 3 * 3_600_000
@@ -44,7 +44,7 @@ def test_a_clock_that_is_outvoted_never_counts(wrong_ms):
 def test_a_lone_clock_is_followed_only_when_its_jump_lasts(wrong_ms):
     machine = Machine()
     for machine.ahead_ms in (wrong_ms, 0, wrong_ms):
-        assert machine.errors(BRIEF_MS // 1000 - 1) == [0]
+        assert machine.errors(UNCONFIRMED_JUMP_WAIT_MS // 1000 - 1) == [0]
     assert machine.errors(5) == [0, wrong_ms]
 
 

@@ -14,7 +14,7 @@ from raftdjango.applier import Applier, Gate, open_database
 from raftdjango.entries import Barrier, Command, KeyLease, encode_command
 from raftdjango.node.archiving import feed as feed_module
 from raftdjango.node.archiving.applied import FeedGap
-from raftdjango.node.archiving.feed import Feed, remove_notes
+from raftdjango.node.archiving.feed import Feed, remove_entry_metadata
 from raftdjango.node.archiving.times import CommitTimes
 from raftdjango.node.database.applier_runner import AppliedBatch, log_entries
 from raftdjango.node.problems import Kind, Problems
@@ -64,7 +64,7 @@ class Node:
 
     def close_feed(self):
         if hasattr(self, "feed"):
-            self.feed._notes.close()
+            self.feed._metadata.close()
 
     def apply(self, *commands, time_ms=10):
         for command in commands:
@@ -150,7 +150,7 @@ def test_doubtful_notes_are_dropped_and_the_feed_goes_on(node, tmp_path, why):
             notes.execute("UPDATE notes SET crc = crc + 1")
     elif why == "copy":
         node.close_feed()
-        remove_notes(tmp_path)
+        remove_entry_metadata(tmp_path)
         node.restart()
     else:
         node.feed.forget()
@@ -167,7 +167,7 @@ def test_the_log_is_kept_for_the_archive_within_a_bound(node, monkeypatch, caplo
     monkeypatch.setattr(feed_module, "LOG_COMPACT_BYTES", 1)
     node.state.problems[Kind.DISK_LOW] = "nearly full"
     assert [node.feed.unneeded_index(6) for _ in range(2)] == [6, 6]
-    assert caplog.text.count("the archive has not read") == 1
+    assert caplog.text.count("have not been archived") == 1
     node.state.problems[Kind.DISK_LOW] = ""
     assert node.feed.unneeded_index(6) == 2
     monkeypatch.setattr(feed_module, "FEED_KEPT_BYTES", 1)
@@ -178,7 +178,7 @@ def test_removed_notes_leave_no_file(node, tmp_path):
     node.apply(None)
     node.outcomes()
     assert list(tmp_path.glob("feed*"))
-    remove_notes(tmp_path)
+    remove_entry_metadata(tmp_path)
     assert not list(tmp_path.glob("feed*"))
 
 

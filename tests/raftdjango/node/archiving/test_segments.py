@@ -40,7 +40,7 @@ class Node(SegmentWriter):
 
     def sees(self, last):
         self.feed.last_index = last
-        self.look()
+        self.poll()
         return self
 
     def writes(self):
@@ -101,7 +101,7 @@ def test_a_gap_is_told_and_filled_by_a_node_that_can(archive, caplog, restarts):
     two = Node(archive, "n2", first_index=7).sees(9)
     assert two.would_leave_gap
     two.writes()
-    assert "no node has archived the entries 4 to 6" in caplog.text
+    assert "Entries 4 to 6 have not been archived" in caplog.text
     assert written(archive) == {"aa-1": [(1, 3, "n1"), (7, 9, "n2")]}
     for node in (two, Node(archive, "n1") if restarts else one):
         node.sees(10).fill_gaps(lambda: None)
@@ -113,7 +113,7 @@ def test_another_history_gets_a_timeline_of_its_own(archive, last):
     Node(archive, "n1").sees(9).writes()
     for name in ("n1", "n2"):
         put_back = Node(archive, name, forks_at=5).sees(last)
-        put_back.check_lead(has_all_entries=False)
+        put_back.check_archive_ahead(has_all_entries=False)
         put_back.writes()
     found = written(archive)
     assert found["aa-1"] == [(1, 9, "n1")]
@@ -124,7 +124,7 @@ def test_another_history_gets_a_timeline_of_its_own(archive, last):
 def test_a_node_that_only_lags_stays_in_the_timeline(archive):
     Node(archive, "n1").sees(9).writes()
     two = Node(archive, "n2").sees(4)
-    two.check_lead(has_all_entries=True)
+    two.check_archive_ahead(has_all_entries=True)
     assert two.timeline.name == "aa-1"
 
 

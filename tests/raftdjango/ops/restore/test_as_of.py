@@ -221,10 +221,10 @@ def test_a_damaged_piece_is_named_with_the_last_moment_before_it(
     assert list(counts(found)) == [3, sound, later, later + 1]
     assert piece.name in found["problems"][0]
     backup = ["backup", tmp_path / "then", "--as-of"]
-    assert "is damaged: its checksum is wrong. Other pieces" in raftctl(*backup, "latest")
+    assert "is corrupt: its checksum does not match. Other pieces" in raftctl(*backup, "latest")
     shop.timeline.refresh()
     damage(shop, shop.timeline.bases[1])
-    with pytest.raises(CommandError, match=f"(?s){piece.name} is damaged.*is entry {sound} "):
+    with pytest.raises(CommandError, match=f"(?s){piece.name} is corrupt.*is entry {sound} "):
         raftctl(*backup, lost)
 
 

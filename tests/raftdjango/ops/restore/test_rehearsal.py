@@ -20,9 +20,9 @@ from tests.raftdjango.ops.restore.test_as_of import damage, on_a_node, shop  # n
     [
         ("", ""),
         ("lag", "lacks entries"),
-        ("base", "is damaged"),
+        ("base", "is corrupt"),
         ("rows", "has, in shop_line"),
-        ("gap", "entries 3 to 3 are missing"),
+        ("gap", "Entries 3 to 3 are missing"),
     ],
 )
 def test_the_rehearsal_finds_what_would_spoil_a_restore(shop: Shop, fault: str, why: str) -> None:

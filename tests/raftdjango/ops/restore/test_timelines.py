@@ -14,7 +14,7 @@ from django.core.management import CommandError
 
 from raftdjango.data_dir.cluster_id import recovered_id
 from raftdjango.entries import Barrier, MigrationLock, WriteSet
-from raftdjango.node.archiving.other_timelines import ACTIVE_MS, Neighbours
+from raftdjango.node.archiving.other_timelines import ACTIVE_MS, OtherTimelines
 from raftdjango.ops.restore import local_cluster
 from raftdjango.ops.restore.preview import preview
 from raftdjango.ops.subcommands.backup_text import format_preview
@@ -193,15 +193,15 @@ def test_of_two_timelines_of_one_cluster_id_the_one_with_this_database_is_taken(
 
 def test_another_writer_is_a_problem_until_it_has_been_quiet_for_a_day(shop, other, tmp_path):
     shop.flush()
-    neighbours = Neighbours(shop.archive, tmp_path / "source")
+    neighbours = OtherTimelines(shop.archive, tmp_path / "source")
     other("aa", "08:00")
-    neighbours.look(shop.timeline.name, at("12:00"))
-    assert (neighbours.sharing, neighbours.site) == ("", "")
+    neighbours.refresh(shop.timeline.name, at("12:00"))
+    assert (neighbours.shared_archive_problem, neighbours.empty_cluster_problem) == ("", "")
     staging = other("ee", "11:00")
-    neighbours.look(shop.timeline.name, at("12:00"))
-    assert f"too, in {staging.timeline.path}. " in neighbours.sharing
-    neighbours.look(shop.timeline.name, at("12:00") + ACTIVE_MS)
-    assert not neighbours.sharing
+    neighbours.refresh(shop.timeline.name, at("12:00"))
+    assert f", under {staging.timeline.path}. " in neighbours.shared_archive_problem
+    neighbours.refresh(shop.timeline.name, at("12:00") + ACTIVE_MS)
+    assert not neighbours.shared_archive_problem
 
 
 def test_an_empty_cluster_is_a_problem_only_beside_a_full_timeline(shop, other, tmp_path):
@@ -209,24 +209,24 @@ def test_an_empty_cluster_is_a_problem_only_beside_a_full_timeline(shop, other, 
     other("aa", "10:00", is_empty=True)
     new = other("bb", "12:00", is_empty=True)
     new.apply(Barrier()), new.flush()
-    neighbours = Neighbours(shop.archive, tmp_path / "bb" / "source")
-    neighbours.look(new.timeline.name, at("12:01"))
-    assert not neighbours.site
+    neighbours = OtherTimelines(shop.archive, tmp_path / "bb" / "source")
+    neighbours.refresh(new.timeline.name, at("12:01"))
+    assert not neighbours.empty_cluster_problem
     other("ee", "11:00")
-    neighbours.look(new.timeline.name, at("12:01"))
-    assert "restore --all --as-of latest." in neighbours.site
+    neighbours.refresh(new.timeline.name, at("12:01"))
+    assert "restore --all --as-of latest." in neighbours.empty_cluster_problem
 
 
 def test_the_problem_of_an_empty_cluster_outlasts_migrate(shop, other, tmp_path):
     shop.flush()
     new = other("bb", "12:00", is_empty=True)
-    neighbours = Neighbours(shop.archive, tmp_path / "bb" / "source")
+    neighbours = OtherTimelines(shop.archive, tmp_path / "bb" / "source")
     new.apply(MigrationLock(b"holder", 10**9))
     for table, fence in (("migrated", b"holder"), ("used", b"")):
         create = sql(f"CREATE TABLE {table} (id integer PRIMARY KEY)")
         new.apply(WriteSet(new.applier.state.schema_version, (create,), fence=fence)), new.flush()
-        neighbours.look(new.timeline.name, at("12:01"))
-        assert bool(neighbours.site) == bool(fence)
+        neighbours.refresh(new.timeline.name, at("12:01"))
+        assert bool(neighbours.empty_cluster_problem) == bool(fence)
 
 
 def test_names_with_control_characters_stay_text(shop, tmp_path):

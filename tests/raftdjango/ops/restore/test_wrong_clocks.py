@@ -11,7 +11,7 @@ import pytest
 from django.core.management import CommandError
 
 from raftdjango.archive import ArchiveError, retention
-from raftdjango.archive.reader import Choice
+from raftdjango.archive.reader import TimelineSelector
 from raftdjango.entries import Barrier
 from raftdjango.ops.restore import local_cluster, restore_points
 from raftdjango.ops.text.times import format_time
@@ -42,7 +42,7 @@ def orders(shop, count, pause_s=0):
 
 
 def offered(error):
-    return [*map(int, re.search(r"it may be log index (.*?)\.", str(error))[1].split(" or "))]
+    return [*map(int, re.search(r"could refer to log index (.*?)\.", str(error))[1].split(" or "))]
 
 
 def listed(*arguments):
@@ -65,7 +65,7 @@ def test_a_deletion_while_a_clock_was_wrong_for_seconds_is_listed_and_its_index_
     deletion = shop.write(sql("DELETE FROM shop_order"))
     deleted_ms, shop.clock_ms = shop.last.time_ms - wrong_ms, 0
     orders(shop, 4, 2)
-    with pytest.raises(CommandError, match="give --as-of an index") as refusal:
+    with pytest.raises(CommandError, match="pass a log index to --as-of") as refusal:
         raftctl("backup", tmp_path / "then", "--as-of", format_time(deleted_ms - 3000))
     assert before in offered(refusal.value)
     for around in (format_time(deleted_ms), deletion):
@@ -93,12 +93,16 @@ def test_no_true_time_gives_another_entry(shop, wrong_ms, pause_s, story, is_mer
     shop.flush()
     (timeline,) = shop.archive.timelines()
     if is_merged:
-        list(retention.merge(timeline, deque(timeline.segments), machine="n1", pause=lambda: None))
+        list(
+            retention.merge(
+                timeline, deque(timeline.segments), machine="n1", check_stop=lambda: None
+            )
+        )
         timeline.refresh()
     answered = 0
     for index, time_ms in times.items():
         try:
-            found = [Choice([timeline]).at_time(time_ms + 500).index]
+            found = [TimelineSelector([timeline]).at_time(time_ms + 500).index]
         except ArchiveError as error:
             found = offered(error)
         assert index in found
@@ -115,7 +119,7 @@ def test_a_clock_that_was_ahead_from_the_first_entry_puts_all_earlier_times_in_d
         times = {index: time_ms - HOURS for index, time_ms in orders(shop, 8, 5000).items()}
         shop.clock_ms = -HOURS
         later = {index: time_ms - HOURS for index, time_ms in orders(shop, 24, 5000).items()}
-    choice = Choice(shop.archive.timelines())
+    choice = TimelineSelector(shop.archive.timelines())
     for index, time_ms in times.items():
         with pytest.raises(ArchiveError) as refusal:
             choice.at_time(time_ms + 500)
@@ -135,12 +139,10 @@ def test_history_omits_nothing_where_a_time_is_in_doubt(shop, tmp_path, wrong_ms
         assert index in listed(format_time(time_ms))
         assert index in listed(index)
     assert {*times} <= {*listed("--since", 4, "--until", max(times))}
-    assert "A machine's clock has jumped after log index 5" in raftctl(
-        "history", format_time(time_ms)
-    )
+    assert "A machine's clock jumped after log index 5" in raftctl("history", format_time(time_ms))
 
     backup = ["backup", tmp_path / "then", "--as-of"]
-    with pytest.raises(CommandError, match="give --as-of an index") as refusal:
+    with pytest.raises(CommandError, match="pass a log index to --as-of") as refusal:
         raftctl(*backup, format_time(times[8]))
     assert 8 in offered(refusal.value)
     raftctl(*backup, 8)

@@ -45,11 +45,11 @@ def main() -> None:
 
     def single_write() -> None:
         asked_at = time.monotonic()
-        if not frame.notes and is_write(command):
+        if not frame.lock_events and is_write(command):
             meter.on_commit(asked_at)
 
     def transaction() -> None:
-        if not frame.notes:
+        if not frame.lock_events:
             meter.on_lock_request(take)
         meter.on_lock_answer(take.proposal_id, granted)
         meter.on_end(take.proposal_id)

@@ -69,7 +69,7 @@ def write_entries(system: RaftDjango, count: int) -> None:
             for _ in range(times):
                 command = Command(proposal_ids.next(), client.cluster_time_ms() + 60_000, write_set)
                 outcome = client.propose(command.proposal_id, encode_command(command), timeout_s=60)
-                assert outcome.verdict.kind is ApplyResultKind.APPLIED, outcome
+                assert outcome.apply_result.kind is ApplyResultKind.APPLIED, outcome
         return outcome.log_index
 
     sql = "CREATE TABLE IF NOT EXISTS short (id integer PRIMARY KEY AUTOINCREMENT, body text)"

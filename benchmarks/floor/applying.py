@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from benchmarks.floor.node import Node, frame, main
 from raftdjango.applier import Applier, LogEntry, open_database
 from raftdjango.entries import FORMAT_VERSION, encode_apply_result
-from raftdjango.wire.application_pb2 import Answer, Request
+from raftdjango.wire.application_pb2 import Request, Response
 
 if TYPE_CHECKING:
     import socket
@@ -30,7 +30,7 @@ class ApplyingNode(Node):
         if request.HasField("propose"):
             self._holder_has_proposed |= self._queue[:1] == [writer]
             return request.propose.command
-        answer = Answer(cluster_time_ms=1, level=FORMAT_VERSION)
+        answer = Response(cluster_time_ms=1, format_version=FORMAT_VERSION)
         if request.HasField("hello"):
             answer.welcome.release = request.hello.release
             answer.welcome.transaction_bytes_max = 2**26
@@ -48,7 +48,9 @@ class ApplyingNode(Node):
     def _grant_next(self) -> None:
         del self._queue[:1]
         if self._queue:
-            self._queue[0].sendall(frame(Answer(lock_state={"granted": True}).SerializeToString()))
+            self._queue[0].sendall(
+                frame(Response(lock_state={"granted": True}).SerializeToString())
+            )
 
     def apply(self, entries: list[bytes]) -> None:
         numbered = enumerate(entries, self._applier.state.applied_index + 1)
@@ -58,9 +60,9 @@ class ApplyingNode(Node):
             self._grant_next()
 
     def answer(self, position: int) -> bytes:
-        applied, answer = self._applied[position], Answer()
+        applied, answer = self._applied[position], Response()
         assert applied.result is not None
-        answer.outcome.verdict = encode_apply_result(applied.result)
+        answer.outcome.apply_result = encode_apply_result(applied.result)
         answer.outcome.log_index = applied.index
         return frame(answer.SerializeToString())
 

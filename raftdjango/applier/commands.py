@@ -29,7 +29,7 @@ from raftdjango.entries import (
     member_name,
 )
 from raftdjango.sql.schema import read_table
-from raftdjango.system_tables.schema import LEVEL_ROW, LOCK, MEMBER, STATE
+from raftdjango.system_tables.schema import FORMAT_VERSION_ROW, LOCK, MEMBER, STATE
 
 if TYPE_CHECKING:
     import sqlite3
@@ -91,10 +91,14 @@ def raise_format_version(cursor: sqlite3.Cursor, command: RaiseFormatVersion) ->
     cursor.execute(
         f"INSERT INTO main.{LOCK} (name, holder, until_ms) VALUES (?, x'', ?) ON CONFLICT (name)"
         " DO UPDATE SET until_ms = max(until_ms, excluded.until_ms)",
-        (LEVEL_ROW, command.level),
+        (FORMAT_VERSION_ROW, command.format_version),
     )
     members = read_table(cursor.connection, MEMBER)
-    if command.level >= MEMBERS_FORMAT_VERSION and members and "role" not in members.column_names:
+    if (
+        command.format_version >= MEMBERS_FORMAT_VERSION
+        and members
+        and "role" not in members.column_names
+    ):
         voter = int(MemberRole.VOTER)
         cursor.execute(
             f"ALTER TABLE main.{MEMBER} ADD COLUMN role INTEGER NOT NULL DEFAULT {voter}"

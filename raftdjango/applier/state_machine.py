@@ -109,7 +109,7 @@ class StateMachine:
                 "The database has not been prepared for replication: the raftdjango_* system "
                 "tables are missing."
             )
-        self.schema.set_format_version(state.level)
+        self.schema.set_format_version(state.format_version)
         return state
 
     def begin(self, state: AppliedState, *, foreign_keys_on: bool) -> None:
@@ -164,7 +164,7 @@ class StateMachine:
             previous.schema_version,
             previous.cluster_id,
             previous.group_name,
-            previous.level,
+            previous.format_version,
         )
         write_state(self._cursor, self.state)
 
@@ -175,7 +175,7 @@ class StateMachine:
         self._changes.forget_pending()
 
     def _execute_body(self, entry: LogEntry, body: Body) -> ApplyResult:
-        self.schema.set_format_version(self.state.level)
+        self.schema.set_format_version(self.state.format_version)
         try:
             if isinstance(body, WriteSet):
                 return self._apply_write_set(entry, body)
@@ -200,7 +200,9 @@ class StateMachine:
         if isinstance(body, FormCluster):
             self.state = read_state(self._connection) or self.state
         elif isinstance(body, RaiseFormatVersion):
-            self.state = replace(self.state, level=max(self.state.level, body.level))
+            self.state = replace(
+                self.state, format_version=max(self.state.format_version, body.format_version)
+            )
         self._after_command(body)
         return result
 
@@ -214,7 +216,9 @@ class StateMachine:
         if reads is not None:
             conflicts.check_snapshot(self._changes, reads)
             if reads.queries:
-                legacy.check_queries(self._connection, self._changes, reads, self.state.level)
+                legacy.check_queries(
+                    self._connection, self._changes, reads, self.state.format_version
+                )
         self.recorder.begin(entry)
         if has_statements or self._needs_savepoint(write_set):
             result = self._execute_in_savepoint(write_set, has_statements=has_statements)
@@ -232,7 +236,7 @@ class StateMachine:
         if has_statements:
             self._record_schema_change(entry)
         else:
-            self._changes.note(self._executor.changed_tables, entry.index)
+            self._changes.record(self._executor.changed_tables, entry.index)
         return result
 
     def _has_schema_conflict(self, write_set: WriteSet, *, has_statements: bool) -> bool:

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 from raftdjango.entries.rows import pack_rows
 from raftdjango.sql.schema import fold_case
 from raftdjango.system_tables.events import (
-    KEPT_MS,
     LEASE_MS,
+    RETENTION_MS,
     WATCHERS,
     Position,
     find_subscription,
@@ -119,7 +119,7 @@ def prune(cursor: sqlite3.Cursor, entry: LogEntry) -> bool:
         before_ms = entry.time_ms
         watchers = readers.pop(WATCHERS, None)
         if watchers is not None:
-            before_ms -= KEPT_MS
+            before_ms -= RETENTION_MS
         first_unsent_index = min(
             (subscription.log_index for subscription in readers.values()), default=entry.index
         )

@@ -121,7 +121,14 @@ def encode_segment(entries: Sequence[FeedEntry], after_ms: int) -> bytes:
     `after_ms` is the cluster time of the preceding entry, or -1 if it is unknown.
     """
     rows = [
-        (entry.term, entry.cluster_ms, entry.time_ms, entry.command, entry.verdict, entry.rejection)
+        (
+            entry.term,
+            entry.cluster_ms,
+            entry.time_ms,
+            entry.command,
+            entry.apply_result,
+            entry.rejection,
+        )
         for entry in entries
     ]
     data = msgpack.packb([FORMAT, entries[0].index, after_ms, rows])

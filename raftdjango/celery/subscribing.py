@@ -65,7 +65,7 @@ def _keep_subscribed(listener: Listener, warn: Callable[[str], object]) -> bool:
     found = source.subscription(name)
     if found is not None and found.covers(source.parents) and not source.is_due(found):
         return True
-    if source.state().level < EVENTS_FORMAT_VERSION:
+    if source.state().format_version < EVENTS_FORMAT_VERSION:
         warn(f"The task {name} gets no changes until all nodes run this release of raftdjango.")
         return False
     source.subscribe(name)

@@ -9,7 +9,7 @@ from raftdjango.exceptions import ClusterUnavailable
 
 if TYPE_CHECKING:
     from raftdjango.entries import ApplyResult
-    from raftdjango.wire.application_pb2 import LockRequest, LockState, Note
+    from raftdjango.wire.application_pb2 import LockEvent, LockRequest, LockState
     from raftdjango.wire.commit_token import CommitToken
     from raftdjango.wire.status import Status
 
@@ -51,7 +51,7 @@ class LockedOut(Exception):
 class Outcome:
     """The result of a proposal. A client returns it once the local database has applied it."""
 
-    verdict: ApplyResult
+    apply_result: ApplyResult
     log_index: int
     winner_index: int = 0
     """After a conflict, a hint: the log index from which the local database shows the winner."""
@@ -69,7 +69,7 @@ class NodeClient(Protocol):
         If the node has just started, wait until it has caught up, or raise `ClusterUnavailable`.
         """
 
-    def level(self) -> int:
+    def format_version(self) -> int:
         """Return the cluster's level, as far as this node has applied the log.
 
         The level limits what a proposal may contain: see docs/internals/formats.md.
@@ -81,14 +81,14 @@ class NodeClient(Protocol):
         command: bytes,
         *,
         timeout_s: float,
-        may_send_back: bool = False,
-        patient: bool = False,
+        fail_if_locked: bool = False,
+        wait_while_applying: bool = False,
     ) -> Outcome:
         """Propose a command, and wait until this node has applied its entry.
 
         If the node restarts before the timeout, propose it again under the same id. Raise
         `ClusterUnavailable`, `CommitUncertain` or `TransactionTooLarge` on failure. With
-        `may_send_back`, raise `LockedOut` if another transaction holds a lock that it needs.
+        `fail_if_locked`, raise `LockedOut` if another transaction holds a lock that it needs.
 
         A `patient` call also waits for as long as the node is applying committed entries. Its
         timeout begins anew whenever the node says so.
@@ -112,7 +112,7 @@ class NodeClient(Protocol):
     def unlock(self, token: bytes, *, keep_rows: bool = False) -> None:
         """Release the locks of a transaction whose proposal has not released them."""
 
-    def note(self, note: Note) -> None:
+    def note(self, note: LockEvent) -> None:
         """Have the next request tell the node of an event that it counts for operators."""
 
     def resolve(self, uncertain: CommitToken, *, timeout_s: float) -> bool | None:

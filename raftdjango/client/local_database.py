@@ -32,7 +32,7 @@ def local_state(path: Path) -> AppliedState | None:
         return None
     try:
         with closing(connect_read_only(path)) as connection:
-            return read_state(connection, any_level=True)
+            return read_state(connection, any_format_version=True)
     except sqlite3.Error:
         return None
 
@@ -57,7 +57,7 @@ def not_adopted(path: Path) -> str:
         return ""
     try:
         with closing(connect_read_only(path)) as connection:
-            state = read_state(connection, any_level=True)
+            state = read_state(connection, any_format_version=True)
             tables = project_tables_and_views(connection)
     except sqlite3.OperationalError as error:
         # Only an ordinary file has a rollback journal. A killed `raftctl adopt` may leave one.
@@ -94,6 +94,6 @@ def local_outcome(path: Path, proposal_id: bytes) -> tuple[ApplyResult | None, A
     with closing(connect_read_only(path)) as connection:
         connection.execute("BEGIN")
         found = stored_outcome(connection, proposal_id)
-        state = read_state(connection, any_level=True)
+        state = read_state(connection, any_format_version=True)
         connection.execute("ROLLBACK")
     return (found[0] if found else None), state

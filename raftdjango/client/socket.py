@@ -43,7 +43,7 @@ from raftdjango.exceptions import (
 from raftdjango.system_tables.schema import OUTCOME_GRACE_MS
 from raftdjango.wire import application_pb2
 from raftdjango.wire.commit_token import CommitToken
-from raftdjango.wire.releases import LAST_UNSTATED, is_supported, too_old
+from raftdjango.wire.releases import LAST_UNANNOUNCED, is_supported, too_old
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -64,7 +64,7 @@ NOTES_MAX = 16
 
 NEEDS_NO_START = frozenset({"get_status", "keep_lock", "unlock"})
 
-Reason = application_pb2.Refusal
+Reason = application_pb2.ErrorResponse
 
 
 class UnknownOutcome(Exception):
@@ -114,7 +114,7 @@ class SocketClient:
         self._pool_key = (self._directory, self._group, str(self._database)) if pooled else None
         self._tokens: set[bytes] = set()
         """The transactions that may hold locks. `close` disconnects to release those locks."""
-        self._notes: deque[application_pb2.Note] = deque(maxlen=NOTES_MAX)
+        self._notes: deque[application_pb2.LockEvent] = deque(maxlen=NOTES_MAX)
         self._lock = threading.RLock()
         self._is_busy = self._was_interrupted = False
         self._cluster_time_ms = 0
@@ -136,8 +136,8 @@ class SocketClient:
         elapsed_ms = int((time.monotonic() - self._cluster_time_at) * 1000)
         return self._cluster_time_ms + elapsed_ms
 
-    def level(self) -> int:
-        """See `NodeClient.level`."""
+    def format_version(self) -> int:
+        """See `NodeClient.format_version`."""
         if not self._cluster_time_at:
             self._ask_read(None, self._connect_timeout_s)
         return self._level
@@ -148,8 +148,8 @@ class SocketClient:
         command: bytes,
         *,
         timeout_s: float,
-        may_send_back: bool = False,
-        patient: bool = False,
+        fail_if_locked: bool = False,
+        wait_while_applying: bool = False,
     ) -> Outcome:
         """See `NodeClient.propose`."""
         if len(command) > self.transaction_bytes_max:
@@ -160,15 +160,15 @@ class SocketClient:
         request = application_pb2.Request()
         propose = request.propose
         propose.proposal_id, propose.command = proposal_id, command
-        propose.may_send_back, propose.patient = may_send_back, patient
+        propose.fail_if_locked, propose.wait_while_applying = fail_if_locked, wait_while_applying
         try:
             answer = self._request(request, timeout_s)
         except UnknownOutcome as unknown:
             raise self._uncertain(proposal_id, command, unknown) from unknown
         self._tokens.discard(proposal_id)
         outcome = answer.outcome
-        verdict = decode_apply_result(outcome.verdict)
-        if verdict.kind is ApplyResultKind.EXPIRED:
+        apply_result = decode_apply_result(outcome.apply_result)
+        if apply_result.kind is ApplyResultKind.EXPIRED:
             if answer.cluster_time_ms > decode_command(command).expires_at_ms + OUTCOME_GRACE_MS:
                 # An earlier attempt may have been applied, and its outcome pruned since.
                 late = UnknownOutcome("the cluster no longer remembers what became of it.")
@@ -176,7 +176,7 @@ class SocketClient:
             raise ClusterUnavailable(
                 "Nothing was written: the cluster took the transaction only after its deadline."
             )
-        return Outcome(verdict, outcome.log_index, outcome.winner_index)
+        return Outcome(apply_result, outcome.log_index, outcome.winner_index)
 
     def refresh(self, *, timeout_s: float, by_entry: bool = False) -> int:
         """See `NodeClient.refresh`. `by_entry` also advances the database's cluster time."""
@@ -208,7 +208,7 @@ class SocketClient:
         if not keep_rows:
             self._tokens.discard(token)
 
-    def note(self, note: application_pb2.Note) -> None:
+    def note(self, note: application_pb2.LockEvent) -> None:
         """See `NodeClient.note`."""
         self._notes.append(note)
 
@@ -246,7 +246,7 @@ class SocketClient:
 
     def _ask_read(
         self, request: application_pb2.Request | None, timeout_s: float
-    ) -> application_pb2.Answer:
+    ) -> application_pb2.Response:
         """Send a request that writes nothing, and return the answer."""
         try:
             return self._request(request, timeout_s)
@@ -256,7 +256,7 @@ class SocketClient:
 
     def _request(
         self, request: application_pb2.Request | None, timeout_s: float
-    ) -> application_pb2.Answer:
+    ) -> application_pb2.Response:
         """Send a request and return the answer, one request at a time.
 
         Other threads simply wait. A signal handler is refused, because it would wait for
@@ -269,7 +269,7 @@ class SocketClient:
             try:
                 self._is_busy = True
                 while self._notes and request is not None:
-                    request.notes.append(self._notes.popleft())
+                    request.lock_events.append(self._notes.popleft())
                 answer = self._request_with_retries(request, timeout_s)
             finally:
                 self._is_busy = False
@@ -281,7 +281,7 @@ class SocketClient:
 
     def _request_with_retries(
         self, request: application_pb2.Request | None, timeout_s: float
-    ) -> application_pb2.Answer:
+    ) -> application_pb2.Response:
         """Repeat a request until it is answered or the time is up, and reconnect as needed.
 
         If `request` is None, only connect. Raise `UnknownOutcome` if a raftnode may have accepted
@@ -297,7 +297,7 @@ class SocketClient:
             try:
                 stream = self._connected(deadline, maybe_taken=maybe_taken)
                 if request is None:
-                    return application_pb2.Answer()
+                    return application_pb2.Response()
                 request.timeout_ms = max(1, int((deadline - time.monotonic()) * 1000))
                 _forbid_sending_back(request, maybe_taken=maybe_taken)
                 sent = True
@@ -307,9 +307,9 @@ class SocketClient:
                 while (body := answer.WhichOneof("body")) == "applying":
                     deadline, absence = time.monotonic() + timeout_s, None
                     answer = self._note_time(stream.next_answer(deadline + ANSWER_GRACE_S))
-                if body != "refusal":
+                if body != "error":
                     return answer
-                reason = self._handle_refusal(answer.refusal, maybe_taken=maybe_taken)
+                reason = self._handle_refusal(answer.error, maybe_taken=maybe_taken)
             except ConnectionLost as lost:
                 self._disconnect()
                 maybe_taken = maybe_taken or sent
@@ -384,7 +384,7 @@ class SocketClient:
         if not release:
             # Of the releases that do not state their number, only the last has this key.
             status = ask(application_pb2.Request(get_status=application_pb2.GetStatus())).status
-            release = LAST_UNSTATED if "copied_bytes" in json.loads(status.json) else ""
+            release = LAST_UNANNOUNCED if "copied_bytes" in json.loads(status.json) else ""
         if not is_supported(release):
             message = too_old("This machine's raftnode", release)
             raise (UnknownOutcome if maybe_taken else not_reached)(f"{message}.", has_remedy=True)
@@ -397,26 +397,26 @@ class SocketClient:
         request: application_pb2.Request,
         *,
         maybe_taken: bool,
-    ) -> application_pb2.Answer:
+    ) -> application_pb2.Response:
         """Send a request without whose answer the connection is of no use."""
         answer = self._ask(stream, request, max(deadline, time.monotonic() + ANSWER_GRACE_S))
-        if answer.WhichOneof("body") == "refusal":
-            raise ConnectionLost(self._handle_refusal(answer.refusal, maybe_taken=maybe_taken))
+        if answer.WhichOneof("body") == "error":
+            raise ConnectionLost(self._handle_refusal(answer.error, maybe_taken=maybe_taken))
         return answer
 
     def _ask(
         self, stream: Stream, request: application_pb2.Request, deadline: float
-    ) -> application_pb2.Answer:
+    ) -> application_pb2.Response:
         return self._note_time(stream.ask(request, deadline))
 
-    def _note_time(self, answer: application_pb2.Answer) -> application_pb2.Answer:
+    def _note_time(self, answer: application_pb2.Response) -> application_pb2.Response:
         if time_ms := answer.cluster_time_ms:
             self._cluster_time_ms, self._time_may_lag = time_ms, answer.time_may_lag
             self._cluster_time_at = time.monotonic()
-            self._level = max(1, answer.level)
+            self._level = max(1, answer.format_version)
         return answer
 
-    def _handle_refusal(self, refusal: application_pb2.Refusal, *, maybe_taken: bool) -> str:
+    def _handle_refusal(self, refusal: application_pb2.ErrorResponse, *, maybe_taken: bool) -> str:
         """Raise the exception for a final refusal. For a temporary one, return the reason.
 
         `maybe_taken` says that a raftnode which has since gone away may have accepted the request.
@@ -476,9 +476,9 @@ class SocketClient:
                 self.refresh(timeout_s=left, by_entry=True)
             except ClusterUnavailable:
                 return None
-            verdict, state = local_outcome(self._database, uncertain.proposal_id)
-            if verdict is not None:
-                return verdict.kind is ApplyResultKind.APPLIED
+            apply_result, state = local_outcome(self._database, uncertain.proposal_id)
+            if apply_result is not None:
+                return apply_result.kind is ApplyResultKind.APPLIED
             cluster_id = (state.cluster_id if state else None) or b""
             if uncertain.cluster_id and cluster_id != uncertain.cluster_id:
                 raise ValueError("The token belongs to a write of another cluster. Ask there.")
@@ -496,5 +496,5 @@ class SocketClient:
 
 def _forbid_sending_back(request: application_pb2.Request, *, maybe_taken: bool) -> None:
     """A proposal that may be in the log cannot be sent in another way, so the node must keep it."""
-    if maybe_taken and request.propose.may_send_back:
-        request.propose.may_send_back = False
+    if maybe_taken and request.propose.fail_if_locked:
+        request.propose.fail_if_locked = False

@@ -74,7 +74,7 @@ class Stream:
         """Close this process's end of the connection."""
         self._socket.close()
 
-    def ask(self, request: application_pb2.Request, deadline: float) -> application_pb2.Answer:
+    def ask(self, request: application_pb2.Request, deadline: float) -> application_pb2.Response:
         """Send one request and wait for its answer."""
         self._sequence += 1
         request.sequence = self._sequence
@@ -90,20 +90,20 @@ class Stream:
             return self._parting_answer(error)
         return self.next_answer(deadline)
 
-    def next_answer(self, deadline: float) -> application_pb2.Answer:
+    def next_answer(self, deadline: float) -> application_pb2.Response:
         """Wait for the next answer to the last request."""
         while True:
             answer = self._receive(deadline)
             if answer.sequence in (self._sequence, 0):
                 return answer
 
-    def _parting_answer(self, error: OSError) -> application_pb2.Answer:
+    def _parting_answer(self, error: OSError) -> application_pb2.Response:
         try:
             return self._receive(time.monotonic() + 1.0)
         except ConnectionLost:
             raise ConnectionLost(str(error)) from error
 
-    def _receive(self, deadline: float) -> application_pb2.Answer:
+    def _receive(self, deadline: float) -> application_pb2.Response:
         buffer = self._buffer
         if not buffer:
             data = self._read(RECEIVE_BYTES, deadline)
@@ -154,8 +154,8 @@ def _reraise_if_from_signal(error: TimeoutError) -> None:
         raise error
 
 
-def _parse_answer(frame: bytes) -> application_pb2.Answer:
+def _parse_answer(frame: bytes) -> application_pb2.Response:
     try:
-        return application_pb2.Answer.FromString(frame)
+        return application_pb2.Response.FromString(frame)
     except DecodeError as error:
         raise ConnectionLost("an answer that cannot be read") from error

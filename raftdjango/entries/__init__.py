@@ -1,7 +1,7 @@
-"""The contents of log entries, and their encoding as bytes.
+"""The contents of log entries and their binary encoding.
 
-Workers (`raftdjango.backends`) make the entries, and the applier (`raftdjango.applier`) applies
-them. This package uses neither Django nor a database.
+Application processes create entries (see `raftdjango.backends`), and the applier applies them (see
+`raftdjango.applier`). This package does not depend on Django or on a database.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
-"""Reads the marker of a legacy write-set whose worker chose auto-increment keys without a lease.
+"""Support for legacy write-sets whose auto-increment keys were chosen without a key lease.
 
-The marker is a `ValidatedRead` of the key allocator's table, with the user's table and the first
-chosen key as its key. The applier accepts the write-set if no key from there on has been leased or
-used. It does not compare the allocator's row, because a lease of lower keys does no harm.
+Such a write-set contains a marker: a `ValidatedRead` of the key allocator's table, whose key
+consists of the project's table name and the first chosen key. The applier accepts the write-set if
+neither that key nor any higher key has been leased or used. It does not compare the allocator's
+row, because a lease of lower keys is harmless.
 """
 
 from __future__ import annotations
@@ -10,30 +11,31 @@ from __future__ import annotations
 from raftdjango.entries.commands import Operation, Table, ValidatedRead
 
 ALLOCATOR = "raftdjango_key"
-"""The system table that holds, for each table, the first key that has not been leased."""
+"""The system table that stores the first unleased key of each table."""
 _TABLE = Table(ALLOCATOR, ("table_name", "next_key"), (0, 1))
 
 
 NO_KEYS_LEFT = "has no keys left"
-"""How a verdict's message ends when a table has run out of keys.
+"""The suffix of the apply result's message when a table has run out of keys.
 
-It must not be reworded: nodes store the message, and `with_remedy` looks for this ending.
+Do not reword this text. Nodes store the message in a replicated table, and `with_advice()` matches
+on the suffix.
 """
 
 
-def with_remedy(message: str) -> str:
-    """Return a verdict's message, with advice added if it says that a table has no keys left."""
+def with_advice(message: str) -> str:
+    """Return an apply result's message, adding advice if a table has run out of keys."""
     if not message.endswith(NO_KEYS_LEFT):
         return message
     return (
-        f"{message}: a row has, or had, a key next to the largest that SQLite knows. Nothing "
-        "was written. Give rows keys of your own, or remove that row and lower the table's number "
-        "in sqlite_sequence."
+        f"{message}. The table contains, or once contained, a row whose primary key is close to "
+        "SQLite's maximum. Nothing was written. Assign primary keys explicitly, or delete that "
+        "row and lower the table's value in sqlite_sequence."
     )
 
 
 def keys_chosen_by(operation: Operation) -> tuple[str, int] | None:
-    """Return the table and the first key if the operation is such a marker, or else None."""
+    """Return the table name and first key if the operation is a chosen-keys marker, or None."""
     if not isinstance(operation, ValidatedRead) or operation.table != _TABLE or operation.before:
         return None
     table, first = operation.key

@@ -1,8 +1,8 @@
-"""The contents of log entries: commands, the operations of a transaction, and verdicts.
+"""The contents of log entries: commands, transaction operations and apply results.
 
-Values are SQLite's storage values, never the Python objects of models. So the applier needs no
-model classes, and nodes may run different versions of the project. A whole row is a tuple in the
-order of `Table.columns`.
+All values are SQLite storage values rather than the Python values of model fields. As a result, the
+applier does not need model classes, and nodes can run different versions of the project. A whole
+row is a tuple of values in the order of `Table.columns`.
 """
 
 from __future__ import annotations
@@ -14,44 +14,48 @@ from raftdjango.entries.immutable import immutable
 from raftdjango.sql.values import Row, Value
 
 FORMAT_VERSION = 9
-"""The highest cluster level that this release knows. docs/internals/formats.md lists the levels."""
+"""The highest format version that this release supports (see docs/internals/formats.md)."""
 MEMBERS_FORMAT_VERSION = 3
-"""The level that adds `ChangeMember`, `HandOver` and the column `role` of the member table."""
+"""The format version that adds `ChangeMember`, `HandOver` and the member table's `role` column."""
 
 RESTORE_FORMAT_VERSION = 4
-"""The level that adds `Restore` and `Compare`."""
+"""The format version that adds `Restore` and `Compare`."""
 
 WHERE_FORMAT_VERSION = 5
-"""The level that adds `ChangeWhere`, and the encoding of many operations as one message."""
+"""The format version that adds `ChangeWhere` and the encoding of many operations as one message."""
 
 STAGED_FORMAT_VERSION = 6
-"""The level that adds large inserts in pieces: `Stage`, `InsertStaged` and `Unstage`."""
+"""The format version that adds chunked inserts: `Stage`, `InsertStaged` and `Unstage`."""
 STAGED_COLUMNS_MAX = 64
 STAGED_BYTES_MAX = 512 * 1024 * 1024
-"""The size limit of one `Stage`, which ensures that SQLite can store each of its rows."""
+"""Maximum size of a `Stage` command. This limit ensures that SQLite can store each of its rows."""
 
 EXACT_FORMAT_VERSION = 7
-"""The level from which the applier follows SQLite exactly in two respects.
+"""The first format version in which the applier exactly matches SQLite's behavior in two cases.
 
-They are the letter case of names, and triggers that ignore or replace rows.
+The two cases are the case sensitivity of names, and triggers that ignore or replace rows.
 """
 
 REJECT_FORMAT_VERSION = 8
-"""The level that adds `Reject`, and from which a limit of one build of SQLite is no verdict."""
+"""The format version that adds `Reject`.
+
+From this version on, an error caused by the limits of a particular SQLite build is treated as a
+fault of that node rather than as the entry's apply result.
+"""
 
 EVENTS_FORMAT_VERSION = 9
-"""The level that adds `Subscribe`."""
+"""The format version that adds `Subscribe`."""
 
 
 @immutable
 class Table:
-    """A table as operations refer to it: its replicated columns and its primary key."""
+    """The description of a table in a write-set: its replicated columns and its primary key."""
 
     name: str
     columns: tuple[str, ...]
     """The columns that are neither hidden nor generated, in the order of the schema."""
     key: tuple[int, ...]
-    """The positions in `columns` of the primary key, in the key's order. There is at least one."""
+    """The positions in `columns` of the primary key columns, in key order. This is never empty."""
 
     def key_of(self, row: Row) -> Row:
         """Return the primary key of a whole row."""
@@ -68,19 +72,19 @@ class Insert:
 
 @immutable
 class Update:
-    """A row that the transaction updated. With no changes, the applier only checks `before`."""
+    """A row that the transaction updated. If `changes` is empty, only `before` is validated."""
 
     table: Table
     key: Row
     before: bytes
-    """The `row_digest()` of the whole row before the update. Any other row is a conflict."""
+    """The `row_digest()` of the whole row before the update. A mismatch is a conflict."""
     changes: tuple[tuple[int, Value], ...]
     """Pairs of a position in `table.columns` and the new value."""
 
 
 @immutable
 class Delete:
-    """A row that the transaction deleted. `before` is checked as in `Update`."""
+    """A row that the transaction deleted. `before` is validated in the same way as for `Update`."""
 
     table: Table
     key: Row
@@ -89,7 +93,7 @@ class Delete:
 
 @immutable
 class ValidatedRead:
-    """A row that a legacy worker read with `select_for_update()`, and that must be unchanged."""
+    """A row that must be unchanged because a legacy client read it with `select_for_update()`."""
 
     table: Table
     key: Row
@@ -99,7 +103,7 @@ class ValidatedRead:
 
 @immutable
 class Pins:
-    """The seed for `random()` and the time of `'now'` that all nodes use for one statement."""
+    """The `random()` seed and the value of `'now'` that all nodes use to execute a statement."""
 
     random_seed: bytes
     now: str
@@ -108,7 +112,7 @@ class Pins:
 
 @immutable
 class Statement:
-    """SQL that every node executes, such as DDL or the schema editor's copying of a table."""
+    """SQL that every node executes, such as DDL or a table copy made by the schema editor."""
 
     sql: str
     parameters: Row
@@ -117,36 +121,37 @@ class Statement:
 
 @immutable
 class BlindInsert:
-    """An INSERT of one row that the worker sends without executing it."""
+    """A single-row INSERT that the application process proposes without executing it first."""
 
     table: Table
     columns: tuple[int, ...]
     values: Row
     returning: tuple[int, ...] = ()
-    """The positions in `table.columns` of the columns whose values the verdict returns."""
+    """The positions in `table.columns` of the columns to return in the apply result."""
     returning_names: tuple[str, ...] = ()
-    """The names of generated columns whose values the verdict returns after those of `returning`.
-    """
+    """The names of generated columns to return in the apply result, after those in `returning`."""
     expected_rows: int | None = None
     without_key: bool = False
-    """Whether `columns` lacks the key. The applier then chooses one above all used and leased keys.
+    """True if `columns` omits the primary key.
+
+    The applier then chooses a key that is greater than all used and leased keys.
     """
 
 
 @immutable
 class BlindUpdate:
-    """An UPDATE by primary key with plain values that the worker sends without executing it."""
+    """An UPDATE by primary key with plain values, proposed without being executed first."""
 
     table: Table
     keys: tuple[Row, ...]
     changes: tuple[tuple[int, Value], ...]
     expected_rows: int | None = None
-    """The row count that the application has already been given. Any other count is a conflict."""
+    """The row count already reported to the application. A different count is a conflict."""
 
 
 @immutable
 class BlindDelete:
-    """A DELETE by primary key that the worker sends without executing it."""
+    """A DELETE by primary key that the application process proposes without executing it first."""
 
     table: Table
     keys: tuple[Row, ...]
@@ -155,20 +160,20 @@ class BlindDelete:
 
 @immutable
 class ChangeWhere:
-    """An UPDATE or DELETE of all rows that meet a condition. Each node finds the rows itself."""
+    """An UPDATE or DELETE of all rows that match a condition, which each node evaluates itself."""
 
     table: Table
     columns: tuple[int, ...]
-    """The positions in `table.columns` that an UPDATE sets. A DELETE has none."""
+    """The positions in `table.columns` of the columns that an UPDATE sets. Empty for a DELETE."""
     sql: str
-    """The text after the table's name, `SET ... WHERE ...`, as `repeatable_change()` accepts it."""
+    """The SQL after the table name (`SET ... WHERE ...`), as accepted by `repeatable_change()`."""
     parameters: Row
     expected_rows: int | None = None
 
 
 @immutable
 class InsertStaged:
-    """An insert of `count` rows, numbered from `first`, that earlier `Stage` commands stored."""
+    """An insert of `count` rows, numbered from `first`, that were stored by `Stage` commands."""
 
     table: Table
     first: int
@@ -191,7 +196,7 @@ Operation = (
 
 @immutable
 class Query:
-    """A query that a legacy serializable transaction ran before it wrote the query's tables."""
+    """A query that a legacy serializable transaction ran before writing to the queried tables."""
 
     sql: str
     """A query with positional parameters that `is_repeatable()` accepts."""
@@ -202,43 +207,47 @@ class Query:
     digest: bytes
     """The `rows_digest()` of the result."""
     tables: tuple[str, ...]
-    """The tables read, at least one. The applier repeats the query only if one of them has changed.
+    """The tables that the query reads. This is never empty.
+
+    The applier executes the query again only if one of these tables has changed.
     """
 
 
 @immutable
 class Reads:
-    """What a transaction has read. The applier checks it before the first operation."""
+    """The read set of a transaction, which the applier validates before the first operation."""
 
     log_index: int
     """The index of the last entry in the transaction's snapshot."""
     tables: tuple[str, ...]
-    """The tables that must not have changed since `log_index`. "" stands for all tables."""
+    """The tables that must be unchanged since `log_index`. An empty name means all tables."""
     queries: tuple[Query, ...]
-    """The queries that must still give the same result."""
+    """The queries that must still return the same result."""
 
 
 @immutable
 class WriteSet:
-    """The operations of one transaction, in the order in which they happened."""
+    """The operations of one transaction, in execution order."""
 
     schema_version: int
-    """The log index of the last entry with a `Statement` in the transaction's snapshot."""
+    """The index of the last entry in the transaction's snapshot that contained a `Statement`."""
     operations: Sequence[Operation]
-    """A tuple, or `PackedOperations` if they are many."""
+    """The operations, as a tuple or, for a large write-set, as `PackedOperations`."""
     foreign_keys_off: bool = False
-    """Whether foreign keys were not enforced, as in Django's schema editor."""
+    """True if foreign keys were not enforced, as is the case in Django's schema editor."""
     expected_digest: bytes = b""
-    """The worker's digest of all tables that it wrote. Only the tests' verify mode sets it."""
+    """A digest of all tables that the transaction wrote. It is set only in the tests' verify mode.
+    """
     reads: Reads | None = None
-    """The reads to check, if any. The applier checks the changed rows in either case."""
+    """The reads to validate, if any. Changed rows are always validated, regardless of this field.
+    """
     fence: bytes = b""
-    """If set, the write-set applies only while this holder has the migration lock."""
+    """If set, the write-set is applied only if this holder still holds the migration lock."""
 
 
 @immutable
 class Stage:
-    """Store one piece of a large insert for a later write-set, numbering its rows from `first`."""
+    """Store one chunk of a large insert for a later write-set. Rows are numbered from `first`."""
 
     first: int
     rows: tuple[Row, ...]
@@ -254,7 +263,7 @@ class Unstage:
 
 @immutable
 class KeyLease:
-    """Reserve `count` auto-increment keys of a table."""
+    """Reserve `count` auto-increment primary keys for a table."""
 
     table: str
     count: int
@@ -262,12 +271,12 @@ class KeyLease:
 
 @immutable
 class Barrier:
-    """A command that changes nothing. A read waits for it to learn that the node is up to date."""
+    """A no-op command. A read waits for it to be applied to ensure that the node is up to date."""
 
 
 @immutable
 class FormCluster:
-    """The first command of the first leader, with the cluster's identity and initial members."""
+    """The first command of a new cluster, which records its identity and initial members."""
 
     cluster_id: bytes
     group: str
@@ -277,7 +286,7 @@ class FormCluster:
 
 @immutable
 class BindIncarnation:
-    """Bind a node id for good to an incarnation, the random identifier of a data directory."""
+    """Permanently bind a node id to an incarnation, which is the random id of a data directory."""
 
     node_id: str
     incarnation: bytes
@@ -285,61 +294,62 @@ class BindIncarnation:
 
 @immutable
 class MigrationLock:
-    """Take the group's migration lock until the cluster time `until_ms`, or release it."""
+    """Acquire the group's migration lock until the cluster time `until_ms`, or release it."""
 
     holder: bytes
     until_ms: int
     release: bool = False
     renew: bool = False
-    """Whether to grant the lock only if no other holder has had it in between.
+    """If true, grant the lock only if no other holder has acquired it in the meantime.
 
-    Otherwise a holder could lose the lock and regain it without noticing.
+    Without this check, a holder could lose the lock and regain it without noticing.
     """
 
 
 @immutable
 class RaiseFormatVersion:
-    """Raise the cluster's level to `level` from this entry on, unless it is already as high."""
+    """Raise the cluster's format version from this entry on. The version is never lowered."""
 
-    level: int
+    format_version: int
 
 
 def member_id(name: str, incarnation: bytes) -> str:
-    """Return the id under which Raft knows a machine that joins the cluster.
+    """Return the Raft id for a machine that joins the cluster.
 
-    A machine that has lost its disk has forgotten its votes, so it must return as a new member
-    under its old name. The members that bootstrapped the cluster use their plain names as ids.
+    A machine that has lost its disk has also lost its record of past votes, so it must rejoin as a
+    new Raft member even though it keeps its name. The members that bootstrapped the cluster use
+    their plain names as ids.
     """
     return f"{name}@{incarnation[:4].hex()}"
 
 
 def member_name(member: str) -> str:
-    """Return the name in the setting `NODES` that belongs to a member id."""
+    """Return the machine name, as used in the `NODES` setting, for a member id."""
     return member.partition("@")[0]
 
 
 class MemberRole(IntEnum):
-    """The role that a member is meant to have. The numbers are part of the format."""
+    """The intended role of a member. The values are part of the stored format."""
 
     UNCHANGED = 0
     """An existing member keeps its role, and a new member becomes a voter."""
     VOTER = 1
     OBSERVER = 2
-    """The member has the data but no vote."""
+    """The member replicates the data but does not vote."""
     LEAVING = 3
-    """The leader is to remove the member from the Raft configuration."""
+    """The leader should remove the member from the Raft configuration."""
     GONE = 4
-    """The member has been removed, and the applier deletes its row."""
+    """The member has been removed, so the applier deletes its row."""
     EXPECTED = 5
-    """A machine of this name is not a member yet, but may join without `--join`."""
+    """A machine with this name is not a member yet, but may join without `--join`."""
 
 
 @immutable
 class ChangeMember:
-    """Change a member's row in the member table. Empty fields keep their values."""
+    """Update a row of the member table. Empty fields leave the stored values unchanged."""
 
     node_id: str
-    """The member's id in Raft; see `member_id()`."""
+    """The member's Raft id (see `member_id()`)."""
     url: str = ""
     incarnation: bytes = b""
     role: MemberRole = MemberRole.UNCHANGED
@@ -354,13 +364,14 @@ class HandOver:
 
 @immutable
 class Restore:
-    """Replace the database's contents with those of a file that was uploaded to the members.
+    """Replace the contents of the database with a file that was uploaded to the members.
 
-    The system tables are kept. A node that lacks the file fetches another member's database.
+    The system tables are preserved. A node that does not have the file downloads a snapshot from
+    another member instead.
     """
 
     digest: bytes
-    """The SHA-256 of the file, by which the members identify it."""
+    """The SHA-256 digest of the file, which the members use to identify it."""
 
 
 @immutable
@@ -372,30 +383,32 @@ class Compare:
 class Reject:
     """Reject the earlier entry at `index`, which all members have promised not to apply.
 
-    Nodes read this command ahead of their appliers: see `node/raft/stuck/`.
+    Nodes look ahead in the log for this command, because their appliers cannot get past the
+    rejected entry (see `node/raft/stuck/`).
     """
 
     index: int
     reason: str
-    """The message of that entry's verdict."""
+    """The message for the rejected entry's apply result."""
     lost: tuple[str, ...] = ()
-    """The members that made no promise because an operator declared them lost. They are removed."""
+    """The members to remove, which made no promise because an operator declared them lost."""
 
 
 @immutable
 class Subscribe:
-    """Have the changed rows of a table recorded for a reader, or renew that subscription."""
+    """Create or renew a reader's subscription to the row changes of a table."""
 
     table: str
     reader: str
-    """The name of a task, or "" for all who watch the table."""
+    """The name of a task, or an empty string for all watchers of the table."""
     parents: tuple[tuple[str, str, str], ...] = ()
-    """The tables whose rows the table's rows extend, as those of an inherited model do.
+    """The parent tables that this table extends, as in Django's multi-table inheritance.
 
-    Each item names a child table, its column that holds the parent's key, and the parent table.
+    Each item consists of a child table, its column that references the parent, and the parent
+    table.
     """
     sent: tuple[int, int] = (0, 0)
-    """The reader needs no change before this one: a log index, and a number within that entry."""
+    """The first change that the reader still needs, as a log index and a number in that entry."""
 
 
 Body = (
@@ -419,47 +432,51 @@ Body = (
 
 @immutable
 class Command:
-    """The content of a log entry of the kind COMMAND."""
+    """The payload of a COMMAND log entry."""
 
     proposal_id: bytes
     expires_at_ms: int
-    """The cluster time after which an entry with this command gets `EXPIRED`, or 0 for never."""
+    """The cluster time after which the command fails with `EXPIRED`, or 0 if it never expires."""
     body: Body
 
 
 class ApplyResultKind(IntEnum):
-    """How a command ended, which is the same on every node. The numbers are part of the format."""
+    """The kind of an apply result. The values are part of the stored format."""
 
     APPLIED = 1
     CONFLICT = 2
     INTEGRITY_ERROR = 3
-    """An operation that the worker had not checked, such as a blind one, violated a constraint."""
+    """An operation that was not checked beforehand, such as a blind write, violated a constraint.
+    """
     CONSTRAINT_CONFLICT = 4
-    """A constraint that held in the worker's transaction failed when the entry was applied."""
+    """A constraint that held in the original transaction was violated when applying the entry."""
     EXPIRED = 5
     OPERATIONAL_ERROR = 6
-    """A statement failed, in the same way on every node."""
+    """A statement failed in the same way on every node."""
 
 
 @immutable
 class ApplyResult:
-    """The result of applying a command."""
+    """The result of applying a command. Every node computes the same result."""
 
     kind: ApplyResultKind
     table: str = ""
     key: Row = ()
     message: str = ""
-    """The reason. A constraint's is in SQLite's words: `UNIQUE constraint failed: app_model.field`.
+    """The error message.
+
+    For a constraint violation, this is SQLite's message, such as `UNIQUE constraint failed:
+    app_model.field`.
     """
     row_count: int = 0
-    """The number of rows that the last blind operation or statement changed.
+    """The number of rows changed by the last blind write or statement.
 
-    A legacy node that answers a key lease in advance puts here how many of its keys are certain,
-    or 0 if all are.
+    When a legacy node responds to a key lease in advance, this field instead contains the number of
+    keys that are guaranteed, or 0 if all keys are guaranteed.
     """
     rows: tuple[Row, ...] = ()
-    """The values that blind inserts return, one row for each insert, in order."""
+    """The values returned by blind inserts, with one row per insert, in order."""
     first_key: int = 0
-    """The first of the keys that a `KeyLease` has reserved."""
+    """The first key in the range that a `KeyLease` reserved."""
     granted: bool = False
-    """Whether a `MigrationLock` has taken, renewed or released the lock."""
+    """Whether a `MigrationLock` command succeeded in acquiring, renewing or releasing the lock."""

@@ -1,7 +1,7 @@
-"""The error that decoding a log entry raises."""
+"""The error raised when a log entry cannot be decoded."""
 
 from __future__ import annotations
 
 
 class MalformedCommand(ValueError):
-    """The bytes are not a command or verdict that this release understands."""
+    """Raised when data is not a command or apply result that this release can decode."""

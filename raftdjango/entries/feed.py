@@ -1,4 +1,4 @@
-"""A committed entry with what only applying it has shown: its verdict, and the time of day."""
+"""A committed entry together with its apply result and wall-clock time."""
 
 from __future__ import annotations
 
@@ -9,36 +9,47 @@ from raftdjango.entries.immutable import immutable
 
 @immutable
 class FeedEntry:
-    """An entry as the feed and the archive give it."""
+    """An entry as provided by the feed and the archive."""
 
     index: int
     term: int
     cluster_ms: int
     """The cluster time that the leader stamped on the entry."""
     time_ms: int
-    """The Unix time of the commit, as one node has judged it: see `archive/time_index.py`."""
+    """The Unix time of the commit, as estimated by one node (see `archive/time_index.py`)."""
     command: bytes | None
-    """The encoded command, or None for an entry of Raft's own."""
-    verdict: bytes = b""
-    """The encoded verdict. It is empty if the command is a repeated or expired proposal."""
+    """The encoded command, or None for Raft's internal entries."""
+    apply_result: bytes = b""
+    """The encoded apply result, or empty if the command is a duplicate or expired proposal."""
     rejection: str = ""
-    """The reason, if all nodes have rejected the entry. Its command must then not be executed."""
+    """The reason why the nodes rejected the entry, if any. Never execute a rejected command."""
 
     @property
     def is_applied(self) -> bool:
         """Whether the command took effect at this entry."""
-        return (
-            bool(self.verdict) and decode_apply_result(self.verdict).kind is ApplyResultKind.APPLIED
-        )
+        if not self.apply_result:
+            return False
+        return decode_apply_result(self.apply_result).kind is ApplyResultKind.APPLIED
 
-    def has_effect_of(self, verdict: bytes) -> bool:
-        """Return whether another database's encoded verdict for this entry says the same."""
-        return verdict == self.verdict or _effect(verdict) == _effect(self.verdict)
+    def has_same_effect(self, apply_result: bytes) -> bool:
+        """Return whether an encoded apply result from another database matches this entry's."""
+        return apply_result == self.apply_result or _effect(apply_result) == _effect(
+            self.apply_result
+        )
 
 
 def _effect(data: bytes) -> object:
-    """Return a verdict without its message, whose words differ between versions of SQLite."""
+    """Return the fields of an encoded apply result that describe its effect.
+
+    The message is excluded because its wording varies between SQLite versions.
+    """
     if not data:
         return None
-    verdict = decode_apply_result(data)
-    return verdict.kind, verdict.row_count, verdict.rows, verdict.first_key, verdict.granted
+    result = decode_apply_result(data)
+    return (
+        result.kind,
+        result.row_count,
+        result.rows,
+        result.first_key,
+        result.granted,
+    )

@@ -1,4 +1,4 @@
-"""A cheaper frozen dataclass, for objects that are created on every write."""
+"""A faster alternative to frozen dataclasses, for objects that are created on every write."""
 
 from __future__ import annotations
 
@@ -9,11 +9,12 @@ T = TypeVar("T")
 
 
 @dataclass_transform(frozen_default=True)
-def immutable(kind: type[T]) -> type[T]:
-    """Make a hashable dataclass that is frozen for the type checker, but not at run time.
+def immutable(cls: type[T]) -> type[T]:
+    """Create a hashable dataclass that is frozen for the type checker but not at run time.
 
-    The run-time check of a frozen dataclass makes creating an instance four times as slow.
+    Enforcing immutability at run time would make creating an instance four times slower.
     """
-    made: Any = dataclass(slots=True, unsafe_hash=True)(kind)
-    made.__dataclass_params__.frozen = True  # Only then can a frozen dataclass inherit from it.
-    return made  # type: ignore[no-any-return]
+    decorated: Any = dataclass(slots=True, unsafe_hash=True)(cls)
+    # Mark the class as frozen so that frozen dataclasses can inherit from it.
+    decorated.__dataclass_params__.frozen = True
+    return decorated  # type: ignore[no-any-return]

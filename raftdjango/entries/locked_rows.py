@@ -1,13 +1,13 @@
-"""Encodes the names of locked rows, and finds out which locked rows a command writes.
+"""Encode the identifiers of locked rows, and determine which locked rows a command writes.
 
-The leader keeps row locks without reading the database, so a lock names its row by its primary key,
-in the values that a write-set would contain.
+The leader manages row locks without reading the database. A lock therefore identifies its row by
+table name and primary key, using the same values as a write-set.
 """
 
 from __future__ import annotations
 
 from enum import Enum
-from itertools import groupby
+from itertools import groupby, repeat
 from operator import itemgetter
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -23,49 +23,50 @@ if TYPE_CHECKING:
 
     from raftdjango.sql.values import Row
 
-_WRITES = frozenset(
+_WRITE_FIELDS = frozenset(
     {
         pb.Command.WRITE_SET_FIELD_NUMBER,
         pb.Command.KEY_LEASE_FIELD_NUMBER,
         pb.Command.RESTORE_FIELD_NUMBER,
     }
 )
-CHANGE_WHERE, STATEMENT = pb.Operation.CHANGE_WHERE, pb.Operation.STATEMENT
-BY_KEYS = (pb.Operation.BLIND_UPDATE, pb.Operation.BLIND_DELETE)
-READS = (pb.Operation.READ, pb.Operation.UPDATE)
-"""The kinds of operations that change nothing if they have no new values."""
+CHANGE_WHERE = pb.Operation.CHANGE_WHERE
+STATEMENT = pb.Operation.STATEMENT
+_MULTI_KEY_KINDS = (pb.Operation.BLIND_UPDATE, pb.Operation.BLIND_DELETE)
+_READ_KINDS = (pb.Operation.READ, pb.Operation.UPDATE)
+"""The kinds of operation that are read-only if they contain no new values."""
 
 
 class LockedRow(NamedTuple):
-    """A row to lock, which need not exist yet."""
+    """A row to be locked. The row does not have to exist yet."""
 
     table: str
-    """The name of the table, spelled as `Table.name` in write-sets."""
+    """The table name, spelled exactly like `Table.name` in write-sets."""
     key: Row
     """The storage values of the primary key."""
 
 
 class Wanted(Enum):
-    """What a request for row locks does about rows that another transaction has locked."""
+    """How a lock request handles rows that another transaction has already locked."""
 
     WAIT = 0
     NOWAIT = 1
-    """Lock none of the rows if one of them is locked."""
+    """Lock no rows at all if any of the requested rows is already locked."""
     SKIP = 2
-    """Lock only the rows that are free."""
+    """Lock only the rows that are not already locked."""
 
 
 PackedRowName = tuple[str, bytes]
-"""A `LockedRow` in the form that the leader compares, with its key packed by `pack_row()`."""
+"""A `LockedRow` with its key encoded by `pack_row()`. The leader compares rows in this form."""
 
 
 def pack_row_name(row: LockedRow) -> PackedRowName:
-    """Pack the key of a row to lock."""
+    """Convert a row to the form in which the leader compares locked rows."""
     return row.table, pack_row(row.key)
 
 
 def encode_locked_rows(rows: Iterable[LockedRow]) -> bytes:
-    """Encode rows as MessagePack: `[table, [], keys]` for each run of rows of one table."""
+    """Encode rows as MessagePack, with one `[table, [], keys]` item per run of the same table."""
     groups = groupby(map(pack_row_name, rows), key=itemgetter(0))
     packed: bytes = msgpack.packb([[table, [], [key for _, key in run]] for table, run in groups])
     return packed
@@ -77,11 +78,11 @@ def decode_locked_rows(data: bytes) -> list[PackedRowName]:
     try:
         for table, reserved, keys in msgpack.unpackb(data, use_list=False, max_map_len=0):
             if type(table) is not str or reserved != () or set(map(type, keys)) != {bytes}:
-                raise TypeError("expected a table's name, an empty list and keys as bytes")
+                raise TypeError("Expected a table name, an empty list and a list of encoded keys.")
             names += [(table, key) for key in keys]
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise MalformedCommand(
-            f"These {len(data)} bytes are not a list of locked rows: {error!r}."
+            f"Could not decode {len(data)} bytes as a list of locked rows: {error!r}."
         ) from None
     return names
 
@@ -89,38 +90,41 @@ def decode_locked_rows(data: bytes) -> list[PackedRowName]:
 def is_write(command: bytes) -> bool:
     """Return whether a command must wait while another transaction holds the write lock.
 
-    That applies to commands that change users' rows or lease keys.
+    This is the case for commands that change the project's rows or lease keys.
     """
     body = body_field(command)
-    return body is None or body in _WRITES
+    return body is None or body in _WRITE_FIELDS
 
 
 def body_field(command: bytes) -> int | None:
-    """Return the number of the field that holds a command's body, or None if it is too short.
+    """Return the field number of an encoded command's body, or None if the data is truncated.
 
-    Only the first bytes are read: the proposal id, the expiry time if there is one, and the tag.
+    Only the beginning of the command is parsed: the proposal id, the optional expiry time and the
+    tag of the body.
     """
     try:
-        at = 2 + command[1]
-        if command[at] >> 3 == pb.Command.EXPIRES_AT_MS_FIELD_NUMBER:
-            at += 1
-            while command[at] & 0x80:
-                at += 1
-            at += 1
-        return command[at] >> 3
+        offset = 2 + command[1]
+        if command[offset] >> 3 == pb.Command.EXPIRES_AT_MS_FIELD_NUMBER:
+            offset += 1
+            while command[offset] & 0x80:
+                offset += 1
+            offset += 1
+        return command[offset] >> 3
     except IndexError:
         return None
 
 
-def written(command: bytes, locked: Collection[str]) -> list[PackedRowName] | None:
-    """Return the names of the rows that a command writes in the tables in `locked`.
+def written_rows(command: bytes, locked: Collection[str]) -> list[PackedRowName] | None:
+    """Return the identifiers of the rows that a command writes in the `locked` tables.
 
-    Return None if the command changes one of these tables by a condition. The result lacks the rows
-    that a `Statement` writes. It also lacks the new keys in a run of operations, and in an update
-    that sets only some columns of the key.
+    Return None if the command contains a `ChangeWhere` on any of these tables, because the affected
+    rows are then unknown. The result omits rows written by a `Statement`. It also omits new keys
+    that are assigned in a run of operations, or by an update that sets only part of a composite
+    key.
     """
     try:
-        write_set = pb.Command.FromString(command).write_set  # It is empty for other commands.
+        # For other kinds of command, protobuf returns an empty write-set.
+        write_set = pb.Command.FromString(command).write_set
         tables = [table if table.name in locked else None for table in write_set.tables]
         if not any(tables):
             return []
@@ -129,22 +133,34 @@ def written(command: bytes, locked: Collection[str]) -> list[PackedRowName] | No
             if operation.kind != STATEMENT and (table := tables[operation.table]):
                 if operation.kind == CHANGE_WHERE:
                     return None
-                names += [(table.name, key) for key in _written_keys(table, operation)]
+                names += zip(repeat(table.name), _written_keys(table, operation))
     except (DecodeError, MalformedCommand, IndexError):
         return []  # The applier will report the malformed command.
     return names
 
 
 def _written_keys(table: pb.Table, operation: pb.Operation) -> Iterator[bytes]:
-    kind, key, new = operation.kind, operation.key, operation.new
-    if not new and kind in READS:
+    """Yield the encoded primary keys of the rows that an operation writes."""
+    kind = operation.kind
+    key = operation.key
+    new = operation.new
+    if not new and kind in _READ_KINDS:
         return
-    if key and (kind in BY_KEYS or operation.rows):
-        yield from map(pack_row, unpack_rows(key, len(table.key)))
-    elif key:
-        yield key
+    if key:
+        if kind in _MULTI_KEY_KINDS or operation.rows:
+            yield from map(pack_row, unpack_rows(key, len(table.key)))
+        else:
+            yield key
     if new and not operation.rows:
-        assigned = list(operation.columns) or range(len(table.columns))
-        if all(at in assigned for at in table.key):
-            row = unpack_row(new, len(table.columns))
-            yield pack_row([row[assigned.index(at)] for at in table.key])
+        new_key = _assigned_key(table, operation.columns, new)
+        if new_key is not None:
+            yield new_key
+
+
+def _assigned_key(table: pb.Table, columns: Iterable[int], values: bytes) -> bytes | None:
+    """Return the encoded primary key in `values`, or None if a key column is not assigned."""
+    assigned = list(columns) or range(len(table.columns))
+    if not all(position in assigned for position in table.key):
+        return None
+    row = unpack_row(values, len(table.columns))
+    return pack_row([row[assigned.index(position)] for position in table.key])

@@ -1,4 +1,4 @@
-"""Encodes and decodes the operations of a write-set."""
+"""Encode and decode the operations of a write-set."""
 
 from __future__ import annotations
 
@@ -41,7 +41,8 @@ if TYPE_CHECKING:
 
     from raftdjango.sql.values import Row, Value
 
-# These are copied because a look-up in the generated class costs nearly as much as encoding a row.
+# These constants are cached here because an attribute lookup on the generated class takes almost as
+# long as encoding a row.
 INSERT = pb.Operation.INSERT
 UPDATE = pb.Operation.UPDATE
 DELETE = pb.Operation.DELETE
@@ -52,19 +53,20 @@ BLIND_UPDATE = pb.Operation.BLIND_UPDATE
 BLIND_DELETE = pb.Operation.BLIND_DELETE
 CHANGE_WHERE = pb.Operation.CHANGE_WHERE
 INSERT_STAGED = pb.Operation.INSERT_STAGED
-ROWS_MIN = 500
-"""The minimum length of a run: consecutive operations of one kind on the same table and columns.
+RUN_LENGTH_MIN = 500
+"""Minimum number of operations to encode as a run.
 
-A run is encoded as one message, which takes a third of the time.
+A run is a sequence of consecutive operations of the same kind on the same table and columns.
+Encoding it as a single message takes a third of the time.
 """
-_HEAD_FIELDS = ("columns", "returning", "returning_names", "expected_rows", "without_key")
-"""The fields of a `BlindInsert`, and of its message, that all inserts of one model share."""
-_HEAD = attrgetter(*_HEAD_FIELDS)
+_HEADER_FIELDS = ("columns", "returning", "returning_names", "expected_rows", "without_key")
+"""The fields of a `BlindInsert` and its protobuf message that are shared by a model's inserts."""
+_get_header_fields = attrgetter(*_HEADER_FIELDS)
 NOW_LENGTH = len("2026-01-01 00:00:00.000")
 
 
 def encode_all(
-    every: Sequence[Operation],
+    operations: Sequence[Operation],
     message: pb.WriteSet,
     positions: dict[Table, int],
     *,
@@ -72,93 +74,126 @@ def encode_all(
 ) -> None:
     """Append operations to `message`, and add their tables to `positions`.
 
-    `rows_min` is the minimum length of a run, or None if the cluster's level has no runs.
+    `rows_min` is the minimum length of a run, or None if the cluster's format version does not
+    support runs.
     """
-    parts = message.operations
-    for run in _runs(every, rows_min) if rows_min and len(every) >= rows_min else zip(every):
-        part = parts.add()
-        if len(run) > 1:
-            _encode_rows(run, part)
+    groups: Iterable[Sequence[Operation]]
+    if rows_min and len(operations) >= rows_min:
+        groups = _group_into_runs(operations, rows_min)
+    else:
+        groups = zip(operations)  # Put each operation in a group of its own.
+    encoded_operations = message.operations
+    for group in groups:
+        encoded = encoded_operations.add()
+        if len(group) > 1:
+            _encode_run(group, encoded)
         else:
-            _ENCODERS[type(run[0])](run[0], part)
-        table = getattr(run[0], "table", None)
-        if table is not None and (position := positions.setdefault(table, len(positions))):
-            part.table = position
+            _ENCODERS[type(group[0])](group[0], encoded)
+        table = getattr(group[0], "table", None)
+        if table is not None:
+            position = positions.setdefault(table, len(positions))
+            if position:
+                encoded.table = position
 
 
 def decode_all(messages: Iterable[pb.Operation], tables: Sequence[Table]) -> Iterator[Operation]:
-    """Yield the operations in these messages, or raise `MalformedCommand` on the way."""
+    """Decode operations lazily. Raise `MalformedCommand` on reaching an invalid message."""
     for message in messages:
         if message.rows and message.kind != INSERT_STAGED:
-            yield from _decode_rows(message, tables)
+            yield from _decode_run(message, tables)
         else:
             yield _decode(message, tables)
 
 
-def _runs(operations: Sequence[Operation], rows_min: int) -> Iterator[Sequence[Operation]]:
-    """Yield the operations in groups: each is a run for `_encode_rows()`, or a single operation."""
-    for kind, run in groupby(operations, _run_key):
-        alike = list(run)
-        if kind[0] in _RUN_KINDS and len(alike) >= rows_min:
-            yield alike
+def _group_into_runs(
+    operations: Sequence[Operation], rows_min: int
+) -> Iterator[Sequence[Operation]]:
+    """Split the operations into groups, each of which is either a run or a single operation."""
+    for run_key, run in groupby(operations, _run_key):
+        candidates = list(run)
+        if run_key[0] in _RUN_KINDS and len(candidates) >= rows_min:
+            yield candidates
         else:
-            yield from ((operation,) for operation in alike)
+            yield from ((operation,) for operation in candidates)
 
 
 def _run_key(operation: Operation) -> tuple[type, int, tuple[int, ...]]:
-    columns = (
-        tuple([position for position, _ in operation.changes]) if type(operation) is Update else ()
-    )
+    """Return a key that is equal for operations that can be part of the same run."""
+    columns: tuple[int, ...] = ()
+    if type(operation) is Update:
+        columns = tuple([position for position, _ in operation.changes])
     return type(operation), id(getattr(operation, "table", None)), columns
 
 
-def _encode_rows(run: Sequence[Any], message: pb.Operation) -> None:
+def _encode_run(run: Sequence[Any], message: pb.Operation) -> None:
     """Write a run of operations into `message`. The caller sets `message.table`."""
     first = run[0]
-    message.kind, message.rows = _RUN_KINDS[type(first)], len(run)
+    message.kind = _RUN_KINDS[type(first)]
+    message.rows = len(run)
     if isinstance(first, Insert):
-        message.new = pack_rows([each.row for each in run])
+        message.new = pack_rows([operation.row for operation in run])
         return
-    message.key = pack_rows([each.key for each in run])
-    message.before = b"".join([each.before for each in run])
+    message.key = pack_rows([operation.key for operation in run])
+    message.before = b"".join([operation.before for operation in run])
     if isinstance(first, Update) and first.changes:
         message.columns.extend([position for position, _ in first.changes])
-        message.new = pack_rows([[value for _, value in each.changes] for each in run])
+        message.new = pack_rows([[value for _, value in operation.changes] for operation in run])
 
 
-def _decode_rows(message: pb.Operation, tables: Sequence[Table]) -> Iterator[Operation]:
-    """Yield the operations that `_encode_rows()` encoded. A run may have millions."""
+def _decode_run(message: pb.Operation, tables: Sequence[Table]) -> Iterator[Operation]:
+    """Decode a run lazily, because it may contain millions of operations."""
     if message.table >= len(tables) or message.kind not in _RUN_KINDS.values():
-        raise MalformedCommand("Rows come together that cannot, or name no table.")
-    table, kind, count = tables[message.table], message.kind, message.rows
-    columns = _positions(message.columns, table)
-    if kind == INSERT:
-        yield from map(Insert, repeat(table), _rows(message.new, count, len(table.columns), table))
-        return
-    keys, before = _rows(message.key, count, len(table.key), table), message.before
+        raise MalformedCommand("A run of operations has an unsupported kind or an unknown table.")
+    table = tables[message.table]
+    columns = _decode_positions(message.columns, table)
+    if message.kind == INSERT:
+        rows = _decode_run_rows(message.new, message.rows, len(table.columns), table)
+        return map(Insert, repeat(table), rows)
+    return _decode_update_or_delete_run(message, table, columns)
+
+
+def _decode_update_or_delete_run(
+    message: pb.Operation, table: Table, columns: tuple[int, ...]
+) -> Iterator[Operation]:
+    kind = message.kind
+    count = message.rows
+    keys = _decode_run_rows(message.key, count, len(table.key), table)
+    before = message.before
     if len(before) != DIGEST_BYTES * count:
-        raise MalformedCommand(f"Rows of {table.name!r} lack a before-image's digest.")
-    digests = (before[at : at + DIGEST_BYTES] for at in range(0, len(before), DIGEST_BYTES))
-    has_values = message.new or (kind == UPDATE and columns)
-    width = len(columns) if kind == UPDATE else len(table.columns)
-    new = _rows(message.new, count, width, table) if has_values else repeat((), count)
-    for key, digest, row in zip(keys, digests, new, strict=True):
+        raise MalformedCommand(
+            f"A run of operations on table {table.name!r} does not have exactly one before-image "
+            "digest per row."
+        )
+    digests = (
+        before[offset : offset + DIGEST_BYTES] for offset in range(0, len(before), DIGEST_BYTES)
+    )
+    new_rows: Iterator[Row]
+    if message.new or (kind == UPDATE and columns):
+        width = len(columns) if kind == UPDATE else len(table.columns)
+        new_rows = _decode_run_rows(message.new, count, width, table)
+    else:
+        new_rows = repeat((), count)
+    for key, digest, row in zip(keys, digests, new_rows, strict=True):
         if kind == DELETE:
             yield Delete(table, key, digest)
         else:
             yield Update(table, key, digest, tuple(zip(columns, row, strict=True)))
 
 
-def _rows(data: bytes, count: int, width: int, table: Table) -> Iterator[Row]:
+def _decode_run_rows(data: bytes, count: int, width: int, table: Table) -> Iterator[Row]:
     """Yield exactly `count` rows of `width` values each, or raise `MalformedCommand`."""
+    remaining = count
     for row in iterate_rows(data, width):
         if len(row) != width:
-            raise MalformedCommand(f"Rows of {table.name!r} have too few values.")
-        if (count := count - 1) < 0:
+            raise MalformedCommand(f"A row for table {table.name!r} has too few values.")
+        remaining -= 1
+        if remaining < 0:
             break
         yield row
-    if count:
-        raise MalformedCommand(f"Rows of {table.name!r} are not as many as they say.")
+    if remaining:
+        raise MalformedCommand(
+            f"The number of rows for table {table.name!r} does not match the declared count."
+        )
 
 
 def _decode(message: pb.Operation, tables: Sequence[Table]) -> Operation:
@@ -167,18 +202,20 @@ def _decode(message: pb.Operation, tables: Sequence[Table]) -> Operation:
     if kind == STATEMENT:
         return _decode_statement(message)
     if message.table >= len(tables):
-        raise MalformedCommand("An operation names a table that the write-set does not list.")
+        raise MalformedCommand("An operation refers to a table that the write-set does not list.")
     table = tables[message.table]
     if kind == INSERT:
         row = unpack_row(message.new, len(table.columns))
         if len(row) != len(table.columns):
-            raise MalformedCommand(f"A row of {table.name!r} has {len(row)} values.")
+            raise MalformedCommand(
+                f"A row for table {table.name!r} has the wrong number of values: {len(row)}."
+            )
         return Insert(table, row)
     decoder = _DECODERS.get(kind)
     if decoder is None:
         raise MalformedCommand(
-            f"An operation of kind {kind} is unknown to this version of raftdjango. "
-            "Was it written by a newer version? Upgrade this node."
+            f"Operation kind {kind} is unknown to this release of raftdjango. "
+            "The entry may have been written by a newer release. Upgrade this node."
         )
     return decoder(message, table)
 
@@ -189,7 +226,10 @@ def _decode(message: pb.Operation, tables: Sequence[Table]) -> Operation:
 def _encode_insert(operation: Insert, message: pb.Operation) -> None:
     message.kind = INSERT
     if len(operation.row) != len(operation.table.columns):
-        raise ValueError(f"A row of {operation.table.name!r} has {len(operation.row)} values.")
+        raise ValueError(
+            f"A row for table {operation.table.name!r} has the wrong number of values: "
+            f"{len(operation.row)}."
+        )
     message.new = pack_row(operation.row)
 
 
@@ -227,14 +267,14 @@ def _encode_statement(operation: Statement, message: pb.Operation) -> None:
 
 
 def _encode_blind_insert(operation: BlindInsert, message: pb.Operation) -> None:
-    message.MergeFromString(_blind_insert_head(*_HEAD(operation)))
+    message.MergeFromString(_encode_blind_insert_header(*_get_header_fields(operation)))
     message.new = pack_row(operation.values)
 
 
 @lru_cache(maxsize=1024)
-def _blind_insert_head(*values: Any) -> bytes:
-    """Encode the `_HEAD_FIELDS` of a blind insert, once for all inserts of a model."""
-    fields = dict(zip(_HEAD_FIELDS, values, strict=True))
+def _encode_blind_insert_header(*values: Any) -> bytes:
+    """Encode the `_HEADER_FIELDS` of a blind insert. A model's inserts share the cached result."""
+    fields = dict(zip(_HEADER_FIELDS, values, strict=True))
     return pb.Operation(kind=BLIND_INSERT, **fields).SerializeToString()
 
 
@@ -263,7 +303,9 @@ def _encode_change_where(operation: ChangeWhere, message: pb.Operation) -> None:
 
 
 def _encode_insert_staged(operation: InsertStaged, message: pb.Operation) -> None:
-    message.kind, message.first, message.rows = INSERT_STAGED, operation.first, operation.count
+    message.kind = INSERT_STAGED
+    message.first = operation.first
+    message.rows = operation.count
 
 
 _RUN_KINDS: dict[type, pb.Operation.Kind] = {Insert: INSERT, Update: UPDATE, Delete: DELETE}
@@ -284,118 +326,140 @@ _ENCODERS: dict[type, Callable[..., None]] = {
 # Decoding ---------------------------------------------------------------------------------------
 
 
-def _key(message: pb.Operation, table: Table) -> Row:
+def _decode_key(message: pb.Operation, table: Table) -> Row:
     key = unpack_row(message.key, len(table.key))
     if len(key) != len(table.key):
-        raise MalformedCommand(f"A key of {table.name!r} has {len(key)} values.")
+        raise MalformedCommand(
+            f"A primary key for table {table.name!r} has the wrong number of values: {len(key)}."
+        )
     return key
 
 
-def _keys(message: pb.Operation, table: Table) -> tuple[Row, ...]:
+def _decode_keys(message: pb.Operation, table: Table) -> tuple[Row, ...]:
     keys = unpack_rows(message.key, len(table.key))
     if any(len(key) != len(table.key) for key in keys):
-        raise MalformedCommand(f"A key of {table.name!r} has too few values.")
+        raise MalformedCommand(f"A primary key for table {table.name!r} has too few values.")
     return keys
 
 
-def _before(message: pb.Operation, *, may_be_empty: bool = False) -> bytes:
+def _decode_before_image(message: pb.Operation, *, may_be_empty: bool = False) -> bytes:
     before = message.before
     if len(before) != DIGEST_BYTES and not (may_be_empty and not before):
-        raise MalformedCommand(f"A before-image's digest has {len(before)} bytes.")
+        raise MalformedCommand(
+            f"A before-image digest has {len(before)} bytes instead of {DIGEST_BYTES}."
+        )
     return before
 
 
-def _positions(repeated: Sequence[int], table: Table) -> tuple[int, ...]:
-    # Slicing is faster than iterating over a repeated field, which ends with an exception.
+def _decode_positions(repeated: Sequence[int], table: Table) -> tuple[int, ...]:
+    # Slicing is faster than iterating over a repeated field because iteration ends by raising
+    # an exception.
     positions = tuple(repeated[:])
     if positions and (
         max(positions) >= len(table.columns) or len(set(positions)) != len(positions)
     ):
-        raise MalformedCommand(f"Columns of {table.name!r} are named twice or do not exist.")
+        raise MalformedCommand(
+            f"An operation on table {table.name!r} refers to a duplicate or nonexistent column."
+        )
     return positions
 
 
-def _values(data: bytes, columns: tuple[int, ...], table: Table) -> Row:
+def _decode_values(data: bytes, columns: tuple[int, ...], table: Table) -> Row:
     if not columns and not data:
         return ()
     values = unpack_row(data, len(columns))
     if len(values) != len(columns):
-        raise MalformedCommand(f"Columns and values of {table.name!r} differ in number.")
+        raise MalformedCommand(
+            f"An operation on table {table.name!r} has different numbers of columns and values."
+        )
     return values
 
 
-def _changes(message: pb.Operation, table: Table) -> tuple[tuple[int, Value], ...]:
-    columns = _positions(message.columns, table)
-    return tuple(zip(columns, _values(message.new, columns, table), strict=True))
+def _decode_changes(message: pb.Operation, table: Table) -> tuple[tuple[int, Value], ...]:
+    columns = _decode_positions(message.columns, table)
+    return tuple(zip(columns, _decode_values(message.new, columns, table), strict=True))
 
 
-def _expected(message: pb.Operation) -> int | None:
+def _decode_expected_rows(message: pb.Operation) -> int | None:
     if not message.HasField("expected_rows"):
         return None
     if message.expected_rows > INTEGER_MAX:
-        raise MalformedCommand("More rows are expected than a table can have.")
+        raise MalformedCommand("The expected row count of an operation is out of range.")
     return message.expected_rows
 
 
 def _decode_update(message: pb.Operation, table: Table) -> Update:
-    return Update(table, _key(message, table), _before(message), _changes(message, table))
+    return Update(
+        table,
+        _decode_key(message, table),
+        _decode_before_image(message),
+        _decode_changes(message, table),
+    )
 
 
 def _decode_delete(message: pb.Operation, table: Table) -> Delete:
-    return Delete(table, _key(message, table), _before(message))
+    return Delete(table, _decode_key(message, table), _decode_before_image(message))
 
 
 def _decode_read(message: pb.Operation, table: Table) -> ValidatedRead:
-    return ValidatedRead(table, _key(message, table), _before(message, may_be_empty=True))
+    return ValidatedRead(
+        table, _decode_key(message, table), _decode_before_image(message, may_be_empty=True)
+    )
 
 
 def _decode_statement(message: pb.Operation) -> Statement:
     pins = Pins(message.pins.random_seed, message.pins.now)
     if not message.sql or len(pins.now) != NOW_LENGTH:
-        raise MalformedCommand("A statement has no SQL, or nothing that pins its time.")
+        raise MalformedCommand("A statement is missing its SQL or a valid timestamp.")
     return Statement(message.sql, unpack_row(message.parameters, PARAMETERS_MAX), pins)
 
 
 def _decode_blind_insert(message: pb.Operation, table: Table) -> BlindInsert:
-    row, message.new = message.new, b""
-    columns, *rest = _decode_blind_insert_head(message.SerializeToString(), table)
-    return BlindInsert(table, columns, _values(row, columns, table), *rest)
+    row = message.new
+    message.new = b""  # Without the row, the message can serve as a cache key.
+    columns, *other_fields = _decode_blind_insert_header(message.SerializeToString(), table)
+    return BlindInsert(table, columns, _decode_values(row, columns, table), *other_fields)
 
 
 @lru_cache(maxsize=1024)
-def _decode_blind_insert_head(data: bytes, table: Table) -> tuple[Any, ...]:
+def _decode_blind_insert_header(data: bytes, table: Table) -> tuple[Any, ...]:
     message = pb.Operation.FromString(data)
     return (
-        _positions(message.columns, table),
-        _positions(message.returning, table),
+        _decode_positions(message.columns, table),
+        _decode_positions(message.returning, table),
         tuple(message.returning_names),
-        _expected(message),
+        _decode_expected_rows(message),
         message.without_key,
     )
 
 
 def _decode_blind_update(message: pb.Operation, table: Table) -> BlindUpdate:
-    changes = _changes(message, table)
+    changes = _decode_changes(message, table)
     if not changes:
-        raise MalformedCommand(f"A blind update of {table.name!r} changes nothing.")
-    return BlindUpdate(table, _keys(message, table), changes, _expected(message))
+        raise MalformedCommand(
+            f"A blind update of table {table.name!r} does not change any columns."
+        )
+    return BlindUpdate(table, _decode_keys(message, table), changes, _decode_expected_rows(message))
 
 
 def _decode_blind_delete(message: pb.Operation, table: Table) -> BlindDelete:
-    return BlindDelete(table, _keys(message, table), _expected(message))
+    return BlindDelete(table, _decode_keys(message, table), _decode_expected_rows(message))
 
 
 def _decode_change_where(message: pb.Operation, table: Table) -> ChangeWhere:
-    columns = _positions(message.columns, table)
+    columns = _decode_positions(message.columns, table)
     if message.sql.startswith("SET ") is not bool(columns):
-        raise MalformedCommand(f"A change of rows of {table.name!r} does not fit its columns.")
+        raise MalformedCommand(
+            f"A conditional change to table {table.name!r} has SQL that does not match its "
+            "column list."
+        )
     parameters = unpack_row(message.parameters, PARAMETERS_MAX)
-    return ChangeWhere(table, columns, message.sql, parameters, _expected(message))
+    return ChangeWhere(table, columns, message.sql, parameters, _decode_expected_rows(message))
 
 
 def _decode_insert_staged(message: pb.Operation, table: Table) -> InsertStaged:
     if len(table.columns) > STAGED_COLUMNS_MAX:
-        raise MalformedCommand(f"Rows of {table.name!r} have too many values to be staged.")
+        raise MalformedCommand(f"Table {table.name!r} has too many columns for a staged insert.")
     check_staged(message.first, message.rows)
     return InsertStaged(table, message.first, message.rows)
 
@@ -403,7 +467,9 @@ def _decode_insert_staged(message: pb.Operation, table: Table) -> InsertStaged:
 def check_staged(first: int, count: int) -> None:
     """Raise `MalformedCommand` unless `count` staged rows can be numbered from `first`."""
     if not first < first + count <= INTEGER_MAX:
-        raise MalformedCommand("A piece has no rows, or their numbers do not fit into 64 bits.")
+        raise MalformedCommand(
+            "A range of staged rows is empty, or its row numbers do not fit in 64 bits."
+        )
 
 
 _DECODERS: dict[int, Callable[[pb.Operation, Table], Operation]] = {

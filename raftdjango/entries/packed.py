@@ -1,6 +1,6 @@
-"""Keeps the operations of a large write-set encoded, and decodes them while they are read.
+"""Keep the operations of a large write-set encoded, and decode them lazily.
 
-As Python objects, short rows take thirty times the memory that they take in an entry.
+As Python objects, short rows need thirty times as much memory as they do in an encoded entry.
 """
 
 from __future__ import annotations
@@ -19,26 +19,30 @@ if TYPE_CHECKING:
     from raftdjango.entries.commands import Table, WriteSet
 
 OBJECTS_MAX = 100_000
-"""A write-set with more operations keeps them encoded."""
+"""Maximum number of operations to keep as Python objects. Larger write-sets stay encoded."""
 PART_BYTES = 64 * 1024
-"""`take_apart()` ends a part with the operation that reaches this size."""
-_VARINT, _BYTES = 0, 2
-"""The only wire types of protobuf that commands use."""
-_WRITE_SET = pb.Command.WRITE_SET_FIELD_NUMBER << 3 | _BYTES
-_OPERATION = pb.WriteSet.OPERATIONS_FIELD_NUMBER << 3 | _BYTES
+"""Target size of a part. Each part ends with the first operation that reaches this size."""
+# Commands use only these two protobuf wire types.
+_VARINT = 0
+_BYTES = 2
+_WRITE_SET_TAG = pb.Command.WRITE_SET_FIELD_NUMBER << 3 | _BYTES
+_OPERATION_TAG = pb.WriteSet.OPERATIONS_FIELD_NUMBER << 3 | _BYTES
 
 
 class Part(NamedTuple):
-    """Consecutive operations of a write-set."""
+    """An encoded sequence of consecutive operations from a write-set."""
 
     data: bytes | memoryview
-    """An encoded `pb.WriteSet` that has nothing but these operations."""
+    """An encoded `pb.WriteSet` that contains only these operations."""
     length: int
     kinds: frozenset[type]
 
 
 class PackedOperations(Sequence[Operation]):
-    """Encoded operations. Iterate over them, since an index has all before it decoded."""
+    """A sequence of operations that are decoded on access.
+
+    Prefer iteration to indexing, because indexing decodes all preceding operations.
+    """
 
     def __init__(self, parts: Iterable[Part], tables: Iterable[Table]) -> None:
         self.parts = tuple(parts)
@@ -66,59 +70,69 @@ class PackedOperations(Sequence[Operation]):
 
 
 def has_operation(write_set: WriteSet, kind: type) -> bool:
-    """Return whether a write-set has an operation of this class, without decoding any."""
-    every = write_set.operations
-    return kind in (every.kinds if type(every) is PackedOperations else map(type, every))
+    """Return whether a write-set contains an operation of this class, without decoding it."""
+    all_operations = write_set.operations
+    if type(all_operations) is PackedOperations:
+        return kind in all_operations.kinds
+    return kind in map(type, all_operations)
 
 
-def pack(some: Sequence[Operation], positions: dict[Table, int], level: int) -> Part:
-    """Encode operations for a cluster of this level, and add their tables to `positions`."""
+def pack(batch: Sequence[Operation], positions: dict[Table, int], format_version: int) -> Part:
+    """Encode operations for the given format version, and add their tables to `positions`."""
     message = pb.WriteSet()
-    # Even short runs are encoded as such, so that cutting a long one adds next to no bytes.
-    operations.encode_all(
-        some, message, positions, rows_min=2 if level >= WHERE_FORMAT_VERSION else None
-    )
+    # Use the run encoding even for short runs, so that splitting a long run across parts adds
+    # almost no overhead.
+    rows_min = 2 if format_version >= WHERE_FORMAT_VERSION else None
+    operations.encode_all(batch, message, positions, rows_min=rows_min)
     data = message.SerializeToString(deterministic=True)
-    return Part(data, len(some), frozenset(map(type, some)))
+    return Part(data, len(batch), frozenset(map(type, batch)))
 
 
-def gather(every: Iterable[Operation], level: int) -> Sequence[Operation]:
-    """Return the operations as a tuple if they are few, and otherwise packed."""
-    rest = iter(every)
-    some = tuple(islice(rest, OBJECTS_MAX))
-    if len(some) < OBJECTS_MAX:
-        return some
+def collect_operations(source: Iterable[Operation], format_version: int) -> Sequence[Operation]:
+    """Return the operations as a tuple, or as `PackedOperations` if there are too many."""
+    remaining = iter(source)
+    batch = tuple(islice(remaining, OBJECTS_MAX))
+    if len(batch) < OBJECTS_MAX:
+        return batch
     parts: list[Part] = []
     positions: dict[Table, int] = {}
-    while some:
-        parts.append(pack(some, positions, level))
-        some = tuple(islice(rest, OBJECTS_MAX))
+    while batch:
+        parts.append(pack(batch, positions, format_version))
+        batch = tuple(islice(remaining, OBJECTS_MAX))
     return PackedOperations(parts, positions)
 
 
-# Protobuf would build a message of 150 bytes for each operation. So the next two functions frame
-# the operations themselves: https://protobuf.dev/programming-guides/encoding/
+# The protobuf library would allocate a 150-byte message for each operation. To avoid that, the
+# following functions work directly on the wire format.
+# See https://protobuf.dev/programming-guides/encoding/
 
 
-def put_together(command: bytes, write_set: bytes, parts: Sequence[Part]) -> bytes:
-    """Join an encoded command without a body, a write-set without operations, and these."""
-    size = len(write_set) + sum(len(part.data) for part in parts)
-    return b"".join([command, _head(size), write_set, *[part.data for part in parts]])
+def assemble_command(command: bytes, write_set: bytes, parts: Sequence[Part]) -> bytes:
+    """Assemble an encoded command from its envelope, its write-set header and its operations.
 
-
-def take_apart(data: bytes) -> tuple[bytes, list[memoryview]] | None:
-    """Return an encoded command without its operations, and these in parts, which are not checked.
-
-    Return None unless the command has one write-set, and well-formed framing.
+    `command` must be encoded without a body, and `write_set` without operations.
     """
-    view, rest = memoryview(data), bytearray()
+    size = len(write_set) + sum(len(part.data) for part in parts)
+    return b"".join([command, _write_set_prefix(size), write_set, *[part.data for part in parts]])
+
+
+def split_command(data: bytes) -> tuple[bytes, list[memoryview]] | None:
+    """Split an encoded command into a command without operations and a list of encoded parts.
+
+    The operations in the parts are not validated. Return None if the framing is malformed or the
+    command does not contain exactly one write-set.
+    """
+    view = memoryview(data)
+    other_fields = bytearray()
     parts: list[memoryview] = []
     try:
-        ((_, before, first, after),) = [each for each in _fields(view) if each[0] == _WRITE_SET]
-        body, part_start = view[first:after], 0
-        for tag, start, _, end in _fields(body):
-            if tag != _OPERATION:
-                rest += body[start:end]
+        (write_set,) = [field for field in _scan_fields(view) if field[0] == _WRITE_SET_TAG]
+        _, field_start, body_start, body_end = write_set
+        body = view[body_start:body_end]
+        part_start = 0
+        for tag, start, _, end in _scan_fields(body):
+            if tag != _OPERATION_TAG:
+                other_fields += body[start:end]
                 parts.append(body[part_start:start])
                 part_start = end
             elif end - part_start >= PART_BYTES:
@@ -127,39 +141,43 @@ def take_apart(data: bytes) -> tuple[bytes, list[memoryview]] | None:
     except (IndexError, ValueError):
         return None
     parts.append(body[part_start:])
-    command = b"".join([view[:before], _head(len(rest)), rest, view[after:]])
+    prefix = _write_set_prefix(len(other_fields))
+    command = b"".join([view[:field_start], prefix, other_fields, view[body_end:]])
     return command, [part for part in parts if part]
 
 
-def _head(size: int) -> bytes:
+def _write_set_prefix(size: int) -> bytes:
     """Return the tag and the length that precede a write-set of this size in its command."""
-    head = bytearray([_WRITE_SET])
+    prefix = bytearray([_WRITE_SET_TAG])
     while size >> 7:
-        head.append(size & 0x7F | 0x80)
+        prefix.append(size & 0x7F | 0x80)
         size >>= 7
-    head.append(size)
-    return bytes(head)
+    prefix.append(size)
+    return bytes(prefix)
 
 
-def _fields(data: memoryview) -> Iterator[tuple[int, int, int, int]]:
-    """Yield the tag of each field, and where the field begins, its value begins, and both end."""
+def _scan_fields(data: memoryview) -> Iterator[tuple[int, int, int, int]]:
+    """Yield the tag, start offset, value offset and end offset of each protobuf field."""
     end = 0
-    while (start := end) < len(data):
-        tag, value = _varint(data, start)
-        number, end = _varint(data, value)
+    while end < len(data):
+        start = end
+        tag, value_start = _read_varint(data, start)
+        number, end = _read_varint(data, value_start)
         if tag & 7 == _BYTES:
-            value, end = end, end + number
+            value_start = end
+            end += number
         if tag & 7 not in {_VARINT, _BYTES} or end > len(data):
-            raise ValueError("This is no field of a command.")
-        yield tag, start, value, end
+            raise ValueError("A field is truncated or has an unsupported wire type.")
+        yield tag, start, value_start, end
 
 
-def _varint(data: memoryview, at: int) -> tuple[int, int]:
-    """Return the number that begins at this position, and the position after it."""
+def _read_varint(data: memoryview, offset: int) -> tuple[int, int]:
+    """Decode the varint at `offset`, and return its value and the offset of the next byte."""
     number = 0
     for shift in range(0, 64, 7):
-        byte, at = data[at], at + 1
+        byte = data[offset]
+        offset += 1
         number |= (byte & 0x7F) << shift
         if not byte & 0x80:
-            return number, at
-    raise ValueError("A number has more than 64 bits.")
+            return number, offset
+    raise ValueError("A varint is longer than 64 bits.")

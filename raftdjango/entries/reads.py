@@ -1,4 +1,4 @@
-"""Encodes and decodes `Reads`, which the applier checks before it applies a write-set."""
+"""Encode and decode `Reads`, which the applier validates before it applies a write-set."""
 
 from __future__ import annotations
 
@@ -35,25 +35,25 @@ def encode(reads: Reads, message: pb.Reads) -> None:
 def decode(message: pb.Reads) -> Reads:
     """Return the reads in `message`, or raise `MalformedCommand`."""
     if message.log_index > INTEGER_MAX:
-        raise MalformedCommand("Reads are of a snapshot that is no log index.")
+        raise MalformedCommand("The log index of the transaction's snapshot is out of range.")
     queries = tuple([_decode_query(query) for query in message.queries])
     return Reads(message.log_index, tuple(message.tables), queries)
 
 
 def _decode_query(message: pb.Query) -> Query:
     if not is_repeatable(message.sql):
-        # Executing such a query could give this node a different verdict than its peers.
+        # Executing such a query could give this node a different result from its peers.
         raise MalformedCommand(
-            "A query of a serializable transaction is none that this version of raftdjango "
-            "repeats. Was it written by a newer version? Upgrade this node."
+            "A serializable transaction contains a query that this release of raftdjango cannot "
+            "repeat. The entry may have been written by a newer release. Upgrade this node."
         )
     if not 0 < message.columns <= COLUMNS_MAX:
-        raise MalformedCommand(f"A query gives {message.columns} columns.")
+        raise MalformedCommand(f"A query has an invalid number of columns: {message.columns}.")
     if message.row_count > INTEGER_MAX or len(message.digest) != DIGEST_BYTES:
-        raise MalformedCommand("The result of a query is not named as it should be.")
+        raise MalformedCommand("A query has an invalid row count or result digest.")
     tables = tuple(message.tables)
     if not tables or "" in tables:
-        raise MalformedCommand("A query comes without the tables that it reads.")
+        raise MalformedCommand("A query does not list the tables that it reads.")
     return Query(
         message.sql,
         unpack_row(message.parameters, PARAMETERS_MAX),

@@ -1,11 +1,11 @@
-"""Expresses the change of one row as SQL, where `Insert`, `Update` and `Delete` cannot.
+"""Express a row change as SQL when `Insert`, `Update` and `Delete` cannot represent it.
 
-That is the case if the row holds `RawText`, or if it replaces conflicting rows without firing their
-triggers. The SQL contains only values, so every node does the same. It has no before-image, so its
-write-set must name every table in `Reads`.
+This is necessary if the row contains `RawText`, or if it replaces conflicting rows without firing
+their triggers. The SQL uses only plain values, so it has the same effect on every node. A statement
+has no before-image, so its write-set must list every table in `Reads`.
 """
 
-# ruff: noqa: S608 - Names cannot be parameters, so they are quoted.
+# ruff: noqa: S608 - Identifiers cannot be passed as parameters, so they are quoted instead.
 
 from __future__ import annotations
 
@@ -23,27 +23,31 @@ if TYPE_CHECKING:
 
 
 def row_statement(change: Insert | Update | Delete, conflict: str, pins: Pins) -> Statement:
-    """Return the statement that makes this change. `conflict` is "" or " OR REPLACE"."""
+    """Return a statement that performs the change. `conflict` is either "" or " OR REPLACE"."""
     table = change.table
     name = f"main.{quote(table.name)}"
     if isinstance(change, Insert):
         columns = ", ".join(map(quote, table.columns))
-        marks = ", ".join(map(_mark, change.row))
-        sql = f"INSERT{conflict} INTO {name} ({columns}) VALUES ({marks})"
+        placeholders = ", ".join(map(_placeholder, change.row))
+        sql = f"INSERT{conflict} INTO {name} ({columns}) VALUES ({placeholders})"
         return Statement(sql, change.row, pins)
-    where = " AND ".join(_pairs(table, zip(table.key, change.key, strict=True), "IS"))
+    where = " AND ".join(_column_clauses(table, zip(table.key, change.key, strict=True), "IS"))
     if isinstance(change, Update):
-        # An update without changes assigns the key to itself, which no trigger watches.
+        # If nothing changed, assign the key to itself. No trigger watches the key column.
         changes = change.changes or ((table.key[0], change.key[0]),)
-        sql = f"UPDATE{conflict} {name} SET {', '.join(_pairs(table, changes, '='))} WHERE {where}"
+        assignments = ", ".join(_column_clauses(table, changes, "="))
+        sql = f"UPDATE{conflict} {name} SET {assignments} WHERE {where}"
         return Statement(sql, (*[value for _, value in changes], *change.key), pins)
     return Statement(f"DELETE FROM {name} WHERE {where}", change.key, pins)
 
 
-def _pairs(table: Table, values: Iterable[tuple[int, Value]], operator: str) -> list[str]:
-    return [f"{quote(table.columns[at])} {operator} {_mark(value)}" for at, value in values]
+def _column_clauses(table: Table, values: Iterable[tuple[int, Value]], operator: str) -> list[str]:
+    return [
+        f"{quote(table.columns[position])} {operator} {_placeholder(value)}"
+        for position, value in values
+    ]
 
 
-def _mark(value: Value) -> str:
-    """Return the placeholder for a value. `RawText` is sent as a blob and cast back."""
+def _placeholder(value: Value) -> str:
+    """Return the SQL placeholder for a value. `RawText` is bound as a blob and cast to text."""
     return "CAST(? AS TEXT)" if type(value) is RawText else "?"

@@ -1,8 +1,9 @@
-"""Encodes rows as MessagePack arrays of SQLite's storage values, and computes their digests.
+"""Encode rows as MessagePack arrays of SQLite storage values, and compute their digests.
 
-A protobuf message for each value would take five times as long to build and to read.
+MessagePack is used because building and parsing a protobuf message for each value would take five
+times as long.
 
-The bytes may come from another machine, so decoding limits all sizes before it allocates memory.
+The data may come from another machine, so the decoder limits all sizes before allocating memory.
 """
 
 from __future__ import annotations
@@ -23,21 +24,21 @@ if TYPE_CHECKING:
     from raftdjango.sql.values import Row, Value
 
 COLUMNS_MAX = 32_767
-"""The largest number of columns that SQLite allows in a table."""
+"""Maximum number of columns that SQLite allows in a table."""
 PARAMETERS_MAX = 250_000
-"""The largest number of parameters that any common build of SQLite allows in a statement."""
+"""Maximum number of parameters that any common build of SQLite allows in a statement."""
 DIGEST_BYTES = 16
 
 _UNPACK_ERRORS = (ValueError, TypeError, RecursionError, msgpack.UnpackException)
 _UINT64 = re.compile(rb"\xcf[\x80-\xff]")
-"""The first bytes of a MessagePack integer above `INTEGER_MAX`.
+"""Matches the first bytes of a MessagePack integer greater than `INTEGER_MAX`.
 
-Only rows whose encoding contains these bytes have to be checked value by value.
+A row needs to be checked value by value only if its encoding contains these bytes.
 """
 _BUFFER_BYTES = 512
 """The initial size of the packer's buffer. `packb()` would allocate 256 KiB for each row."""
-_ROWS_AT_ONCE = 64
-"""The number of rows that are checked in one step, during which no other thread can run."""
+_BATCH_ROWS = 64
+"""Number of rows to validate per batch. Other threads cannot run while a batch is validated."""
 
 
 def pack_row(row: Sequence[Value]) -> bytes:
@@ -45,8 +46,8 @@ def pack_row(row: Sequence[Value]) -> bytes:
     if not STORAGE_TYPES.issuperset(map(type, row)):
         row = storage_row(row)
     packed: bytes = msgpack.Packer(buf_size=_BUFFER_BYTES).pack(row)
-    if _UINT64.search(packed) and _too_large(row):
-        raise OverflowError("An integer does not fit into 64 bits.")
+    if _UINT64.search(packed) and _has_oversized_integer(row):
+        raise OverflowError("An integer does not fit in 64 bits.")
     return packed
 
 
@@ -55,16 +56,16 @@ def pack_rows(rows: Sequence[Sequence[Value]]) -> bytes:
     if not STORAGE_TYPES.issuperset(map(type, chain.from_iterable(rows))):
         rows = list(map(storage_row, rows))
     packed = list(map(msgpack.Packer().pack, rows))
-    if any(map(_too_large, compress(rows, map(_UINT64.search, packed)))):
-        raise OverflowError("An integer does not fit into 64 bits.")
+    if any(map(_has_oversized_integer, compress(rows, map(_UINT64.search, packed)))):
+        raise OverflowError("An integer does not fit in 64 bits.")
     return b"".join(packed)
 
 
 def unpack_row(data: bytes, columns_max: int = COLUMNS_MAX) -> Row:
     """Decode the result of `pack_row()`, or raise `MalformedCommand`."""
     try:
-        # The limits keep a few hostile bytes from reserving gigabytes. A nested array is still
-        # decoded, and refused below, but it cannot be longer than a row.
+        # The limits prevent a small malicious input from allocating gigabytes. A nested array is
+        # decoded before it is rejected below, but it cannot be longer than a row.
         row = msgpack.unpackb(
             data,
             use_list=False,
@@ -78,7 +79,7 @@ def unpack_row(data: bytes, columns_max: int = COLUMNS_MAX) -> Row:
         raise MalformedCommand(f"A row is not a MessagePack array: {error!r}.") from None
     if type(row) is not tuple:
         raise MalformedCommand("A row is not an array.")
-    _check(row, data)
+    _validate_values(row, data)
     return row
 
 
@@ -88,7 +89,7 @@ def unpack_rows(data: bytes, columns_max: int) -> tuple[Row, ...]:
 
 
 def iterate_rows(data: bytes, columns_max: int) -> Iterator[Row]:
-    """Yield the rows that `unpack_rows()` returns, without keeping them."""
+    """Decode the result of `pack_rows()` lazily, without keeping all rows in memory."""
     unpacker = msgpack.Unpacker(
         use_list=False,
         max_buffer_size=max(len(data), 1),
@@ -99,33 +100,34 @@ def iterate_rows(data: bytes, columns_max: int) -> Iterator[Row]:
     end = 0
     unpacker.feed(data)
     while end < len(data):
-        start, some = end, []
+        start = end
+        batch = []
         try:
-            for row in islice(unpacker, _ROWS_AT_ONCE):
-                some.append(row)
+            for row in islice(unpacker, _BATCH_ROWS):
+                batch.append(row)
                 end = unpacker.tell()
         except _UNPACK_ERRORS as error:
-            raise MalformedCommand(f"Rows are not MessagePack arrays: {error!r}.") from None
-        if not some:
-            raise MalformedCommand("Rows end in the middle of one.")
-        if set(map(type, some)) != {tuple}:
+            raise MalformedCommand(f"The rows are not MessagePack arrays: {error!r}.") from None
+        if not batch:
+            raise MalformedCommand("The data ends in the middle of a row.")
+        if set(map(type, batch)) != {tuple}:
             raise MalformedCommand("A row is not an array.")
-        _check(list(chain.from_iterable(some)), data[start:end])
-        yield from some
+        _validate_values(list(chain.from_iterable(batch)), data[start:end])
+        yield from batch
 
 
-def _too_large(row: Sequence[Any]) -> bool:
+def _has_oversized_integer(row: Sequence[Any]) -> bool:
     for value in row:  # noqa: SIM110 - any() takes three times as long
         if type(value) is int and value > INTEGER_MAX:
             return True
     return False
 
 
-def _check(values: Sequence[Any], packed: bytes) -> None:
+def _validate_values(values: Sequence[Any], packed: bytes) -> None:
     if not STORAGE_TYPES.issuperset(map(type, values)):
-        raise MalformedCommand("A row holds a value that is no SQLite storage class.")
-    if _UINT64.search(packed) and _too_large(values):
-        raise MalformedCommand("An integer in a row does not fit into 64 bits.")
+        raise MalformedCommand("A row contains a value of a type that SQLite cannot store.")
+    if _UINT64.search(packed) and _has_oversized_integer(values):
+        raise MalformedCommand("A row contains an integer that does not fit in 64 bits.")
 
 
 def row_digest(row: Sequence[Value]) -> bytes:
@@ -134,7 +136,7 @@ def row_digest(row: Sequence[Value]) -> bytes:
 
 
 def rows_digest(rows: Iterable[Row]) -> bytes:
-    """Return a 16-byte digest of a query's result that does not depend on the order of its rows."""
+    """Return a 16-byte digest of a query result that is independent of the order of its rows."""
     digest = blake2b(digest_size=DIGEST_BYTES)
     for row in sorted(map(pack_row, rows)):
         digest.update(row)

@@ -130,7 +130,7 @@ class Source:
     def state(self) -> AppliedState:
         """Return how far this machine's database has come."""
         with local_database(self.alias) as database:
-            return read_state(database, any_level=True) or AppliedState()
+            return read_state(database, any_format_version=True) or AppliedState()
 
     def history(self) -> object:
         """Return a value that changes when the log indexes of this machine may mean other entries.
@@ -159,7 +159,7 @@ class Source:
         if replication.has_write_lock:  # Its open transaction would keep the applier waiting.
             replication.transaction.yield_lock()
         proposer.await_level(EVENTS_FORMAT_VERSION)
-        if proposer.client.level() < EVENTS_FORMAT_VERSION:
+        if proposer.client.format_version() < EVENTS_FORMAT_VERSION:
             raise ClusterUnavailable(
                 f"The changes of {self} cannot be recorded yet, since some nodes run an earlier "
                 "release of raftdjango. Upgrade all of them. That takes effect within five minutes."
@@ -170,7 +170,7 @@ class Source:
         outcome = proposer.client.propose(
             proposal_id, command, timeout_s=timeout_s or get_settings().commit_timeout_s
         )
-        if outcome.verdict.kind is not ApplyResultKind.APPLIED:
+        if outcome.apply_result.kind is not ApplyResultKind.APPLIED:
             raise OperationalError(f"The subscription to {self} came too late. Try again.")
 
     # -- changes --------------------------------------------------------------------------------

@@ -1,7 +1,7 @@
 """`watch()`: an iterator over a model's changes, which reads them from this machine's database.
 
 The cluster knows nothing of a single watcher. All watchers of a table share one subscription, for
-which changes are kept for `KEPT_MS`. So no watcher can delay a write.
+which changes are kept for `RETENTION_MS`. So no watcher can delay a write.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.events.poller import poller
 from raftdjango.events.sources import Change, Source
 from raftdjango.exceptions import ChangesLost, ClusterUnavailable
-from raftdjango.system_tables.events import KEPT_MS, WATCHERS, Position
+from raftdjango.system_tables.events import RETENTION_MS, WATCHERS, Position
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
@@ -155,7 +155,7 @@ class Watch:
         if kept is None or not kept.until_ms or start < kept.position:
             raise ChangesLost(
                 f"Some changes of {source} after entry {start.log_index - 1} are not known. They "
-                f"are recorded from the first watch() on, and kept for {KEPT_MS // 60_000} "
+                f"are recorded from the first watch() on, and kept for {RETENTION_MS // 60_000} "
                 "minutes. Call watch() without `after`, and then read the rows anew."
             )
         return changes, applied

@@ -66,25 +66,30 @@ class MigrationLease:
         self.lost = False
         """Whether another command has had the lock since this one took it. That is final."""
 
-    def take(self, *, renew: bool = False, patient: bool = False) -> bool:
+    def take(self, *, renew: bool = False, wait_while_applying: bool = False) -> bool:
         """Take or renew the lock. Return False if another command has it, or had it meanwhile."""
         until_ms = self.replication.client.cluster_time_ms() + LEASE_MS
-        return self._propose(MigrationLock(self.holder, until_ms, renew=renew), patient=patient)
+        return self._propose(
+            MigrationLock(self.holder, until_ms, renew=renew),
+            wait_while_applying=wait_while_applying,
+        )
 
-    def renew(self, *, patient: bool = True) -> None:
+    def renew(self, *, wait_while_applying: bool = True) -> None:
         """Extend the lease, or raise `MigrationLockLost`."""
-        self.lost = self.lost or not self.take(renew=True, patient=patient)
+        self.lost = self.lost or not self.take(renew=True, wait_while_applying=wait_while_applying)
         if self.lost:
             raise MigrationLockLost(MIGRATION_LOCK_LOST)
 
     def release(self) -> None:
         """Give the lock back."""
-        self._propose(MigrationLock(self.holder, 0, release=True), patient=False)
+        self._propose(MigrationLock(self.holder, 0, release=True), wait_while_applying=False)
 
-    def _propose(self, body: MigrationLock, *, patient: bool) -> bool:
-        outcome = self.replication.proposer.propose(body, timeout_s=None if patient else ANSWER_S)
+    def _propose(self, body: MigrationLock, *, wait_while_applying: bool) -> bool:
+        outcome = self.replication.proposer.propose(
+            body, timeout_s=None if wait_while_applying else ANSWER_S
+        )
         raise_apply_error(outcome)
-        return outcome.verdict.granted
+        return outcome.apply_result.granted
 
 
 @contextmanager
@@ -102,7 +107,7 @@ def migration_lock(
     lock = MigrationLease(replication)
     free = {b"", lock.holder}  # A request whose verdict came too late may have got the lock.
     told = holder = b""
-    while not _take(lock, patient=holder == lock.holder):
+    while not _take(lock, wait_while_applying=holder == lock.holder):
         holder = present_holder(replication)
         while True:
             if holder not in {told, *free}:
@@ -131,9 +136,9 @@ def migration_lock(
             )
 
 
-def _take(lock: MigrationLease, *, patient: bool) -> bool:
+def _take(lock: MigrationLease, *, wait_while_applying: bool) -> bool:
     try:
-        return lock.take(patient=patient)
+        return lock.take(wait_while_applying=wait_while_applying)
     except CommitUncertain:
         return False  # A migration keeps the applier busy or waiting. Asking again is harmless.
     except ClusterUnavailable:
@@ -176,7 +181,7 @@ def _kept(lock: MigrationLease) -> Iterator[None]:
         try:
             while not (lock.lost or ended.wait(RENEW_S)):
                 try:
-                    own.renew(patient=False)
+                    own.renew(wait_while_applying=False)
                 except MigrationLockLost as error:
                     lock.lost = True
                     logger.error("%s", error)

@@ -80,7 +80,7 @@ class Context:
         """What runs until the database is closed."""
         self.applied_index = 0
         """The last applied entry that the event loop has heard of."""
-        self.level = 1
+        self.format_version = 1
         """The cluster's level as of `applied_index`."""
         self.cluster_id = b""
         """Empty until the cluster has formed."""

@@ -166,7 +166,7 @@ class Member(LifeCycle[FetchedSnapshot]):
             "leader": None,
             "commit_index": None,
             "last_index": None,
-            "level": context.level,
+            "level": context.format_version,
             "applied_index": context.applied_index,
             "members": [],
             "expected": {},
@@ -207,7 +207,7 @@ class Member(LifeCycle[FetchedSnapshot]):
         applied, members = survey(context.database)
         if len(members or context.settings.nodes) <= 1:
             raise need  # There is no other member to ask.
-        context.level = applied.level
+        context.format_version = applied.format_version
         context.applied_index = applied.applied_index
         context.cluster_id = applied.cluster_id or context.cluster_id
         context.waits_for = ""

@@ -93,7 +93,9 @@ class OnDemandNode(RaftNode):
             async with asyncio.timeout(READY_S):
                 await self.ready()
                 await until(
-                    lambda: all(g.context.level >= FORMAT_VERSION for g in self.groups.values())
+                    lambda: all(
+                        g.context.format_version >= FORMAT_VERSION for g in self.groups.values()
+                    )
                 )
         if self._phase == "starting":
             self._report("serving")

@@ -1,1 +1,1 @@
-"""The system tables of every replicated database, and what all of raftdjango's tables share."""
+"""The system tables of a replicated database, and helpers shared by raftdjango's own tables."""

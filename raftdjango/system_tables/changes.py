@@ -1,6 +1,7 @@
-"""Records the log index of each table's last change, to detect that a snapshot is out of date.
+"""Track the log index of each table's last change, in order to detect stale snapshots.
 
-The indexes are kept in a replicated table, because a verdict must not depend on one node's memory.
+The indexes are stored in a replicated table because an apply result must not depend on state that
+exists only in one node's memory.
 """
 
 from __future__ import annotations
@@ -14,57 +15,58 @@ if TYPE_CHECKING:
     import sqlite3
     from collections.abc import Iterable
 
-_FIND = f"SELECT log_index FROM main.{CHANGES} WHERE name = ?"
-_LAST = f"SELECT max(log_index) FROM main.{CHANGES}"
-_ADD = f"INSERT INTO main.{CHANGES} (log_index, name) VALUES (?, ?)"
-_CHANGE = f"UPDATE main.{CHANGES} SET log_index = ? WHERE name = ?"
-_CLEAR = f"DELETE FROM main.{CHANGES}"
+_SELECT_INDEX = f"SELECT log_index FROM main.{CHANGES} WHERE name = ?"
+_SELECT_MAX_INDEX = f"SELECT max(log_index) FROM main.{CHANGES}"
+_INSERT = f"INSERT INTO main.{CHANGES} (log_index, name) VALUES (?, ?)"
+_UPDATE = f"UPDATE main.{CHANGES} SET log_index = ? WHERE name = ?"
+_DELETE_ALL = f"DELETE FROM main.{CHANGES}"
 
 
 class Changes:
-    """The table `raftdjango_changes`, with a write buffer for the open transaction."""
+    """Access to the `raftdjango_changes` table, with a write buffer for the open transaction."""
 
     def __init__(self, cursor: sqlite3.Cursor) -> None:
         self._cursor = cursor
         self._pending: dict[str, int] = {}
 
-    def note(self, names: Iterable[str], index: int) -> None:
-        """Record that the entry at `index` changed these tables. `store()` writes the record."""
+    def record(self, names: Iterable[str], index: int) -> None:
+        """Record that the entry at `index` changed these tables. Call `store()` to persist this."""
         for name in names:
             self._pending[fold_case(name)] = index
 
     def schema_changed(self) -> None:
-        """Forget all changes, after an entry with statements.
+        """Clear all recorded changes after applying an entry that contains SQL statements.
 
-        The new schema version rejects every older snapshot anyway. So renamed and dropped tables
-        need no special care.
+        Such an entry advances the schema version, which invalidates all older snapshots anyway.
+        Renamed and dropped tables therefore need no special handling.
         """
         self._pending.clear()
-        self._cursor.execute(_CLEAR)
+        self._cursor.execute(_DELETE_ALL)
 
     def last(self, name: str) -> int:
-        """Return the index of the entry that last changed the table, or any table if `name` is "".
+        """Return the index of the last entry that changed the given table.
 
-        Return 0 if no entry has done so since the last schema change.
+        An empty `name` matches any table. Return 0 if there has been no such entry since the last
+        schema change.
         """
         pending = self._pending
         if name:
             name = fold_case(name)
-            found = pending.get(name)
-            if found is not None:
-                return found
-            row = self._cursor.execute(_FIND, (name,)).fetchone()
+            pending_index = pending.get(name)
+            if pending_index is not None:
+                return pending_index
+            row = self._cursor.execute(_SELECT_INDEX, (name,)).fetchone()
             return 0 if row is None else int(row[0])
-        (stored,) = self._cursor.execute(_LAST).fetchone()
+        (stored,) = self._cursor.execute(_SELECT_MAX_INDEX).fetchone()
         return max([stored or 0, *pending.values()])
 
     def store(self) -> None:
         """Write the buffered changes to the table."""
         for name, index in self._pending.items():
-            if not self._cursor.execute(_CHANGE, (index, name)).rowcount:
-                self._cursor.execute(_ADD, (index, name))
+            if not self._cursor.execute(_UPDATE, (index, name)).rowcount:
+                self._cursor.execute(_INSERT, (index, name))
         self._pending.clear()
 
     def forget_pending(self) -> None:
-        """Drop the buffered changes, after a rollback."""
+        """Discard the buffered changes after a rollback."""
         self._pending.clear()

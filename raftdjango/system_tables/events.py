@@ -1,6 +1,6 @@
-"""Reads the two system tables of events: who has subscribed to a table, and its changed rows.
+"""Read the system tables that store subscriptions and recorded row changes.
 
-`applier/change_recorder.py` writes the changes, and `applier/subscriptions.py` deletes them.
+The changes are written by `applier/change_recorder.py` and deleted by `applier/subscriptions.py`.
 """
 
 from __future__ import annotations
@@ -21,35 +21,36 @@ if TYPE_CHECKING:
     Parent = tuple[str, str, str]
     """An item of `Subscribe.parents`."""
 
-# Other values would make databases differ, so they need another level.
+# Changing these values requires a new format version, because nodes that use different values
+# would diverge.
 LEASE_MS = 7 * 24 * 3_600_000
-"""A subscription ends this long after its last `Subscribe` entry."""
-KEPT_MS = 600_000
-"""How long changes are kept for watchers."""
+"""A subscription expires this long after its last `Subscribe` entry."""
+RETENTION_MS = 600_000
+"""How long row changes are retained for watchers."""
 WATCHERS = ""
-"""The reader that stands for all watchers of a table. Any other reader is the name of a task."""
+"""The reader name that represents all watchers of a table. Other readers are task names."""
 
 
 class Action(IntEnum):
-    """What an entry has done to a row. The numbers are part of the format."""
+    """The kind of change that an entry made to a row. The values are part of the stored format."""
 
     RESET = 0
-    """Any row may have changed. Such a change has no key."""
+    """Any row of the table may have changed. A change of this kind has no key."""
     INSERT = 1
     DELETE = 2
     UPDATE = 3
 
 
 class Position(NamedTuple):
-    """The place of a change among those of its table."""
+    """The position of a change in the sequence of changes to its table."""
 
     log_index: int
     number: int = 0
-    """How many changes of the same entry come before it."""
+    """The number of earlier changes that the same entry made to the table."""
 
 
 class RowChange(NamedTuple):
-    """A recorded change."""
+    """A recorded change to a row."""
 
     position: Position
     action: Action
@@ -57,33 +58,33 @@ class RowChange(NamedTuple):
 
 
 class Subscription(NamedTuple):
-    """A row of `raftdjango_subscription`."""
+    """A row of the `raftdjango_subscription` table."""
 
     table: str
     reader: str
     packed_parents: bytes
     until_ms: int
-    """The cluster time at which the subscription ends, or 0 if it has ended."""
+    """The cluster time at which the subscription expires, or 0 if it has already expired."""
     log_index: int
     number: int
 
     @property
     def parents(self) -> tuple[Parent, ...]:
-        """The parents that any `Subscribe` has named."""
+        """The parent tables named by any `Subscribe` command for this subscription."""
         return cast("tuple[Parent, ...]", unpack_rows(self.packed_parents, 3))
 
     @property
     def position(self) -> Position:
-        """All changes from here on are kept. For a task, it is the first that was not sent."""
+        """The position from which changes are retained. For a task, the first unsent change."""
         return Position(self.log_index, self.number)
 
     def covers(self, parents: tuple[Parent, ...]) -> bool:
-        """Return whether the subscription lasts, and includes these parents."""
+        """Return whether the subscription is active and includes the given parent tables."""
         return bool(self.until_ms) and set(parents) <= set(self.parents)
 
 
 def read_subscriptions(connection: sqlite3.Connection) -> list[Subscription]:
-    """Return all subscriptions, also those that have ended, sorted by table and reader."""
+    """Return all subscriptions, including expired subscriptions, sorted by table and reader."""
     if not has_table(connection, SUBSCRIPTION):
         return []
     sql = f"SELECT * FROM main.{SUBSCRIPTION} ORDER BY table_name, reader"
@@ -93,7 +94,7 @@ def read_subscriptions(connection: sqlite3.Connection) -> list[Subscription]:
 def find_subscription(
     connection: sqlite3.Connection, table: str, reader: str
 ) -> Subscription | None:
-    """Return a reader's subscription to a table, also if it has ended."""
+    """Return a reader's subscription to a table, even if it has expired, or None."""
     if not has_table(connection, SUBSCRIPTION):
         return None
     sql = f"SELECT * FROM main.{SUBSCRIPTION} WHERE table_name = ? AND reader = ?"
@@ -102,7 +103,7 @@ def find_subscription(
 
 
 def last_changed(connection: sqlite3.Connection, table: str) -> int:
-    """Return the log index of the table's last change that is kept, or 0."""
+    """Return the log index of the table's latest retained change, or 0 if there is none."""
     sql = f"SELECT max(log_index) FROM main.{EVENT} WHERE table_name = ?"
     return fetch_all(connection, sql, (fold_case(table),))[0][0] or 0
 
@@ -110,20 +111,24 @@ def last_changed(connection: sqlite3.Connection, table: str) -> int:
 def read_changes(
     connection: sqlite3.Connection, table: str, start: Position, count: int
 ) -> tuple[list[RowChange], Position]:
-    """Return at most `count` changes from `start` on, and the position from which to go on."""
+    """Return up to `count` changes beginning at `start`, and the position at which to resume."""
     sql = (
         f"SELECT log_index, last, changes FROM main.{EVENT}"
         " WHERE table_name = ? AND (log_index, last) >= (?, ?) ORDER BY log_index, last"
     )
-    found: list[RowChange] = []
+    changes: list[RowChange] = []
     with closing(connection.execute(sql, (fold_case(table), *start))) as cursor:
         cursor.row_factory = None
         for index, last, packed in cursor:
             rows = unpack_rows(packed, COLUMNS_MAX)
             for number, row in enumerate(rows, last + 1 - len(rows)):
-                if (position := Position(index, number)) < start:
+                position = Position(index, number)
+                if position < start:
                     continue
-                if len(found) == count:
-                    return found, position
-                found.append(RowChange(position, Action(row[0]), row[1:]))  # type: ignore[arg-type]
-    return found, Position(found[-1].position.log_index + 1) if found else start
+                if len(changes) == count:
+                    return changes, position
+                action = Action(row[0])  # type: ignore[arg-type]
+                changes.append(RowChange(position, action, row[1:]))
+    if not changes:
+        return changes, start
+    return changes, Position(changes[-1].position.log_index + 1)

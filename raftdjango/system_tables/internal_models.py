@@ -1,11 +1,12 @@
-"""The base class of raftdjango's own models, which send no model signals.
+"""The base class for raftdjango's own models, which do not send model signals.
 
 A project may connect a receiver to the signals of all models, for example to write an audit log or
-to send a task. Such a receiver must not see our bookkeeping: one that sends a task would be called
-again for the row of that task, and one that raises would break the broker or a lock.
+to send a task. Such a receiver must not be called for raftdjango's internal rows. A receiver that
+sends a task would be triggered again by the row for that task, and a receiver that raises an
+exception would break the broker or a lock.
 
-Django has no option to turn the signals of a model off, so this module overrides the methods that
-send them. It supports only models without multi-table inheritance.
+Django has no option to disable a model's signals, so this module overrides the methods that send
+them. Multi-table inheritance is not supported.
 """
 
 from __future__ import annotations
@@ -23,17 +24,17 @@ M = TypeVar("M", bound=models.Model)
 
 
 class _SilentCollector(Collector):
-    """Deletes rows with one statement, as Django does when no receiver is connected."""
+    """A collector that deletes rows in one statement, as if no signal receivers were connected."""
 
     def _has_signal_listeners(self, model: type[models.Model]) -> bool:
         return False
 
 
 class InternalQuerySet(models.QuerySet[M]):
-    """A queryset whose `delete()` sends no signals."""
+    """A queryset whose `delete()` method does not send signals."""
 
     def delete(self) -> tuple[int, dict[str, int]]:
-        """Delete the rows, and return their number as `QuerySet.delete()` does."""
+        """Delete the rows and return the same counts as `QuerySet.delete()`."""
         rows = self.order_by()
         using = self._db or router.db_for_write(self.model)  # type: ignore[attr-defined]
         collector = _SilentCollector(using, origin=self)
@@ -46,7 +47,7 @@ class InternalQuerySet(models.QuerySet[M]):
 
 
 class InternalModel(models.Model):
-    """A model whose instances are created, saved and deleted without signals."""
+    """A model whose instances are created, saved and deleted without sending signals."""
 
     objects = InternalQuerySet.as_manager()
 

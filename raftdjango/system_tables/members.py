@@ -1,4 +1,4 @@
-"""Reads the replicated table of members, which says which machines should belong to the cluster."""
+"""Read the replicated member table, which lists the machines that should be in the cluster."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class MemberRow:
-    """One row of the table of members."""
+    """A row of the member table."""
 
     node_id: str
     url: str
     incarnation: bytes = b""
-    """The incarnation of the member's data directory; empty until an entry has bound it."""
+    """The incarnation of the member's data directory, or empty if it has not been bound yet."""
     role: MemberRole = MemberRole.VOTER
-    """The role that the member should have. Raft's own membership follows it with a delay."""
+    """The member's intended role. The Raft configuration is updated to match it asynchronously."""
 
 
 def read_members(connection: sqlite3.Connection) -> tuple[MemberRow, ...]:
-    """Return the members as of the applied index. There are none before the cluster has formed."""
+    """Return the members as of the applied index. The result is empty until the cluster forms."""
     rows = connection.execute("SELECT * FROM raftdjango_member ORDER BY node_id")
-    # Below level 3 the table has no column for the role, and all members are voters.
+    # Before format version 3, the table has no role column and all members are voters.
     return tuple(
         MemberRow(node_id, url, incarnation or b"", *map(MemberRole, role))
         for node_id, url, incarnation, *role in rows

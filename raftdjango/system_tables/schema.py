@@ -1,7 +1,7 @@
-"""Names, creates and reads the system tables, which raftdjango keeps in a replicated database.
+"""Define, create and read the system tables that raftdjango keeps in a replicated database.
 
-Only the applier changes them. They hold nothing that is specific to one node, because databases
-must be equal row for row at the same applied index.
+Only the applier modifies these tables. They contain no node-specific data, because all databases
+must have identical rows at the same applied index.
 """
 
 from __future__ import annotations
@@ -22,26 +22,32 @@ OUTCOME = "raftdjango_outcome"
 MEMBER = "raftdjango_member"
 KEY = "raftdjango_key"
 LOCK = "raftdjango_lock"
-LEVEL_ROW = "level"
-"""The row of `LOCK` whose `until_ms` holds the cluster's level. Without it the level is 1.
+FORMAT_VERSION_ROW = "level"
+"""The name of the row in `LOCK` whose `until_ms` column stores the cluster's format version.
 
-The level has no table of its own, because workers of level 1 may still read a database that has
-just reached level 2.
+If the row is missing, the format version is 1. The version does not have its own table because
+application processes that support only version 1 may still be reading a database that has just been
+upgraded to version 2.
 """
 CHANGES = "raftdjango_changes"
 STAGED = "raftdjango_staged"
-"""The first large insert creates this table."""
+"""The table of staged rows, which is created by the first large insert."""
 SUBSCRIPTION = "raftdjango_subscription"
 EVENT = "raftdjango_event"
-"""The first subscription creates these two tables."""
+"""The `SUBSCRIPTION` and `EVENT` tables are created by the first subscription."""
 TABLES = (STATE, OUTCOME, MEMBER, KEY, LOCK, CHANGES, STAGED, SUBSCRIPTION, EVENT)
 
-FORMAT = 2
-"""The version of these tables. Only a log entry may change it, so that all nodes change together.
+TABLES_FORMAT = 2
+"""The version of the system tables' layout.
+
+Only a log entry may change the layout, so that all nodes switch at the same log index.
 """
 
 OUTCOME_GRACE_MS = 120_000
-"""How long an outcome is kept after its proposal expires, for late duplicates and `resolve()`."""
+"""How long an outcome is retained after its proposal expires.
+
+The outcome is still needed to detect late duplicates and to answer `resolve()` calls.
+"""
 
 _SCHEMA = (
     f"""CREATE TABLE {STATE} (
@@ -71,23 +77,23 @@ _SCHEMA = (
     f"""CREATE TABLE {CHANGES} (
         name TEXT NOT NULL PRIMARY KEY,
         log_index INTEGER NOT NULL) WITHOUT ROWID""",
-    f"INSERT INTO {STATE} VALUES (1, {FORMAT}, 0, 0, 0, 0, NULL, NULL)",
+    f"INSERT INTO {STATE} VALUES (1, {TABLES_FORMAT}, 0, 0, 0, 0, NULL, NULL)",
 )
 
 
 @immutable
 class AppliedState:
-    """The position in the log that a database has reached, and the cluster that it belongs to."""
+    """The log position that a database has reached, and the cluster that it belongs to."""
 
     applied_index: int = 0
     applied_term: int = 0
     time_ms: int = 0
     """The cluster time of the last applied entry."""
     schema_version: int = 0
-    """The log index of the last applied entry with SQL that every node executes, such as DDL."""
+    """The index of the last applied entry that contained SQL statements, such as DDL."""
     cluster_id: bytes | None = None
     group_name: str | None = None
-    level: int = 1
+    format_version: int = 1
 
 
 def has_system_tables(connection: sqlite3.Connection) -> bool:
@@ -101,7 +107,7 @@ def existing_system_tables(connection: sqlite3.Connection) -> list[str]:
 
 
 def reserved_names_in_use(connection: sqlite3.Connection) -> list[str]:
-    """Return the names of objects that use the reserved prefix but are not raftdjango's."""
+    """Return the names of objects that use the reserved prefix but do not belong to raftdjango."""
     known = {*TABLES, f"{OUTCOME}_expires"}
     return [
         name
@@ -111,16 +117,20 @@ def reserved_names_in_use(connection: sqlite3.Connection) -> list[str]:
 
 
 def create_tables(connection: sqlite3.Connection) -> None:
-    """Create the system tables, inside the caller's transaction."""
+    """Create the system tables within the caller's transaction."""
     for statement in _SCHEMA:
         connection.execute(statement)
 
 
-def read_state(connection: sqlite3.Connection, *, any_level: bool = False) -> AppliedState | None:
+def read_state(
+    connection: sqlite3.Connection, *, any_format_version: bool = False
+) -> AppliedState | None:
     """Return the applied state, or None if the database has no system tables.
 
-    Raise `EnvironmentFault` if they are damaged, or of a format or level that this release lacks.
-    Workers accept `any_level`: they apply no entries, and are upgraded after their raftnode.
+    Raise `EnvironmentFault` if the tables are corrupt, or if this release does not support their
+    layout or the database's format version. Application processes pass `any_format_version` to skip
+    the format version check, because they do not apply entries and are upgraded after their
+    raftnode.
     """
     if not has_system_tables(connection):
         return None
@@ -128,36 +138,34 @@ def read_state(connection: sqlite3.Connection, *, any_level: bool = False) -> Ap
         connection,
         "SELECT format, applied_index, applied_term, time_ms, "
         "schema_version, cluster_id, group_name,"
-        f" ifnull((SELECT until_ms FROM main.{LOCK} WHERE name = '{LEVEL_ROW}'), 1)"
+        f" ifnull((SELECT until_ms FROM main.{LOCK} WHERE name = '{FORMAT_VERSION_ROW}'), 1)"
         f" FROM main.{STATE} WHERE id = 1",
     )
     if not rows:
-        raise EnvironmentFault(f"The table {STATE} has lost its row: the database is damaged.")
+        raise EnvironmentFault(f"The database is corrupt: the row in table {STATE} is missing.")
     table_format, *values = rows[0]
-    if table_format < FORMAT:
+    if table_format < TABLES_FORMAT:
         raise EnvironmentFault(
-            f"The database's {PREFIX}* tables have format "
-            f"{table_format}, of a version of raftdjango "
-            f"before its first release, and this version knows format {FORMAT} alone. Begin with a "
-            "new database (load what dumpdata of the old version gives)."
+            f"The database's {PREFIX}* tables use format {table_format}, which predates the first "
+            f"release of raftdjango. This release supports only format {TABLES_FORMAT}. Export "
+            "the data with dumpdata using the old version, and load it into a new database."
         )
-    if table_format != FORMAT:
+    if table_format != TABLES_FORMAT:
         raise EnvironmentFault(
-            f"The database's {PREFIX}* tables have format {table_format}, and this version of "
-            f"raftdjango knows format {FORMAT}. Upgrade this node."
+            f"The database's {PREFIX}* tables use format {table_format}, but this release of "
+            f"raftdjango supports only format {TABLES_FORMAT}. Upgrade this node."
         )
     state = AppliedState(*values)
-    if state.level > FORMAT_VERSION and not any_level:
+    if state.format_version > FORMAT_VERSION and not any_format_version:
         raise EnvironmentFault(
-            f"The database is of level {state.level}, and this version of "
-            f"raftdjango knows level {FORMAT_VERSION}. "
-            "Upgrade this node."
+            f"The database uses format version {state.format_version}, but this release of "
+            f"raftdjango supports only versions up to {FORMAT_VERSION}. Upgrade this node."
         )
     return state
 
 
 def write_state(cursor: sqlite3.Cursor, state: AppliedState) -> None:
-    """Store the log position and the schema version. The cluster's id and level are not written."""
+    """Store the log position and schema version, but not the cluster id or the format version."""
     cursor.execute(
         f"UPDATE main.{STATE} SET applied_index = ?, applied_term = ?, time_ms = ?,"
         " schema_version = ? WHERE id = 1",
@@ -168,14 +176,14 @@ def write_state(cursor: sqlite3.Cursor, state: AppliedState) -> None:
 def stored_outcome(
     connection: sqlite3.Connection, proposal_id: bytes
 ) -> tuple[ApplyResult, int] | None:
-    """Return a proposal's verdict and log index, or None if it is unknown or was pruned."""
+    """Return a proposal's apply result and log index, or None if it is unknown or was pruned."""
     sql = f"SELECT verdict, log_index FROM main.{OUTCOME} WHERE proposal_id = ?"
     rows = fetch_all(connection, sql, (proposal_id,))
     return (decode_apply_result(rows[0][0]), rows[0][1]) if rows else None
 
 
 def last_proposal(connection: sqlite3.Connection) -> tuple[int, bytes]:
-    """Return the log index and the proposal id of the last stored outcome, or else 0 and b""."""
+    """Return the log index and proposal id of the last stored outcome, or (0, b"") if none."""
     sql = f"SELECT log_index, proposal_id FROM main.{OUTCOME} ORDER BY log_index DESC LIMIT 1"
     rows = fetch_all(connection, sql)
     return (rows[0][0], bytes(rows[0][1])) if rows else (0, b"")
@@ -187,5 +195,5 @@ def project_tables_and_views(connection: sqlite3.Connection) -> list[str]:
 
 
 def is_project_name(name: str) -> bool:
-    """Return whether a name is reserved neither for SQLite nor for the system tables."""
+    """Return whether a name is outside the prefixes reserved for SQLite and the system tables."""
     return not fold_case(name).startswith(("sqlite_", PREFIX))

@@ -1,14 +1,14 @@
-"""Keeps the query planner's statistics away from raftdjango's own tables.
+"""Prevent the query planner from using statistics for raftdjango's own tables.
 
-`ANALYZE` records what a table looks like at one moment, but a queue may be empty at that moment and
-hold a million rows an hour later. With such statistics SQLite scans the table instead of using its
-indexes, often under the write lock. Without statistics it assumes a large table and selective
-indexes, which is what our queries are written for.
+`ANALYZE` records the state of a table at one point in time, but a queue that is empty at that point
+may hold a million rows an hour later. With such stale statistics, SQLite scans the table instead of
+using its indexes, often while the write lock is held. Without statistics, SQLite assumes a large
+table and selective indexes, which is what raftdjango's queries are designed for.
 
-So the authorizers of the backend and the applier make `ANALYZE` skip these tables, and the applier
-deletes the statistics that come with a restored file or from an earlier release. Nodes may differ
-in this without diverging: statistics are not compared, and no verdict depends on the plan of a
-query on these tables.
+The authorizers of the backend and the applier therefore make `ANALYZE` skip these tables, and the
+applier deletes any statistics left by a restored file or an earlier release. Nodes can have
+different statistics without diverging, because statistics are not compared and no apply result
+depends on the query plan for these tables.
 """
 
 from __future__ import annotations
@@ -32,31 +32,34 @@ OWN_TABLES = (
     "raft_shard_key",
     "raft_worker_lease",
 )
-"""The names are listed because a project's own tables may also begin with `raft_`."""
+"""raftdjango's own tables.
+
+They are listed explicitly because a project's table names may also start with `raft_`.
+"""
 
 _STATISTICS_TABLES = ("sqlite_stat1", "sqlite_stat4")
-_OF_OWN_TABLES = f"tbl IN ({', '.join('?' * len(OWN_TABLES))})"
+_IS_OWN_TABLE = f"tbl IN ({', '.join('?' * len(OWN_TABLES))})"
 
 
 def analyzes_own_table(action: int, table: str | None) -> bool:
-    """Return whether an authorizer is being asked to let `ANALYZE` read one of our tables."""
+    """Return whether an authorizer call is for running `ANALYZE` on one of raftdjango's tables."""
     return action == sqlite3.SQLITE_ANALYZE and fold_case(table or "") in OWN_TABLES
 
 
 def has_own_statistics(connection: sqlite3.Connection) -> bool:
-    """Return whether the database has statistics of any of our tables."""
+    """Return whether the database contains statistics for any of raftdjango's tables."""
     return any(
-        fetch_all(connection, f"SELECT 1 FROM main.{name} WHERE {_OF_OWN_TABLES}", OWN_TABLES)
+        fetch_all(connection, f"SELECT 1 FROM main.{name} WHERE {_IS_OWN_TABLE}", OWN_TABLES)
         for name in _STATISTICS_TABLES
         if has_table(connection, name)
     )
 
 
 def delete_own_statistics(connection: sqlite3.Connection) -> None:
-    """Delete the statistics of our tables, inside the caller's transaction.
+    """Delete the statistics for raftdjango's tables within the caller's transaction.
 
-    Connections that are open keep using them until they load the schema again.
+    Open connections continue to use the old statistics until they reload the schema.
     """
     for name in _STATISTICS_TABLES:
         if has_table(connection, name):
-            connection.execute(f"DELETE FROM main.{name} WHERE {_OF_OWN_TABLES}", OWN_TABLES)
+            connection.execute(f"DELETE FROM main.{name} WHERE {_IS_OWN_TABLE}", OWN_TABLES)

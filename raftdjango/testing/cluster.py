@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from raftdjango.backends.sqlite3.django_state import DjangoState
-    from raftdjango.wire.application_pb2 import LockRequest, LockState, Note
+    from raftdjango.wire.application_pb2 import LockEvent, LockRequest, LockState
     from raftdjango.wire.commit_token import CommitToken
     from raftdjango.wire.status import MemberStatus, Status
 
@@ -78,7 +78,7 @@ class InProcessCluster:
             after_write_set=partial(verify_digest, self.connection),
         )
         self.applier.prepare()
-        if self.applier.state.level < FORMAT_VERSION:
+        if self.applier.state.format_version < FORMAT_VERSION:
             commands.raise_format_version(
                 self.connection.cursor(), RaiseFormatVersion(FORMAT_VERSION)
             )
@@ -275,7 +275,7 @@ class InProcessClient:
     def cluster_time_ms(self) -> int:
         return self.cluster.time_ms()
 
-    def level(self) -> int:
+    def format_version(self) -> int:
         """Return the newest format level, since this cluster has no node of an older release."""
         return FORMAT_VERSION
 
@@ -285,8 +285,8 @@ class InProcessClient:
         command: bytes,
         *,
         timeout_s: float,
-        may_send_back: bool = False,
-        patient: bool = False,
+        fail_if_locked: bool = False,
+        wait_while_applying: bool = False,
     ) -> Outcome:
         """Apply the command as soon as no other thread's lock is in the way, or inject a fault."""
         cluster = self.cluster
@@ -306,7 +306,7 @@ class InProcessClient:
                 command,
                 applied_index=cluster.applied_index,
                 apply=lambda: cluster.leader.propose(
-                    proposal_id, command, may_send_back=may_send_back
+                    proposal_id, command, fail_if_locked=fail_if_locked
                 ),
                 unlock=lambda: self.unlock(proposal_id),
             )
@@ -342,7 +342,7 @@ class InProcessClient:
         if not keep_rows:
             self._tokens.discard((leader, token))
 
-    def note(self, note: Note) -> None:
+    def note(self, note: LockEvent) -> None:
         """Do nothing, since tests count nothing for operators."""
 
     def activity(self, *, timeout_s: float) -> dict[str, Any]:

@@ -55,7 +55,7 @@ class InProcessLeader:
     # -- for clients ----------------------------------------------------------------------------
 
     def propose(
-        self, proposal_id: bytes, command: bytes, *, may_send_back: bool = False
+        self, proposal_id: bytes, command: bytes, *, fail_if_locked: bool = False
     ) -> Outcome:
         """Append a command once no lock is in its way, and apply it."""
         proposal = _Proposal(command)
@@ -63,7 +63,7 @@ class InProcessLeader:
             with self._changed:
                 while not proposal.is_appended:
                     if proposal.is_appended is False:
-                        if may_send_back:
+                        if fail_if_locked:
                             raise LockedOut
                         self._changed.wait(SWEEP_S)
                         self.locks.sweep()

@@ -1,1 +1,1 @@
-"""The protobuf messages that workers and raftnodes exchange."""
+"""The protocol messages that application processes and raftnodes exchange."""

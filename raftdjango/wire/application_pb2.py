@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!raftdjango/wire/application.proto\x12\x16raftdjango.application\"\xd9\x03\n\x07Request\x12\x10\n\x08sequence\x18\x01 \x01(\x04\x12\x12\n\ntimeout_ms\x18\x02 \x01(\r\x12.\n\x05hello\x18\x03 \x01(\x0b\x32\x1d.raftdjango.application.HelloH\x00\x12\x32\n\x07propose\x18\x04 \x01(\x0b\x32\x1f.raftdjango.application.ProposeH\x00\x12\x32\n\x07refresh\x18\x05 \x01(\x0b\x32\x1f.raftdjango.application.RefreshH\x00\x12\x37\n\nget_status\x18\x07 \x01(\x0b\x32!.raftdjango.application.GetStatusH\x00\x12\x33\n\x04lock\x18\x08 \x01(\x0b\x32#.raftdjango.application.LockRequestH\x00\x12\x30\n\x06unlock\x18\t \x01(\x0b\x32\x1e.raftdjango.application.UnlockH\x00\x12\x35\n\tkeep_lock\x18\n \x01(\x0b\x32 .raftdjango.application.KeepLockH\x00\x12+\n\x05notes\x18\x0f \x03(\x0b\x32\x1c.raftdjango.application.NoteB\x06\n\x04\x62odyJ\x04\x08\x06\x10\x07\"\xc6\x02\n\x04Note\x12\x0e\n\x06\x63\x61ller\x18\x01 \x01(\t\x12\x31\n\x05\x65vent\x18\x02 \x01(\x0e\x32\".raftdjango.application.Note.Event\x12\x0f\n\x07idle_ms\x18\x03 \x01(\r\"\xe9\x01\n\x05\x45vent\x12\x08\n\x04NONE\x10\x00\x12\r\n\tLOST_IDLE\x10\x01\x12\r\n\tLOST_BUSY\x10\x02\x12\x10\n\x0cLOST_WAITING\x10\x03\x12\x0f\n\x0bLOST_OUTAGE\x10\x04\x12\x15\n\x11\x43ONFLICT_DEFERRED\x10\x05\x12\x14\n\x10\x43ONFLICT_NO_MODE\x10\x06\x12\x16\n\x12\x43ONFLICT_IMMEDIATE\x10\x07\x12\x13\n\x0f\x43ONFLICT_OUTAGE\x10\x08\x12\x15\n\x11\x43ONFLICT_TOO_LONG\x10\t\x12\x17\n\x13\x43ONFLICT_LOCAL_FILE\x10\n\x12\x0b\n\x07GAVE_UP\x10\x0b\"^\n\x05Hello\x12\x0f\n\x07version\x18\x01 \x01(\r\x12\r\n\x05group\x18\x02 \x01(\t\x12\x10\n\x08\x64\x61tabase\x18\x03 \x01(\t\x12\x12\n\ncluster_id\x18\x04 \x01(\x0c\x12\x0f\n\x07release\x18\x05 \x01(\t\"c\n\x07Propose\x12\x13\n\x0bproposal_id\x18\x01 \x01(\x0c\x12\x0f\n\x07\x63ommand\x18\x02 \x01(\x0c\x12\x15\n\rmay_send_back\x18\x05 \x01(\x08\x12\x0f\n\x07patient\x18\x06 \x01(\x08J\x04\x08\x03\x10\x04J\x04\x08\x04\x10\x05\"\x1b\n\x07Refresh\x12\x10\n\x08\x62y_entry\x18\x01 \x01(\x08\"0\n\tGetStatus\x12\x10\n\x08\x61\x63tivity\x18\x01 \x01(\x08\x12\x11\n\tof_member\x18\x02 \x01(\x08\"\xe5\x01\n\x0bLockRequest\x12\x13\n\x0bproposal_id\x18\x01 \x01(\x0c\x12\x15\n\rhold_limit_ms\x18\x02 \x01(\r\x12\x0c\n\x04rows\x18\x03 \x01(\x0c\x12\x0e\n\x06wanted\x18\x04 \x01(\r\x12\x0f\n\x07\x61t_once\x18\x05 \x01(\x08\x12\x18\n\x10stall_timeout_ms\x18\x07 \x01(\r\x12\x10\n\x08optional\x18\x08 \x01(\x08\x12\x12\n\nsilence_ms\x18\t \x01(\r\x12\x0e\n\x06holder\x18\n \x01(\t\x12\x0e\n\x06\x63\x61ller\x18\x0f \x01(\t\x12\x15\n\rholds_another\x18\x10 \x01(\x08J\x04\x08\x06\x10\x07\"0\n\x06Unlock\x12\x13\n\x0bproposal_id\x18\x01 \x01(\x0c\x12\x11\n\tkeep_rows\x18\x02 \x01(\x08\"\x1f\n\x08KeepLock\x12\x13\n\x0bproposal_id\x18\x01 \x01(\x0c\"\xdb\x03\n\x06\x41nswer\x12\x10\n\x08sequence\x18\x01 \x01(\x04\x12\x17\n\x0f\x63luster_time_ms\x18\x02 \x01(\x04\x12\x32\n\x07welcome\x18\x03 \x01(\x0b\x32\x1f.raftdjango.application.WelcomeH\x00\x12\x32\n\x07outcome\x18\x04 \x01(\x0b\x32\x1f.raftdjango.application.OutcomeH\x00\x12\x36\n\trefreshed\x18\x05 \x01(\x0b\x32!.raftdjango.application.RefreshedH\x00\x12\x30\n\x06status\x18\x07 \x01(\x0b\x32\x1e.raftdjango.application.StatusH\x00\x12\x32\n\x07refusal\x18\x08 \x01(\x0b\x32\x1f.raftdjango.application.RefusalH\x00\x12\x37\n\nlock_state\x18\t \x01(\x0b\x32!.raftdjango.application.LockStateH\x00\x12\x34\n\x08\x61pplying\x18\x0c \x01(\x0b\x32 .raftdjango.application.ApplyingH\x00\x12\r\n\x05level\x18\n \x01(\r\x12\x14\n\x0ctime_may_lag\x18\x0b \x01(\x08\x42\x06\n\x04\x62odyJ\x04\x08\x06\x10\x07\"^\n\x07Welcome\x12\x12\n\ncluster_id\x18\x01 \x01(\x0c\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x1d\n\x15transaction_bytes_max\x18\x03 \x01(\x04\x12\x0f\n\x07release\x18\x04 \x01(\t\"I\n\x07Outcome\x12\x0f\n\x07verdict\x18\x01 \x01(\x0c\x12\x11\n\tlog_index\x18\x02 \x01(\x04\x12\x14\n\x0cwinner_index\x18\x03 \x01(\x04J\x04\x08\x04\x10\x05\"\n\n\x08\x41pplying\"\"\n\tRefreshed\x12\x15\n\rapplied_index\x18\x01 \x01(\x04\"\x16\n\x06Status\x12\x0c\n\x04json\x18\x01 \x01(\t\"\xb2\x01\n\tLockState\x12\x0f\n\x07granted\x18\x01 \x01(\x08\x12\r\n\x05index\x18\x02 \x01(\x04\x12\r\n\x05taken\x18\x03 \x03(\r\x12\x0f\n\x07waiting\x18\x04 \x01(\x08\x12\x0e\n\x06wanted\x18\x05 \x01(\x08\x12\x0e\n\x06reason\x18\x06 \x01(\t\x12\x10\n\x08stopping\x18\x07 \x01(\x08\x12\x15\n\rlocked_tables\x18\x08 \x03(\t\x12\x1c\n\x14waiter_holds_another\x18\t \x01(\x08\"\x8c\x02\n\x07Refusal\x12\x36\n\x06reason\x18\x01 \x01(\x0e\x32&.raftdjango.application.Refusal.Reason\x12\x0f\n\x07message\x18\x02 \x01(\t\"\xb7\x01\n\x06Reason\x12\x0f\n\x0bUNSPECIFIED\x10\x00\x12\x0f\n\x0bUNAVAILABLE\x10\x01\x12\r\n\tUNCERTAIN\x10\x02\x12\r\n\tTOO_LARGE\x10\x03\x12\x12\n\x0eWRONG_DATABASE\x10\x04\x12\x08\n\x04\x42USY\x10\x05\x12\x0c\n\x08STOPPING\x10\x06\x12\r\n\tMALFORMED\x10\x07\x12\x14\n\x10STOPPED_APPLYING\x10\x08\x12\x10\n\x0cNOT_POSSIBLE\x10\t\x12\n\n\x06LOCKED\x10\nb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!raftdjango/wire/application.proto\x12\x16raftdjango.application\"\xe4\x03\n\x07Request\x12\x10\n\x08sequence\x18\x01 \x01(\x04\x12\x12\n\ntimeout_ms\x18\x02 \x01(\r\x12.\n\x05hello\x18\x03 \x01(\x0b\x32\x1d.raftdjango.application.HelloH\x00\x12\x32\n\x07propose\x18\x04 \x01(\x0b\x32\x1f.raftdjango.application.ProposeH\x00\x12\x32\n\x07refresh\x18\x05 \x01(\x0b\x32\x1f.raftdjango.application.RefreshH\x00\x12\x37\n\nget_status\x18\x07 \x01(\x0b\x32!.raftdjango.application.GetStatusH\x00\x12\x33\n\x04lock\x18\x08 \x01(\x0b\x32#.raftdjango.application.LockRequestH\x00\x12\x30\n\x06unlock\x18\t \x01(\x0b\x32\x1e.raftdjango.application.UnlockH\x00\x12\x35\n\tkeep_lock\x18\n \x01(\x0b\x32 .raftdjango.application.KeepLockH\x00\x12\x36\n\x0block_events\x18\x0f \x03(\x0b\x32!.raftdjango.application.LockEventB\x06\n\x04\x62odyJ\x04\x08\x06\x10\x07\"\xd0\x02\n\tLockEvent\x12\x0e\n\x06\x63\x61ller\x18\x01 \x01(\t\x12\x36\n\x05\x65vent\x18\x02 \x01(\x0e\x32\'.raftdjango.application.LockEvent.Event\x12\x0f\n\x07idle_ms\x18\x03 \x01(\r\"\xe9\x01\n\x05\x45vent\x12\x08\n\x04NONE\x10\x00\x12\r\n\tLOST_IDLE\x10\x01\x12\r\n\tLOST_BUSY\x10\x02\x12\x10\n\x0cLOST_WAITING\x10\x03\x12\x0f\n\x0bLOST_OUTAGE\x10\x04\x12\x15\n\x11\x43ONFLICT_DEFERRED\x10\x05\x12\x14\n\x10\x43ONFLICT_NO_MODE\x10\x06\x12\x16\n\x12\x43ONFLICT_IMMEDIATE\x10\x07\x12\x13\n\x0f\x43ONFLICT_OUTAGE\x10\x08\x12\x15\n\x11\x43ONFLICT_TOO_LONG\x10\t\x12\x17\n\x13\x43ONFLICT_LOCAL_FILE\x10\n\x12\x0b\n\x07GAVE_UP\x10\x0b\"^\n\x05Hello\x12\x0f\n\x07version\x18\x01 \x01(\r\x12\r\n\x05group\x18\x02 \x01(\t\x12\x10\n\x08\x64\x61tabase\x18\x03 \x01(\t\x12\x12\n\ncluster_id\x18\x04 \x01(\x0c\x12\x0f\n\x07release\x18\x05 \x01(\t\"p\n\x07Propose\x12\x13\n\x0bproposal_id\x18\x01 \x01(\x0c\x12\x0f\n\x07\x63ommand\x18\x02 \x01(\x0c\x12\x16\n\x0e\x66\x61il_if_locked\x18\x05 \x01(\x08\x12\x1b\n\x13wait_while_applying\x18\x06 \x01(\x08J\x04\x08\x03\x10\x04J\x04\x08\x04\x10\x05\"\x1b\n\x07Refresh\x12\x10\n\x08\x62y_entry\x18\x01 \x01(\x08\"0\n\tGetStatus\x12\x10\n\x08\x61\x63tivity\x18\x01 \x01(\x08\x12\x11\n\tof_member\x18\x02 \x01(\x08\"\xe5\x01\n\x0bLockRequest\x12\x13\n\x0bproposal_id\x18\x01 \x01(\x0c\x12\x15\n\rhold_limit_ms\x18\x02 \x01(\r\x12\x0c\n\x04rows\x18\x03 \x01(\x0c\x12\x0e\n\x06wanted\x18\x04 \x01(\r\x12\x0f\n\x07\x61t_once\x18\x05 \x01(\x08\x12\x18\n\x10stall_timeout_ms\x18\x07 \x01(\r\x12\x10\n\x08optional\x18\x08 \x01(\x08\x12\x12\n\nsilence_ms\x18\t \x01(\r\x12\x0e\n\x06holder\x18\n \x01(\t\x12\x0e\n\x06\x63\x61ller\x18\x0f \x01(\t\x12\x15\n\rholds_another\x18\x10 \x01(\x08J\x04\x08\x06\x10\x07\"0\n\x06Unlock\x12\x13\n\x0bproposal_id\x18\x01 \x01(\x0c\x12\x11\n\tkeep_rows\x18\x02 \x01(\x08\"\x1f\n\x08KeepLock\x12\x13\n\x0bproposal_id\x18\x01 \x01(\x0c\"\xea\x03\n\x08Response\x12\x10\n\x08sequence\x18\x01 \x01(\x04\x12\x17\n\x0f\x63luster_time_ms\x18\x02 \x01(\x04\x12\x32\n\x07welcome\x18\x03 \x01(\x0b\x32\x1f.raftdjango.application.WelcomeH\x00\x12\x32\n\x07outcome\x18\x04 \x01(\x0b\x32\x1f.raftdjango.application.OutcomeH\x00\x12\x36\n\trefreshed\x18\x05 \x01(\x0b\x32!.raftdjango.application.RefreshedH\x00\x12\x30\n\x06status\x18\x07 \x01(\x0b\x32\x1e.raftdjango.application.StatusH\x00\x12\x36\n\x05\x65rror\x18\x08 \x01(\x0b\x32%.raftdjango.application.ErrorResponseH\x00\x12\x37\n\nlock_state\x18\t \x01(\x0b\x32!.raftdjango.application.LockStateH\x00\x12\x34\n\x08\x61pplying\x18\x0c \x01(\x0b\x32 .raftdjango.application.ApplyingH\x00\x12\x16\n\x0e\x66ormat_version\x18\n \x01(\r\x12\x14\n\x0ctime_may_lag\x18\x0b \x01(\x08\x42\x06\n\x04\x62odyJ\x04\x08\x06\x10\x07\"^\n\x07Welcome\x12\x12\n\ncluster_id\x18\x01 \x01(\x0c\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x1d\n\x15transaction_bytes_max\x18\x03 \x01(\x04\x12\x0f\n\x07release\x18\x04 \x01(\t\"N\n\x07Outcome\x12\x14\n\x0c\x61pply_result\x18\x01 \x01(\x0c\x12\x11\n\tlog_index\x18\x02 \x01(\x04\x12\x14\n\x0cwinner_index\x18\x03 \x01(\x04J\x04\x08\x04\x10\x05\"\n\n\x08\x41pplying\"\"\n\tRefreshed\x12\x15\n\rapplied_index\x18\x01 \x01(\x04\"\x16\n\x06Status\x12\x0c\n\x04json\x18\x01 \x01(\t\"\xb2\x01\n\tLockState\x12\x0f\n\x07granted\x18\x01 \x01(\x08\x12\r\n\x05index\x18\x02 \x01(\x04\x12\r\n\x05taken\x18\x03 \x03(\r\x12\x0f\n\x07waiting\x18\x04 \x01(\x08\x12\x0e\n\x06wanted\x18\x05 \x01(\x08\x12\x0e\n\x06reason\x18\x06 \x01(\t\x12\x10\n\x08stopping\x18\x07 \x01(\x08\x12\x15\n\rlocked_tables\x18\x08 \x03(\t\x12\x1c\n\x14waiter_holds_another\x18\t \x01(\x08\"\x98\x02\n\rErrorResponse\x12<\n\x06reason\x18\x01 \x01(\x0e\x32,.raftdjango.application.ErrorResponse.Reason\x12\x0f\n\x07message\x18\x02 \x01(\t\"\xb7\x01\n\x06Reason\x12\x0f\n\x0bUNSPECIFIED\x10\x00\x12\x0f\n\x0bUNAVAILABLE\x10\x01\x12\r\n\tUNCERTAIN\x10\x02\x12\r\n\tTOO_LARGE\x10\x03\x12\x12\n\x0eWRONG_DATABASE\x10\x04\x12\x08\n\x04\x42USY\x10\x05\x12\x0c\n\x08STOPPING\x10\x06\x12\r\n\tMALFORMED\x10\x07\x12\x14\n\x10STOPPED_APPLYING\x10\x08\x12\x10\n\x0cNOT_POSSIBLE\x10\t\x12\n\n\x06LOCKED\x10\nb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -32,41 +32,41 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'raftdjango.wire.application
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_REQUEST']._serialized_start=62
-  _globals['_REQUEST']._serialized_end=535
-  _globals['_NOTE']._serialized_start=538
-  _globals['_NOTE']._serialized_end=864
-  _globals['_NOTE_EVENT']._serialized_start=631
-  _globals['_NOTE_EVENT']._serialized_end=864
-  _globals['_HELLO']._serialized_start=866
-  _globals['_HELLO']._serialized_end=960
-  _globals['_PROPOSE']._serialized_start=962
-  _globals['_PROPOSE']._serialized_end=1061
-  _globals['_REFRESH']._serialized_start=1063
-  _globals['_REFRESH']._serialized_end=1090
-  _globals['_GETSTATUS']._serialized_start=1092
-  _globals['_GETSTATUS']._serialized_end=1140
-  _globals['_LOCKREQUEST']._serialized_start=1143
-  _globals['_LOCKREQUEST']._serialized_end=1372
-  _globals['_UNLOCK']._serialized_start=1374
-  _globals['_UNLOCK']._serialized_end=1422
-  _globals['_KEEPLOCK']._serialized_start=1424
-  _globals['_KEEPLOCK']._serialized_end=1455
-  _globals['_ANSWER']._serialized_start=1458
-  _globals['_ANSWER']._serialized_end=1933
-  _globals['_WELCOME']._serialized_start=1935
-  _globals['_WELCOME']._serialized_end=2029
-  _globals['_OUTCOME']._serialized_start=2031
-  _globals['_OUTCOME']._serialized_end=2104
-  _globals['_APPLYING']._serialized_start=2106
-  _globals['_APPLYING']._serialized_end=2116
-  _globals['_REFRESHED']._serialized_start=2118
-  _globals['_REFRESHED']._serialized_end=2152
-  _globals['_STATUS']._serialized_start=2154
-  _globals['_STATUS']._serialized_end=2176
-  _globals['_LOCKSTATE']._serialized_start=2179
-  _globals['_LOCKSTATE']._serialized_end=2357
-  _globals['_REFUSAL']._serialized_start=2360
-  _globals['_REFUSAL']._serialized_end=2628
-  _globals['_REFUSAL_REASON']._serialized_start=2445
-  _globals['_REFUSAL_REASON']._serialized_end=2628
+  _globals['_REQUEST']._serialized_end=546
+  _globals['_LOCKEVENT']._serialized_start=549
+  _globals['_LOCKEVENT']._serialized_end=885
+  _globals['_LOCKEVENT_EVENT']._serialized_start=652
+  _globals['_LOCKEVENT_EVENT']._serialized_end=885
+  _globals['_HELLO']._serialized_start=887
+  _globals['_HELLO']._serialized_end=981
+  _globals['_PROPOSE']._serialized_start=983
+  _globals['_PROPOSE']._serialized_end=1095
+  _globals['_REFRESH']._serialized_start=1097
+  _globals['_REFRESH']._serialized_end=1124
+  _globals['_GETSTATUS']._serialized_start=1126
+  _globals['_GETSTATUS']._serialized_end=1174
+  _globals['_LOCKREQUEST']._serialized_start=1177
+  _globals['_LOCKREQUEST']._serialized_end=1406
+  _globals['_UNLOCK']._serialized_start=1408
+  _globals['_UNLOCK']._serialized_end=1456
+  _globals['_KEEPLOCK']._serialized_start=1458
+  _globals['_KEEPLOCK']._serialized_end=1489
+  _globals['_RESPONSE']._serialized_start=1492
+  _globals['_RESPONSE']._serialized_end=1982
+  _globals['_WELCOME']._serialized_start=1984
+  _globals['_WELCOME']._serialized_end=2078
+  _globals['_OUTCOME']._serialized_start=2080
+  _globals['_OUTCOME']._serialized_end=2158
+  _globals['_APPLYING']._serialized_start=2160
+  _globals['_APPLYING']._serialized_end=2170
+  _globals['_REFRESHED']._serialized_start=2172
+  _globals['_REFRESHED']._serialized_end=2206
+  _globals['_STATUS']._serialized_start=2208
+  _globals['_STATUS']._serialized_end=2230
+  _globals['_LOCKSTATE']._serialized_start=2233
+  _globals['_LOCKSTATE']._serialized_end=2411
+  _globals['_ERRORRESPONSE']._serialized_start=2414
+  _globals['_ERRORRESPONSE']._serialized_end=2694
+  _globals['_ERRORRESPONSE_REASON']._serialized_start=2511
+  _globals['_ERRORRESPONSE_REASON']._serialized_end=2694
 # @@protoc_insertion_point(module_scope)

@@ -8,7 +8,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Request(_message.Message):
-    __slots__ = ("sequence", "timeout_ms", "hello", "propose", "refresh", "get_status", "lock", "unlock", "keep_lock", "notes")
+    __slots__ = ("sequence", "timeout_ms", "hello", "propose", "refresh", "get_status", "lock", "unlock", "keep_lock", "lock_events")
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     HELLO_FIELD_NUMBER: _ClassVar[int]
@@ -18,7 +18,7 @@ class Request(_message.Message):
     LOCK_FIELD_NUMBER: _ClassVar[int]
     UNLOCK_FIELD_NUMBER: _ClassVar[int]
     KEEP_LOCK_FIELD_NUMBER: _ClassVar[int]
-    NOTES_FIELD_NUMBER: _ClassVar[int]
+    LOCK_EVENTS_FIELD_NUMBER: _ClassVar[int]
     sequence: int
     timeout_ms: int
     hello: Hello
@@ -28,44 +28,44 @@ class Request(_message.Message):
     lock: LockRequest
     unlock: Unlock
     keep_lock: KeepLock
-    notes: _containers.RepeatedCompositeFieldContainer[Note]
-    def __init__(self, sequence: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., propose: _Optional[_Union[Propose, _Mapping]] = ..., refresh: _Optional[_Union[Refresh, _Mapping]] = ..., get_status: _Optional[_Union[GetStatus, _Mapping]] = ..., lock: _Optional[_Union[LockRequest, _Mapping]] = ..., unlock: _Optional[_Union[Unlock, _Mapping]] = ..., keep_lock: _Optional[_Union[KeepLock, _Mapping]] = ..., notes: _Optional[_Iterable[_Union[Note, _Mapping]]] = ...) -> None: ...
+    lock_events: _containers.RepeatedCompositeFieldContainer[LockEvent]
+    def __init__(self, sequence: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., propose: _Optional[_Union[Propose, _Mapping]] = ..., refresh: _Optional[_Union[Refresh, _Mapping]] = ..., get_status: _Optional[_Union[GetStatus, _Mapping]] = ..., lock: _Optional[_Union[LockRequest, _Mapping]] = ..., unlock: _Optional[_Union[Unlock, _Mapping]] = ..., keep_lock: _Optional[_Union[KeepLock, _Mapping]] = ..., lock_events: _Optional[_Iterable[_Union[LockEvent, _Mapping]]] = ...) -> None: ...
 
-class Note(_message.Message):
+class LockEvent(_message.Message):
     __slots__ = ("caller", "event", "idle_ms")
     class Event(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
-        NONE: _ClassVar[Note.Event]
-        LOST_IDLE: _ClassVar[Note.Event]
-        LOST_BUSY: _ClassVar[Note.Event]
-        LOST_WAITING: _ClassVar[Note.Event]
-        LOST_OUTAGE: _ClassVar[Note.Event]
-        CONFLICT_DEFERRED: _ClassVar[Note.Event]
-        CONFLICT_NO_MODE: _ClassVar[Note.Event]
-        CONFLICT_IMMEDIATE: _ClassVar[Note.Event]
-        CONFLICT_OUTAGE: _ClassVar[Note.Event]
-        CONFLICT_TOO_LONG: _ClassVar[Note.Event]
-        CONFLICT_LOCAL_FILE: _ClassVar[Note.Event]
-        GAVE_UP: _ClassVar[Note.Event]
-    NONE: Note.Event
-    LOST_IDLE: Note.Event
-    LOST_BUSY: Note.Event
-    LOST_WAITING: Note.Event
-    LOST_OUTAGE: Note.Event
-    CONFLICT_DEFERRED: Note.Event
-    CONFLICT_NO_MODE: Note.Event
-    CONFLICT_IMMEDIATE: Note.Event
-    CONFLICT_OUTAGE: Note.Event
-    CONFLICT_TOO_LONG: Note.Event
-    CONFLICT_LOCAL_FILE: Note.Event
-    GAVE_UP: Note.Event
+        NONE: _ClassVar[LockEvent.Event]
+        LOST_IDLE: _ClassVar[LockEvent.Event]
+        LOST_BUSY: _ClassVar[LockEvent.Event]
+        LOST_WAITING: _ClassVar[LockEvent.Event]
+        LOST_OUTAGE: _ClassVar[LockEvent.Event]
+        CONFLICT_DEFERRED: _ClassVar[LockEvent.Event]
+        CONFLICT_NO_MODE: _ClassVar[LockEvent.Event]
+        CONFLICT_IMMEDIATE: _ClassVar[LockEvent.Event]
+        CONFLICT_OUTAGE: _ClassVar[LockEvent.Event]
+        CONFLICT_TOO_LONG: _ClassVar[LockEvent.Event]
+        CONFLICT_LOCAL_FILE: _ClassVar[LockEvent.Event]
+        GAVE_UP: _ClassVar[LockEvent.Event]
+    NONE: LockEvent.Event
+    LOST_IDLE: LockEvent.Event
+    LOST_BUSY: LockEvent.Event
+    LOST_WAITING: LockEvent.Event
+    LOST_OUTAGE: LockEvent.Event
+    CONFLICT_DEFERRED: LockEvent.Event
+    CONFLICT_NO_MODE: LockEvent.Event
+    CONFLICT_IMMEDIATE: LockEvent.Event
+    CONFLICT_OUTAGE: LockEvent.Event
+    CONFLICT_TOO_LONG: LockEvent.Event
+    CONFLICT_LOCAL_FILE: LockEvent.Event
+    GAVE_UP: LockEvent.Event
     CALLER_FIELD_NUMBER: _ClassVar[int]
     EVENT_FIELD_NUMBER: _ClassVar[int]
     IDLE_MS_FIELD_NUMBER: _ClassVar[int]
     caller: str
-    event: Note.Event
+    event: LockEvent.Event
     idle_ms: int
-    def __init__(self, caller: _Optional[str] = ..., event: _Optional[_Union[Note.Event, str]] = ..., idle_ms: _Optional[int] = ...) -> None: ...
+    def __init__(self, caller: _Optional[str] = ..., event: _Optional[_Union[LockEvent.Event, str]] = ..., idle_ms: _Optional[int] = ...) -> None: ...
 
 class Hello(_message.Message):
     __slots__ = ("version", "group", "database", "cluster_id", "release")
@@ -82,16 +82,16 @@ class Hello(_message.Message):
     def __init__(self, version: _Optional[int] = ..., group: _Optional[str] = ..., database: _Optional[str] = ..., cluster_id: _Optional[bytes] = ..., release: _Optional[str] = ...) -> None: ...
 
 class Propose(_message.Message):
-    __slots__ = ("proposal_id", "command", "may_send_back", "patient")
+    __slots__ = ("proposal_id", "command", "fail_if_locked", "wait_while_applying")
     PROPOSAL_ID_FIELD_NUMBER: _ClassVar[int]
     COMMAND_FIELD_NUMBER: _ClassVar[int]
-    MAY_SEND_BACK_FIELD_NUMBER: _ClassVar[int]
-    PATIENT_FIELD_NUMBER: _ClassVar[int]
+    FAIL_IF_LOCKED_FIELD_NUMBER: _ClassVar[int]
+    WAIT_WHILE_APPLYING_FIELD_NUMBER: _ClassVar[int]
     proposal_id: bytes
     command: bytes
-    may_send_back: bool
-    patient: bool
-    def __init__(self, proposal_id: _Optional[bytes] = ..., command: _Optional[bytes] = ..., may_send_back: bool = ..., patient: bool = ...) -> None: ...
+    fail_if_locked: bool
+    wait_while_applying: bool
+    def __init__(self, proposal_id: _Optional[bytes] = ..., command: _Optional[bytes] = ..., fail_if_locked: bool = ..., wait_while_applying: bool = ...) -> None: ...
 
 class Refresh(_message.Message):
     __slots__ = ("by_entry",)
@@ -147,18 +147,18 @@ class KeepLock(_message.Message):
     proposal_id: bytes
     def __init__(self, proposal_id: _Optional[bytes] = ...) -> None: ...
 
-class Answer(_message.Message):
-    __slots__ = ("sequence", "cluster_time_ms", "welcome", "outcome", "refreshed", "status", "refusal", "lock_state", "applying", "level", "time_may_lag")
+class Response(_message.Message):
+    __slots__ = ("sequence", "cluster_time_ms", "welcome", "outcome", "refreshed", "status", "error", "lock_state", "applying", "format_version", "time_may_lag")
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_TIME_MS_FIELD_NUMBER: _ClassVar[int]
     WELCOME_FIELD_NUMBER: _ClassVar[int]
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
     REFRESHED_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
-    REFUSAL_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
     LOCK_STATE_FIELD_NUMBER: _ClassVar[int]
     APPLYING_FIELD_NUMBER: _ClassVar[int]
-    LEVEL_FIELD_NUMBER: _ClassVar[int]
+    FORMAT_VERSION_FIELD_NUMBER: _ClassVar[int]
     TIME_MAY_LAG_FIELD_NUMBER: _ClassVar[int]
     sequence: int
     cluster_time_ms: int
@@ -166,12 +166,12 @@ class Answer(_message.Message):
     outcome: Outcome
     refreshed: Refreshed
     status: Status
-    refusal: Refusal
+    error: ErrorResponse
     lock_state: LockState
     applying: Applying
-    level: int
+    format_version: int
     time_may_lag: bool
-    def __init__(self, sequence: _Optional[int] = ..., cluster_time_ms: _Optional[int] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., outcome: _Optional[_Union[Outcome, _Mapping]] = ..., refreshed: _Optional[_Union[Refreshed, _Mapping]] = ..., status: _Optional[_Union[Status, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, _Mapping]] = ..., lock_state: _Optional[_Union[LockState, _Mapping]] = ..., applying: _Optional[_Union[Applying, _Mapping]] = ..., level: _Optional[int] = ..., time_may_lag: bool = ...) -> None: ...
+    def __init__(self, sequence: _Optional[int] = ..., cluster_time_ms: _Optional[int] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., outcome: _Optional[_Union[Outcome, _Mapping]] = ..., refreshed: _Optional[_Union[Refreshed, _Mapping]] = ..., status: _Optional[_Union[Status, _Mapping]] = ..., error: _Optional[_Union[ErrorResponse, _Mapping]] = ..., lock_state: _Optional[_Union[LockState, _Mapping]] = ..., applying: _Optional[_Union[Applying, _Mapping]] = ..., format_version: _Optional[int] = ..., time_may_lag: bool = ...) -> None: ...
 
 class Welcome(_message.Message):
     __slots__ = ("cluster_id", "node_id", "transaction_bytes_max", "release")
@@ -186,14 +186,14 @@ class Welcome(_message.Message):
     def __init__(self, cluster_id: _Optional[bytes] = ..., node_id: _Optional[str] = ..., transaction_bytes_max: _Optional[int] = ..., release: _Optional[str] = ...) -> None: ...
 
 class Outcome(_message.Message):
-    __slots__ = ("verdict", "log_index", "winner_index")
-    VERDICT_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("apply_result", "log_index", "winner_index")
+    APPLY_RESULT_FIELD_NUMBER: _ClassVar[int]
     LOG_INDEX_FIELD_NUMBER: _ClassVar[int]
     WINNER_INDEX_FIELD_NUMBER: _ClassVar[int]
-    verdict: bytes
+    apply_result: bytes
     log_index: int
     winner_index: int
-    def __init__(self, verdict: _Optional[bytes] = ..., log_index: _Optional[int] = ..., winner_index: _Optional[int] = ...) -> None: ...
+    def __init__(self, apply_result: _Optional[bytes] = ..., log_index: _Optional[int] = ..., winner_index: _Optional[int] = ...) -> None: ...
 
 class Applying(_message.Message):
     __slots__ = ()
@@ -233,34 +233,34 @@ class LockState(_message.Message):
     waiter_holds_another: bool
     def __init__(self, granted: bool = ..., index: _Optional[int] = ..., taken: _Optional[_Iterable[int]] = ..., waiting: bool = ..., wanted: bool = ..., reason: _Optional[str] = ..., stopping: bool = ..., locked_tables: _Optional[_Iterable[str]] = ..., waiter_holds_another: bool = ...) -> None: ...
 
-class Refusal(_message.Message):
+class ErrorResponse(_message.Message):
     __slots__ = ("reason", "message")
     class Reason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
-        UNSPECIFIED: _ClassVar[Refusal.Reason]
-        UNAVAILABLE: _ClassVar[Refusal.Reason]
-        UNCERTAIN: _ClassVar[Refusal.Reason]
-        TOO_LARGE: _ClassVar[Refusal.Reason]
-        WRONG_DATABASE: _ClassVar[Refusal.Reason]
-        BUSY: _ClassVar[Refusal.Reason]
-        STOPPING: _ClassVar[Refusal.Reason]
-        MALFORMED: _ClassVar[Refusal.Reason]
-        STOPPED_APPLYING: _ClassVar[Refusal.Reason]
-        NOT_POSSIBLE: _ClassVar[Refusal.Reason]
-        LOCKED: _ClassVar[Refusal.Reason]
-    UNSPECIFIED: Refusal.Reason
-    UNAVAILABLE: Refusal.Reason
-    UNCERTAIN: Refusal.Reason
-    TOO_LARGE: Refusal.Reason
-    WRONG_DATABASE: Refusal.Reason
-    BUSY: Refusal.Reason
-    STOPPING: Refusal.Reason
-    MALFORMED: Refusal.Reason
-    STOPPED_APPLYING: Refusal.Reason
-    NOT_POSSIBLE: Refusal.Reason
-    LOCKED: Refusal.Reason
+        UNSPECIFIED: _ClassVar[ErrorResponse.Reason]
+        UNAVAILABLE: _ClassVar[ErrorResponse.Reason]
+        UNCERTAIN: _ClassVar[ErrorResponse.Reason]
+        TOO_LARGE: _ClassVar[ErrorResponse.Reason]
+        WRONG_DATABASE: _ClassVar[ErrorResponse.Reason]
+        BUSY: _ClassVar[ErrorResponse.Reason]
+        STOPPING: _ClassVar[ErrorResponse.Reason]
+        MALFORMED: _ClassVar[ErrorResponse.Reason]
+        STOPPED_APPLYING: _ClassVar[ErrorResponse.Reason]
+        NOT_POSSIBLE: _ClassVar[ErrorResponse.Reason]
+        LOCKED: _ClassVar[ErrorResponse.Reason]
+    UNSPECIFIED: ErrorResponse.Reason
+    UNAVAILABLE: ErrorResponse.Reason
+    UNCERTAIN: ErrorResponse.Reason
+    TOO_LARGE: ErrorResponse.Reason
+    WRONG_DATABASE: ErrorResponse.Reason
+    BUSY: ErrorResponse.Reason
+    STOPPING: ErrorResponse.Reason
+    MALFORMED: ErrorResponse.Reason
+    STOPPED_APPLYING: ErrorResponse.Reason
+    NOT_POSSIBLE: ErrorResponse.Reason
+    LOCKED: ErrorResponse.Reason
     REASON_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
-    reason: Refusal.Reason
+    reason: ErrorResponse.Reason
     message: str
-    def __init__(self, reason: _Optional[_Union[Refusal.Reason, str]] = ..., message: _Optional[str] = ...) -> None: ...
+    def __init__(self, reason: _Optional[_Union[ErrorResponse.Reason, str]] = ..., message: _Optional[str] = ...) -> None: ...

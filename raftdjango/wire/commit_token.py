@@ -1,4 +1,4 @@
-"""The token of a `CommitUncertain`, which identifies a proposal whose outcome is unknown."""
+"""The token of a `CommitUncertain` error, which identifies a proposal with an unknown outcome."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ _TOKEN = re.compile(r"([0-9a-f]+)-([0-9]+)-([0-9a-f]*)-(.+)", re.DOTALL)
 
 
 class CommitToken(NamedTuple):
-    """All that any machine of the cluster needs to look up a proposal's outcome."""
+    """The information needed to look up a proposal's outcome from any machine in the cluster."""
 
     alias: str
     proposal_id: bytes
@@ -23,9 +23,9 @@ class CommitToken(NamedTuple):
 
     @classmethod
     def parse(cls, token: str) -> CommitToken:
-        """Parse a token that `str()` has produced, or raise `ValueError`."""
+        """Parse the string form of a token. Raise `ValueError` if it is invalid."""
         match = _TOKEN.fullmatch(token) if isinstance(token, str) else None
         if match is None:
-            raise ValueError(f"{token!r} is not the token of a CommitUncertain.")
+            raise ValueError(f"{token!r} is not a valid CommitUncertain token.")
         proposal_id, expires_at_ms, cluster_id, alias = match.groups()
         return cls(alias, bytes.fromhex(proposal_id), int(expires_at_ms), bytes.fromhex(cluster_id))

@@ -8,17 +8,17 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Batch(_message.Message):
-    __slots__ = ("raft", "forwards", "answers", "fragment", "bootstrap_nodes", "facts", "payload_lengths", "newer_raft", "locks", "copy", "join", "identity", "members", "stuck", "cluster", "report", "activity")
+    __slots__ = ("raft", "forwards", "answers", "fragment", "bootstrap_nodes", "member_info", "payload_lengths", "newer_raft", "locks", "call", "join", "identity", "members", "stuck", "cluster", "report", "activity")
     RAFT_FIELD_NUMBER: _ClassVar[int]
     FORWARDS_FIELD_NUMBER: _ClassVar[int]
     ANSWERS_FIELD_NUMBER: _ClassVar[int]
     FRAGMENT_FIELD_NUMBER: _ClassVar[int]
     BOOTSTRAP_NODES_FIELD_NUMBER: _ClassVar[int]
-    FACTS_FIELD_NUMBER: _ClassVar[int]
+    MEMBER_INFO_FIELD_NUMBER: _ClassVar[int]
     PAYLOAD_LENGTHS_FIELD_NUMBER: _ClassVar[int]
     NEWER_RAFT_FIELD_NUMBER: _ClassVar[int]
     LOCKS_FIELD_NUMBER: _ClassVar[int]
-    COPY_FIELD_NUMBER: _ClassVar[int]
+    CALL_FIELD_NUMBER: _ClassVar[int]
     JOIN_FIELD_NUMBER: _ClassVar[int]
     IDENTITY_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
@@ -31,11 +31,11 @@ class Batch(_message.Message):
     answers: _containers.RepeatedCompositeFieldContainer[ForwardResponse]
     fragment: Fragment
     bootstrap_nodes: _containers.RepeatedCompositeFieldContainer[Node]
-    facts: MemberInfo
+    member_info: MemberInfo
     payload_lengths: _containers.RepeatedScalarFieldContainer[int]
     newer_raft: _containers.RepeatedScalarFieldContainer[bytes]
     locks: _containers.RepeatedCompositeFieldContainer[LockMessage]
-    copy: CallEnvelope
+    call: CallEnvelope
     join: Join
     identity: NodeIdentity
     members: Members
@@ -43,10 +43,10 @@ class Batch(_message.Message):
     cluster: ClusterInfo
     report: MemberReport
     activity: _containers.RepeatedCompositeFieldContainer[Activity]
-    def __init__(self, raft: _Optional[_Iterable[bytes]] = ..., forwards: _Optional[_Iterable[_Union[Forward, _Mapping]]] = ..., answers: _Optional[_Iterable[_Union[ForwardResponse, _Mapping]]] = ..., fragment: _Optional[_Union[Fragment, _Mapping]] = ..., bootstrap_nodes: _Optional[_Iterable[_Union[Node, _Mapping]]] = ..., facts: _Optional[_Union[MemberInfo, _Mapping]] = ..., payload_lengths: _Optional[_Iterable[int]] = ..., newer_raft: _Optional[_Iterable[bytes]] = ..., locks: _Optional[_Iterable[_Union[LockMessage, _Mapping]]] = ..., copy: _Optional[_Union[CallEnvelope, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., identity: _Optional[_Union[NodeIdentity, _Mapping]] = ..., members: _Optional[_Union[Members, _Mapping]] = ..., stuck: _Optional[_Iterable[_Union[StuckEntry, _Mapping]]] = ..., cluster: _Optional[_Union[ClusterInfo, _Mapping]] = ..., report: _Optional[_Union[MemberReport, _Mapping]] = ..., activity: _Optional[_Iterable[_Union[Activity, _Mapping]]] = ...) -> None: ...
+    def __init__(self, raft: _Optional[_Iterable[bytes]] = ..., forwards: _Optional[_Iterable[_Union[Forward, _Mapping]]] = ..., answers: _Optional[_Iterable[_Union[ForwardResponse, _Mapping]]] = ..., fragment: _Optional[_Union[Fragment, _Mapping]] = ..., bootstrap_nodes: _Optional[_Iterable[_Union[Node, _Mapping]]] = ..., member_info: _Optional[_Union[MemberInfo, _Mapping]] = ..., payload_lengths: _Optional[_Iterable[int]] = ..., newer_raft: _Optional[_Iterable[bytes]] = ..., locks: _Optional[_Iterable[_Union[LockMessage, _Mapping]]] = ..., call: _Optional[_Union[CallEnvelope, _Mapping]] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., identity: _Optional[_Union[NodeIdentity, _Mapping]] = ..., members: _Optional[_Union[Members, _Mapping]] = ..., stuck: _Optional[_Iterable[_Union[StuckEntry, _Mapping]]] = ..., cluster: _Optional[_Union[ClusterInfo, _Mapping]] = ..., report: _Optional[_Union[MemberReport, _Mapping]] = ..., activity: _Optional[_Iterable[_Union[Activity, _Mapping]]] = ...) -> None: ...
 
 class Activity(_message.Message):
-    __slots__ = ("commits", "lock_waits", "callers", "locking", "unnamed_waiters", "wants_more_than_s", "past")
+    __slots__ = ("commits", "lock_waits", "callers", "locking", "unnamed_waiters", "past_threshold_s", "past")
     class Durations(_message.Message):
         __slots__ = ("count", "total_s", "longest_s")
         COUNT_FIELD_NUMBER: _ClassVar[int]
@@ -126,16 +126,16 @@ class Activity(_message.Message):
     CALLERS_FIELD_NUMBER: _ClassVar[int]
     LOCKING_FIELD_NUMBER: _ClassVar[int]
     UNNAMED_WAITERS_FIELD_NUMBER: _ClassVar[int]
-    WANTS_MORE_THAN_S_FIELD_NUMBER: _ClassVar[int]
+    PAST_THRESHOLD_S_FIELD_NUMBER: _ClassVar[int]
     PAST_FIELD_NUMBER: _ClassVar[int]
     commits: Activity.Durations
     lock_waits: Activity.Durations
     callers: _containers.RepeatedCompositeFieldContainer[Activity.Caller]
     locking: _containers.RepeatedCompositeFieldContainer[Activity.Locking]
     unnamed_waiters: int
-    wants_more_than_s: float
+    past_threshold_s: float
     past: Activity.Past
-    def __init__(self, commits: _Optional[_Union[Activity.Durations, _Mapping]] = ..., lock_waits: _Optional[_Union[Activity.Durations, _Mapping]] = ..., callers: _Optional[_Iterable[_Union[Activity.Caller, _Mapping]]] = ..., locking: _Optional[_Iterable[_Union[Activity.Locking, _Mapping]]] = ..., unnamed_waiters: _Optional[int] = ..., wants_more_than_s: _Optional[float] = ..., past: _Optional[_Union[Activity.Past, _Mapping]] = ...) -> None: ...
+    def __init__(self, commits: _Optional[_Union[Activity.Durations, _Mapping]] = ..., lock_waits: _Optional[_Union[Activity.Durations, _Mapping]] = ..., callers: _Optional[_Iterable[_Union[Activity.Caller, _Mapping]]] = ..., locking: _Optional[_Iterable[_Union[Activity.Locking, _Mapping]]] = ..., unnamed_waiters: _Optional[int] = ..., past_threshold_s: _Optional[float] = ..., past: _Optional[_Union[Activity.Past, _Mapping]] = ...) -> None: ...
 
 class ClusterInfo(_message.Message):
     __slots__ = ("id", "url", "names", "applied_index", "has_tables", "wants_to_join", "has_leader", "yields_to", "rows")
@@ -237,12 +237,12 @@ class LockMessage(_message.Message):
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         UNSPECIFIED: _ClassVar[LockMessage.Kind]
-        TAKE: _ClassVar[LockMessage.Kind]
+        ACQUIRE: _ClassVar[LockMessage.Kind]
         GRANTED: _ClassVar[LockMessage.Kind]
         HOLD: _ClassVar[LockMessage.Kind]
         END: _ClassVar[LockMessage.Kind]
         WAITING: _ClassVar[LockMessage.Kind]
-        REFUSED: _ClassVar[LockMessage.Kind]
+        DENIED: _ClassVar[LockMessage.Kind]
         GIVE_UP: _ClassVar[LockMessage.Kind]
         KEEP: _ClassVar[LockMessage.Kind]
         LOST: _ClassVar[LockMessage.Kind]
@@ -250,12 +250,12 @@ class LockMessage(_message.Message):
         READY: _ClassVar[LockMessage.Kind]
         WELCOME: _ClassVar[LockMessage.Kind]
     UNSPECIFIED: LockMessage.Kind
-    TAKE: LockMessage.Kind
+    ACQUIRE: LockMessage.Kind
     GRANTED: LockMessage.Kind
     HOLD: LockMessage.Kind
     END: LockMessage.Kind
     WAITING: LockMessage.Kind
-    REFUSED: LockMessage.Kind
+    DENIED: LockMessage.Kind
     GIVE_UP: LockMessage.Kind
     KEEP: LockMessage.Kind
     LOST: LockMessage.Kind
@@ -301,7 +301,7 @@ class LockMessage(_message.Message):
     def __init__(self, token: _Optional[bytes] = ..., kind: _Optional[_Union[LockMessage.Kind, str]] = ..., index: _Optional[int] = ..., hold_limit_ms: _Optional[int] = ..., rows: _Optional[bytes] = ..., request: _Optional[int] = ..., wanted: _Optional[_Union[LockMessage.Wanted, str]] = ..., taken: _Optional[_Iterable[int]] = ..., unlocked: _Optional[int] = ..., holder: _Optional[str] = ..., held_ms: _Optional[int] = ..., rows_are_free: bool = ..., locked_tables: _Optional[_Iterable[str]] = ..., holds_another: bool = ...) -> None: ...
 
 class CallEnvelope(_message.Message):
-    __slots__ = ("name", "offset", "size", "digest", "meta", "data", "index_min", "refusal", "until_ms", "compared", "resync", "reject", "history")
+    __slots__ = ("name", "offset", "size", "digest", "meta", "data", "index_min", "error", "until_ms", "compared", "resync", "reject", "history")
     NAME_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     SIZE_FIELD_NUMBER: _ClassVar[int]
@@ -309,7 +309,7 @@ class CallEnvelope(_message.Message):
     META_FIELD_NUMBER: _ClassVar[int]
     DATA_FIELD_NUMBER: _ClassVar[int]
     INDEX_MIN_FIELD_NUMBER: _ClassVar[int]
-    REFUSAL_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
     UNTIL_MS_FIELD_NUMBER: _ClassVar[int]
     COMPARED_FIELD_NUMBER: _ClassVar[int]
     RESYNC_FIELD_NUMBER: _ClassVar[int]
@@ -322,16 +322,16 @@ class CallEnvelope(_message.Message):
     meta: bytes
     data: bytes
     index_min: int
-    refusal: str
+    error: str
     until_ms: int
     compared: int
     resync: bool
     reject: StuckEntry
     history: History
-    def __init__(self, name: _Optional[bytes] = ..., offset: _Optional[int] = ..., size: _Optional[int] = ..., digest: _Optional[bytes] = ..., meta: _Optional[bytes] = ..., data: _Optional[bytes] = ..., index_min: _Optional[int] = ..., refusal: _Optional[str] = ..., until_ms: _Optional[int] = ..., compared: _Optional[int] = ..., resync: bool = ..., reject: _Optional[_Union[StuckEntry, _Mapping]] = ..., history: _Optional[_Union[History, _Mapping]] = ...) -> None: ...
+    def __init__(self, name: _Optional[bytes] = ..., offset: _Optional[int] = ..., size: _Optional[int] = ..., digest: _Optional[bytes] = ..., meta: _Optional[bytes] = ..., data: _Optional[bytes] = ..., index_min: _Optional[int] = ..., error: _Optional[str] = ..., until_ms: _Optional[int] = ..., compared: _Optional[int] = ..., resync: bool = ..., reject: _Optional[_Union[StuckEntry, _Mapping]] = ..., history: _Optional[_Union[History, _Mapping]] = ...) -> None: ...
 
 class StuckEntry(_message.Message):
-    __slots__ = ("index", "progress", "is_first_attempt", "promised_until_ms", "lost", "reason", "is_answer", "has_restarted", "restarted")
+    __slots__ = ("index", "progress", "is_first_attempt", "promised_until_ms", "lost", "reason", "is_response", "has_restarted", "restarted")
     class Progress(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         BEHIND: _ClassVar[StuckEntry.Progress]
@@ -348,7 +348,7 @@ class StuckEntry(_message.Message):
     PROMISED_UNTIL_MS_FIELD_NUMBER: _ClassVar[int]
     LOST_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
-    IS_ANSWER_FIELD_NUMBER: _ClassVar[int]
+    IS_RESPONSE_FIELD_NUMBER: _ClassVar[int]
     HAS_RESTARTED_FIELD_NUMBER: _ClassVar[int]
     RESTARTED_FIELD_NUMBER: _ClassVar[int]
     index: int
@@ -357,41 +357,41 @@ class StuckEntry(_message.Message):
     promised_until_ms: int
     lost: _containers.RepeatedScalarFieldContainer[str]
     reason: str
-    is_answer: bool
+    is_response: bool
     has_restarted: bool
     restarted: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, index: _Optional[int] = ..., progress: _Optional[_Union[StuckEntry.Progress, str]] = ..., is_first_attempt: bool = ..., promised_until_ms: _Optional[int] = ..., lost: _Optional[_Iterable[str]] = ..., reason: _Optional[str] = ..., is_answer: bool = ..., has_restarted: bool = ..., restarted: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, index: _Optional[int] = ..., progress: _Optional[_Union[StuckEntry.Progress, str]] = ..., is_first_attempt: bool = ..., promised_until_ms: _Optional[int] = ..., lost: _Optional[_Iterable[str]] = ..., reason: _Optional[str] = ..., is_response: bool = ..., has_restarted: bool = ..., restarted: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class MemberInfo(_message.Message):
-    __slots__ = ("term", "last_index", "members", "level", "held", "url")
+    __slots__ = ("term", "last_index", "members", "format_version", "held", "url")
     TERM_FIELD_NUMBER: _ClassVar[int]
     LAST_INDEX_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
-    LEVEL_FIELD_NUMBER: _ClassVar[int]
+    FORMAT_VERSION_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
     URL_FIELD_NUMBER: _ClassVar[int]
     term: int
     last_index: int
     members: _containers.RepeatedCompositeFieldContainer[MemberProgress]
-    level: int
+    format_version: int
     held: int
     url: str
-    def __init__(self, term: _Optional[int] = ..., last_index: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MemberProgress, _Mapping]]] = ..., level: _Optional[int] = ..., held: _Optional[int] = ..., url: _Optional[str] = ...) -> None: ...
+    def __init__(self, term: _Optional[int] = ..., last_index: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MemberProgress, _Mapping]]] = ..., format_version: _Optional[int] = ..., held: _Optional[int] = ..., url: _Optional[str] = ...) -> None: ...
 
 class MemberProgress(_message.Message):
-    __slots__ = ("id", "match_index", "last_contact_ms", "copy_from")
+    __slots__ = ("id", "match_index", "last_contact_ms", "snapshot_index_min")
     ID_FIELD_NUMBER: _ClassVar[int]
     MATCH_INDEX_FIELD_NUMBER: _ClassVar[int]
     LAST_CONTACT_MS_FIELD_NUMBER: _ClassVar[int]
-    COPY_FROM_FIELD_NUMBER: _ClassVar[int]
+    SNAPSHOT_INDEX_MIN_FIELD_NUMBER: _ClassVar[int]
     id: str
     match_index: int
     last_contact_ms: int
-    copy_from: int
-    def __init__(self, id: _Optional[str] = ..., match_index: _Optional[int] = ..., last_contact_ms: _Optional[int] = ..., copy_from: _Optional[int] = ...) -> None: ...
+    snapshot_index_min: int
+    def __init__(self, id: _Optional[str] = ..., match_index: _Optional[int] = ..., last_contact_ms: _Optional[int] = ..., snapshot_index_min: _Optional[int] = ...) -> None: ...
 
 class MemberReport(_message.Message):
-    __slots__ = ("state", "reason", "state_s", "problems", "role", "term", "commit_index", "applied_index", "uptime_s", "versions", "database_bytes", "log_bytes", "free_bytes", "sent_s", "echo_s", "silent_ms", "audit_trail_digest", "audit_trail", "reason_code", "replicas", "wall_s", "history", "differs_at", "compared_index")
+    __slots__ = ("state", "reason", "state_s", "problems", "role", "term", "commit_index", "applied_index", "uptime_s", "versions", "database_bytes", "log_bytes", "free_bytes", "sent_s", "echo_s", "silent_ms", "audit_trail_digest", "audit_trail", "reason_code", "replicas", "wall_s", "history", "diverged_at", "compared_index")
     class Problem(_message.Message):
         __slots__ = ("text", "next_step", "code")
         TEXT_FIELD_NUMBER: _ClassVar[int]
@@ -437,7 +437,7 @@ class MemberReport(_message.Message):
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
     WALL_S_FIELD_NUMBER: _ClassVar[int]
     HISTORY_FIELD_NUMBER: _ClassVar[int]
-    DIFFERS_AT_FIELD_NUMBER: _ClassVar[int]
+    DIVERGED_AT_FIELD_NUMBER: _ClassVar[int]
     COMPARED_INDEX_FIELD_NUMBER: _ClassVar[int]
     state: str
     reason: str
@@ -461,9 +461,9 @@ class MemberReport(_message.Message):
     replicas: bytes
     wall_s: float
     history: History
-    differs_at: int
+    diverged_at: int
     compared_index: int
-    def __init__(self, state: _Optional[str] = ..., reason: _Optional[str] = ..., state_s: _Optional[float] = ..., problems: _Optional[_Iterable[_Union[MemberReport.Problem, _Mapping]]] = ..., role: _Optional[str] = ..., term: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., uptime_s: _Optional[float] = ..., versions: _Optional[_Mapping[str, str]] = ..., database_bytes: _Optional[int] = ..., log_bytes: _Optional[int] = ..., free_bytes: _Optional[int] = ..., sent_s: _Optional[float] = ..., echo_s: _Optional[float] = ..., silent_ms: _Optional[_Mapping[str, int]] = ..., audit_trail_digest: _Optional[int] = ..., audit_trail: _Optional[_Union[AuditTrail, _Mapping]] = ..., reason_code: _Optional[str] = ..., replicas: _Optional[bytes] = ..., wall_s: _Optional[float] = ..., history: _Optional[_Union[History, _Mapping]] = ..., differs_at: _Optional[int] = ..., compared_index: _Optional[int] = ...) -> None: ...
+    def __init__(self, state: _Optional[str] = ..., reason: _Optional[str] = ..., state_s: _Optional[float] = ..., problems: _Optional[_Iterable[_Union[MemberReport.Problem, _Mapping]]] = ..., role: _Optional[str] = ..., term: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., uptime_s: _Optional[float] = ..., versions: _Optional[_Mapping[str, str]] = ..., database_bytes: _Optional[int] = ..., log_bytes: _Optional[int] = ..., free_bytes: _Optional[int] = ..., sent_s: _Optional[float] = ..., echo_s: _Optional[float] = ..., silent_ms: _Optional[_Mapping[str, int]] = ..., audit_trail_digest: _Optional[int] = ..., audit_trail: _Optional[_Union[AuditTrail, _Mapping]] = ..., reason_code: _Optional[str] = ..., replicas: _Optional[bytes] = ..., wall_s: _Optional[float] = ..., history: _Optional[_Union[History, _Mapping]] = ..., diverged_at: _Optional[int] = ..., compared_index: _Optional[int] = ...) -> None: ...
 
 class History(_message.Message):
     __slots__ = ("terms", "last_index")
@@ -504,7 +504,7 @@ class AuditTrail(_message.Message):
     def __init__(self, events: _Optional[_Iterable[_Union[AuditTrail.Event, _Mapping]]] = ...) -> None: ...
 
 class Join(_message.Message):
-    __slots__ = ("url", "observer", "index", "versions", "level", "replaces", "process", "is_empty")
+    __slots__ = ("url", "observer", "index", "versions", "format_version", "replaces", "process", "is_empty")
     class VersionsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -516,7 +516,7 @@ class Join(_message.Message):
     OBSERVER_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
     VERSIONS_FIELD_NUMBER: _ClassVar[int]
-    LEVEL_FIELD_NUMBER: _ClassVar[int]
+    FORMAT_VERSION_FIELD_NUMBER: _ClassVar[int]
     REPLACES_FIELD_NUMBER: _ClassVar[int]
     PROCESS_FIELD_NUMBER: _ClassVar[int]
     IS_EMPTY_FIELD_NUMBER: _ClassVar[int]
@@ -524,11 +524,11 @@ class Join(_message.Message):
     observer: bool
     index: int
     versions: _containers.ScalarMap[str, str]
-    level: int
+    format_version: int
     replaces: bytes
     process: str
     is_empty: bool
-    def __init__(self, url: _Optional[str] = ..., observer: bool = ..., index: _Optional[int] = ..., versions: _Optional[_Mapping[str, str]] = ..., level: _Optional[int] = ..., replaces: _Optional[bytes] = ..., process: _Optional[str] = ..., is_empty: bool = ...) -> None: ...
+    def __init__(self, url: _Optional[str] = ..., observer: bool = ..., index: _Optional[int] = ..., versions: _Optional[_Mapping[str, str]] = ..., format_version: _Optional[int] = ..., replaces: _Optional[bytes] = ..., process: _Optional[str] = ..., is_empty: bool = ...) -> None: ...
 
 class Fragment(_message.Message):
     __slots__ = ("digest", "offset", "size", "data", "received")

@@ -1,4 +1,4 @@
-"""The leader's answer to a proposal: its place in the log, or the reason why it has none."""
+"""The leader's response to a proposal: its log position, or the reason it was not appended."""
 
 from __future__ import annotations
 
@@ -6,14 +6,17 @@ from enum import Enum
 
 
 class NotAppended(Enum):
-    """The reason why the leader did not append a proposal, named as in `ForwardResponse.Result`."""
+    """The reason why the leader did not append a proposal.
+
+    The member names must match those of `ForwardResponse.Result`.
+    """
 
     BUSY = "busy"
     TRANSFERRING = "transferring"
     TOO_LARGE = "too large"
     NOT_LEADER = "not leader"
     HELD = "held"
-    """The leader keeps the proposal until a lock is free. This reason is never sent to a peer."""
+    """The leader is holding the proposal until a lock is released. This is never sent to peers."""
     LOCKED = "locked"
 
 

@@ -1,11 +1,12 @@
-"""Decides which releases may run beside this one, and words the errors for all others.
+"""Release compatibility checks, and the error messages for unsupported releases.
 
-The newer side of a connection decides, because only it knows what has changed in between. A process
-therefore rejects releases before `OLDEST_SUPPORTED` and accepts every later one. If that release is
-too new, it rejects this process, which shows the reason that it is given.
+The newer side of a connection decides whether two releases are compatible, because only the newer
+release knows what has changed between them. A process therefore rejects releases older than
+`OLDEST_SUPPORTED` and accepts all later releases. If the peer is too new, it rejects this process,
+which then reports the reason that the peer gave.
 
-Nodes state their release in their boot id (`node/link/signing.py`). An application process and its
-raftnode state theirs in `Hello` and `Welcome`.
+Nodes announce their release in their boot id (see `node/link/signing.py`). An application process
+and its raftnode announce their releases in `Hello` and `Welcome`.
 """
 
 from __future__ import annotations
@@ -15,30 +16,35 @@ import re
 from raftdjango import __version__
 
 OLDEST_SUPPORTED = "0.4"
-"""The oldest release that may run beside this one. Stored data of all releases stays readable."""
-LAST_UNSTATED = "0.4"
-"""The last release whose nodes do not state their release when they connect."""
+"""The oldest release that can run alongside this release.
+
+This limit does not apply to stored data, which remains readable regardless of the release that
+wrote it.
+"""
+LAST_UNANNOUNCED = "0.4"
+"""The last release whose nodes do not announce their release when they connect."""
 UNNUMBERED = "0.3 or older"
-"""The releases that have no version number of their own. They report 0.1.0, or nothing."""
+"""The name used in messages for releases that report their version as 0.1.0 or not at all."""
 
 
-def _series(release: str) -> tuple[int, int]:
-    """Return the major and minor version, or zeros if the text does not begin with them."""
+def _major_minor(release: str) -> tuple[int, int]:
+    """Return the major and minor version of a release, or (0, 0) if it cannot be parsed."""
     match = re.match(r"(\d{1,9})\.(\d{1,9})", release)
     return (int(match[1]), int(match[2])) if match else (0, 0)
 
 
 def is_supported(release: str) -> bool:
-    """Return whether this release accepts a process that runs the given one."""
-    return _series(release) >= _series(OLDEST_SUPPORTED)
+    """Return whether this release is compatible with a process that runs `release`."""
+    return _major_minor(release) >= _major_minor(OLDEST_SUPPORTED)
 
 
 def too_old(subject: str, release: str = "") -> str:
-    """Return the error for a process with an unsupported release, without a final period.
+    """Return the error message for a process that runs an unsupported release.
 
-    The text names both releases, so that it is correct in the log of either side.
+    The message names both releases, so that it makes sense in the logs of either side. It has no
+    final period.
     """
-    name = release if _series(release) > (0, 1) else UNNUMBERED
+    name = release if _major_minor(release) > (0, 1) else UNNUMBERED
     return (
         f"{subject} runs raftdjango {name}, but raftdjango {__version__} works only with "
         f"{OLDEST_SUPPORTED} or later. Upgrade the cluster one release at a time, or stop all "
@@ -46,9 +52,9 @@ def too_old(subject: str, release: str = "") -> str:
     )
 
 
-def worker_too_old(release: str) -> str:
-    """Return the error for an application process that is too old, without a final period."""
+def app_too_old(release: str) -> str:
+    """Return the error message for an outdated application process, without a final period."""
     return (
-        f"{too_old('An application process', release)}. Restart all workers of a machine after "
-        "upgrading its raftnode"
+        f"{too_old('An application process', release)}. Restart all application processes on a "
+        "machine after upgrading its raftnode"
     )

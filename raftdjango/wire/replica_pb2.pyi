@@ -8,28 +8,28 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Frame(_message.Message):
-    __slots__ = ("piece", "follow", "taken_bytes", "facts", "entries", "relayed", "copy", "tree", "call")
-    PIECE_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("fragment", "follow", "credit_bytes", "source_info", "entries", "relayed", "call", "tree", "call_id")
+    FRAGMENT_FIELD_NUMBER: _ClassVar[int]
     FOLLOW_FIELD_NUMBER: _ClassVar[int]
-    TAKEN_BYTES_FIELD_NUMBER: _ClassVar[int]
-    FACTS_FIELD_NUMBER: _ClassVar[int]
+    CREDIT_BYTES_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_INFO_FIELD_NUMBER: _ClassVar[int]
     ENTRIES_FIELD_NUMBER: _ClassVar[int]
     RELAYED_FIELD_NUMBER: _ClassVar[int]
-    COPY_FIELD_NUMBER: _ClassVar[int]
-    TREE_FIELD_NUMBER: _ClassVar[int]
     CALL_FIELD_NUMBER: _ClassVar[int]
-    piece: Piece
+    TREE_FIELD_NUMBER: _ClassVar[int]
+    CALL_ID_FIELD_NUMBER: _ClassVar[int]
+    fragment: Fragment
     follow: Follow
-    taken_bytes: int
-    facts: SourceInfo
+    credit_bytes: int
+    source_info: SourceInfo
     entries: Entries
     relayed: Relayed
-    copy: bytes
+    call: bytes
     tree: bytes
-    call: int
-    def __init__(self, piece: _Optional[_Union[Piece, _Mapping]] = ..., follow: _Optional[_Union[Follow, _Mapping]] = ..., taken_bytes: _Optional[int] = ..., facts: _Optional[_Union[SourceInfo, _Mapping]] = ..., entries: _Optional[_Union[Entries, _Mapping]] = ..., relayed: _Optional[_Union[Relayed, _Mapping]] = ..., copy: _Optional[bytes] = ..., tree: _Optional[bytes] = ..., call: _Optional[int] = ...) -> None: ...
+    call_id: int
+    def __init__(self, fragment: _Optional[_Union[Fragment, _Mapping]] = ..., follow: _Optional[_Union[Follow, _Mapping]] = ..., credit_bytes: _Optional[int] = ..., source_info: _Optional[_Union[SourceInfo, _Mapping]] = ..., entries: _Optional[_Union[Entries, _Mapping]] = ..., relayed: _Optional[_Union[Relayed, _Mapping]] = ..., call: _Optional[bytes] = ..., tree: _Optional[bytes] = ..., call_id: _Optional[int] = ...) -> None: ...
 
-class Piece(_message.Message):
+class Fragment(_message.Message):
     __slots__ = ("data", "is_last")
     DATA_FIELD_NUMBER: _ClassVar[int]
     IS_LAST_FIELD_NUMBER: _ClassVar[int]
@@ -48,34 +48,34 @@ class Position(_message.Message):
     def __init__(self, index: _Optional[int] = ..., term: _Optional[int] = ..., cluster_ms: _Optional[int] = ...) -> None: ...
 
 class Follow(_message.Message):
-    __slots__ = ("name", "after", "shown_index", "mark", "mark_index")
+    __slots__ = ("name", "after", "visible_index", "mark", "mark_index")
     NAME_FIELD_NUMBER: _ClassVar[int]
     AFTER_FIELD_NUMBER: _ClassVar[int]
-    SHOWN_INDEX_FIELD_NUMBER: _ClassVar[int]
+    VISIBLE_INDEX_FIELD_NUMBER: _ClassVar[int]
     MARK_FIELD_NUMBER: _ClassVar[int]
     MARK_INDEX_FIELD_NUMBER: _ClassVar[int]
     name: str
     after: Position
-    shown_index: int
+    visible_index: int
     mark: bytes
     mark_index: int
-    def __init__(self, name: _Optional[str] = ..., after: _Optional[_Union[Position, _Mapping]] = ..., shown_index: _Optional[int] = ..., mark: _Optional[bytes] = ..., mark_index: _Optional[int] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., after: _Optional[_Union[Position, _Mapping]] = ..., visible_index: _Optional[int] = ..., mark: _Optional[bytes] = ..., mark_index: _Optional[int] = ...) -> None: ...
 
 class Entries(_message.Message):
     __slots__ = ("after", "entries")
     class Entry(_message.Message):
-        __slots__ = ("term", "cluster_ms", "command", "verdict", "rejection")
+        __slots__ = ("term", "cluster_ms", "command", "apply_result", "rejection")
         TERM_FIELD_NUMBER: _ClassVar[int]
         CLUSTER_MS_FIELD_NUMBER: _ClassVar[int]
         COMMAND_FIELD_NUMBER: _ClassVar[int]
-        VERDICT_FIELD_NUMBER: _ClassVar[int]
+        APPLY_RESULT_FIELD_NUMBER: _ClassVar[int]
         REJECTION_FIELD_NUMBER: _ClassVar[int]
         term: int
         cluster_ms: int
         command: bytes
-        verdict: bytes
+        apply_result: bytes
         rejection: str
-        def __init__(self, term: _Optional[int] = ..., cluster_ms: _Optional[int] = ..., command: _Optional[bytes] = ..., verdict: _Optional[bytes] = ..., rejection: _Optional[str] = ...) -> None: ...
+        def __init__(self, term: _Optional[int] = ..., cluster_ms: _Optional[int] = ..., command: _Optional[bytes] = ..., apply_result: _Optional[bytes] = ..., rejection: _Optional[str] = ...) -> None: ...
     AFTER_FIELD_NUMBER: _ClassVar[int]
     ENTRIES_FIELD_NUMBER: _ClassVar[int]
     after: Position
@@ -91,35 +91,35 @@ class Relayed(_message.Message):
     def __init__(self, session: _Optional[int] = ..., message: _Optional[bytes] = ...) -> None: ...
 
 class SourceInfo(_message.Message):
-    __slots__ = ("refusal", "reason", "name", "cluster_id", "level", "cluster_time_ms", "commit_index", "leader", "is_read_only")
-    class Refusal(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ("error", "reason", "name", "cluster_id", "format_version", "cluster_time_ms", "commit_index", "leader", "is_read_only")
+    class ErrorCode(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
-        NONE: _ClassVar[SourceInfo.Refusal]
-        GONE: _ClassVar[SourceInfo.Refusal]
-        BEHIND: _ClassVar[SourceInfo.Refusal]
-        FORKED: _ClassVar[SourceInfo.Refusal]
-        OUT_OF_SERVICE: _ClassVar[SourceInfo.Refusal]
-    NONE: SourceInfo.Refusal
-    GONE: SourceInfo.Refusal
-    BEHIND: SourceInfo.Refusal
-    FORKED: SourceInfo.Refusal
-    OUT_OF_SERVICE: SourceInfo.Refusal
-    REFUSAL_FIELD_NUMBER: _ClassVar[int]
+        NONE: _ClassVar[SourceInfo.ErrorCode]
+        GONE: _ClassVar[SourceInfo.ErrorCode]
+        BEHIND: _ClassVar[SourceInfo.ErrorCode]
+        FORKED: _ClassVar[SourceInfo.ErrorCode]
+        OUT_OF_SERVICE: _ClassVar[SourceInfo.ErrorCode]
+    NONE: SourceInfo.ErrorCode
+    GONE: SourceInfo.ErrorCode
+    BEHIND: SourceInfo.ErrorCode
+    FORKED: SourceInfo.ErrorCode
+    OUT_OF_SERVICE: SourceInfo.ErrorCode
+    ERROR_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
-    LEVEL_FIELD_NUMBER: _ClassVar[int]
+    FORMAT_VERSION_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_TIME_MS_FIELD_NUMBER: _ClassVar[int]
     COMMIT_INDEX_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
     IS_READ_ONLY_FIELD_NUMBER: _ClassVar[int]
-    refusal: SourceInfo.Refusal
+    error: SourceInfo.ErrorCode
     reason: str
     name: str
     cluster_id: bytes
-    level: int
+    format_version: int
     cluster_time_ms: int
     commit_index: int
     leader: str
     is_read_only: bool
-    def __init__(self, refusal: _Optional[_Union[SourceInfo.Refusal, str]] = ..., reason: _Optional[str] = ..., name: _Optional[str] = ..., cluster_id: _Optional[bytes] = ..., level: _Optional[int] = ..., cluster_time_ms: _Optional[int] = ..., commit_index: _Optional[int] = ..., leader: _Optional[str] = ..., is_read_only: bool = ...) -> None: ...
+    def __init__(self, error: _Optional[_Union[SourceInfo.ErrorCode, str]] = ..., reason: _Optional[str] = ..., name: _Optional[str] = ..., cluster_id: _Optional[bytes] = ..., format_version: _Optional[int] = ..., cluster_time_ms: _Optional[int] = ..., commit_index: _Optional[int] = ..., leader: _Optional[str] = ..., is_read_only: bool = ...) -> None: ...

@@ -1,7 +1,7 @@
-"""The keys of a raftnode's status, which `raftctl status --json` prints.
+"""The structure of a raftnode's status, as printed by `raftctl status --json`.
 
-An unknown value is None, never a guess. A replica leaves out what only members know, and so does a
-member whose database is closed.
+A value that is not known is reported as None rather than estimated. Replicas, and members whose
+database is closed, omit the keys for which they have no information.
 """
 
 from __future__ import annotations
@@ -14,7 +14,11 @@ if TYPE_CHECKING:
 
 
 class MemberState(StrEnum):
-    """The state of one member. The last two are what the others conclude from its silence."""
+    """The state of a member.
+
+    A member reports its own state, except for `DOWN` and `UNKNOWN`, which the other members infer
+    when it stops responding.
+    """
 
     UP = "up"
     BEHIND = "behind"
@@ -25,7 +29,7 @@ class MemberState(StrEnum):
 
 
 class Health(StrEnum):
-    """The state of the cluster, from best to worst."""
+    """The health of the cluster. The values are ordered from best to worst."""
 
     HEALTHY = "healthy"
     DEGRADED = "degraded"
@@ -34,20 +38,20 @@ class Health(StrEnum):
 
 
 class MemberProblem(TypedDict):
-    """The view of a `Problem` (node/problems/record.py) in a member's row."""
+    """A `Problem` (see node/problems/record.py) as it appears in a member's status."""
 
     code: str
-    """The name of the problem's `Kind` in lower case."""
+    """The lowercase name of the problem's `Kind`."""
     text: str
     next_step: str
 
 
 class ClusterProblem(MemberProblem):
-    """The view of a `Problem` under `health`."""
+    """A `Problem` as it appears in the `health` section of the status."""
 
     member: str | None
     manual: str
-    """The entry of the manual that explains it."""
+    """The section of the manual that explains the problem."""
 
 
 class HealthStatus(TypedDict):
@@ -58,7 +62,7 @@ class HealthStatus(TypedDict):
 
 
 class MemberStatus(TypedDict, total=False):
-    """One row of `members`. `id` is the machine's name, and `member` its id in Raft."""
+    """An item of the `members` list. `id` is the machine's name and `member` is its Raft id."""
 
     id: str
     member: str
@@ -69,7 +73,7 @@ class MemberStatus(TypedDict, total=False):
     match_index: int | None
     lag: int | None
     last_contact_ms: int | None
-    # What the member has reported of itself:
+    # The remaining keys are based on the member's own status reports.
     state: str
     reason: str
     reason_code: str
@@ -84,7 +88,10 @@ class MemberStatus(TypedDict, total=False):
     round_trip_ms: float | None
     is_unreached: bool
     is_unresponsive: bool
-    """Whether the member counts as down only because calls time out. It may still be running."""
+    """True if the member is considered down only because calls to it time out.
+
+    In that case, the member may still be running.
+    """
 
 
 class LongEntryStatus(TypedDict):
@@ -110,7 +117,7 @@ class ArchiveStatus(TypedDict):
     oldest_time: float | None
     complete_since: float | None
     clock_ahead_s: int
-    """Of this machine, against the clock that dates its entries."""
+    """How far this machine's clock is ahead of the clock that is used to date its entries."""
     error: str
     problem: str
 
@@ -122,7 +129,7 @@ class EventStatus(TypedDict):
 
 
 class TreeRow(TypedDict):
-    """A replica, or at depth 0 a member that has replicas beneath it."""
+    """A node in the replica tree: either a replica or, at depth 0, a member that has replicas."""
 
     id: str
     address: str
@@ -142,7 +149,7 @@ class ReplicasStatus(TypedDict):
 
 
 class ReplicaStatus(TypedDict):
-    """The place in the tree of the replica that gives the status."""
+    """The reporting replica's own position in the replica tree."""
 
     source: str | None
     source_address: str | None
@@ -177,7 +184,7 @@ class CountsStatus(TypedDict):
 
 
 class Status(TypedDict, total=False):
-    """The status of one database on one node, or the piece of it that one part knows."""
+    """The status of one database on one node, or the section of it that one part contributes."""
 
     node: str
     group: str
@@ -189,7 +196,7 @@ class Status(TypedDict, total=False):
     commit_index: int | None
     applied_index: int
     last_index: int | None
-    # Whether the node serves, and its problems:
+    # Readiness and problems of this node.
     health: HealthStatus
     ready: bool
     not_ready_reason: str
@@ -206,7 +213,7 @@ class Status(TypedDict, total=False):
     write_lock_holder: str | None
     long_entry: LongEntryStatus | None
     stuck_entry: StuckEntryStatus | None
-    # The other machines:
+    # Information about the other machines.
     members: list[MemberStatus]
     members_told_ms: int | None
     expected: dict[str, str]
@@ -216,14 +223,14 @@ class Status(TypedDict, total=False):
     replicas: ReplicasStatus
     replica: ReplicaStatus
     reported_by: str
-    # The log:
+    # Size and state of the log.
     log_bytes: int
     log_disk_bytes: int
     log_first_index: int
     log_compacted: bool
     log_held_up_by: list[str]
     log_syncs: int
-    # What has happened:
+    # Past and ongoing maintenance operations.
     healed: str
     from_copy: bool
     copied_bytes: tuple[int, int] | None
@@ -232,7 +239,7 @@ class Status(TypedDict, total=False):
     last_backup: EventStatus | None
     last_comparison: EventStatus | None
     archive: ArchiveStatus | None
-    # Figures for the metrics:
+    # Values that are exported as metrics.
     queues: dict[str, int]
     turns: LocksStatus
     counts: CountsStatus

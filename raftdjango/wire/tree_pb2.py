@@ -24,21 +24,21 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1araftdjango/wire/tree.proto\x12\x0fraftdjango.tree\"\x9f\x01\n\x06\x42ranch\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0b\n\x03url\x18\x02 \x01(\t\x12\x0b\n\x03lag\x18\x03 \x01(\x04\x12\x0f\n\x07problem\x18\x04 \x01(\t\x12\x10\n\x08replicas\x18\x05 \x01(\r\x12\x0e\n\x06\x62\x65hind\x18\x06 \x01(\r\x12\x0f\n\x07lag_max\x18\x07 \x01(\x04\x12)\n\x08\x62ranches\x18\x08 \x03(\x0b\x32\x17.raftdjango.tree.Branch\"Q\n\x06Report\x12\'\n\x06\x62ranch\x18\x01 \x01(\x0b\x32\x17.raftdjango.tree.Branch\x12\r\n\x05stamp\x18\x02 \x01(\x12\x12\x0f\n\x07\x66ollows\x18\x03 \x01(\x08\"\x80\x03\n\x06\x41nswer\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05stamp\x18\x02 \x01(\x12\x12\x0f\n\x07problem\x18\x03 \x01(\t\x12\x0e\n\x06member\x18\x04 \x01(\t\x12\x0c\n\x04path\x18\x05 \x03(\t\x12\x14\n\x0c\x63ommit_index\x18\x06 \x01(\x04\x12\x13\n\x0b\x66irst_index\x18\x07 \x01(\x04\x12\x0e\n\x06leader\x18\x08 \x01(\t\x12\x35\n\x07members\x18\t \x03(\x0b\x32$.raftdjango.tree.Answer.MembersEntry\x12\x0e\n\x06\x66ollow\x18\n \x03(\t\x12\x12\n\nsource_url\x18\x0b \x01(\t\x12\x11\n\thas_place\x18\x0c \x01(\x08\x12\x17\n\nplace_from\x18\r \x01(\rH\x00\x88\x01\x01\x12\x13\n\x0bmay_move_up\x18\x0e \x01(\x08\x12\x14\n\x0creplica_urls\x18\x0f \x03(\t\x1a.\n\x0cMembersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\r\n\x0b_place_fromb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1araftdjango/wire/tree.proto\x12\x0fraftdjango.tree\"\x9f\x01\n\x06\x42ranch\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0b\n\x03url\x18\x02 \x01(\t\x12\x0b\n\x03lag\x18\x03 \x01(\x04\x12\x0f\n\x07problem\x18\x04 \x01(\t\x12\x10\n\x08replicas\x18\x05 \x01(\r\x12\x0e\n\x06\x62\x65hind\x18\x06 \x01(\r\x12\x0f\n\x07lag_max\x18\x07 \x01(\x04\x12)\n\x08\x62ranches\x18\x08 \x03(\x0b\x32\x17.raftdjango.tree.Branch\"Q\n\x06Report\x12\'\n\x06\x62ranch\x18\x01 \x01(\x0b\x32\x17.raftdjango.tree.Branch\x12\r\n\x05stamp\x18\x02 \x01(\x12\x12\x0f\n\x07\x66ollows\x18\x03 \x01(\x08\"\x9d\x03\n\x0eReportResponse\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05stamp\x18\x02 \x01(\x12\x12\x0f\n\x07problem\x18\x03 \x01(\t\x12\x0e\n\x06member\x18\x04 \x01(\t\x12\x0c\n\x04path\x18\x05 \x03(\t\x12\x14\n\x0c\x63ommit_index\x18\x06 \x01(\x04\x12\x13\n\x0b\x66irst_index\x18\x07 \x01(\x04\x12\x0e\n\x06leader\x18\x08 \x01(\t\x12=\n\x07members\x18\t \x03(\x0b\x32,.raftdjango.tree.ReportResponse.MembersEntry\x12\x0e\n\x06\x66ollow\x18\n \x03(\t\x12\x12\n\nsource_url\x18\x0b \x01(\t\x12\x10\n\x08has_slot\x18\x0c \x01(\x08\x12\x1e\n\x11slot_replicas_min\x18\r \x01(\rH\x00\x88\x01\x01\x12\x13\n\x0bmay_move_up\x18\x0e \x01(\x08\x12\x14\n\x0creplica_urls\x18\x0f \x03(\t\x1a.\n\x0cMembersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x14\n\x12_slot_replicas_minb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'raftdjango.wire.tree_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_ANSWER_MEMBERSENTRY']._loaded_options = None
-  _globals['_ANSWER_MEMBERSENTRY']._serialized_options = b'8\001'
+  _globals['_REPORTRESPONSE_MEMBERSENTRY']._loaded_options = None
+  _globals['_REPORTRESPONSE_MEMBERSENTRY']._serialized_options = b'8\001'
   _globals['_BRANCH']._serialized_start=48
   _globals['_BRANCH']._serialized_end=207
   _globals['_REPORT']._serialized_start=209
   _globals['_REPORT']._serialized_end=290
-  _globals['_ANSWER']._serialized_start=293
-  _globals['_ANSWER']._serialized_end=677
-  _globals['_ANSWER_MEMBERSENTRY']._serialized_start=616
-  _globals['_ANSWER_MEMBERSENTRY']._serialized_end=662
+  _globals['_REPORTRESPONSE']._serialized_start=293
+  _globals['_REPORTRESPONSE']._serialized_end=706
+  _globals['_REPORTRESPONSE_MEMBERSENTRY']._serialized_start=638
+  _globals['_REPORTRESPONSE_MEMBERSENTRY']._serialized_end=684
 # @@protoc_insertion_point(module_scope)

@@ -36,8 +36,8 @@ class Report(_message.Message):
     follows: bool
     def __init__(self, branch: _Optional[_Union[Branch, _Mapping]] = ..., stamp: _Optional[int] = ..., follows: bool = ...) -> None: ...
 
-class Answer(_message.Message):
-    __slots__ = ("name", "stamp", "problem", "member", "path", "commit_index", "first_index", "leader", "members", "follow", "source_url", "has_place", "place_from", "may_move_up", "replica_urls")
+class ReportResponse(_message.Message):
+    __slots__ = ("name", "stamp", "problem", "member", "path", "commit_index", "first_index", "leader", "members", "follow", "source_url", "has_slot", "slot_replicas_min", "may_move_up", "replica_urls")
     class MembersEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -56,8 +56,8 @@ class Answer(_message.Message):
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     FOLLOW_FIELD_NUMBER: _ClassVar[int]
     SOURCE_URL_FIELD_NUMBER: _ClassVar[int]
-    HAS_PLACE_FIELD_NUMBER: _ClassVar[int]
-    PLACE_FROM_FIELD_NUMBER: _ClassVar[int]
+    HAS_SLOT_FIELD_NUMBER: _ClassVar[int]
+    SLOT_REPLICAS_MIN_FIELD_NUMBER: _ClassVar[int]
     MAY_MOVE_UP_FIELD_NUMBER: _ClassVar[int]
     REPLICA_URLS_FIELD_NUMBER: _ClassVar[int]
     name: str
@@ -71,8 +71,8 @@ class Answer(_message.Message):
     members: _containers.ScalarMap[str, str]
     follow: _containers.RepeatedScalarFieldContainer[str]
     source_url: str
-    has_place: bool
-    place_from: int
+    has_slot: bool
+    slot_replicas_min: int
     may_move_up: bool
     replica_urls: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, name: _Optional[str] = ..., stamp: _Optional[int] = ..., problem: _Optional[str] = ..., member: _Optional[str] = ..., path: _Optional[_Iterable[str]] = ..., commit_index: _Optional[int] = ..., first_index: _Optional[int] = ..., leader: _Optional[str] = ..., members: _Optional[_Mapping[str, str]] = ..., follow: _Optional[_Iterable[str]] = ..., source_url: _Optional[str] = ..., has_place: bool = ..., place_from: _Optional[int] = ..., may_move_up: bool = ..., replica_urls: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., stamp: _Optional[int] = ..., problem: _Optional[str] = ..., member: _Optional[str] = ..., path: _Optional[_Iterable[str]] = ..., commit_index: _Optional[int] = ..., first_index: _Optional[int] = ..., leader: _Optional[str] = ..., members: _Optional[_Mapping[str, str]] = ..., follow: _Optional[_Iterable[str]] = ..., source_url: _Optional[str] = ..., has_slot: bool = ..., slot_replicas_min: _Optional[int] = ..., may_move_up: bool = ..., replica_urls: _Optional[_Iterable[str]] = ...) -> None: ...

@@ -160,7 +160,7 @@ class LockKeeper:
         if requester is not None:
             requester.confirmed_at = self._host.now()
         try:
-            if message.kind == LockMessage.TAKE:
+            if message.kind == LockMessage.ACQUIRE:
                 self._on_take(sender, message, requester)
             elif message.kind == LockMessage.KEEP:
                 self._on_keep(sender, message)
@@ -178,7 +178,7 @@ class LockKeeper:
         except MalformedCommand:
             self._send(
                 sender,
-                LockMessage(token=message.token, kind=LockMessage.REFUSED, request=message.request),
+                LockMessage(token=message.token, kind=LockMessage.DENIED, request=message.request),
             )
         self._advance()
 
@@ -211,7 +211,7 @@ class LockKeeper:
         is_full = is_new and len(self._requesters) + len(self._deferred) >= LOCKING_MAX
         if not token or is_full or not self._can_lock(len(rows)):
             self._send(
-                sender, LockMessage(token=token, kind=LockMessage.REFUSED, request=message.request)
+                sender, LockMessage(token=token, kind=LockMessage.DENIED, request=message.request)
             )
             return
         if rows and token != self.holder:
@@ -241,7 +241,7 @@ class LockKeeper:
     def _request_write_lock(self, token: bytes, wanted: Wanted) -> None:
         self._unlock(token)
         if wanted is Wanted.NOWAIT and (self.holder is not None or self._queue):
-            self._answer(token, LockMessage.REFUSED)
+            self._answer(token, LockMessage.DENIED)
         else:
             self._queue[token] = None
             self._advance()
@@ -252,8 +252,8 @@ class LockKeeper:
         answer, taken = self.rows.ask(token, rows, wanted)
         if answer is RowsResult.GRANTED:
             self._grant_rows(token, taken)
-        elif answer is RowsResult.REFUSED:
-            self._answer(token, LockMessage.REFUSED, taken=taken)
+        elif answer is RowsResult.DENIED:
+            self._answer(token, LockMessage.DENIED, taken=taken)
 
     def _can_lock(self, rows: int) -> bool:
         return not rows or rows <= min(

@@ -39,7 +39,7 @@ NO_LEADER = "no leader is known, so most likely no majority of the nodes can be 
 _FROM_LEADER = (
     LockMessage.GRANTED,
     LockMessage.WAITING,
-    LockMessage.REFUSED,
+    LockMessage.DENIED,
     LockMessage.LOST,
     LockMessage.WANTED,
 )
@@ -482,7 +482,7 @@ class Locks:
             pass  # The answer is for an earlier request.
         elif message.kind == LockMessage.WAITING:
             request.waiting, request.progress_at = message, now
-        elif message.kind == LockMessage.REFUSED:
+        elif message.kind == LockMessage.DENIED:
             state = LockState(taken=message.taken, reason="the leader has refused the lock")
             self._finish(token, transaction, state)
         elif request.granted is None:
@@ -495,7 +495,7 @@ class Locks:
         request = transaction.request
         number = request.number if request is not None and request.granted is None else 0
         if request is not None and number and request.waiting is None:
-            self._send_to_leader(self._message_for(token, request, LockMessage.TAKE))
+            self._send_to_leader(self._message_for(token, request, LockMessage.ACQUIRE))
         elif (request and request.number) or transaction.lock is not None or transaction.rows:
             hold = LockMessage(
                 token=token, kind=LockMessage.HOLD, request=number, unlocked=transaction.unlocked

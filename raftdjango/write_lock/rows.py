@@ -13,7 +13,7 @@ from enum import Enum
 from typing import TYPE_CHECKING
 
 from raftdjango.entries import Wanted
-from raftdjango.entries.locked_rows import PackedRowName, written
+from raftdjango.entries.locked_rows import PackedRowName, written_rows
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -24,7 +24,7 @@ class RowsResult(Enum):
 
     GRANTED = "granted"
     WAITING = "waiting"
-    REFUSED = "refused"
+    DENIED = "refused"
 
 
 @dataclass(slots=True, eq=False)
@@ -75,7 +75,7 @@ class RowLocks:
 
         Return None if only the applier can tell which rows the command writes.
         """
-        places = written(command, self._tables) if self.others_have_any(token) else []
+        places = written_rows(command, self._tables) if self.others_have_any(token) else []
         return places and [place for place in places if self._holder_of.get(place, token) != token]
 
     def ask(
@@ -99,12 +99,12 @@ class RowLocks:
                 )
             )
             if taken and wanted is Wanted.NOWAIT:
-                return RowsResult.REFUSED, taken
+                return RowsResult.DENIED, taken
             others = set(taken)
             rows = [row for position, row in enumerate(rows) if position not in others]
         holders, waiters = self._holders_and_waiters(token, rows)
         if holders & dependents:
-            return RowsResult.REFUSED, ()
+            return RowsResult.DENIED, ()
         for other in waiters & dependents:
             # The other transaction waits for this one already, so this one goes first. Waiting
             # behind the other would be a deadlock.

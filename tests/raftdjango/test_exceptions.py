@@ -104,7 +104,7 @@ def test_tokens_are_read_back(alias: str, cluster_id: bytes) -> None:
 
 @pytest.mark.parametrize("wrong", ["", "default", "zz-1--default", "ab-1-", None, 5])
 def test_what_is_no_token(wrong: Any) -> None:
-    with pytest.raises(ValueError, match="not the token"):
+    with pytest.raises(ValueError, match="not a valid CommitUncertain token"):
         resolve(wrong)
 
 

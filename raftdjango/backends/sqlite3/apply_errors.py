@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from django.db import IntegrityError, OperationalError
 
 from raftdjango.entries import ApplyResult, ApplyResultKind
-from raftdjango.entries.chosen_keys import with_remedy
+from raftdjango.entries.chosen_keys import with_advice
 from raftdjango.exceptions import (
     ClusterUnavailable,
     ConstraintConflict,
@@ -39,7 +39,7 @@ def raise_apply_error(outcome: Outcome, *, nothing_between: bool = False) -> Non
 
     `nothing_between` says that the entry could only be applied on its own snapshot.
     """
-    verdict = outcome.verdict
+    verdict = outcome.apply_result
     kind = verdict.kind
     seen_at = outcome.winner_index or outcome.log_index
     if kind is ApplyResultKind.APPLIED:
@@ -62,7 +62,7 @@ def raise_apply_error(outcome: Outcome, *, nothing_between: bool = False) -> Non
         raise ClusterUnavailable(
             "The cluster took the write only after its deadline. Nothing was written."
         )
-    raise OperationalError(with_remedy(verdict.message))
+    raise OperationalError(with_advice(verdict.message))
 
 
 def integrity_error(message: str) -> IntegrityError:

@@ -21,7 +21,7 @@ from raftdjango.conf import get_settings
 from raftdjango.entries import ApplyResultKind, BlindInsert, ChangeWhere, Reads, WriteSet
 from raftdjango.exceptions import TransactionConflict
 from raftdjango.sql.explain import ANY_TABLE
-from raftdjango.wire.application_pb2 import Note
+from raftdjango.wire.application_pb2 import LockEvent
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -88,7 +88,7 @@ class Committer:
         outcome = self._propose_alone(WriteSet(version, plan.operations), first)
         if outcome is None:
             return False  # As a transaction it can wait in the queue for as long as it takes.
-        verdict = outcome.verdict
+        verdict = outcome.apply_result
         if verdict.kind is ApplyResultKind.CONFLICT and isinstance(first, ChangeWhere):
             # After a change of the schema, try again rather than send every row.
             return verdict.message == "schema" and self.write_alone(statement)
@@ -115,7 +115,7 @@ class Committer:
     def _propose_alone(self, write_set: WriteSet, first: Operation) -> Outcome | None:
         """Return the outcome, or None if another transaction's lock has kept the write out."""
         with suppress(LockedOut):
-            return self.proposer.propose(write_set, may_send_back=True)
+            return self.proposer.propose(write_set, fail_if_locked=True)
         if not isinstance(first, ChangeWhere):
             return None
         # A condition may match millions of rows, which a transaction would send one by one. So it
@@ -126,7 +126,7 @@ class Committer:
             # Only a transaction learns which rows it changes, and can wait for the locked ones.
             if lock.hold is not None and first.table.name not in lock.hold.locked_tables:
                 with suppress(LockedOut):
-                    outcome = self.proposer.propose(write_set, lock.token, may_send_back=True)
+                    outcome = self.proposer.propose(write_set, lock.token, fail_if_locked=True)
                     lock.forget()
                     return outcome
         finally:
@@ -169,7 +169,7 @@ class Committer:
                 return
             # A rejected entry usually means that the lock was lost with a leader or raftnode.
             executor.progress.met_outage = True
-            self.lock.note(Note.LOST_OUTAGE)
+            self.lock.note(LockEvent.LOST_OUTAGE)
             if (attempts := attempts + 1) == ATTEMPTS_MAX:
                 raise conflict
 
@@ -244,7 +244,7 @@ class Committer:
 
     def propose(self, write_set: WriteSet) -> TransactionConflict | None:
         """Propose the write-set, which ends the transaction's locks unless `LockedOut` is raised."""
-        outcome = self.proposer.propose(write_set, self.lock.token, may_send_back=True)
+        outcome = self.proposer.propose(write_set, self.lock.token, fail_if_locked=True)
         self.lock.forget()
         return self.conflict_of(outcome, write_set)
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from raftdjango.backends.sqlite3.modes import DEFERRED, IMMEDIATE
 from raftdjango.exceptions import ConstraintConflict, TransactionConflict
 from raftdjango.sql.row_names import row_name
-from raftdjango.wire.application_pb2 import Note
+from raftdjango.wire.application_pb2 import LockEvent
 
 if TYPE_CHECKING:
     import sqlite3
@@ -44,12 +44,12 @@ def add_advice(
     conflict.log_index, conflict.stale_read = log_index, True
 
 
-def event_of(mode: Mode, *, met_outage: bool) -> Note.Event:
+def event_of(mode: Mode, *, met_outage: bool) -> LockEvent.Event:
     """Return the event as which the raftnode counts the conflict of a replay."""
     if met_outage:
-        return Note.CONFLICT_OUTAGE
-    events = {IMMEDIATE: Note.CONFLICT_IMMEDIATE, DEFERRED: Note.CONFLICT_DEFERRED}
-    return events.get(mode.name or "", Note.CONFLICT_NO_MODE)
+        return LockEvent.CONFLICT_OUTAGE
+    events = {IMMEDIATE: LockEvent.CONFLICT_IMMEDIATE, DEFERRED: LockEvent.CONFLICT_DEFERRED}
+    return events.get(mode.name or "", LockEvent.CONFLICT_NO_MODE)
 
 
 def read_changed(table: str, key: Row) -> TransactionConflict:

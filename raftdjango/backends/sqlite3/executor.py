@@ -30,7 +30,7 @@ from raftdjango.entries import Wanted
 from raftdjango.exceptions import ClusterUnavailable, ReplicationError, TransactionTooLarge
 from raftdjango.sql.classify import SAVEPOINTS, WRITES, Kind
 from raftdjango.sql.row_names import row_name
-from raftdjango.wire.application_pb2 import Note
+from raftdjango.wire.application_pb2 import LockEvent
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -234,7 +234,7 @@ class Executor:
     def _yield_in_statement(self) -> None:
         hold = self.lock.hold
         if hold and not hold.has_progressed and time.monotonic() - hold.since >= hold.limit_s:
-            self.lock.note(Note.CONFLICT_TOO_LONG)
+            self.lock.note(LockEvent.CONFLICT_TOO_LONG)
             self._abort(conflicts.too_long(hold.limit_s))
         self.yield_lock()
 
@@ -335,7 +335,7 @@ class Executor:
             return True
         self.progress.local_wait_s += wait_s
         if self.progress.local_wait_s >= self.lock.timeout_s:
-            self.lock.note(Note.CONFLICT_LOCAL_FILE)
+            self.lock.note(LockEvent.CONFLICT_LOCAL_FILE)
             self._abort(conflicts.locked_here(self.progress.local_wait_s))
         return False
 

@@ -33,7 +33,7 @@ from raftdjango.entries import (
     pack_row,
 )
 from raftdjango.entries.commands import STAGED_BYTES_MAX, STAGED_COLUMNS_MAX, STAGED_FORMAT_VERSION
-from raftdjango.entries.packed import gather
+from raftdjango.entries.packed import collect_operations
 from raftdjango.entries.rows import COLUMNS_MAX, iterate_rows, unpack_rows
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
 from raftdjango.sql.classify import Kind
@@ -91,7 +91,7 @@ def fits(
         and (None, RAW_TEXT) not in journal.origins()
         and size < STAGED_BYTES_MAX
         and local.capture.foreign_keys_enabled()
-        and proposer.client.level() >= STAGED_FORMAT_VERSION
+        and proposer.client.format_version() >= STAGED_FORMAT_VERSION
     )
 
 
@@ -109,7 +109,9 @@ def staged(proposer: Proposer, inserts: Sequence[Operation]) -> Iterator[Sequenc
     # TRANSACTION_BYTES_MAX limits all rows together, so this raises before a piece is sent.
     proposer.encode(WriteSet(0, inserts), proposal_ids.next())
     pieces: list[InsertChunk] = []
-    rest = gather(_split(cast("Sequence[Insert]", inserts), pieces), proposer.client.level())
+    rest = collect_operations(
+        _split(cast("Sequence[Insert]", inserts), pieces), proposer.client.format_version()
+    )
     try:
         stage(proposer, pieces)
         yield rest

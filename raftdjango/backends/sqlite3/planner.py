@@ -145,7 +145,7 @@ class Planner:
             return None
         if (
             not self._capture.foreign_keys_enabled()
-            or self._proposer.client.level() < WHERE_FORMAT_VERSION
+            or self._proposer.client.format_version() < WHERE_FORMAT_VERSION
         ):
             return None
         tables = self._capture.derived  # A change of the schema empties it.

@@ -61,12 +61,12 @@ class Proposer:
         body: Body,
         proposal_id: bytes = b"",
         *,
-        may_send_back: bool = False,
+        fail_if_locked: bool = False,
         timeout_s: float | None = None,
     ) -> Outcome:
         """Propose a command, and wait until this machine has applied it.
 
-        With `may_send_back` this raises `LockedOut` if another transaction's lock is in the way.
+        With `fail_if_locked` this raises `LockedOut` if another transaction's lock is in the way.
         Without `timeout_s` it waits for as long as the local applier works towards the entry.
         """
         proposal_id = proposal_id or proposal_ids.next()
@@ -79,12 +79,12 @@ class Proposer:
                     proposal_id,
                     command,
                     timeout_s=timeout_s or get_settings().commit_timeout_s,
-                    may_send_back=may_send_back,
-                    patient=timeout_s is None,
+                    fail_if_locked=fail_if_locked,
+                    wait_while_applying=timeout_s is None,
                 )
             finally:
                 self.is_proposing = False
-            if is_applied := outcome.verdict.kind is ApplyResultKind.APPLIED:
+            if is_applied := outcome.apply_result.kind is ApplyResultKind.APPLIED:
                 note_commit()
         if isinstance(body, WriteSet):
             self.note_write_set(outcome.log_index, asked_at, is_applied=is_applied)
@@ -97,7 +97,9 @@ class Proposer:
         """
         client, proposal_id = self.client, token + proposal_ids.next()
         command = Command(proposal_id, client.cluster_time_ms() + int(timeout_s * 2000), body)
-        return client.propose(proposal_id, encode_command(command), timeout_s=timeout_s).verdict
+        return client.propose(
+            proposal_id, encode_command(command), timeout_s=timeout_s
+        ).apply_result
 
     def note_write_set(self, index: int, asked_at: float, *, is_applied: bool) -> None:
         """Record that this machine has passed the entry of a write-set proposed at `asked_at`."""
@@ -112,7 +114,9 @@ class Proposer:
         if isinstance(body, WriteSet) and self.fence:
             body = replace(body, fence=self.fence)
         expires_at_ms = client.cluster_time_ms() + int(get_settings().commit_timeout_s * 2000)
-        command = encode_command(Command(proposal_id, expires_at_ms, body), level=client.level())
+        command = encode_command(
+            Command(proposal_id, expires_at_ms, body), format_version=client.format_version()
+        )
         if len(command) > client.transaction_bytes_max:
             raise TransactionTooLarge(
                 f"The transaction comes to {len(command):,} bytes and "
@@ -128,9 +132,9 @@ class Proposer:
         note_fresh(self._django.path, asked_at, index)
         return index
 
-    def await_level(self, level: int) -> None:
+    def await_level(self, format_version: int) -> None:
         """Give a cluster that has just been bootstrapped a moment to reach this format level."""
         deadline = time.monotonic() + LEVEL_WAIT_S
-        while self.client.level() < level and time.monotonic() < deadline:
+        while self.client.format_version() < format_version and time.monotonic() < deadline:
             time.sleep(LEVEL_POLL_S)
             self.refresh(get_settings().commit_timeout_s)

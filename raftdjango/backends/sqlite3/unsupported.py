@@ -49,7 +49,7 @@ def refuse_early_trigger(statement: UserStatement, proposer: Proposer, *, may_wa
     if statement.parsed.name in {"TRIGGER", "VIRTUAL"}:
         if may_wait:
             proposer.await_level(project_triggers.FORMAT_VERSION)
-        if proposer.client.level() < project_triggers.FORMAT_VERSION:
+        if proposer.client.format_version() < project_triggers.FORMAT_VERSION:
             raise NotReplicable(
                 "Not replicable yet: triggers and full-text tables need all nodes to know them, and one is "
                 "of an earlier release or has been down since the upgrade. Upgrade or start "

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from django.db import OperationalError
 
-from raftdjango.wire.application_pb2 import LockState, Note
+from raftdjango.wire.application_pb2 import LockEvent, LockState
 
 if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.write_lock import LockHold, WriteLock
@@ -89,7 +89,7 @@ def _look(hold: LockHold, holder: WriteLock) -> None:
     with suppress(OperationalError), closing(holder.new_client()) as client:
         if (idle_s := holder.idle_s()) >= LOOK_S:
             idle_ms = int(1000 * min(idle_s, held_s - hold.watched_s))
-            client.note(Note(caller=hold.caller, idle_ms=idle_ms))
+            client.note(LockEvent(caller=hold.caller, idle_ms=idle_ms))
         state = client.keep(hold.token)
         hold.is_lost = not state.granted
         if state.wanted and _release_reader(hold, client, idle_s):

@@ -22,7 +22,7 @@ from raftdjango.conf import get_settings
 from raftdjango.entries import Wanted
 from raftdjango.entries.locked_rows import encode_locked_rows
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.wire.application_pb2 import LockRequest, LockState, Note
+from raftdjango.wire.application_pb2 import LockEvent, LockRequest, LockState
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -84,15 +84,15 @@ class LockHold:
     """Whether the transaction yields because it has been idle."""
 
     @property
-    def why_given_back(self) -> Note.Event:
+    def why_given_back(self) -> LockEvent.Event:
         """Why the transaction gives the lock back before its end."""
         if self.is_lost:
-            return Note.LOST_OUTAGE
+            return LockEvent.LOST_OUTAGE
         if self.was_idle:
-            return Note.LOST_IDLE
+            return LockEvent.LOST_IDLE
         now = time.monotonic()
         is_overdue = now - self.since >= self.limit_s or self.has_read_enough(now)
-        return Note.LOST_BUSY if is_overdue else Note.LOST_WAITING
+        return LockEvent.LOST_BUSY if is_overdue else LockEvent.LOST_WAITING
 
     def has_read_enough(self, now: float) -> bool:
         """Return whether a holder that has only read has had its time."""
@@ -184,7 +184,7 @@ class WriteLock:
             watchdog.watch(self.hold)
             return True
         if not optional or time.monotonic() >= deadline:
-            self.note(Note.GAVE_UP)
+            self.note(LockEvent.GAVE_UP)
         self.give_back()
         if optional and not state.waiting:
             return False
@@ -272,14 +272,14 @@ class WriteLock:
         if (hold := self.hold) is not None:
             with hold.deciding:  # A release by the watchdog must not end the next request.
                 hold.is_over = True
-            self._client().note(Note(caller=hold.caller, event=hold.why_given_back))
+            self._client().note(LockEvent(caller=hold.caller, event=hold.why_given_back))
         self._drop_hold()
         if self.token:
             self._client().unlock(self.token, keep_rows=True)
 
-    def note(self, event: Note.Event) -> None:
+    def note(self, event: LockEvent.Event) -> None:
         """Have the raftnode count an event of the view, task or command that is running."""
-        self._client().note(Note(caller=callers.current(), event=event))
+        self._client().note(LockEvent(caller=callers.current(), event=event))
 
     def end(self) -> None:
         """Give the write lock and the row locks back."""

@@ -168,7 +168,7 @@ class AppSocketServer:
 class Answering:
     """The end of a worker's connection through which its session answers."""
 
-    def answer(self, answer: application_pb2.Answer) -> None:
+    def answer(self, answer: application_pb2.Response) -> None:
         """Send an answer, or drop it if the worker is gone."""
         raise NotImplementedError
 
@@ -178,14 +178,14 @@ class Answering:
 
     def refuse(self, sequence: int, reason: int, message: str) -> None:
         """Answer with a refusal."""
-        answer = application_pb2.Answer(sequence=sequence)
-        answer.refusal.reason = reason  # type: ignore[assignment]
-        answer.refusal.message = message
+        answer = application_pb2.Response(sequence=sequence)
+        answer.error.reason = reason  # type: ignore[assignment]
+        answer.error.message = message
         self.answer(answer)
 
     def malformed(self, sequence: int, message: str) -> None:
         """Refuse a malformed request, and close the connection, which is no longer trusted."""
-        self.refuse(sequence, application_pb2.Refusal.MALFORMED, message)
+        self.refuse(sequence, application_pb2.ErrorResponse.MALFORMED, message)
         self.close()
 
 
@@ -211,13 +211,13 @@ class Connection(Answering, asyncio.Protocol):
             self.close()
             return
         if is_reserved(transport.get_extra_info("socket").fileno()):
-            self.refuse(0, application_pb2.Refusal.BUSY, OUT_OF_FILES)
+            self.refuse(0, application_pb2.ErrorResponse.BUSY, OUT_OF_FILES)
             self.close()
             return
         self._session = self._socket.open_session(self)
         if self._session is None:
             self.refuse(
-                0, application_pb2.Refusal.BUSY, "too many workers are connected to this node"
+                0, application_pb2.ErrorResponse.BUSY, "too many workers are connected to this node"
             )
             self.close()
 
@@ -253,7 +253,7 @@ class Connection(Answering, asyncio.Protocol):
         self._awaits_reservation = False
         self._process_buffer()
 
-    def answer(self, answer: application_pb2.Answer) -> None:
+    def answer(self, answer: application_pb2.Response) -> None:
         """Send an answer, or drop it if the worker is gone."""
         if self._transport is not None:
             data = answer.SerializeToString()

@@ -19,7 +19,7 @@ from raftdjango.node.limits import WORKER_REQUESTS_MAX
 from raftdjango.node.problems import Blocks, Kind
 from raftdjango.node.raft.proposals.pending import NodeRefusal, Reason
 from raftdjango.wire import application_pb2
-from raftdjango.wire.releases import is_supported, worker_too_old
+from raftdjango.wire.releases import app_too_old, is_supported
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -89,12 +89,12 @@ class AppSession:
             connection.malformed(request.sequence, "expected a hello first, then requests")
         elif self._unanswered >= WORKER_REQUESTS_MAX:
             connection.refuse(
-                request.sequence, application_pb2.Refusal.BUSY, "too many unanswered requests"
+                request.sequence, application_pb2.ErrorResponse.BUSY, "too many unanswered requests"
             )
         else:
             self._unanswered += 1
-            if request.notes:
-                self._meter.on_notes(request.notes)
+            if request.lock_events:
+                self._meter.on_notes(request.lock_events)
             wait_s = min(request.timeout_ms / 1000, WAIT_S_MAX)
             handler(self, taken, self._state.now() + wait_s)
 
@@ -123,7 +123,7 @@ class AppSession:
 
     def _report_old_worker(self, release: str) -> None:
         state = self._state
-        message = worker_too_old(release)
+        message = app_too_old(release)
         if not state.problems[Kind.OLD_WORKER]:
             logger.error("Group %s: %s.", state.name, message)
         told_until = state.now() + OLD_WORKER_S
@@ -158,8 +158,8 @@ class AppSession:
                 self._connection.malformed(sequence, fault)
             return
 
-        is_blind = propose.may_send_back and propose.proposal_id not in self._locking
-        if is_blind and propose.patient and self._group.database.long_entry.index:
+        is_blind = propose.fail_if_locked and propose.proposal_id not in self._locking
+        if is_blind and propose.wait_while_applying and self._group.database.long_entry.index:
             # In the log it would wait without a limit. In the queue for the lock it can give up.
             self._refuse(sequence, NodeRefusal(Reason.LOCKED, "a long entry is being applied"))
             return
@@ -183,8 +183,10 @@ class AppSession:
             taken.command,
             deadline=deadline,
             settled=settled,
-            may_send_back=propose.may_send_back,
-            on_applying=partial(self._send_applying, sequence) if propose.patient else None,
+            fail_if_locked=propose.fail_if_locked,
+            on_applying=partial(self._send_applying, sequence)
+            if propose.wait_while_applying
+            else None,
         )
 
     def _send_applying(self, sequence: int) -> None:
@@ -200,7 +202,7 @@ class AppSession:
             return
         answer = self._new_answer(sequence)
         outcome = answer.outcome
-        outcome.verdict = encode_apply_result(verdict)
+        outcome.apply_result = encode_apply_result(verdict)
         outcome.log_index = applied.index
         if verdict.kind is not ApplyResultKind.APPLIED:
             won = self._group.database.runner.winners.find(applied.index, verdict)
@@ -275,24 +277,24 @@ class AppSession:
         )
         self._send(answer)
 
-    def _new_answer(self, sequence: int) -> application_pb2.Answer:
+    def _new_answer(self, sequence: int) -> application_pb2.Response:
         state = self._state
-        return application_pb2.Answer(
+        return application_pb2.Response(
             sequence=sequence,
             cluster_time_ms=state.cluster_time_ms(),
-            level=state.level,
+            format_version=state.format_version,
             time_may_lag=not state.has_caught_up,
         )
 
-    def _send(self, answer: application_pb2.Answer) -> None:
+    def _send(self, answer: application_pb2.Response) -> None:
         self._unanswered -= 1
         if self._connection is not None:
             self._connection.answer(answer)
 
     def _refuse(self, sequence: int, refusal: NodeRefusal) -> None:
         answer = self._new_answer(sequence)
-        answer.refusal.reason = refusal.reason.value
-        answer.refusal.message = refusal.message
+        answer.error.reason = refusal.reason.value
+        answer.error.message = refusal.message
         self._send(answer)
 
     _HANDLERS: dict[str, Callable[[AppSession, ParsedRequest, float], None]] = {
@@ -318,8 +320,11 @@ class ClosedSession:
         """Have the worker wait, unless only an operator can help."""
         context, request = self._context, parsed.request
         # The worker learns the cluster time anew before it relies on it.
-        answer = application_pb2.Answer(
-            sequence=request.sequence, cluster_time_ms=1, time_may_lag=True, level=context.level
+        answer = application_pb2.Response(
+            sequence=request.sequence,
+            cluster_time_ms=1,
+            time_may_lag=True,
+            format_version=context.format_version,
         )
         match request.WhichOneof("body"):
             case "hello":
@@ -329,10 +334,13 @@ class ClosedSession:
                 answer.status.json = json.dumps(self._member.status())
             case _:
                 reason = f"on node {context.machine} {self._member.status()['not_ready_reason']}."
-                answer.refusal.reason, answer.refusal.message = (
-                    (application_pb2.Refusal.STOPPED_APPLYING, f"Nothing was written: {reason}")
+                answer.error.reason, answer.error.message = (
+                    (
+                        application_pb2.ErrorResponse.STOPPED_APPLYING,
+                        f"Nothing was written: {reason}",
+                    )
                     if self._is_disk_full
-                    else (application_pb2.Refusal.STOPPING, reason)
+                    else (application_pb2.ErrorResponse.STOPPING, reason)
                 )
         self._connection.answer(answer)
 
@@ -350,8 +358,8 @@ def check_hello(
     """Return whether a worker may use this group. If not, refuse it and close its connection."""
     if not is_supported(request.hello.release):
         # With this reason, every release raises the message and keeps any doubt about a commit.
-        message = f"{worker_too_old(request.hello.release)}."
-        connection.refuse(request.sequence, application_pb2.Refusal.UNAVAILABLE, message)
+        message = f"{app_too_old(request.hello.release)}."
+        connection.refuse(request.sequence, application_pb2.ErrorResponse.UNAVAILABLE, message)
         connection.close()
         return False
     if request.hello.version != PROTOCOL_VERSION:
@@ -362,7 +370,7 @@ def check_hello(
         )
         return False
     if wrong := _mismatch(request.hello, group, database, cluster_id):
-        connection.refuse(request.sequence, application_pb2.Refusal.WRONG_DATABASE, wrong)
+        connection.refuse(request.sequence, application_pb2.ErrorResponse.WRONG_DATABASE, wrong)
         connection.close()
     return not wrong
 

@@ -313,7 +313,7 @@ class Archiver(Part):
         state = self._state
         self._update_feed()
         # Base backups depend on database comparisons, which require this format version.
-        if not state.cluster_id or state.level < RESTORE_FORMAT_VERSION:
+        if not state.cluster_id or state.format_version < RESTORE_FORMAT_VERSION:
             return
         if self._writer is None:
             self._archive = Archive(open_private_location(state.settings.archive), state.name)

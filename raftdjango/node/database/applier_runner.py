@@ -67,7 +67,7 @@ class AppliedBatch:
     """The table of members if the batch has changed it. Otherwise empty."""
     schema_version: int = 0
     """The index of the last entry that contained SQL statements."""
-    level: int = 1
+    format_version: int = 1
     """The cluster's level."""
     hand_over_to: str = ""
     """The member to which an entry of the batch wants leadership transferred, if any."""
@@ -330,7 +330,7 @@ class ApplierRunner:
             cluster_id,
             members,
             state.schema_version,
-            state.level,
+            state.format_version,
             hand_over_to,
         )
 

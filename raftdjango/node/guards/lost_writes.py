@@ -66,25 +66,25 @@ class LostWrites(Part):
         report.history.last_index = mine.last_index
         report.history.terms.extend(mine.terms[-TERMS_PER_REPORT:])
         if (theirs := self._state.peers[member].last(MemberReport)) is not None:
-            report.differs_at = first_difference(mine, theirs.history)
+            report.diverged_at = first_difference(mine, theirs.history)
             report.compared_index = min(mine.last_index, theirs.history.last_index)
 
     def on_report(self, sender: str, report: MemberReport) -> None:
         """Compare the sender's history with this node's."""
         state = self._state
         peer = state.peers[sender]
-        before = peer.differs_at
-        peer.differs_at = first_difference(state.history, report.history) or report.differs_at
-        if peer.differs_at and not before:
+        before = peer.diverged_at
+        peer.diverged_at = first_difference(state.history, report.history) or report.diverged_at
+        if peer.diverged_at and not before:
             logger.critical(
                 "Group %s: %s and %s have committed different entries from index %d on. Was a disk "
                 "put back to a snapshot? Wipe neither, and see: manage.py raftctl status.",
                 state.name,
                 state.machine,
                 member_name(sender),
-                peer.differs_at,
+                peer.diverged_at,
             )
-        if peer.differs_at or before:
+        if peer.diverged_at or before:
             self._judge()
 
     def status(self) -> Status:
@@ -110,9 +110,9 @@ class LostWrites(Part):
     def _differing(self) -> dict[str, int]:
         state = self._state
         return {
-            member: peer.differs_at
+            member: peer.diverged_at
             for member, peer in state.peers.items()
-            if peer.differs_at and member in state.roster.rows
+            if peer.diverged_at and member in state.roster.rows
         }
 
     def _judge(self) -> None:

@@ -72,7 +72,7 @@ def make_batch(items: Iterable[PeerItem], *, bootstrap_nodes: Nodes = ()) -> pb.
         elif name := LISTS.get(type(item)):
             getattr(batch, name).append(item)
         elif isinstance(item, pb.MemberInfo):
-            batch.facts.CopyFrom(item)  # Later facts replace earlier ones.
+            batch.member_info.CopyFrom(item)  # Later facts replace earlier ones.
         elif isinstance(item, pb.MemberReport):
             batch.report.CopyFrom(item)
     for node_id, url in bootstrap_nodes:
@@ -96,7 +96,7 @@ def decode_batch(batch: pb.Batch) -> list[PeerItem]:
                 items += [Forward(each.proposal_id, each.command) for each in value[:]]
             case "answers" | "locks" | "stuck" | "activity":
                 items += value[:]
-            case "report" | "facts":
+            case "report" | "member_info":
                 items.append(value)
     return items
 

@@ -40,7 +40,7 @@ class Call(Generic[Answer]):
     """A call whose fields and answer travel as JSON, in a POST request to `<group>/<route>`."""
 
     route: ClassVar[str]
-    field: ClassVar[str] = "copy"
+    field: ClassVar[str] = "call"
     """The field of the `Batch` in which request and response are."""
     is_for_members: ClassVar[bool] = True
     """If not, any machine that knows the secret may ask."""
@@ -79,15 +79,15 @@ class _CopyCall(Call[Answer]):
     route = "copy"
 
     def encode(self) -> Batch:
-        return Batch(copy=CallEnvelope(**vars(self)))
+        return Batch(call=CallEnvelope(**vars(self)))
 
     @classmethod
     def decode(cls, batch: Batch) -> Self | None:
         names = [each.name for each in fields(cls)]
-        is_named = any(each.name == names[0] for each, _ in batch.copy.ListFields())
+        is_named = any(each.name == names[0] for each, _ in batch.call.ListFields())
         if not is_named and cls is not GetSnapshot:
             return None
-        return cls(*[getattr(batch.copy, name) for name in names])
+        return cls(*[getattr(batch.call, name) for name in names])
 
 
 class _MessageAnswer(Call[Answer]):
@@ -218,15 +218,15 @@ async def answer_call(handlers: Handlers, call: Call[Any], caller: PeerIdentity)
     """Have a call answered. Raise `Declined` only if its response has no field for a refusal."""
     try:
         return call.encode_answer(await handlers[type(call)](call, caller))
-    except Declined as refusal:
-        if call.field != "copy":
+    except Declined as error:
+        if call.field != "call":
             raise
-        return Batch(copy=CallEnvelope(refusal=str(refusal)))
+        return Batch(call=CallEnvelope(error=str(error)))
 
 
 def _to_json(value: object) -> Batch:
-    return Batch(copy=CallEnvelope(data=b"" if value is None else json.dumps(value).encode()))
+    return Batch(call=CallEnvelope(data=b"" if value is None else json.dumps(value).encode()))
 
 
 def _from_json(batch: Batch) -> Any:
-    return json.loads(batch.copy.data or b"null")
+    return json.loads(batch.call.data or b"null")

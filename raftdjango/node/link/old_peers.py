@@ -6,7 +6,7 @@ The version in a report is not evidence: 0.3 reads it from the installed package
 may belong to a later release. Releases 0.1 and 0.2 never report, and show their age by how they
 answer `CompareClusters`.
 
-This module is needed only while `OLDEST_SUPPORTED` is not later than `LAST_UNSTATED`.
+This module is needed only while `OLDEST_SUPPORTED` is not later than `LAST_UNANNOUNCED`.
 """
 
 from __future__ import annotations

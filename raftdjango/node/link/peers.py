@@ -26,7 +26,7 @@ class PeerRecord:
     round_trip_s: float | None = None
     clock_ahead_s: float | None = None
     """By how much this node's clock is ahead of that member's."""
-    differs_at: int = 0
+    diverged_at: int = 0
     """An index at which it has committed another entry than this node, or 0."""
     versions: dict[str, str] | None = None
 

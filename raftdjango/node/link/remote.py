@@ -189,6 +189,6 @@ def read_answer(call: Call[Answer], batch: Batch) -> Answer:
     """Return the answer in a response, or raise `CallFailed`."""
     if not batch.HasField(call.field):
         raise CallFailed(NO_ANSWER, "its answer is none")
-    if batch.copy.refusal:
-        raise CallFailed("declined", batch.copy.refusal)
+    if batch.call.error:
+        raise CallFailed("declined", batch.call.error)
     return call.decode_answer(batch)

@@ -36,7 +36,7 @@ from typing import TYPE_CHECKING
 from urllib.parse import quote, unquote
 
 from raftdjango import __version__
-from raftdjango.wire.releases import LAST_UNSTATED, is_supported, too_old
+from raftdjango.wire.releases import LAST_UNANNOUNCED, is_supported, too_old
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -195,7 +195,7 @@ def _new_boot(run: bytes = b"") -> bytes:
 
 def _check_release(peer: PeerIdentity) -> None:
     """Raise `InvalidSignature` if the peer's release is too old. See also `old_peers.py`."""
-    release = peer.release or f"{LAST_UNSTATED} or older"
+    release = peer.release or f"{LAST_UNANNOUNCED} or older"
     if not is_supported(release):
         raise InvalidSignature("old_release", f"{too_old(f'Node {peer.node_id!r}', release)}.")
 

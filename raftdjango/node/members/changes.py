@@ -55,7 +55,11 @@ class MembershipChanges(Part):
     def _lead(self) -> None:
         """As the leader, make the next change that the table of members asks for, if any."""
         state = self._state
-        if state.role is not Role.LEADER or state.stopping or state.level < MEMBERS_FORMAT_VERSION:
+        if (
+            state.role is not Role.LEADER
+            or state.stopping
+            or state.format_version < MEMBERS_FORMAT_VERSION
+        ):
             return
         status = self._core.status(monotonic_ms())
         if status.membership_pending or status.transferring or not self._roster.is_bound:

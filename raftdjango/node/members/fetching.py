@@ -115,7 +115,7 @@ class Fetcher:
 
     async def ask_to_join(self, request: Join) -> Admitted | AlreadyMember | NotAdmitted:
         """Ask each member once, until one of them accepts the request."""
-        complete_request = Join(versions=versions(), level=FORMAT_VERSION)
+        complete_request = Join(versions=versions(), format_version=FORMAT_VERSION)
         complete_request.MergeFrom(request)
         # `Bootstrap` logs the errors of a machine that was started without `--join`.
         subject = None if request.is_empty else "a place"

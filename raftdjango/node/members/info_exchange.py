@@ -62,12 +62,12 @@ class Facts(Part):
             self._raise_level(status)
             self._forget_left_addresses()
         me, url = state.roster.rows.get(state.node_id), state.settings.url.rstrip("/")
-        if me is not None and me.url != url and state.level >= MEMBERS_FORMAT_VERSION:
+        if me is not None and me.url != url and state.format_version >= MEMBERS_FORMAT_VERSION:
             facts.url = url
         # All members get this, since one that has moved may not know the leader. And a member that
         # cannot call this node says so in its response.
-        if is_leader or facts.url or state.leader is None or state.level < FORMAT_VERSION:
-            facts.level = FORMAT_VERSION
+        if is_leader or facts.url or state.leader is None or state.format_version < FORMAT_VERSION:
+            facts.format_version = FORMAT_VERSION
             state.send_to_all(facts)
         self._check_leader(status)
 
@@ -76,17 +76,23 @@ class Facts(Part):
         self._raft.compaction.hold(facts.held)
         for member in facts.members:
             # The leader may not know yet that this node has installed a copy.
-            is_behind = member.id == state.node_id and member.copy_from > state.applied_index
+            is_behind = (
+                member.id == state.node_id and member.snapshot_index_min > state.applied_index
+            )
             is_told = facts.term == state.term and not state.roster.is_left_out
             if is_behind and is_told and self._has_compared(sender):
-                state.take_copy("it lacks entries that the leader has no more", member.copy_from)
+                state.take_copy(
+                    "it lacks entries that the leader has no more", member.snapshot_index_min
+                )
         if facts.url and (known := state.roster.rows.get(sender)) and known.url != facts.url:
             self._raft.proposals.submit_own(ChangeMember(sender, facts.url))
 
     def _forget_left_addresses(self) -> None:
         """Take addresses that may be another site's out of the table, which new machines trust."""
         state = self._state
-        for row in state.at_left_addresses() if state.level >= MEMBERS_FORMAT_VERSION else ():
+        for row in (
+            state.at_left_addresses() if state.format_version >= MEMBERS_FORMAT_VERSION else ()
+        ):
             url = dict(state.roster.nodes).get(member_name(row.node_id), NOWHERE)
             self._raft.proposals.submit_own(ChangeMember(row.node_id, url))
 
@@ -98,15 +104,15 @@ class Facts(Part):
 
     def _raise_level(self, status: Status) -> None:
         state = self._state
-        if state.level >= FORMAT_VERSION or state.stopping or not state.roster.is_bound:
+        if state.format_version >= FORMAT_VERSION or state.stopping or not state.roster.is_bound:
             return
         told = state.peers.recent(MemberInfo, LEVEL_VALID_S)
         # A first member that has never run must have the level when it comes, as a new one must.
         others = {member.id for member in status.members} - {state.node_id} - state.roster.never_ran
         common = min(
-            [FORMAT_VERSION, *(told[each].level if each in told else 0 for each in others)]
+            [FORMAT_VERSION, *(told[each].format_version if each in told else 0 for each in others)]
         )
-        if common > state.level:
+        if common > state.format_version:
             logger.info("All members know level %d: the cluster is raised to it", common)
             self._raft.proposals.submit_own(RaiseFormatVersion(common))
 

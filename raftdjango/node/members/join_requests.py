@@ -97,14 +97,14 @@ class JoinRequests(Part):
             if member.HasField("last_contact_ms") and silent_ms < silence_limit_ms(state.settings):
                 live_ids.add(member.id)
             if member.id == name:
-                snapshot_index = member.copy_from
+                snapshot_index = member.snapshot_index_min
 
         has_formed = bool(state.cluster_id)
         was_announced = member_id(name, b"") in roster.rows
         was_admitted = member_id(name, machine.incarnation) in roster.rows
         return ClusterView(
             has_formed=has_formed,
-            level=state.level,
+            level=state.format_version,
             has_leader=state.leader is not None,
             has_caught_up=state.has_caught_up,
             split_brain=state.problems[Kind.YIELDS] or state.problems[Kind.ASKS_FOR_OTHER_CLUSTERS],
@@ -156,7 +156,7 @@ def _applicant(machine: PeerIdentity, request: Join) -> Applicant:
         incarnation=machine.incarnation,
         url=request.url,
         release=request.versions.get(PACKAGE, ""),
-        level=request.level,
+        level=request.format_version,
         wants_to_observe=request.observer,
         is_self_joining=request.is_empty,
         former_incarnation=request.replaces,

@@ -60,7 +60,7 @@ class MemberComparer(Comparer):
         await asyncio.gather(super().run(), every(1.0, self._propose_if_due))
 
     def propose(self) -> bool:
-        if is_possible := self._state.level >= RESTORE_FORMAT_VERSION:
+        if is_possible := self._state.format_version >= RESTORE_FORMAT_VERSION:
             self._proposals.submit_own(Compare())
         return is_possible
 

@@ -133,7 +133,9 @@ class LogCompactor(Part):
         # A copy that this node fetches may be as old as the applied index. The log must keep all
         # later entries then.
         state = self._state
-        return state.level >= COMPACTION_LEVEL and not (state.need or state.tasks.is_closed)
+        return state.format_version >= COMPACTION_LEVEL and not (
+            state.need or state.tasks.is_closed
+        )
 
     def _look(self) -> None:
         index = self._core.applied_index

@@ -24,7 +24,7 @@ def facts_of(status: Status) -> MemberInfo:
             id=member.id,
             match_index=status.last_index if member.id == status.node_id else member.match_index,
             last_contact_ms=member.last_contact_ms,
-            copy_from=status.first_index - 1 if member.state == "snapshot" else 0,
+            snapshot_index_min=status.first_index - 1 if member.state == "snapshot" else 0,
         )
     return facts
 

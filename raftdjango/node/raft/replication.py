@@ -166,7 +166,7 @@ class Replication(Part):
         if batch.hand_over_to not in {"", state.node_id}:
             self.leadership.begin_handover(batch.hand_over_to)
         self._writes.on_applied(batch)
-        state.level = batch.level
+        state.format_version = batch.format_version
         self.locks.on_applied()
         self.loop.applied(batch.last_index)
 
@@ -231,7 +231,7 @@ class Replication(Part):
 
     def on_batch(self, sender: str, items: Sequence[PeerItem]) -> None:
         loop = self.loop
-        if self._state.peers[sender].differs_at:
+        if self._state.peers[sender].diverged_at:
             items = [item for item in items if type(item) is MemberReport]
         for item in items:
             if isinstance(item, Message):
@@ -347,7 +347,9 @@ class Replication(Part):
     def _describe_lag(self) -> str:
         state, core = self._state, self._state.core
         facts = told_by(state.peers, core.leader, core.current_term)
-        if facts and any(each.copy_from for each in facts.members if each.id == state.node_id):
+        if facts and any(
+            each.snapshot_index_min for each in facts.members if each.id == state.node_id
+        ):
             return "it lacks entries that the leader has no more, and takes a copy of the database"
         if (lag := core.commit_index - state.applied_index) > READY_LAG_MAX:
             return f"{lag} committed entries are not applied yet"

@@ -44,7 +44,7 @@ class GroupState(MemberContext):
         """This node's id in Raft. For a machine that joined later, it includes the incarnation."""
         self.peers, self.history = Peers(), opened.history
         self.applied_index = opened.applier.state.applied_index
-        self.level = opened.applier.state.level
+        self.format_version = opened.applier.state.format_version
         self.term = opened.store.hard_state.current_term
         self.role = Role.FOLLOWER
         self.role_since_ms = 0

@@ -45,7 +45,7 @@ def encode_entries(message: Entries, entries: Sequence[FeedEntry]) -> None:
             term=each.term,
             cluster_ms=each.cluster_ms,
             command=each.command,
-            verdict=each.verdict,
+            apply_result=each.apply_result,
             rejection=each.rejection,
         )
 
@@ -59,7 +59,7 @@ def decode_entries(message: Entries) -> list[FeedEntry]:
             each.cluster_ms,
             0,
             each.command if each.HasField("command") else None,
-            each.verdict,
+            each.apply_result,
             each.rejection,
         )
         for index, each in enumerate(message.entries, message.after.index + 1)

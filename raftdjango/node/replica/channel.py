@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.node.link.batches import OVERHEAD_BYTES, PIECE_BYTES
 from raftdjango.node.link.stream import SignedStream
-from raftdjango.wire.replica_pb2 import Frame, Piece
+from raftdjango.wire.replica_pb2 import Fragment, Frame
 
 if TYPE_CHECKING:
     from raftdjango.conf import Settings
@@ -63,22 +63,22 @@ class Channel(SignedStream):
             data = self._unsent.popleft()
             if rest := data[PIECE_BYTES:]:
                 self._unsent.appendleft(rest)
-            piece = Piece(data=bytes(data[:PIECE_BYTES]), is_last=not rest)
-            self.write(Frame(piece=piece).SerializeToString())
+            fragment = Fragment(data=bytes(data[:PIECE_BYTES]), is_last=not rest)
+            self.write(Frame(fragment=fragment).SerializeToString())
             # One piece per iteration of the loop lets a member's heartbeats out in between.
             asyncio.get_running_loop().call_soon(self._on_writable)
 
     def _on_frame(self, data: bytes) -> None:
         try:
             frame = Frame.FromString(data)
-            if not frame.HasField("piece"):
+            if not frame.HasField("fragment"):
                 self.receive(frame)
                 return
-            self._pieces += frame.piece.data
+            self._pieces += frame.fragment.data
             if len(self._pieces) > self._bytes_max:
                 reason = "Have RAFTDJANGO['TRANSACTION_BYTES_MAX'] the same on all machines"
                 self.end("too_large", f"it sent more than this node takes at once. {reason}")
-            elif frame.piece.is_last:
+            elif frame.fragment.is_last:
                 whole, self._pieces = self._pieces, bytearray()
                 self.receive(Frame.FromString(bytes(whole)))
         except OSError as error:

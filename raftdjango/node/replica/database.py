@@ -69,7 +69,7 @@ class ReplicaDatabase(LocalDatabase):
                 index=index, term=applied.applied_term, cluster_ms=applied.time_ms
             )
             """The last entry that the database shows, or that waits for the applier."""
-            state.note_applied(self.received, applied.level)
+            state.note_applied(self.received, applied.format_version)
             if reason := read_marker(state.directory).differs if index else "its database is empty":
                 raise SnapshotNeeded(reason)
             applier = Applier(connection, lock_timeout_s=APPLIER_LOCK_TIMEOUT_S)
@@ -106,11 +106,11 @@ class ReplicaDatabase(LocalDatabase):
             return
         entries = [self._unapplied.popleft() for _ in batch.applied]
         for entry, applied in zip(entries, batch.applied, strict=True):
-            if entry.verdict and not entry.has_effect_of(applied.recorded):
+            if entry.apply_result and not entry.has_same_effect(applied.recorded):
                 self.runner.stop()
                 state.differs(f"its database gives entry {entry.index} another verdict")
                 return
-        state.note_applied(position_of(entries[-1]), batch.level)
+        state.note_applied(position_of(entries[-1]), batch.format_version)
         if batch.members:
             state.note_members(batch.members)
         self._on_entries(entries)

@@ -203,9 +203,9 @@ class Follower(Part):
 
     async def _download(self, download: Download, link: Uplink) -> None:
         state, self._spool = self._state, Spool(self._state.directory)
-        shown_index = 0 if read_marker(state.directory).has_forked else state.applied_index
+        visible_index = 0 if read_marker(state.directory).has_forked else state.applied_index
         begun = next(iter(unfinished_copies(state)), b"")
-        link.send(Frame(follow=Follow(name=state.machine, shown_index=shown_index, mark=begun)))
+        link.send(Frame(follow=Follow(name=state.machine, visible_index=visible_index, mark=begun)))
         await link.wait_for(self._admitted)
         reason = state.need.reason if state.need else ""
         logger.info("Group %s: %s. Copying that of %s.", state.name, reason, link.url)
@@ -248,11 +248,11 @@ class Follower(Part):
                 self._on_entries(link, frame.entries)
             case "relayed":
                 self._relay.on_relayed(frame.relayed)
-            case "facts":
-                if reason := self._judge(frame.facts):
+            case "source_info":
+                if reason := self._judge(frame.source_info):
                     self.leave(reason)
                 elif link is self._link:
-                    self._take_facts(frame.facts)
+                    self._take_facts(frame.source_info)
 
     def _on_entries(self, link: Uplink, message: Entries) -> None:
         if not self._admitted.done():
@@ -278,12 +278,12 @@ class Follower(Part):
 
     def _judge(self, facts: SourceInfo) -> str:
         """Return why the source is of no use, or "". Have a database replaced that is wrong."""
-        state, refusal, mine = self._state, facts.refusal, self._state.cluster_id
+        state, refusal, mine = self._state, facts.error, self._state.cluster_id
         if refusal == SourceInfo.OUT_OF_SERVICE:
             return f"it is out of service: {facts.reason}"
-        if facts.level > FORMAT_VERSION:
+        if facts.format_version > FORMAT_VERSION:
             self._note_fault(
-                f"the cluster is of level {facts.level}, and this version of raftdjango knows "
+                f"the cluster is of level {facts.format_version}, and this version of raftdjango knows "
                 f"level {FORMAT_VERSION}. Upgrade this node"
             )
             return "it runs a later release"

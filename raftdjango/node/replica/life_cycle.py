@@ -174,11 +174,11 @@ class Replica(LifeCycle[ReplicaState]):
     def facts(self) -> SourceInfo:
         state, is_unfit = self._state, self._state.problems.blocking(Blocks.FEEDING)
         return SourceInfo(
-            refusal=SourceInfo.OUT_OF_SERVICE if is_unfit else SourceInfo.NONE,
+            error=SourceInfo.OUT_OF_SERVICE if is_unfit else SourceInfo.NONE,
             reason=not_ready_reason(state),
             name=state.machine,
             cluster_id=state.cluster_id,
-            level=state.level,
+            format_version=state.format_version,
             cluster_time_ms=state.cluster_time_ms() if state.knows_time else 0,
             commit_index=state.commit_index,
             leader=state.leader,

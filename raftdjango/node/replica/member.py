@@ -67,11 +67,11 @@ class MemberSource(Part):
             and not state.problems.blocking(Blocks.FEEDING)
         )
         return SourceInfo(
-            refusal=SourceInfo.NONE if is_fit else SourceInfo.OUT_OF_SERVICE,
+            error=SourceInfo.NONE if is_fit else SourceInfo.OUT_OF_SERVICE,
             reason=not_ready_reason(state),
             name=state.machine,
             cluster_id=state.cluster_id,
-            level=state.level,
+            format_version=state.format_version,
             cluster_time_ms=state.cluster_time_ms(),
             commit_index=state.commit_index,
             leader=member_name(state.leader or ""),

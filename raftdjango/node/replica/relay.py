@@ -20,7 +20,14 @@ from typing import TYPE_CHECKING
 from raftdjango import __version__
 from raftdjango.node.app_socket.sessions import WAIT_S_MAX, check_hello
 from raftdjango.node.raft.proposals.pending import NOTICE_S
-from raftdjango.wire.application_pb2 import Answer, KeepLock, LockState, Refusal, Request, Unlock
+from raftdjango.wire.application_pb2 import (
+    ErrorResponse,
+    KeepLock,
+    LockState,
+    Request,
+    Response,
+    Unlock,
+)
 from raftdjango.wire.replica_pb2 import Frame, Relayed
 from raftdjango.write_lock.fairness import LockFairness
 from raftdjango.write_lock.node import LAG_MAX
@@ -105,7 +112,7 @@ class Relay:
         if (session := self.sessions.get(relayed.session)) is None:
             return
         if relayed.message:
-            session.on_answer(Answer.FromString(relayed.message))
+            session.on_answer(Response.FromString(relayed.message))
         else:
             session.connection.close()
 
@@ -130,7 +137,7 @@ class _Open:
     request: Request
     """The request, without its command."""
     deadline: float
-    answer: Answer | None = None
+    answer: Response | None = None
     """The answer that is held back, until the database shows `index`."""
     index: int = 0
     granted_at: float = 0.0
@@ -170,7 +177,7 @@ class RelaySession:
         elif body is None or not self._is_greeted:
             self.connection.malformed(request.sequence, "expected a hello first, then requests")
         elif body == "get_status" and not (wanted.activity or wanted.of_member):
-            self._send(request, Answer(status={"json": json.dumps(relay.status())}))
+            self._send(request, Response(status={"json": json.dumps(relay.status())}))
         elif (declined := self._decline(request, body)) is not None:
             self._send(request, declined)
         else:
@@ -192,20 +199,20 @@ class RelaySession:
         cluster_id = b"" if state.must_reopen.is_set() else state.cluster_id
         if check_hello(self.connection, request, state.name, state.database, cluster_id):
             self._is_greeted = True
-            answer = Answer()
+            answer = Response()
             answer.welcome.release = __version__
             answer.welcome.cluster_id, answer.welcome.node_id = cluster_id, state.machine
             answer.welcome.transaction_bytes_max = state.settings.transaction_bytes_max
             self._send(request, answer)
 
-    def _decline(self, request: Request, body: str) -> Answer | None:
+    def _decline(self, request: Request, body: str) -> Response | None:
         """Return the answer to a request that cannot be passed on now, or else None."""
         state, relay = self._state, self._relay
         if body in {"keep_lock", "unlock"}:
-            return None if state.link else Answer(lock_state=LockState())
+            return None if state.link else Response(lock_state=LockState())
         token = request.propose.proposal_id or request.lock.proposal_id
         if state.stopping and not (token and token == relay.holder[0]):
-            return _refusal(Refusal.STOPPING, f"Replica {state.machine} is being stopped.")
+            return _refusal(ErrorResponse.STOPPING, f"Replica {state.machine} is being stopped.")
         if state.link is None:
             explanation = f"replica {state.machine} is not ready: {state.why_unfed().rstrip('.')}"
         elif body != "get_status" and (process := relay.held_up()):
@@ -214,10 +221,10 @@ class RelaySession:
             return None
         # `CommitUncertain.resolve()` asks by an entry, and means to wait for the end of an outage.
         if not (state.fault or state.is_read_only) or request.refresh.by_entry:
-            return _refusal(Refusal.BUSY, f"{explanation}.")
+            return _refusal(ErrorResponse.BUSY, f"{explanation}.")
         if body == "lock":
-            return Answer(lock_state=LockState(reason=explanation))
-        return _refusal(Refusal.UNAVAILABLE, f"Nothing was written: {explanation}.")
+            return Response(lock_state=LockState(reason=explanation))
+        return _refusal(ErrorResponse.UNAVAILABLE, f"Nothing was written: {explanation}.")
 
     def _pass_on(self, request: Request, body: str) -> None:
         state, relay = self._state, self._relay
@@ -240,12 +247,13 @@ class RelaySession:
         relay.send(self._number, request.SerializeToString())
         if body == "propose":
             pending.request = Request(
-                sequence=request.sequence, propose={"patient": request.propose.patient}
+                sequence=request.sequence,
+                propose={"wait_while_applying": request.propose.wait_while_applying},
             )
 
     # -- answers ---------------------------------------------------------------------------------
 
-    def on_answer(self, answer: Answer) -> None:
+    def on_answer(self, answer: Response) -> None:
         """Pass on an answer from the source, now or when the database shows its entry."""
         if not answer.time_may_lag and answer.cluster_time_ms:
             self._state.note_time(answer.cluster_time_ms)
@@ -273,7 +281,7 @@ class RelaySession:
         else:
             self._hold(pending, answer, index)
 
-    def _hold(self, pending: _Open, answer: Answer, index: int) -> None:
+    def _hold(self, pending: _Open, answer: Response, index: int) -> None:
         pending.answer, pending.index = answer, index
         self._relay.holding.add(self)
         delay_s = NOTICE_S
@@ -286,14 +294,14 @@ class RelaySession:
         now, is_repeated = self._state.now(), pending.request.lock.proposal_id == self._lapsed
         return pending.granted_at + self._relay.turns.patience_s(now, is_repeated=is_repeated) - now
 
-    def _keep_waiting(self) -> Answer:
+    def _keep_waiting(self) -> Response:
         """Return the answer to a worker whose turn has to wait for this replica."""
         turns, now = self._relay.turns, self._state.now()
         turns.on_kept(now)
         explanation = (
             f"this replica {turns.describe(now)}; check its disk" if turns.is_slow else LAGS
         )
-        return Answer(lock_state=LockState(waiting=True, reason=explanation))
+        return Response(lock_state=LockState(waiting=True, reason=explanation))
 
     def release(self) -> None:
         """Send the held answers whose entries the database shows now."""
@@ -309,7 +317,7 @@ class RelaySession:
         if _grants_write_lock(request, answer) and self._patience_left_s(pending) > 0:
             # Neither the source nor the worker would bear the silence.
             relay.send_own(Request(keep_lock=KeepLock(proposal_id=token)))
-            self._send(request, Answer(applying={}))
+            self._send(request, Response(applying={}))
             relay.turns.on_kept(now)
             self._hold(pending, answer, pending.index)
         elif _grants_write_lock(request, answer):
@@ -319,16 +327,20 @@ class RelaySession:
             self._finish(pending, self._keep_waiting())
         elif answer.lock_state.waiting:
             self._finish(pending, answer)
-        elif request.propose.patient and not relay.held_up():
-            self._send(request, Answer(applying={}))
+        elif request.propose.wait_while_applying and not relay.held_up():
+            self._send(request, Response(applying={}))
             pending.deadline = max(pending.deadline, time.monotonic() + NOTICE_S)
             self._hold(pending, answer, pending.index)
         elif time.monotonic() < pending.deadline:
             self._hold(pending, answer, pending.index)
         elif request.HasField("lock"):
-            self._finish(pending, Answer(lock_state=LockState(reason=LAGS)))
+            self._finish(pending, Response(lock_state=LockState(reason=LAGS)))
         else:
-            reason = Refusal.UNCERTAIN if request.HasField("propose") else Refusal.UNAVAILABLE
+            reason = (
+                ErrorResponse.UNCERTAIN
+                if request.HasField("propose")
+                else ErrorResponse.UNAVAILABLE
+            )
             explanation = (
                 f"Replica {self._state.machine} could not apply entry {pending.index} in time"
             )
@@ -336,7 +348,7 @@ class RelaySession:
                 explanation += f": the local database's write lock is held by {process}"
             self._finish(pending, _refusal(reason, f"{explanation}."))
 
-    def _finish(self, pending: _Open, answer: Answer) -> None:
+    def _finish(self, pending: _Open, answer: Response) -> None:
         del self.open[pending.request.sequence]
         if pending.timer is not None:
             pending.timer.cancel()
@@ -348,16 +360,16 @@ class RelaySession:
             self._relay.turns.on_turn(answer.lock_state.index, now - pending.granted_at, now)
         self._send(pending.request, answer)
 
-    def _send(self, request: Request, answer: Answer) -> None:
+    def _send(self, request: Request, answer: Response) -> None:
         state = self._state
-        answer.sequence, answer.level = request.sequence, state.level
+        answer.sequence, answer.format_version = request.sequence, state.format_version
         answer.cluster_time_ms, answer.time_may_lag = state.cluster_time_ms(), not state.knows_time
         self.connection.answer(answer)
 
 
-def _grants_write_lock(request: Request, answer: Answer) -> bool:
+def _grants_write_lock(request: Request, answer: Response) -> bool:
     return answer.lock_state.granted and request.HasField("lock") and not request.lock.rows
 
 
-def _refusal(reason: Refusal.Reason, message: str) -> Answer:
-    return Answer(refusal=Refusal(reason=reason, message=message))
+def _refusal(reason: ErrorResponse.Reason, message: str) -> Response:
+    return Response(error=ErrorResponse(reason=reason, message=message))

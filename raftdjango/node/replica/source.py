@@ -19,7 +19,7 @@ from raftdjango.node.link.signing import PeerIdentity, Signer, frame_keys
 from raftdjango.node.replica.applied import encode_entries, position_of, size_of
 from raftdjango.node.replica.channel import REPLICA, SOURCE, WINDOW_BYTES, Channel
 from raftdjango.node.tasks import offload
-from raftdjango.wire.application_pb2 import Answer, Request
+from raftdjango.wire.application_pb2 import Request, Response
 from raftdjango.wire.peer_pb2 import Batch, CallEnvelope
 from raftdjango.wire.replica_pb2 import Frame, Position, Relayed, SourceInfo
 
@@ -166,16 +166,18 @@ class Downlink(Channel):
             case "follow":
                 self._begin(self._admit(frame.follow))
             case "tree":
-                self.send(Frame(call=frame.call, tree=self._source.host.tree.answer(frame.tree)))
+                self.send(
+                    Frame(call_id=frame.call_id, tree=self._source.host.tree.answer(frame.tree))
+                )
             case _ if self.sent is None:
                 pass
             case "relayed":
                 self._on_relayed(frame.relayed.session, frame.relayed.message)
-            case "taken_bytes":
-                self._room_bytes += frame.taken_bytes
+            case "credit_bytes":
+                self._room_bytes += frame.credit_bytes
                 self.on_clear()
-            case "copy":
-                self._begin(self._answer(frame.call, CallEnvelope.FromString(frame.copy)))
+            case "call":
+                self._begin(self._answer(frame.call_id, CallEnvelope.FromString(frame.call)))
 
     def _begin(self, work: Coroutine[None, None, None]) -> None:
         def on_done(task: asyncio.Task[None]) -> None:
@@ -208,10 +210,10 @@ class Downlink(Channel):
         """Begin to feed the replica, or tell it why not."""
         source, entries = self._source, self._source.entries
         has_entries = follow.HasField("after")
-        if not source.host.facts().refusal and not 0 < follow.after.index <= entries.last_index:
+        if not source.host.facts().error and not 0 < follow.after.index <= entries.last_index:
             # A copy, too, must not take the replica's workers back to older data.
             is_fresh = await self._refresh()
-            if entries.last_index < max(follow.after.index, follow.shown_index):
+            if entries.last_index < max(follow.after.index, follow.visible_index):
                 self._refuse(SourceInfo.FORKED if is_fresh else SourceInfo.BEHIND)
                 return
         try:
@@ -220,7 +222,7 @@ class Downlink(Channel):
             self._refuse(SourceInfo.GONE)
             return
         is_forked = has_entries and (position != follow.after or self._has_another_command(follow))
-        if (facts := source.host.facts()).refusal or is_forked:
+        if (facts := source.host.facts()).error or is_forked:
             self._refuse(SourceInfo.FORKED)
             return
         self._name, self.sent = follow.name, position
@@ -239,7 +241,7 @@ class Downlink(Channel):
         entries, copies = self._source.entries, self._source.host.copies
         # A replica can finish the copy that it has begun only if it gets the entries since that.
         index = copies.index_of(follow.mark) if copies and not follow.HasField("after") else 0
-        if max(follow.shown_index, 1) <= index <= entries.last_index:
+        if max(follow.visible_index, 1) <= index <= entries.last_index:
             with suppress(FeedGap):
                 return await entries.begin_after(index)
         return await entries.begin_after(follow.after.index or entries.last_index)
@@ -263,17 +265,17 @@ class Downlink(Channel):
         finally:
             session.closed()
 
-    def _refuse(self, refusal: SourceInfo.Refusal) -> None:
+    def _refuse(self, refusal: SourceInfo.ErrorCode) -> None:
         """Refuse, for this reason unless the source is out of service."""
         facts = self._source.host.facts()
-        facts.refusal = facts.refusal or refusal
+        facts.error = facts.error or refusal
         self.send_facts(facts)
 
     def send_facts(self, facts: SourceInfo) -> None:
         """Send the source's facts. After a refusal, the replica ends the stream."""
-        self.send(Frame(facts=facts))
-        if facts.refusal:
-            self._dismiss(facts.reason or SourceInfo.Refusal.Name(facts.refusal).lower())
+        self.send(Frame(source_info=facts))
+        if facts.error:
+            self._dismiss(facts.reason or SourceInfo.ErrorCode.Name(facts.error).lower())
 
     def on_clear(self) -> None:
         """Send the next batch of entries, if the replica and the socket have room for it."""
@@ -294,11 +296,11 @@ class Downlink(Channel):
             asyncio.get_running_loop().call_soon(self.on_clear)
 
     async def _answer(self, number: int, request: CallEnvelope) -> None:
-        call, calls = decode_call("copy", Batch(copy=request)), self._source.host.calls
-        answer = CallEnvelope(refusal="its database is closed")
+        call, calls = decode_call("copy", Batch(call=request)), self._source.host.calls
+        answer = CallEnvelope(error="its database is closed")
         if call is not None and type(call) in calls:
-            answer = (await answer_call(calls, call, PeerIdentity(REPLICA))).copy
-        self.send(Frame(call=number, copy=answer.SerializeToString()))
+            answer = (await answer_call(calls, call, PeerIdentity(REPLICA))).call
+        self.send(Frame(call_id=number, call=answer.SerializeToString()))
 
     # -- workers ---------------------------------------------------------------------------------
 
@@ -331,7 +333,7 @@ class _Worker(Answering):
         self._stream = stream
         self._number = number
 
-    def answer(self, answer: Answer) -> None:
+    def answer(self, answer: Response) -> None:
         self._stream.on_clear()  # The worker waits for the entries that the answer names.
         self._send(answer.SerializeToString())
 
@@ -349,9 +351,9 @@ class _Caller(Answering):
     def __init__(self) -> None:
         self.is_refreshed: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
 
-    def answer(self, answer: Answer) -> None:
+    def answer(self, answer: Response) -> None:
         if not self.is_refreshed.done():
             self.is_refreshed.set_result(answer.HasField("refreshed"))
 
     def close(self) -> None:
-        self.answer(Answer())
+        self.answer(Response())

@@ -65,10 +65,10 @@ class ReplicaState(Context):
         self.reopen(SnapshotNeeded(reason))
         write_marker(self.directory, DivergenceMarker(differs=reason, has_forked=has_forked))
 
-    def note_applied(self, last: Position, level: int) -> None:
+    def note_applied(self, last: Position, format_version: int) -> None:
         """Take the last entry that the database shows."""
         self.applied_index, self.term, self._applied_ms = last.index, last.term, last.cluster_ms
-        self.level = level
+        self.format_version = format_version
 
     def note_members(self, rows: Iterable[MemberRow]) -> None:
         """Take the table of members that the database has."""

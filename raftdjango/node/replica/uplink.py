@@ -69,30 +69,30 @@ class Uplink(Channel):
         return cls(opened, settings, url)
 
     def receive(self, frame: Frame) -> None:
-        if not frame.call:
+        if not frame.call_id:
             self.on_frame(self, frame)
-        elif (answer := self._calls.pop(frame.call, None)) is not None:
+        elif (answer := self._calls.pop(frame.call_id, None)) is not None:
             answer.set_result(frame)
 
     def give_room(self) -> None:
         """Let the source send as many bytes of entries as have come, if that is worth a frame."""
         if self.untaken_bytes >= WINDOW_BYTES // 8:
-            self.send(Frame(taken_bytes=self.untaken_bytes))
+            self.send(Frame(credit_bytes=self.untaken_bytes))
             self.untaken_bytes = 0
 
     async def exchange(self, frame: Frame) -> Frame:
         """Send a frame and return its answer. Raise `SourceLost` if the stream ends first."""
-        frame.call = self._last_call = self._last_call + 1
+        frame.call_id = self._last_call = self._last_call + 1
         answer: asyncio.Future[Frame] = asyncio.get_running_loop().create_future()
-        self._calls[frame.call] = answer
+        self._calls[frame.call_id] = answer
         self.send(frame)
         await self.wait_for(answer)
         return answer.result()
 
     async def call(self, call: Call[Answer]) -> Answer:
         """Return the source's answer to a call, or raise `CallFailed` or `SourceLost`."""
-        frame = await self.exchange(Frame(copy=call.encode().copy.SerializeToString()))
-        return read_answer(call, Batch(copy=CallEnvelope.FromString(frame.copy)))
+        frame = await self.exchange(Frame(call=call.encode().call.SerializeToString()))
+        return read_answer(call, Batch(call=CallEnvelope.FromString(frame.call)))
 
     async def wait_for(self, future: asyncio.Future[Any]) -> None:
         """Wait until the future is done, or raise `SourceLost` if the stream ends first."""

@@ -85,7 +85,7 @@ class Readiness(Part):
             "node": context.machine,
             "group": context.name,
             "cluster_id": context.cluster_id.hex(),
-            "level": context.level,
+            "level": context.format_version,
             "applied_index": context.applied_index,
             "ready": not reason,
             "not_ready_reason": reason,

@@ -108,10 +108,10 @@ class MemberReports(Part):
                 logger.warning("%s", difference)
         self._lost_writes.on_report(sender, report)
         # The indexes of another history say nothing of this node's lag.
-        self._committed = 0 if peer.differs_at else max(self._committed, report.commit_index)
+        self._committed = 0 if peer.diverged_at else max(self._committed, report.commit_index)
         peer.versions, peer.heard_at, peer.gone_at = versions, now, None
         peer.lag = max(0, self._commit_index - report.applied_index)
-        if report.state in SERVING and not peer.differs_at:
+        if report.state in SERVING and not peer.diverged_at:
             self._turns.compare(report.applied_index, self._state.applied_index, now)
         # After a reboot, an echo may be of the clock that this machine had before.
         if report.HasField("echo_s") and self._began <= report.echo_s <= now:

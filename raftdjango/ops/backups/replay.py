@@ -86,11 +86,11 @@ class Replay:
 
     def _compare(self, entries: Sequence[FeedEntry], verdicts: Sequence[bytes]) -> None:
         for entry, verdict in zip(entries, verdicts, strict=False):
-            if not entry.has_effect_of(verdict):
+            if not entry.has_same_effect(verdict):
                 reason = gettext(
                     "ends differently than it did on the cluster (here: %(here)s; there: "
                     "%(there)s). Another program than Django may have written to a node's database."
-                ) % {"here": _describe(verdict), "there": _describe(entry.verdict)}
+                ) % {"here": _describe(verdict), "there": _describe(entry.apply_result)}
                 raise _failure(entry, reason)
 
 

@@ -141,7 +141,9 @@ class PendingRestore:
         expires_at_ms = min(now_ms + int(2000 * APPLY_TIMEOUT_S), self._until_ms)
         command = encode_command(Command(proposal_id, expires_at_ms, Restore(digest)))
         try:
-            outcome = client.propose(proposal_id, command, timeout_s=APPLY_TIMEOUT_S, patient=True)
+            outcome = client.propose(
+                proposal_id, command, timeout_s=APPLY_TIMEOUT_S, wait_while_applying=True
+            )
         except CommitUncertain as uncertain:
             raise OperationAborted(
                 gettext(

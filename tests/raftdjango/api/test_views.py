@@ -96,7 +96,7 @@ class TestMessages:
 
     def test_a_copy_is_for_signed_members_alone(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
-            body, path = Batch(copy=CallEnvelope()).SerializeToString(), COPY_PATH
+            body, path = Batch(call=CallEnvelope()).SerializeToString(), COPY_PATH
             for signature, code in [("", "unsigned"), (n1.sign(body), "bad_signature")]:
                 headers = {"Content-Type": PROTOBUF, "Authorization": signature}
                 response = requests.post(
@@ -117,7 +117,7 @@ class TestMessages:
             n2.group.handlers[Upload] = answer
 
             def exchange() -> None:
-                body = Batch(copy=CallEnvelope(until_ms=1, data=bytes(size))).SerializeToString()
+                body = Batch(call=CallEnvelope(until_ms=1, data=bytes(size))).SerializeToString()
                 headers = {"Content-Type": PROTOBUF, "Authorization": n1.sign(body, path)}
                 response = requests.post(
                     n2.url + path, data=body, headers=headers, timeout=TIMEOUT_S

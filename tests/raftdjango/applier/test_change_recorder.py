@@ -31,8 +31,8 @@ from raftdjango.entries import (
     encode_command,
 )
 from raftdjango.system_tables.events import (
-    KEPT_MS,
     LEASE_MS,
+    RETENTION_MS,
     Position,
     find_subscription,
     read_changes,
@@ -258,7 +258,7 @@ def test_changes_stay_until_every_task_was_sent_them(node: Replica) -> None:
     index = node.state.applied_index
     node.do(Subscribe("item", "task", sent=(index + 1, 0)))
     node.do(Subscribe("item", "slow", sent=(index, 1)))
-    pass_time(node, 2 * KEPT_MS)
+    pass_time(node, 2 * RETENTION_MS)
     assert len(changes(node, first=0)) == 2
     node.do(Subscribe("item", "slow", sent=(index + 1, 0)))
     node.do(Subscribe("item", "slow", sent=(index, 1)))  # From a scheduler that was cut off.
@@ -269,7 +269,7 @@ def test_changes_stay_until_every_task_was_sent_them(node: Replica) -> None:
 def test_changes_stay_ten_minutes_for_watchers(node: Replica) -> None:
     node.apply(sql("INSERT INTO part VALUES (1, 'top')"))
     index = node.state.applied_index
-    pass_time(node, KEPT_MS - 2 * PRUNE_EVERY)
+    pass_time(node, RETENTION_MS - 2 * PRUNE_EVERY)
     assert len(changes(node, "part", 0)) == 1
     pass_time(node, PRUNE_EVERY)
     assert changes(node, "part", 0) == []
@@ -279,11 +279,11 @@ def test_changes_stay_ten_minutes_for_watchers(node: Replica) -> None:
 
 
 def test_a_subscription_ends_unless_it_is_renewed(node: Replica) -> None:
-    assert LEASE_MS + KEPT_MS < NEVER_MS
+    assert LEASE_MS + RETENTION_MS < NEVER_MS
     node.apply(node.delete(ITEM, 1))
-    pass_time(node, LEASE_MS - KEPT_MS)
+    pass_time(node, LEASE_MS - RETENTION_MS)
     node.do(Subscribe("part", ""))
-    pass_time(node, KEPT_MS)
+    pass_time(node, RETENTION_MS)
     node.apply(sql("INSERT INTO part VALUES (2, 'top')"), sql("UPDATE item SET n = 1"))
     assert (changes(node, first=0), len(changes(node, "part"))) == ([], 1)
     node.do(Subscribe("item", "task"))

@@ -118,7 +118,7 @@ def test_tables_of_another_format_are_refused(replica):
     with pytest.raises(EnvironmentFault, match=r"format 3.*Upgrade this node"):
         Applier(node.connection).prepare()
     node.connection.execute("UPDATE raftdjango_state SET format = 1")
-    with pytest.raises(EnvironmentFault, match=r"format 1.*Begin with a new database"):
+    with pytest.raises(EnvironmentFault, match=r"format 1.*load it into a new database"):
         Applier(node.connection).prepare()
 
 
@@ -130,10 +130,10 @@ def test_a_higher_level_stops_an_applier_but_no_worker(tmp_path):
             "INSERT INTO raftdjango_lock VALUES ('level', x'', ?)", (FORMAT_VERSION + 1,)
         )
         with pytest.raises(
-            EnvironmentFault, match=rf"level {FORMAT_VERSION + 1}.*Upgrade this node"
+            EnvironmentFault, match=rf"format version {FORMAT_VERSION + 1}.*Upgrade this node"
         ):
             Applier(connection).prepare()
-    assert local_state(path).level == FORMAT_VERSION + 1
+    assert local_state(path).format_version == FORMAT_VERSION + 1
     assert local_outcome(path, b"unknown") == (None, local_state(path))
     assert not_adopted(path) == ""
 

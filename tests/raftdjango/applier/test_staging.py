@@ -28,7 +28,7 @@ from raftdjango.entries import (
     decode_command,
     encode_command,
 )
-from raftdjango.entries.locked_rows import written
+from raftdjango.entries.locked_rows import written_rows
 from raftdjango.node.database.applier_runner import apply_log
 from tests.raftdjango.applier.replica import Replica
 from tests.raftdjango.ops.databases import stock_database
@@ -105,7 +105,7 @@ def test_later_keys_lie_behind_the_rows():
 
 def test_new_rows_do_not_wait_for_locked_ones():
     insert = Replica(SCHEMA).command(InsertStaged(T, 0, 3))
-    assert written(insert, {"t": [()]}) == []
+    assert written_rows(insert, {"t": [()]}) == []
 
 
 def test_the_event_loop_applies_none_of_it():

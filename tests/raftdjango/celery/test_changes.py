@@ -223,7 +223,7 @@ class TestOnChange(Listening, TransactionTestCase):
         on_change(Tag)(changed)
         upkeep = Upkeep("default")
         with (
-            patch.object(Source, "state", return_value=AppliedState(level=8)),
+            patch.object(Source, "state", return_value=AppliedState(format_version=8)),
             self.assertLogs(LOGGER) as logs,
         ):
             assert not upkeep.run()

@@ -43,12 +43,12 @@ def test_the_next_client_goes_on_with_connection_level_and_time(node):
     stream, time_ms = first._stream, first.cluster_time_ms()
     first.close()
     second = node.client(pooled=True)
-    assert second.level() == FORMAT_VERSION
+    assert second.format_version() == FORMAT_VERSION
     assert second.cluster_time_ms() >= time_ms
     outcome = second.propose(
         *command(insert(version, 1, "a"), client=second), timeout_s=NODE_TIMEOUT_S
     )
-    assert (outcome.verdict.kind, second._stream) == (ApplyResultKind.APPLIED, stream)
+    assert (outcome.apply_result.kind, second._stream) == (ApplyResultKind.APPLIED, stream)
     first.refresh(timeout_s=NODE_TIMEOUT_S)
     assert first._stream is not stream, "two clients never share one"
     first.close()

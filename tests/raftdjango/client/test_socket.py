@@ -44,7 +44,7 @@ def test_a_client_outlives_its_node(cluster):
     asking = cluster.begin(client.propose, *proposal, timeout_s=NODE_TIMEOUT_S)
     cluster.pass_time(0.5)
     cluster.start("n1")
-    assert asking.result().verdict.kind is ApplyResultKind.APPLIED
+    assert asking.result().apply_result.kind is ApplyResultKind.APPLIED
     assert cluster.rows("n1") == [(1, "waited")]
 
 
@@ -88,8 +88,8 @@ def test_a_successor_that_refuses_the_greeting_does_not_end_the_doubt(cluster):
 
 def test_doubt_is_told_without_what_only_one_node_knows(cluster):
     """A node that has taken the proposal is gone, and its successor says that it wrote nothing."""
-    refusal = application_pb2.Refusal(
-        reason=application_pb2.Refusal.UNAVAILABLE,
+    refusal = application_pb2.ErrorResponse(
+        reason=application_pb2.ErrorResponse.UNAVAILABLE,
         message="Nothing was written: no leader is known.",
     )
     with pytest.raises(UnknownOutcome, match=r"^no leader is known\.$"):
@@ -117,7 +117,8 @@ def test_a_stopping_node_takes_nothing_and_its_successor_does(cluster):
     cluster.stop("n1")
     cluster.start("n1")
     assert (
-        client.propose(*proposal, timeout_s=NODE_TIMEOUT_S).verdict.kind is ApplyResultKind.APPLIED
+        client.propose(*proposal, timeout_s=NODE_TIMEOUT_S).apply_result.kind
+        is ApplyResultKind.APPLIED
     )
 
 
@@ -140,7 +141,7 @@ def test_a_proposal_that_the_node_fails_to_check_is_sent_again(cluster):
     client = cluster.client("n1")
     proposal = command(insert(cluster.version, 1, "once"), client=client)
     with mock.patch.object(frames, "_find_fault", side_effect=[MemoryError, ""]):
-        assert client.propose(*proposal, timeout_s=5).verdict.kind is ApplyResultKind.APPLIED
+        assert client.propose(*proposal, timeout_s=5).apply_result.kind is ApplyResultKind.APPLIED
     assert cluster.rows("n1") == [(1, "once")]
 
 

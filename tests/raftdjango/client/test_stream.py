@@ -19,7 +19,7 @@ NODE_TIMEOUT_S = 20.0
 
 
 def frame(sequence: int, text: str = "") -> bytes:
-    answer = application_pb2.Answer(sequence=sequence)
+    answer = application_pb2.Response(sequence=sequence)
     answer.status.json = text
     data = answer.SerializeToString()
     return len(data).to_bytes(4, "big") + data

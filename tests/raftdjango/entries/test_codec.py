@@ -176,11 +176,11 @@ def test_commands_come_back_as_they_were(command):
 @given(commands)
 def test_rows_changed_alike_come_back_one_by_one(command):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(module, "ROWS_MIN", 2)
+        patch.setattr(module, "RUN_LENGTH_MIN", 2)
         if isinstance(command.body, WriteSet):
             operations = tuple(each for each in command.body.operations for _ in range(3))
             command = replace(command, body=replace(command.body, operations=operations))
-        data = encode_command(command, level=WHERE_FORMAT_VERSION)
+        data = encode_command(command, format_version=WHERE_FORMAT_VERSION)
     assert repr(decode_command(data)) == repr(command)
 
 

@@ -32,16 +32,16 @@ def _message(*, kind=1, **fields):
 @pytest.mark.parametrize(
     ("fields", "error"),
     [
-        ({"kind": 1, "new": b"\x91\x01"}, "row of 't' has 1 values"),
-        ({"kind": 1, "new": b"\x92\x01\xc3"}, "no SQLite storage class"),
-        ({"kind": 1, "new": b"\x92\x01\x80"}, "no SQLite storage class|not a MessagePack"),
+        ({"kind": 1, "new": b"\x91\x01"}, "row for table 't' has the wrong number of values: 1"),
+        ({"kind": 1, "new": b"\x92\x01\xc3"}, "SQLite cannot store"),
+        ({"kind": 1, "new": b"\x92\x01\x80"}, "SQLite cannot store|not a MessagePack"),
         ({"kind": 1, "new": b"\x92\x01\xcf" + b"\xff" * 8}, "64 bits"),
         ({"kind": 1, "new": b"\x01"}, "not an array"),
         ({"kind": 1, "new": b"\x92\x01\x02\x03"}, "not a MessagePack array"),
         ({"kind": 1, "new": b"\x92\x01\xa1\xff"}, "not a MessagePack array"),
         ({"kind": 1, "table": 1, "new": b"\x92\x01\x01"}, "does not list"),
         ({"kind": 2, "key": b"\x91\x01", "before": b"short"}, "has 5 bytes"),
-        ({"kind": 2, "key": b"\x90", "before": b"x" * 16}, "key of 't' has 0"),
+        ({"kind": 2, "key": b"\x90", "before": b"x" * 16}, "key for table 't' .* values: 0"),
         (
             {
                 "kind": 2,
@@ -50,7 +50,7 @@ def _message(*, kind=1, **fields):
                 "columns": [2],
                 "new": b"\x91\x01",
             },
-            "do not exist",
+            "nonexistent column",
         ),
         (
             {
@@ -60,19 +60,19 @@ def _message(*, kind=1, **fields):
                 "columns": [1, 1],
                 "new": b"\x92\x01\x01",
             },
-            "named twice",
+            "duplicate or nonexistent column",
         ),
         ({"kind": 3, "key": b"\x91\x01"}, "has 0 bytes"),
-        ({"kind": 5, "sql": "SELECT 1"}, "pins"),
-        ({"kind": 5, "pins": pb.Pins(now="x" * 23)}, "no SQL"),
-        ({"kind": 7, "key": b"\x91\x01"}, "changes nothing"),
+        ({"kind": 5, "sql": "SELECT 1"}, "valid timestamp"),
+        ({"kind": 5, "pins": pb.Pins(now="x" * 23)}, "missing its SQL"),
+        ({"kind": 7, "key": b"\x91\x01"}, "does not change any columns"),
         ({"kind": 8, "key": b"\x91\x01\x91"}, "middle|not MessagePack"),
         ({"kind": 8, "key": b"\x90"}, "too few"),
-        ({"kind": 1, "rows": 2, "new": b"\x92\x01\x01"}, "not as many"),
-        ({"kind": 1, "rows": 2}, "not as many"),
+        ({"kind": 1, "rows": 2, "new": b"\x92\x01\x01"}, "declared count"),
+        ({"kind": 1, "rows": 2}, "declared count"),
         ({"kind": 1, "rows": 1, "new": b"\x91\x01"}, "too few"),
         ({"kind": 3, "rows": 1, "key": b"\x91\x01"}, "digest"),
-        ({"kind": 8, "rows": 1, "key": b"\x91\x01"}, "cannot"),
+        ({"kind": 8, "rows": 1, "key": b"\x91\x01"}, "unsupported kind"),
         ({"kind": 0}, "kind 0 is unknown"),
         ({"kind": 77}, "kind 77 is unknown.*Upgrade this node"),
     ],
@@ -85,12 +85,12 @@ def test_what_makes_no_sense_is_malformed(fields, error):
 @pytest.mark.parametrize(
     ("table", "error"),
     [
-        ({"columns": ["a"], "key": [0]}, "without columns"),
-        ({"name": "t", "key": [0]}, "without columns"),
-        ({"name": "t", "columns": ["a"]}, "without a key"),
-        ({"name": "t", "columns": ["a"], "key": [1]}, "not among"),
-        ({"name": "t", "columns": ["a"], "key": [0, 0]}, "not among"),
-        ({"name": "t", "columns": ["a", "A"], "key": [0]}, "twice"),
+        ({"columns": ["a"], "key": [0]}, "missing its name, columns or primary key"),
+        ({"name": "t", "key": [0]}, "missing its name, columns or primary key"),
+        ({"name": "t", "columns": ["a"]}, "missing its name, columns or primary key"),
+        ({"name": "t", "columns": ["a"], "key": [1]}, "primary key of table"),
+        ({"name": "t", "columns": ["a"], "key": [0, 0]}, "primary key of table"),
+        ({"name": "t", "columns": ["a", "A"], "key": [0]}, "duplicate column names"),
     ],
 )
 def test_a_table_must_make_sense(table, error):
@@ -106,15 +106,15 @@ QUERY = {"sql": "SELECT 1 FROM t", "columns": 1, "parameters": b"\x90", "digest"
 @pytest.mark.parametrize(
     ("fields", "error"),
     [
-        ({"sql": "DELETE FROM t"}, "none that this version of raftdjango repeats.*Upgrade"),
-        ({"sql": "SELECT random() FROM t"}, "repeats"),
-        ({"sql": ""}, "repeats"),
-        ({"columns": 0}, "0 columns"),
-        ({"columns": 40_000}, "40000 columns"),
-        ({"digest": b"d"}, "named"),
-        ({"row_count": 2**63}, "named"),
-        ({"tables": []}, "without the tables"),
-        ({"tables": [""]}, "without the tables"),
+        ({"sql": "DELETE FROM t"}, "raftdjango cannot repeat.*Upgrade"),
+        ({"sql": "SELECT random() FROM t"}, "cannot repeat"),
+        ({"sql": ""}, "cannot repeat"),
+        ({"columns": 0}, "columns: 0"),
+        ({"columns": 40_000}, "columns: 40000"),
+        ({"digest": b"d"}, "row count or result digest"),
+        ({"row_count": 2**63}, "row count or result digest"),
+        ({"tables": []}, "does not list the tables"),
+        ({"tables": [""]}, "does not list the tables"),
         ({"parameters": b""}, "not a MessagePack"),
     ],
 )
@@ -128,7 +128,7 @@ def test_reads_must_make_sense(fields, error):
 def test_reads_are_of_a_log_index():
     message = pb.Command(proposal_id=b"1")
     message.write_set.reads.log_index = 2**63
-    with pytest.raises(MalformedCommand, match="no log index"):
+    with pytest.raises(MalformedCommand, match=r"log index .* out of range"):
         decode_command(message.SerializeToString())
 
 
@@ -145,20 +145,20 @@ def _varint(number: int) -> list[int]:
 def test_a_field_of_a_newer_version_is_refused_and_not_skipped(large, monkeypatch):
     monkeypatch.setattr(codec, "LARGE_BYTES", 0 if large else LARGE_BYTES)
     codec._decode_cached.cache_clear()
-    with pytest.raises(MalformedCommand, match=r"field 99.*newer version\? Upgrade this node"):
+    with pytest.raises(MalformedCommand, match=r"field 99.*newer release\. Upgrade this node"):
         decode_command(_unknown_field(_message(kind=1, new=b"\x92\x01\x01")))
     inner = _unknown_field(pb.Operation(kind=1, new=b"\x92\x01\x01"))
     table = pb.Table(name="t", columns=["a", "b"], key=[0]).SerializeToString()
     write_set = b"\x1a" + bytes([len(table)]) + table + b"\x22" + bytes([len(inner)]) + inner
     command = b"\x0a\x011" + b"\x1a" + bytes([len(write_set)]) + write_set
-    with pytest.raises(MalformedCommand, match="one of its parts"):
+    with pytest.raises(MalformedCommand, match="nested message"):
         decode_command(command)
     with pytest.raises(MalformedCommand, match="field 99"):
         decode_apply_result(_unknown_field(pb.ApplyResult(kind=1)))
 
 
 def test_a_body_of_a_newer_version_is_refused():
-    with pytest.raises(MalformedCommand, match="no body that this version"):
+    with pytest.raises(MalformedCommand, match="no body that this release"):
         decode_command(pb.Command(proposal_id=b"1").SerializeToString())
 
 

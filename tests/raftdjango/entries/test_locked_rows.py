@@ -33,7 +33,7 @@ from raftdjango.entries.locked_rows import (
     encode_locked_rows,
     is_write,
     pack_row_name,
-    written,
+    written_rows,
 )
 from raftdjango.entries.rows import pack_row
 
@@ -69,37 +69,37 @@ def seat(key: int) -> LockedRow:
     ],
 )
 def test_what_an_operation_writes(operation: Operation, expected: list[LockedRow]) -> None:
-    found = written(command(operation), {"seat", "absent"})
+    found = written_rows(command(operation), {"seat", "absent"})
     assert found is not None
     assert sorted(found) == sorted(map(pack_row_name, expected))
 
 
 def test_a_key_of_several_columns_is_in_the_keys_order() -> None:
-    found = written(command(Insert(PAIRS, ("text", "b", "a"))), {"pair"})
+    found = written_rows(command(Insert(PAIRS, ("text", "b", "a"))), {"pair"})
     assert found == [pack_row_name(LockedRow("pair", ("a", "b")))]
 
 
 def test_only_the_applier_knows_the_rows_of_a_condition() -> None:
     locked = {"seat"}
-    assert written(command(ChangeWhere(SEATS, (), "", ())), locked) is None
-    assert written(command(ChangeWhere(OTHER, (), "", ())), locked) == []
-    assert written(b"\xff\xff", locked) == []
+    assert written_rows(command(ChangeWhere(SEATS, (), "", ())), locked) is None
+    assert written_rows(command(ChangeWhere(OTHER, (), "", ())), locked) == []
+    assert written_rows(b"\xff\xff", locked) == []
 
 
 def test_many_rows_and_rows_beside_statements_are_known() -> None:
     ddl = Statement("CREATE TABLE x (y)", (), Pins(b"\0" * 16, "2026-01-01 00:00:00.000"))
     deletes = [Delete(SEATS, (key,), BEFORE) for key in range(2000)]
     inserts = [Insert(SEATS, (key, "A", key, 0)) for key in range(2000, 4000)]
-    found = written(command(ddl, *deletes, *inserts), {"seat"})
+    found = written_rows(command(ddl, *deletes, *inserts), {"seat"})
     assert found is not None
     assert set(found) >= {pack_row_name(seat(key)) for key in range(2000)}
-    assert written(command(ddl), {"seat"}) == []
+    assert written_rows(command(ddl), {"seat"}) == []
 
 
 def test_what_is_no_write_set_writes_no_rows() -> None:
     for body in (Barrier(), KeyLease("seat", 16)):
         other = encode_command(Command(b"id", 0, body))
-        assert written(other, {"seat"}) == []
+        assert written_rows(other, {"seat"}) == []
 
 
 @pytest.mark.parametrize("expires_at_ms", [0, 1, 2**62])

@@ -52,15 +52,15 @@ def decoded(data: bytes, *, in_parts: bool) -> Command | None:
     return None
 
 
-@pytest.mark.parametrize("level", [1, 7])
+@pytest.mark.parametrize("format_version", [1, 7])
 @pytest.mark.parametrize("in_parts", [False, True])
-def test_packed_operations_decode_to_the_same(monkeypatch, level, in_parts):
+def test_packed_operations_decode_to_the_same(monkeypatch, format_version, in_parts):
     monkeypatch.setattr(packed, "OBJECTS_MAX", 4)
-    operations = packed.gather(MIXED, level)
+    operations = packed.collect_operations(MIXED, format_version)
     write_set = replace(COMMAND.body, operations=operations)
     assert (len(operations), operations[5], *reversed(operations)) == (18, MIXED[5], *MIXED[::-1])
     assert packed.has_operation(write_set, Statement)
-    data = encode_command(replace(COMMAND, body=write_set), level=level)
+    data = encode_command(replace(COMMAND, body=write_set), format_version=format_version)
     assert decoded(data, in_parts=in_parts) == COMMAND
 
 
@@ -75,7 +75,7 @@ def test_a_damaged_command_means_the_same_in_parts(at, length, other):
 def test_many_short_rows_are_decoded_in_little_memory(monkeypatch, tables):
     monkeypatch.setattr(packed, "OBJECTS_MAX", 1000)
     rows = tuple(Insert(tables[n % len(tables)], (n, None)) for n in range(70_000, 110_000))
-    data = encode_command(Command(b"id", 7, WriteSet(3, rows)), level=7)
+    data = encode_command(Command(b"id", 7, WriteSet(3, rows)), format_version=7)
     # As objects, the rows would take 6 MB.
     with allocating_less_than(2_000_000):
         operations = decode_command(data).body.operations

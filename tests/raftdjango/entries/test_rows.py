@@ -92,7 +92,7 @@ def test_many_rows_are_packed_as_single_ones(count):
     ("wrong", "words"),
     [
         (b"\x91\xcf\x80" + bytes(7), "64 bits"),
-        (b"\x91\xc3", "no SQLite storage class"),
+        (b"\x91\xc3", "SQLite cannot store"),
         (b"\xa1x", "not an array"),
         (b"\x92\x01", "in the middle"),
     ],

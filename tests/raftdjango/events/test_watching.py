@@ -207,7 +207,7 @@ class TestAsInProduction(InEveryMode, TransactionTestCase):
         slow, quick = watch(Tag, timeout=0), watch(Tag, timeout=0)
         Tag.objects.create(slug="a")
         assert told(quick) == [("insert", "a")]
-        with patch("raftdjango.applier.subscriptions.KEPT_MS", 0):
+        with patch("raftdjango.applier.subscriptions.RETENTION_MS", 0):
             Account.objects.create(name="ten minutes later")
         Tag.objects.create(slug="b")
         assert told(quick) == [("insert", "b")]
@@ -248,6 +248,6 @@ class TestAsInProduction(InEveryMode, TransactionTestCase):
 
     def test_nodes_of_an_earlier_release_get_no_subscription(self) -> None:
         self.enterContext(patch("raftdjango.backends.sqlite3.proposer.LEVEL_WAIT_S", 0))
-        self.enterContext(patch.object(InProcessClient, "level", return_value=8))
+        self.enterContext(patch.object(InProcessClient, "format_version", return_value=8))
         with pytest.raises(ClusterUnavailable, match="earlier release"):
             watch(Tag)

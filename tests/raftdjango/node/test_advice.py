@@ -329,7 +329,7 @@ def a_worker_of_an_old_release_asks_for_the_lock(cluster, patch):
     """`tests/system/cluster/test_upgrades.py` has real old workers, and the advice for old machines."""
     with mock.patch("raftdjango.client.socket.__version__", ""), pytest.raises(OperationalError):
         lock(old := cluster.client("n2"), b"old")
-    yield "n2", "Restart all workers"
+    yield "n2", "Restart all application processes"
     old.close()
     with closing(cluster.client("n2")) as new:
         assert lock(new, b"new").granted

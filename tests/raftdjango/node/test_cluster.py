@@ -63,7 +63,7 @@ def test_a_write_begun_on_a_cut_leader_ends_once_it_is_back(cluster):
     cluster.leader(*rest)
     write(cluster, cluster.client(rest[0]), 2)
     cluster.network.mend()
-    assert asking.result().verdict.kind is ApplyResultKind.APPLIED
+    assert asking.result().apply_result.kind is ApplyResultKind.APPLIED
     cluster.settle()
     assert [key for key, _ in cluster.rows(cut)] == [1, 2]
 
@@ -131,7 +131,7 @@ def test_a_proposal_repeated_under_its_id_is_written_once(cluster):
         cluster.client(name).propose(*proposal, timeout_s=NODE_TIMEOUT_S)
         for name in ("n1", "n2", "n3", "n1")
     ]
-    assert {outcome.verdict.kind for outcome in outcomes} == {ApplyResultKind.APPLIED}
+    assert {outcome.apply_result.kind for outcome in outcomes} == {ApplyResultKind.APPLIED}
     cluster.settle()
     assert [cluster.rows(name) for name in cluster.names] == [[(1, "once")]] * 3
 

@@ -76,5 +76,7 @@ class Traffic:
         waited_s = cluster.now - began
         body = WriteSet(cluster.version, (BlindDelete(NOTES, ((1,),)),))
         command = Command(token, client.cluster_time_ms() + 2000 * COMMIT_TIMEOUT_S, body)
-        client.propose(token, encode_command(command), timeout_s=COMMIT_TIMEOUT_S, patient=True)
+        client.propose(
+            token, encode_command(command), timeout_s=COMMIT_TIMEOUT_S, wait_while_applying=True
+        )
         return waited_s

@@ -29,7 +29,7 @@ HEARTBEAT_S = 0.1
 """In this time, a node that was unaware of the new leader hears from it and answers."""
 
 
-@pytest.mark.parametrize("kind", ["TAKE", "WAITING", "HOLD", "GRANTED", "END"])
+@pytest.mark.parametrize("kind", ["ACQUIRE", "WAITING", "HOLD", "GRANTED", "END"])
 def test_a_lost_message_only_delays(cluster, n2, n3, kind):
     n2.take(b"first")
     kind, lost = LockMessage.Kind.Value(kind), []
@@ -57,7 +57,7 @@ def test_a_short_wait_needs_no_message(cluster, n2, n3):
 
 
 def test_a_request_that_was_overtaken_by_its_end_is_given_back(cluster, n2):
-    late = hold_back(cluster, lambda sender, to, item: is_lock_message(item, LockMessage.TAKE))
+    late = hold_back(cluster, lambda sender, to, item: is_lock_message(item, LockMessage.ACQUIRE))
     n2.take(b"t")
     n2.end(b"t")
     cluster.network.mend()
@@ -115,7 +115,7 @@ def test_the_locks_of_a_node_that_is_gone_end_at_once(cluster, n2, n3):
 @pytest.mark.parametrize("fate", ["worker killed", "machine killed", "machine silent"])
 def test_a_holder_that_is_gone_loses_the_lock(cluster, workers, n3, name, fate):
     assert workers[name].take(b"lost")
-    n3.write(b"single", may_send_back=False)
+    n3.write(b"single", fail_if_locked=False)
     n3.take(b"block")
     began = cluster.now
     if fate == "worker killed":
@@ -170,7 +170,7 @@ def test_a_holder_keeps_the_lock_under_a_new_leader(cluster, n2, n3, leader):
 def test_locks_outlive_the_leader_that_granted_them(cluster, n2, n3, keys):
     assert n2.take(b"t", *keys)
     cluster.kill("n1")
-    n3.write(b"w", 1, may_send_back=False)
+    n3.write(b"w", 1, fail_if_locked=False)
     leader = cluster.leader()
     wait_until(lambda: locks(cluster, leader)["held"], "the write to be held back")
     n2.write(b"t", 2)
@@ -261,7 +261,7 @@ def test_any_number_of_workers_may_wait_for_a_new_leader(cluster):
 
 def test_a_follower_grants_nothing(cluster):
     said = overhear(cluster)
-    take = LockMessage(token=b"t", kind=LockMessage.TAKE, request=1, holder="a test")
+    take = LockMessage(token=b"t", kind=LockMessage.ACQUIRE, request=1, holder="a test")
     deliver(cluster, [("n2", "n3", take)])
     assert (said, cluster.status("n3")["turns"]["waiting"]) == ([take], 0)
 
@@ -334,7 +334,7 @@ def test_a_request_that_may_now_wait_is_not_refused(cluster, n2):
     the leader, it gives that lock up and asks to wait.
     """
     n2.take(b"holder")
-    cluster.network.lose(lambda sender, to, item: is_lock_message(item, LockMessage.TAKE))
+    cluster.network.lose(lambda sender, to, item: is_lock_message(item, LockMessage.ACQUIRE))
     client, take = cluster.client("n3"), asking(b"a", wanted=Wanted.NOWAIT.value)
     assert client.lock(take, timeout_s=10).waiting
     cluster.network.mend()

@@ -353,4 +353,4 @@ def test_the_numbers_of_requests_never_outgrow_their_field(cluster, n2, n3):
     assert n2.has(b"last")
     n2.end(b"last")
     assert n2.take(b"t")
-    assert [item.request for item in said if item.kind == LockMessage.TAKE] == [2**32 - 1, 1]
+    assert [item.request for item in said if item.kind == LockMessage.ACQUIRE] == [2**32 - 1, 1]

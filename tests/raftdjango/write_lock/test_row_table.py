@@ -25,10 +25,10 @@ from raftdjango.write_lock.rows import RowLocks, RowsResult
 
 NOTES = Table("note", ("id", "text"), (0,))
 A, B, C, D = (pack_row_name(LockedRow("note", (key,))) for key in range(4))
-GRANTED, WAITING, REFUSED = (
+GRANTED, WAITING, DENIED = (
     (RowsResult.GRANTED, ()),
     (RowsResult.WAITING, ()),
-    (RowsResult.REFUSED, ()),
+    (RowsResult.DENIED, ()),
 )
 
 
@@ -88,7 +88,7 @@ def test_a_circle_is_refused_over_any_number_of_steps(table: RowLocks) -> None:
         assert table.ask(token, [place]) == GRANTED
     for token, place in zip(tokens, (B, C, D), strict=False):
         assert table.ask(token, [place]) == WAITING
-    assert table.ask(tokens[3], [A]) == REFUSED
+    assert table.ask(tokens[3], [A]) == DENIED
     assert table.has_any(tokens[3]), "what it has stays"
     assert end(table, tokens[3]) == [tokens[2]]
 
@@ -107,11 +107,11 @@ def test_a_transaction_that_gives_up_keeps_what_it_has(table: RowLocks) -> None:
 def test_nowait_has_all_or_nothing_and_skip_what_is_free(table: RowLocks) -> None:
     table.ask(b"1", [A])
     table.ask(b"2", [A, B])
-    assert table.ask(b"3", [A, B, C], Wanted.NOWAIT) == (RowsResult.REFUSED, (0, 1))
+    assert table.ask(b"3", [A, B, C], Wanted.NOWAIT) == (RowsResult.DENIED, (0, 1))
     assert len(table) == 1
     assert table.ask(b"3", [A, B, C], Wanted.SKIP) == (RowsResult.GRANTED, (0, 1))
     assert table.ask(b"4", [C], Wanted.SKIP) == (RowsResult.GRANTED, (0,))
-    assert table.ask(b"4", [C], Wanted.NOWAIT) == (RowsResult.REFUSED, (0,))
+    assert table.ask(b"4", [C], Wanted.NOWAIT) == (RowsResult.DENIED, (0,))
     assert table.ask(b"1", [A, B], Wanted.NOWAIT) == GRANTED, (
         "who wants B waits for this transaction"
     )

@@ -216,7 +216,9 @@ def test_a_write_does_not_wait_for_ever_for_a_log_that_hangs(cluster):
     write(cluster, cluster.client("n2"), 1)
     client = cluster.client("n3")
     proposal = command(insert(cluster.version, 2, "late"), client=client)
-    writing = cluster.begin(client.propose, *proposal, timeout_s=COMMIT_TIMEOUT_S, patient=True)
+    writing = cluster.begin(
+        client.propose, *proposal, timeout_s=COMMIT_TIMEOUT_S, wait_while_applying=True
+    )
     cluster.pass_time(COMMIT_TIMEOUT_S + 1)
     assert writing.done()
     with pytest.raises(CommitUncertain):

@@ -75,7 +75,7 @@ class Workers:
         self.begin_writing(token, body, **options)
         self._wait_a_moment(token)
 
-    def begin_writing(self, token: bytes, body=1, *, may_send_back: bool = True) -> None:
+    def begin_writing(self, token: bytes, body=1, *, fail_if_locked: bool = True) -> None:
         if isinstance(body, int):
             body = WriteSet(self.cluster.version, (BlindDelete(NOTES, ((body,),)),))
 
@@ -84,12 +84,12 @@ class Workers:
             command = encode_command(Command(token, expires_at_ms, body))
             try:
                 outcome = client.propose(
-                    token, command, timeout_s=TIMEOUT_S, may_send_back=may_send_back
+                    token, command, timeout_s=TIMEOUT_S, fail_if_locked=fail_if_locked
                 )
             except LockedOut:
                 self.ends[token] = SENT_BACK
             else:
-                assert outcome.verdict.kind is ApplyResultKind.APPLIED, outcome
+                assert outcome.apply_result.kind is ApplyResultKind.APPLIED, outcome
                 self.ends[token] = outcome.log_index
 
         self.ends.pop(token, None)

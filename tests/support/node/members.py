@@ -28,7 +28,7 @@ def change(cluster, name, body):
     """Have an entry applied, by way of one node."""
     client = cluster.client(name)
     outcome = client.propose(*command(body, client=client), timeout_s=NODE_TIMEOUT_S)
-    assert outcome.verdict.kind is ApplyResultKind.APPLIED, outcome
+    assert outcome.apply_result.kind is ApplyResultKind.APPLIED, outcome
 
 
 def member_id(cluster, name):

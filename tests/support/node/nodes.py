@@ -46,7 +46,7 @@ def run_sql(client: SocketClient, *statements: str) -> int:
     for sql in statements:
         write_set = WriteSet(0, (Statement(sql, (), pins),))
         outcome = client.propose(*command(write_set, client=client), timeout_s=NODE_TIMEOUT_S)
-        assert outcome.verdict.kind is ApplyResultKind.APPLIED, outcome
+        assert outcome.apply_result.kind is ApplyResultKind.APPLIED, outcome
         version = outcome.log_index
     return version
 
@@ -86,7 +86,7 @@ def write(cluster, client: SocketClient, key: int, *, timeout_s: float = NODE_TI
     """Insert the note with this key, and return the outcome."""
     proposal = command(insert(cluster.version, key, f"note {key}"), client=client)
     outcome = client.propose(*proposal, timeout_s=timeout_s)
-    assert outcome.verdict.kind is ApplyResultKind.APPLIED, outcome
+    assert outcome.apply_result.kind is ApplyResultKind.APPLIED, outcome
     return outcome
 
 

@@ -34,7 +34,7 @@ class Notes:
         note = insert(self.cluster.version, key, f"{key} ".ljust(size, "x"))
         self.proposals.append(command(note, client=self.client, expires_in_ms=600_000))
         outcome = self.client.propose(*self.proposals[-1], timeout_s=NODE_TIMEOUT_S)
-        assert outcome.verdict.kind is ApplyResultKind.APPLIED, outcome
+        assert outcome.apply_result.kind is ApplyResultKind.APPLIED, outcome
         self.written = key
 
     @contextmanager

@@ -49,7 +49,8 @@ def write_long_note(cluster, name: str, key: int, size: int = SEGMENT_BYTES) -> 
     client = cluster.client(name)
     proposal = command(insert(cluster.version, key, "x" * size), client=client)
     assert (
-        client.propose(*proposal, timeout_s=NODE_TIMEOUT_S).verdict.kind is ApplyResultKind.APPLIED
+        client.propose(*proposal, timeout_s=NODE_TIMEOUT_S).apply_result.kind
+        is ApplyResultKind.APPLIED
     )
 
 

@@ -105,7 +105,7 @@ class Accidents(Cluster):
         with suppress(OperationalError), closing(self.client(name)) as client:
             note = insert(self.version, self.written, "x" * NOTE_BYTES)
             outcome = client.propose(*command(note, client=client), timeout_s=2)
-            if outcome.verdict.kind.name == "APPLIED":
+            if outcome.apply_result.kind.name == "APPLIED":
                 acknowledged.add(self.written)
                 self.coverage[f"writes of {'production' if name in MEMBERS else 'staging'}"] += 1
                 return True

@@ -12,7 +12,7 @@ from collections import Counter
 
 from raftdjango.node.replica.tree.choice import Choice, Facts
 from raftdjango.node.replica.tree.slots import ANSWER_S
-from raftdjango.wire.tree_pb2 import Answer
+from raftdjango.wire.tree_pb2 import ReportResponse
 from tests.support.simulated_nodes.clockwork import Violation
 from tests.support.simulated_nodes.machine import Machine
 
@@ -191,7 +191,7 @@ class Replica:
         if data is None:
             choice.on_silence(url, self.now)
         else:
-            answer = Answer.FromString(data)
+            answer = ReportResponse.FromString(data)
             if url == source:
                 self._take_entries(answer)
             choice.on_answer(url, answer, self.now)
@@ -208,7 +208,7 @@ class Replica:
             self._copied_at = math.inf
             self.way_up()
 
-    def _take_entries(self, answer: Answer) -> None:
+    def _take_entries(self, answer: ReportResponse) -> None:
         fleet, source = self._fleet, self.source
         if source.name in fleet.broken_feeds:
             self.choice.on_failed(self.choice.source, self.now)

@@ -56,7 +56,7 @@ def without_faults(world) -> None:
     for thread in threads:
         thread.start()
     worker = Worker(world, world.machines[-1], 0)
-    verdict = worker.propose(WriteSet(0, (SLOW,))).verdict
+    verdict = worker.propose(WriteSet(0, (SLOW,))).apply_result
     if verdict.kind is not ApplyResultKind.APPLIED:
         raise Violation(f"a slow entry came to {verdict}")
     worker.client.close()

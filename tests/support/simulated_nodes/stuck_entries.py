@@ -58,7 +58,7 @@ def amid_faults(world) -> None:
 def _propose(world, machine, key: int, kind: str) -> None:
     promises, text, worker = world.promises, f"{kind} {key}", Worker(world, machine, 0)
     try:
-        verdict = worker.propose(WriteSet(0, (Statement(INSERT, (key, text), PINS),))).verdict
+        verdict = worker.propose(WriteSet(0, (Statement(INSERT, (key, text), PINS),))).apply_result
     except CommitUncertain as doubt:
         promises.doubtful[text] = doubt
     except ClusterUnavailable:

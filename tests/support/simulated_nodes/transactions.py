@@ -134,7 +134,7 @@ class Transaction:
         self._forget(WRITE_LOCK, 1, 2)
         promises.refused.add(text)
         try:
-            outcome = self._worker.propose(write_set, self._token, may_send_back=True)
+            outcome = self._worker.propose(write_set, self._token, fail_if_locked=True)
         except LockedOut:
             world.coverage["a transaction was sent back"] += 1
             return False
@@ -144,7 +144,7 @@ class Transaction:
             promises.may_count += counts
             world.on_failed_write(self._machine, doubt)
             return True
-        if outcome.verdict.kind is ApplyResultKind.APPLIED:
+        if outcome.apply_result.kind is ApplyResultKind.APPLIED:
             promises.refused.discard(text)
             promises.written.add(text)
             promises.counted += counts

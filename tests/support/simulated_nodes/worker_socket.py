@@ -58,7 +58,7 @@ class SimulatedStream:
             raise ConnectionLost("no raftnode") from FileNotFoundError(str(path))
         self._channel = channel
         self._sequence = 0
-        self._answers: dict[int, application_pb2.Answer] = {}
+        self._answers: dict[int, application_pb2.Response] = {}
         self._news = Event()
         self._closed = False
         self._session = channel._process.run(channel.open_session, self)
@@ -101,16 +101,16 @@ class SimulatedStream:
 
     def answer(self, answer) -> None:
         # By its bytes: what the node changes later must not change here.
-        self._answers[answer.sequence] = application_pb2.Answer.FromString(
+        self._answers[answer.sequence] = application_pb2.Response.FromString(
             answer.SerializeToString()
         )
         self._news.set()
 
     def refuse(self, sequence: int, reason, message: str) -> None:
-        answer = application_pb2.Answer(sequence=sequence)
-        answer.refusal.reason = reason
-        answer.refusal.message = message
+        answer = application_pb2.Response(sequence=sequence)
+        answer.error.reason = reason
+        answer.error.message = message
         self.answer(answer)
 
     def malformed(self, sequence: int, message: str) -> None:
-        self.refuse(sequence, application_pb2.Refusal.MALFORMED, message)
+        self.refuse(sequence, application_pb2.ErrorResponse.MALFORMED, message)

@@ -90,7 +90,7 @@ class Worker:
     def transact(self) -> None:
         Transaction(self._world, self._machine, self, self._rng).run()
 
-    def propose(self, body, proposal_id=b"", *, timeout_s=PATIENCE_S, may_send_back=False):
+    def propose(self, body, proposal_id=b"", *, timeout_s=PATIENCE_S, fail_if_locked=False):
         expires_at_ms = self.client.cluster_time_ms() + int(timeout_s * 1000)
         proposal_id = proposal_id or proposal_ids.next()
         command = encode_command(Command(proposal_id, expires_at_ms, body))
@@ -98,8 +98,8 @@ class Worker:
             proposal_id,
             command,
             timeout_s=timeout_s,
-            may_send_back=may_send_back,
-            patient=self._world.has_slow_entries,
+            fail_if_locked=fail_if_locked,
+            wait_while_applying=self._world.has_slow_entries,
         )
 
     def next_key(self) -> int:
@@ -113,7 +113,7 @@ class Worker:
         promises.refused.add(text)
         version, insert = promises.version, BlindInsert(NOTES, (0, 1), (key, text))
         may_stage &= self._world.seed % 5 in {1, 4}
-        if may_stage and key % 3 == 0 and self.client.level() >= STAGED_FORMAT_VERSION:
+        if may_stage and key % 3 == 0 and self.client.format_version() >= STAGED_FORMAT_VERSION:
             try:
                 self.propose(Stage(key, ((key, text),)))
             except CommitUncertain:
@@ -122,7 +122,7 @@ class Worker:
             self._world.coverage["a row came as a piece"] += 1
         write_set = WriteSet(version, (insert,))
         try:
-            outcome = self.propose(write_set, may_send_back=self._rng.random() < 0.7)
+            outcome = self.propose(write_set, fail_if_locked=self._rng.random() < 0.7)
         except CommitUncertain as doubt:
             promises.refused.discard(text)
             promises.doubtful[text] = doubt
@@ -131,10 +131,10 @@ class Worker:
             return
         if write_set.schema_version != promises.version:
             self._world.coverage["the schema changed meanwhile"] += 1
-            if outcome.verdict.kind is ApplyResultKind.CONFLICT:
+            if outcome.apply_result.kind is ApplyResultKind.CONFLICT:
                 return
-        if outcome.verdict.kind is not ApplyResultKind.APPLIED:
-            raise Violation(f"an insert of a new key came to {outcome.verdict}")
+        if outcome.apply_result.kind is not ApplyResultKind.APPLIED:
+            raise Violation(f"an insert of a new key came to {outcome.apply_result}")
         promises.refused.discard(text)
         promises.written.add(text)
         if cuts == self._machine.power_cuts and not self._has(text):
@@ -158,7 +158,7 @@ class Worker:
         update = Update(COUNTERS, (1,), row_digest((1, value)), ((1, value + 1),))
         promises.may_count += 1
         try:
-            outcome = self.propose(WriteSet(promises.version, (update,)), may_send_back=True)
+            outcome = self.propose(WriteSet(promises.version, (update,)), fail_if_locked=True)
         except CommitUncertain as doubt:
             self._world.on_failed_write(self._machine, doubt)
             return
@@ -166,7 +166,7 @@ class Worker:
             promises.may_count -= 1
             raise
         promises.may_count -= 1
-        if outcome.verdict.kind is ApplyResultKind.APPLIED:
+        if outcome.apply_result.kind is ApplyResultKind.APPLIED:
             promises.counted += 1
         else:
             self._world.coverage["a conflict"] += 1

@@ -213,8 +213,8 @@ class World(Cluster):
             except ClusterUnavailable:
                 sleep(0.1)
                 continue
-            if outcome.verdict.kind is not ApplyResultKind.APPLIED:
-                raise Violation(f"{outcome.verdict}")
+            if outcome.apply_result.kind is not ApplyResultKind.APPLIED:
+                raise Violation(f"{outcome.apply_result}")
             if isinstance(write_set.operations[0], Statement):
                 self.promises.version = outcome.log_index
             return

@@ -134,7 +134,7 @@ def machine() -> Iterator[Machine]:
 def write(client: SocketClient, version: int, key: int, text: str = "x") -> None:
     proposal = command(insert(version, key, text), client=client, expires_in_ms=600_000)
     outcome = client.propose(*proposal, timeout_s=TIMEOUT_S)
-    assert outcome.verdict.kind is ApplyResultKind.APPLIED
+    assert outcome.apply_result.kind is ApplyResultKind.APPLIED
 
 
 @pytest.mark.smoke

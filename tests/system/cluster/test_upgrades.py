@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.wire.releases import OLDEST_SUPPORTED, too_old, worker_too_old
+from raftdjango.wire.releases import OLDEST_SUPPORTED, app_too_old, too_old
 from tests.support.harness import ROOT, Cluster, Worker, WorkerError, releases
 from tests.support.harness.ports import free_ports
 from tests.support.waiting import wait_until
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.needs("git")
 
 OLD_NODE = too_old("This machine's raftnode")
 OLD_PEER = too_old("That node")
-OLD_WORKER = worker_too_old("")
+OLD_WORKER = app_too_old("")
 
 
 @pytest.fixture(scope="module")

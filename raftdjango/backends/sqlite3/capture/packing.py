@@ -94,7 +94,7 @@ class Packer:
         if not journal.packed:
             return rest
         positions = dict(journal.positions)
-        last = pack(rest, positions, self._client().level())
+        last = pack(rest, positions, self._client().format_version())
         return PackedOperations([*[each.part for each in journal.packed], last], positions)
 
     def look(self) -> None:
@@ -136,7 +136,7 @@ class Packer:
     def _encode(self, journal: Journal, size: int) -> Part:
         """Encode the unpacked rows, unless they are too large together with `size` bytes."""
         client = self._client()
-        part = pack(tuple(operations(journal)), self._capture.positions, client.level())
+        part = pack(tuple(operations(journal)), self._capture.positions, client.format_version())
         if size + len(part.data) > client.transaction_bytes_max:
             raise too_large(client.transaction_bytes_max)
         return part

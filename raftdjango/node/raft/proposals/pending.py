@@ -50,14 +50,14 @@ NOTICE_S = 0.25
 class Reason(IntEnum):
     """The reasons for a refusal, numbered as on the worker socket."""
 
-    UNAVAILABLE = application_pb2.Refusal.UNAVAILABLE
-    UNCERTAIN = application_pb2.Refusal.UNCERTAIN
-    TOO_LARGE = application_pb2.Refusal.TOO_LARGE
-    BUSY = application_pb2.Refusal.BUSY
-    STOPPING = application_pb2.Refusal.STOPPING
-    STOPPED_APPLYING = application_pb2.Refusal.STOPPED_APPLYING
-    NOT_POSSIBLE = application_pb2.Refusal.NOT_POSSIBLE
-    LOCKED = application_pb2.Refusal.LOCKED
+    UNAVAILABLE = application_pb2.ErrorResponse.UNAVAILABLE
+    UNCERTAIN = application_pb2.ErrorResponse.UNCERTAIN
+    TOO_LARGE = application_pb2.ErrorResponse.TOO_LARGE
+    BUSY = application_pb2.ErrorResponse.BUSY
+    STOPPING = application_pb2.ErrorResponse.STOPPING
+    STOPPED_APPLYING = application_pb2.ErrorResponse.STOPPED_APPLYING
+    NOT_POSSIBLE = application_pb2.ErrorResponse.NOT_POSSIBLE
+    LOCKED = application_pb2.ErrorResponse.LOCKED
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +85,7 @@ class PendingProposal:
     settled: list[Settled] = field(default_factory=list)
     internal: bool = False
     """Whether the node itself has proposed it."""
-    may_send_back: bool = False
+    fail_if_locked: bool = False
     """Whether its worker wants a refusal, instead of a retry, when a lock keeps it out."""
     attempts: int = 0
     """How often it was handed to a core or a transport, less the attempts known to have failed."""
@@ -170,7 +170,7 @@ class Proposals:
         deadline: float,
         settled: Settled,
         internal: bool = False,
-        may_send_back: bool = False,
+        fail_if_locked: bool = False,
         on_applying: Callable[[], None] | None = None,
     ) -> None:
         """Accept a proposal, and call `settled` with its result, perhaps before this returns.
@@ -192,7 +192,7 @@ class Proposals:
             settled(NodeRefusal(Reason.BUSY, f"{len(self._waiting)} proposals are waiting already"))
             return
         waiting = PendingProposal(
-            proposal_id, command, deadline, [settled], internal, may_send_back
+            proposal_id, command, deadline, [settled], internal, fail_if_locked
         )
         waiting.on_applying, waiting.notice_at = on_applying, self._now() + NOTICE_S
         self._waiting[proposal_id] = waiting
@@ -299,7 +299,7 @@ class Proposals:
         waiting = self._waiting.get(proposal_id)
         if waiting is None or waiting.index:
             return
-        if waiting.may_send_back and not waiting.was_sent:
+        if waiting.fail_if_locked and not waiting.was_sent:
             self._settle(waiting, NodeRefusal(Reason.LOCKED, "another transaction has a lock"))
         else:
             self.on_refused(proposal_id)

@@ -134,8 +134,8 @@ class Rejection(Part):
             self._make(Promise(report.index, until_ms, report.reason, *members))
         elif until_ms:
             self._append(Barrier())  # Only an entry with a later time releases the sender.
-        if not report.is_answer:
-            self._state.transport.send(sender, self._own_report(report.index, is_answer=True))
+        if not report.is_response:
+            self._state.transport.send(sender, self._own_report(report.index, is_response=True))
         if report.progress == StuckEntry.APPLIED and report.index == self._reported_index:
             self._state.applied_elsewhere = report.index
             self._handle_error()
@@ -244,10 +244,10 @@ class Rejection(Part):
         members.update(each.id for each in self._state.core.status(monotonic_ms()).members)
         return sorted(members | {self._state.node_id})
 
-    def _own_report(self, index: int, *, is_answer: bool = False) -> StuckEntry:
+    def _own_report(self, index: int, *, is_response: bool = False) -> StuckEntry:
         applier, promise = self._applier, self._promise
         report = StuckEntry(
-            index=index, is_answer=is_answer, has_restarted=index <= self._old_index
+            index=index, is_response=is_response, has_restarted=index <= self._old_index
         )
         if index <= max(applier.state.applied_index, applier.gate.passed_index):
             report.progress = StuckEntry.APPLIED

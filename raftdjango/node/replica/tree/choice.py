@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from raftdjango.node.replica.tree.branches import add_branches
 from raftdjango.node.replica.tree.slots import PLACES, REPORT_S, Places, read_report
 from raftdjango.node.status.condition import LAG_ENTRIES_MAX, Lateness
-from raftdjango.wire.tree_pb2 import Answer, Report
+from raftdjango.wire.tree_pb2 import Report, ReportResponse
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -93,7 +93,7 @@ class _Search:
     urls: list[str]
     """Those to ask next, the first one last."""
     asked: set[str] = field(default_factory=set)
-    best: tuple[Flaws, str, Answer] | None = None
+    best: tuple[Flaws, str, ReportResponse] | None = None
     spares_leader: bool = False
     """Whether another node has answered that is up to date."""
     unready: int = 0
@@ -117,7 +117,7 @@ class Choice:
         """The URLs that it was told to follow, with the names that have answered there."""
         self._places = Places()
         self.source: str | None = None
-        self._answer = Answer()
+        self._answer = ReportResponse()
         """The last answer of the source, or of the former one."""
         self._is_silent = False
         self._sound_at = 0.0
@@ -155,7 +155,7 @@ class Choice:
         self.wake_at = min(each for each in times if each > now)
         return [(url, self._report(url, now)) for url in urls]
 
-    def on_answer(self, url: str, answer: Answer, now: float) -> None:
+    def on_answer(self, url: str, answer: ReportResponse, now: float) -> None:
         """Take the answer to a report."""
         self._unanswered.discard(url)
         if url in self._follow:
@@ -190,7 +190,7 @@ class Choice:
     def answer(self, data: bytes, now: float) -> bytes:
         """Answer another replica's report. Raise `ValueError` if it is none."""
         report, facts, above = read_report(data), self._facts(), self._answer
-        answer = Answer(
+        answer = ReportResponse(
             name=self._name,
             stamp=self._stamp,
             problem=self.problem,
@@ -221,7 +221,7 @@ class Choice:
 
     def status(self, now: float, last_failure: str = "") -> ReplicaStatus:
         """Return `replica` of the status."""
-        above = self._answer if self._hears_source else Answer()
+        above = self._answer if self._hears_source else ReportResponse()
         return {
             "source": above.name or None,
             "source_address": self.source if self._hears_source else None,
@@ -246,16 +246,16 @@ class Choice:
 
     # -- the source ----------------------------------------------------------------------------
 
-    def _is_above(self, answer: Answer) -> bool:
+    def _is_above(self, answer: ReportResponse) -> bool:
         """Return whether the node that has answered is certainly not beneath this one."""
         return answer.stamp > self._stamp
 
-    def _move_to(self, url: str, answer: Answer, now: float) -> None:
+    def _move_to(self, url: str, answer: ReportResponse, now: float) -> None:
         self.source, self._sound_at, self._report_at = url, now, now
         self._aim_at(None, now)
         self._hear_source(answer, now)
 
-    def _hear_source(self, answer: Answer, now: float) -> None:
+    def _hear_source(self, answer: ReportResponse, now: float) -> None:
         if not self._answer.problem or answer.name != self._answer.name:
             # A source that moves up to end its problem must not lose the time to catch up by that.
             self._patience_s = PATIENCE_S * (1 + len(answer.path))
@@ -280,7 +280,7 @@ class Choice:
             return Aim.FEED if now - self._sound_at >= self._patience_s else None
         if self._facts().problem:  # A move would end the copy that it fetches.
             return None
-        if not above.has_place:
+        if not above.has_slot:
             return Aim.PLACE
         return Aim.NEARER if self._nearer_urls() else None
 
@@ -301,7 +301,7 @@ class Choice:
         above = self._answer
         return not self._is_home(above) and self._follow.keys().isdisjoint(above.follow)
 
-    def _is_home(self, answer: Answer) -> bool:
+    def _is_home(self, answer: ReportResponse) -> bool:
         """Return whether a node is one that this replica was told to follow, or is beneath one."""
         return any(
             name and (name == answer.member or name in answer.path)
@@ -355,7 +355,7 @@ class Choice:
         skipped = {*search.asked, "", self._url, self.source}
         return [url for url in urls if url not in skipped]
 
-    def _consider(self, search: _Search, url: str, answer: Answer, now: float) -> None:
+    def _consider(self, search: _Search, url: str, answer: ReportResponse, now: float) -> None:
         if self._name in answer.path:
             return
         if answer.problem:
@@ -385,8 +385,8 @@ class Choice:
             # Of equals the later is taken, since it is further from the members.
             search.best = flaws, url, answer
 
-    def _flaws_of(self, answer: Answer) -> Flaws:
-        is_full = not answer.has_place
+    def _flaws_of(self, answer: ReportResponse) -> Flaws:
+        is_full = not answer.has_slot
         return Flaws(
             is_cut_off=not answer.member,
             has_failed=False,

@@ -12,7 +12,7 @@ from google.protobuf.message import DecodeError
 from raftdjango.node.replica.tree.choice import Choice, Facts
 from raftdjango.node.replica.tree.slots import ANSWER_S
 from raftdjango.node.tasks import wait_for
-from raftdjango.wire.tree_pb2 import Answer
+from raftdjango.wire.tree_pb2 import ReportResponse
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -84,7 +84,7 @@ class TreeExchange:
     async def _exchange(self, url: str, report: bytes) -> None:
         try:
             async with asyncio.timeout(ANSWER_S):
-                answer = Answer.FromString(await self._follower.ask(url, report))
+                answer = ReportResponse.FromString(await self._follower.ask(url, report))
         except Exception as error:  # Otherwise this URL would never be asked again.
             if not isinstance(error, OSError | DecodeError):
                 logger.exception("A report to %s has failed.", url)

@@ -9,7 +9,7 @@ from raftdjango.node.replica.tree.branches import add_branches, describe_tree
 from raftdjango.node.replica.tree.slots import FORGET_S, PLACES, Places, read_report
 from raftdjango.wire.peer_pb2 import MemberReport
 from raftdjango.wire.status import MemberState
-from raftdjango.wire.tree_pb2 import Answer, Branch, Report
+from raftdjango.wire.tree_pb2 import Branch, Report, ReportResponse
 
 if TYPE_CHECKING:
     from raftdjango.node.raft.state import GroupState
@@ -34,7 +34,7 @@ class MemberTree:
     def answer(self, data: bytes) -> bytes:
         """Answer a replica's report. Raise `ValueError` if it is none."""
         state, report = self._state, read_report(data)
-        answer = Answer(
+        answer = ReportResponse(
             name=state.machine,
             stamp=self._stamp_from(report.stamp + 1),
             problem=self._own.problem,

@@ -14,7 +14,7 @@ from google.protobuf.message import DecodeError
 from raftdjango.wire.tree_pb2 import Report
 
 if TYPE_CHECKING:
-    from raftdjango.wire.tree_pb2 import Answer, Branch
+    from raftdjango.wire.tree_pb2 import Branch, ReportResponse
 
     Key = tuple[str, str]
     """A replica's name and URL."""
@@ -51,7 +51,12 @@ class Places:
         self._swept_at = 0.0
 
     def complete(
-        self, answer: Answer, report: Report, places: int, now: float, above: Answer | None = None
+        self,
+        answer: ReportResponse,
+        report: Report,
+        places: int,
+        now: float,
+        above: ReportResponse | None = None,
     ) -> None:
         """Keep a replica's report, and add to this node's answer where that replica should be.
 
@@ -61,22 +66,26 @@ class Places:
         placed, branch = self._placed, report.branch
         key = branch.name, branch.url
         needed = self._place_from(places)
-        answer.has_place = needed is not None and (key in placed or branch.replicas >= needed)
+        answer.has_slot = needed is not None and (key in placed or branch.replicas >= needed)
         # Without a promise, all that start together would be offered the same place.
-        is_promised = answer.has_place and not answer.problem and branch.name not in answer.path
+        is_promised = answer.has_slot and not answer.problem and branch.name not in answer.path
         if report.follows or is_promised:
             self._reports[key] = now, report
             if branch.url:
                 self._urls[key] = branch.url
-            if answer.has_place:
+            if answer.has_slot:
                 placed[key] = branch.replicas
         while len(placed) > places:
             del placed[min(placed, key=placed.__getitem__)]
         if not answer.problem and (needed := self._place_from(places)) is not None:
-            answer.place_from = needed
-        if not answer.has_place:
+            answer.slot_replicas_min = needed
+        if not answer.has_slot:
             answer.replica_urls.extend(itertools.islice(self._urls.values(), PLACES))
-        elif above and above.HasField("place_from") and branch.replicas >= above.place_from:
+        elif (
+            above
+            and above.HasField("slot_replicas_min")
+            and branch.replicas >= above.slot_replicas_min
+        ):
             answer.may_move_up = key == max(placed, key=placed.__getitem__, default=None)
 
     def _place_from(self, places: int) -> int | None:

@@ -93,7 +93,7 @@ class ActivityExchange(Part):
         activity = self.meter.take()
         if self._asks_left and self._state.has_caught_up:
             self._asks_left -= 1
-            activity.wants_more_than_s = self._last_hour.seconds + LONGER_S
+            activity.past_threshold_s = self._last_hour.seconds + LONGER_S
         if activity.ByteSize() or self._was_locking:
             self._was_locking = bool(activity.locking)
             self._last_hour.add(activity)
@@ -105,7 +105,7 @@ class ActivityExchange(Part):
             self._last_hour.adopt(activity.past)
             return
         self._last_hour.add(activity)
-        if 0 < activity.wants_more_than_s < self._last_hour.seconds:
+        if 0 < activity.past_threshold_s < self._last_hour.seconds:
             self._state.transport.send(sender, Activity(past=self._last_hour.past()))
 
     async def _give_facts(self, call: GetActivity, caller: object) -> dict[str, Any]:

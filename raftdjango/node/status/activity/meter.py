@@ -10,7 +10,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from raftdjango.wire.application_pb2 import Note
+from raftdjango.wire.application_pb2 import LockEvent
 from raftdjango.wire.peer_pb2 import Activity
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 BOUNDS_S = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30)
 """The upper bounds of the histograms' buckets."""
-EVENTS = {number: name.lower() for name, number in Note.Event.items() if number}
+EVENTS = {number: name.lower() for name, number in LockEvent.Event.items() if number}
 CALLERS_MAX = 100
 """So many callers are kept whenever there are twice as many."""
 NAME_MAX = 200
@@ -193,7 +193,7 @@ class Meter:
         """Count a write that this machine has applied."""
         self.totals.commits.add(self._now() - asked_at)
 
-    def on_notes(self, notes: Iterable[Note]) -> None:
+    def on_notes(self, notes: Iterable[LockEvent]) -> None:
         """Count what only the worker can know."""
         for note in notes:
             tally = self._tallies[note.caller[:NAME_MAX]]

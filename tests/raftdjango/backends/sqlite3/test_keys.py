@@ -109,7 +109,7 @@ def test_an_insert_that_fails_uses_no_key(proposed):
 @committed
 def test_at_level_1_a_single_row_is_executed(monkeypatch, proposed):
     """A node of that level would choose another key."""
-    monkeypatch.setattr(type(connection.replication.client), "level", lambda self: 1)
+    monkeypatch.setattr(type(connection.replication.client), "format_version", lambda self: 1)
     assert create("a") + 1 == create("b")
     assert proposed == [["Insert"], ["Insert"]]
 

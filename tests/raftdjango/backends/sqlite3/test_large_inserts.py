@@ -188,7 +188,7 @@ def test_few_rows_locks_updates_reads_and_earlier_levels_travel_whole(monkeypatc
         create(prefix="updated")
     with serializable():
         create(prefix=f"after {Account.objects.count()}")
-    monkeypatch.setattr(InProcessClient, "level", lambda self: 5)
+    monkeypatch.setattr(InProcessClient, "format_version", lambda self: 5)
     create(prefix="earlier")
     assert [each.count("Insert") for each in proposed] == [6, 13, 13, 13, 13]
 

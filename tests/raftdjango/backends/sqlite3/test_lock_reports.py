@@ -37,7 +37,7 @@ from tests.support.waiting import wait_until
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from raftdjango.wire.application_pb2 import Note
+    from raftdjango.wire.application_pb2 import LockEvent
 
 with_database = pytest.mark.django_db(transaction=True)
 
@@ -129,7 +129,7 @@ def test_a_task_of_django_is_named_without_its_arguments():
     assert callers.current().startswith("program")
 
 
-class Notes(list["Note"]):
+class Notes(list["LockEvent"]):
     @property
     def events(self) -> list[str]:
         """The events of the test's own thread."""

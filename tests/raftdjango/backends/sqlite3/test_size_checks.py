@@ -168,7 +168,7 @@ def test_packing_adds_next_to_nothing_to_the_entry(monkeypatch, sent):
         with transaction.atomic():
             raw(f"{NUMBERS} INSERT INTO backend_reading (id) SELECT i FROM n", [2000])
             Reading.objects.update(number=1)
-        size = len(encode_command(Command(bytes(32), 2**40, sent[-1]), level=7))
+        size = len(encode_command(Command(bytes(32), 2**40, sent[-1]), format_version=7))
         raw("DELETE FROM backend_reading")
         return size
 

@@ -20,7 +20,7 @@ from raftdjango.wire import application_pb2
 from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, command, insert, make_table
 from tests.support.waiting import await_until, wait_until
 
-NodeRefusal = application_pb2.Refusal
+NodeRefusal = application_pb2.ErrorResponse
 
 
 class Raw:
@@ -42,7 +42,7 @@ class Raw:
         data = request.SerializeToString()
         self.socket.sendall(len(data).to_bytes(4, "big") + data)
 
-    def hello(self, **changes) -> application_pb2.Answer:
+    def hello(self, **changes) -> application_pb2.Response:
         hello = {"version": 1, "group": GROUP, "database": str(self.node.database)}
         hello["release"] = "9.0.0"
         request = application_pb2.Request(sequence=1)
@@ -50,9 +50,9 @@ class Raw:
         self.send(request)
         return self.receive()
 
-    def receive(self) -> application_pb2.Answer:
+    def receive(self) -> application_pb2.Response:
         size = int.from_bytes(self.read(4), "big")
-        return application_pb2.Answer.FromString(self.read(size))
+        return application_pb2.Response.FromString(self.read(size))
 
     def read(self, size: int) -> bytes:
         data = b""
@@ -66,10 +66,10 @@ class Raw:
         return self.socket.recv(1) == b""
 
 
-def refused(answer: application_pb2.Answer, reason: int) -> str:
-    assert answer.WhichOneof("body") == "refusal", answer
-    assert answer.refusal.reason == reason
-    return answer.refusal.message
+def refused(answer: application_pb2.Response, reason: int) -> str:
+    assert answer.WhichOneof("body") == "error", answer
+    assert answer.error.reason == reason
+    return answer.error.message
 
 
 def assert_all_room_is_free(node, monkeypatch) -> None:
@@ -239,7 +239,7 @@ def test_a_large_command_goes_through(node):
     outcome = client.propose(
         *command(insert(version, 1, text), client=client), timeout_s=NODE_TIMEOUT_S
     )
-    assert outcome.verdict.kind is ApplyResultKind.APPLIED
+    assert outcome.apply_result.kind is ApplyResultKind.APPLIED
     assert node.rows() == [(1, text)]
 
 
@@ -272,7 +272,7 @@ def test_a_large_frame_broken_off_gives_its_room_back(node, monkeypatch):
             for _ in range(20):
                 node.client().refresh(timeout_s=NODE_TIMEOUT_S, by_entry=True)
             assert node.rows() == []
-        assert waiting.result().verdict.kind is ApplyResultKind.APPLIED
+        assert waiting.result().apply_result.kind is ApplyResultKind.APPLIED
     assert_all_room_is_free(node, monkeypatch)
 
 

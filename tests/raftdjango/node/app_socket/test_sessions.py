@@ -11,7 +11,9 @@ from raftdjango.wire.application_pb2 import Hello, Request
 def test_a_raftnode_states_its_release_while_its_database_is_closed():
     answers = []
     connection = SimpleNamespace(answer=answers.append)
-    context = SimpleNamespace(level=9, settings=SimpleNamespace(transaction_bytes_max=1024))
+    context = SimpleNamespace(
+        format_version=9, settings=SimpleNamespace(transaction_bytes_max=1024)
+    )
     session = ClosedSession(connection, context, member=None, is_disk_full=False)
 
     session.request(ParsedRequest(Request(hello=Hello(release=__version__)), b"", None))

@@ -78,7 +78,7 @@ class Node:
     def outcomes(self, after=0):
         self.feed.catch_up()
         entries = self.feed.read(after, 10**6)
-        return [(bool(each.verdict), each.is_applied, each.rejection) for each in entries]
+        return [(bool(each.apply_result), each.is_applied, each.rejection) for each in entries]
 
 
 @pytest.fixture

@@ -76,7 +76,11 @@ class Compared:
             "n1", ("n1", "n2", "n3"), directory=self.directory, **self.settings
         )
         state.directory.mkdir(exist_ok=True)
-        state.role, state.level, state.applied_index = Role.LEADER, RESTORE_FORMAT_VERSION, 4
+        state.role, state.format_version, state.applied_index = (
+            Role.LEADER,
+            RESTORE_FORMAT_VERSION,
+            4,
+        )
         state.cluster_time_ms = lambda: self.now_ms
         state.problems.on_leaving_service = lambda problem: self.left.append(problem.detail)
         self.applier = SimpleNamespace(state=SimpleNamespace(applied_index=4, time_ms=self.now_ms))
@@ -211,11 +215,11 @@ def test_no_copy_is_given_that_may_be_wrong(node: Any) -> None:
 
 def test_a_write_by_hand_is_not_forgotten_before_all_releases_can_compare(node: Any) -> None:
     n = node()
-    n.state.level = RESTORE_FORMAT_VERSION - 1
+    n.state.format_version = RESTORE_FORMAT_VERSION - 1
     n.write_by_hand()
     assert not n.proposed
     assert "being compared" in n.refusal()
-    n.state.level = RESTORE_FORMAT_VERSION
+    n.state.format_version = RESTORE_FORMAT_VERSION
     sleep(RETRY_S[0])
     assert len(n.proposed) == 1
 

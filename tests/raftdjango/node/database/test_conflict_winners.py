@@ -14,11 +14,11 @@ def test_the_entry_that_won_is_named_on_every_node(cluster) -> None:
         return WriteSet(version, (Update(NOTES, (1,), row_digest((1, "a")), ((1, text),)),))
 
     won = first.propose(*command(change("b"), client=first), timeout_s=NODE_TIMEOUT_S)
-    assert won.verdict.kind is ApplyResultKind.APPLIED
+    assert won.apply_result.kind is ApplyResultKind.APPLIED
     other = insert(version, 2, "something else later")
     first.propose(*command(other, client=first), timeout_s=NODE_TIMEOUT_S)
     for name in cluster.names:
         client = cluster.client(name)
         lost = client.propose(*command(change("c"), client=client), timeout_s=NODE_TIMEOUT_S)
-        assert lost.verdict.kind is ApplyResultKind.CONFLICT
+        assert lost.apply_result.kind is ApplyResultKind.CONFLICT
         assert lost.winner_index == won.log_index, name

@@ -31,7 +31,7 @@ from tests.support.peers.callers import HEARTBEAT
 
 
 def copy(**fields):
-    return Batch(copy=CallEnvelope(**fields))
+    return Batch(call=CallEnvelope(**fields))
 
 
 def received(batch):
@@ -48,7 +48,7 @@ def name_of(value):
 
 
 STUCK = StuckEntry(index=9, lost=["n3"], restarted=["n2"])
-JOIN = Join(url="http://n4:7001", level=8, versions={"raftdjango": "0.1.0"})
+JOIN = Join(url="http://n4:7001", format_version=8, versions={"raftdjango": "0.1.0"})
 FACTS = ClusterInfo(id=b"c" * 16, names=["n1"])
 FILE = {"until_ms": 77, "name": b"n1", "digest": b"sum", "size": 5}
 HEAD = CallEnvelope(name=b"id", size=5, digest=b"sum", meta=b"meta")
@@ -71,7 +71,7 @@ REQUESTS_OF_0_3 = [
 UNREAD_REQUESTS_OF_0_3 = [("overview", copy(), GetStatus()), ("activity", copy(), GetActivity())]
 """At these routes, 0.3 does not look into the batch."""
 ANSWERS_OF_0_3 = [
-    (GetSnapshot(7), HEAD, Batch(copy=HEAD)),
+    (GetSnapshot(7), HEAD, Batch(call=HEAD)),
     (GetSnapshot(7), CallEnvelope(), copy()),
     (GetChunk(b"id", 3), CallEnvelope(offset=3, data=b"de"), copy(offset=3, data=b"de")),
     (Upload(**FILE, offset=0, data=b"abc"), CallEnvelope(offset=3), copy(offset=3)),
@@ -127,9 +127,9 @@ async def decline(call, caller):
 
 @pytest.mark.parametrize("call", [GetSnapshot(7), GetDigests(9), Resync()], ids=name_of)
 def test_a_refusal_travels_in_the_field_that_0_3_reads(call):
-    assert answered(call, decline) == copy(refusal="not now")
+    assert answered(call, decline) == copy(error="not now")
     with pytest.raises(CallFailed, match=r"^not now$"):
-        read_answer(call, copy(refusal="not now"))
+        read_answer(call, copy(error="not now"))
 
 
 def test_a_refusal_to_join_is_never_sent_as_an_answer():

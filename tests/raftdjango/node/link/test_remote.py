@@ -21,7 +21,7 @@ from tests.support.peers.nodes import GROUP, nowhere
 from tests.support.waiting import TIMEOUT_S
 
 N2 = PeerIdentity("n2")
-DONE = Reply(N2, Batch(copy=CallEnvelope()))
+DONE = Reply(N2, Batch(call=CallEnvelope()))
 DOWN = ConnectionRefusedError("refused")
 NODES = {"n1": "http://n1.invalid:7001", "n2": "http://n2.invalid:7001"}
 MOVED = "http://moved.invalid:7001"
@@ -136,7 +136,7 @@ class TestRetries:
         [
             (CallFailed("not_a_member", "no", N2), "not_a_member"),
             (InvalidSignature("bad_signature", "no"), "bad_signature"),
-            (Reply(N2, Batch(copy=CallEnvelope(refusal="no"))), "declined"),
+            (Reply(N2, Batch(call=CallEnvelope(error="no"))), "declined"),
         ],
     )
     def test_a_refusal_is_final(self, network, outcome, code):

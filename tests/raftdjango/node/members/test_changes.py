@@ -261,7 +261,7 @@ def test_other_versions_are_told_to_both_machines_with_what_they_mean(monkeypatc
 def test_a_release_that_does_not_know_the_cluster_s_level_is_not_let_in():
     def of_an_earlier_release(sender, to, request):
         if request.HasField("join"):
-            request.join.level = FORMAT_VERSION - 1
+            request.join.format_version = FORMAT_VERSION - 1
         return request
 
     with formed(1) as cluster:

@@ -89,7 +89,7 @@ def test_killed_in_the_middle_it_comes_back(cluster, notes, moment):
 
 def test_the_sender_is_killed_in_the_middle(cluster, notes):
     def kill_n1(sender, to, answer):
-        if sender == "n1" and answer.copy.offset:
+        if sender == "n1" and answer.call.offset:
             cluster.network.mend()
             cluster.loop.in_the_world(0, cluster["n1"].kill)
         return answer
@@ -107,8 +107,8 @@ def test_a_transfer_that_broke_off_goes_on_where_it_was(cluster, notes):
     offsets = []
 
     def break_off(sender, to, answer):
-        if answer.copy.data:
-            offsets.append(answer.copy.offset)
+        if answer.call.data:
+            offsets.append(answer.call.offset)
             if len(offsets) == 3:
                 cluster.network.isolate("n3")
         return answer
@@ -175,8 +175,8 @@ def test_a_copy_fills_no_disk(cluster, notes):
 
 def test_a_peer_that_is_no_use_is_named_and_the_next_one_asked(cluster, notes):
     def flip(sender, to, answer):
-        if sender == "n1" and (data := answer.copy.data):
-            answer.copy.data = bytes([data[0] ^ 1]) + data[1:]
+        if sender == "n1" and (data := answer.call.data):
+            answer.call.data = bytes([data[0] ^ 1]) + data[1:]
         return answer
 
     cluster.network.carry_answer = flip
@@ -201,7 +201,7 @@ def test_a_node_alone_says_what_helps():
         notes.write(ENOUGH)
         await_compaction(cluster)
         cluster.stop("n1")
-        backup = shutil.copy(cluster.database("n1"), cluster.directory / "backup")
+        backup = shutil.call(cluster.database("n1"), cluster.directory / "backup")
         cluster.start()
         notes.write(2)
         cluster.kill()
@@ -209,7 +209,7 @@ def test_a_node_alone_says_what_helps():
         with pytest.raises(StartupError, match="Put a copy of this file there"):
             cluster.start()
         cluster.lose_database("n1")
-        shutil.copy(backup, cluster.database("n1"))
+        shutil.call(backup, cluster.database("n1"))
         cluster.start()
         notes.assert_everywhere()
 

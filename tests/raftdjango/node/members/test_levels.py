@@ -20,7 +20,7 @@ class Leader:
 
     def __init__(self) -> None:
         self.state = state = member_state("n1", NAMES)
-        state.role, state.level = Role.LEADER, 1
+        state.role, state.format_version = Role.LEADER, 1
         members = [*state.roster.rows.values()]
         state.roster.set_cluster(b"cluster", state.settings.nodes)
         state.roster.set_members(members)
@@ -41,13 +41,13 @@ class Leader:
         state.tasks.start(Facts(state, self._raft).run())
         sleep(0)
 
-    def hear(self, peer: str, level: int) -> None:
-        self.state.peers.note(peer, MemberInfo(level=level))
+    def hear(self, peer: str, format_version: int) -> None:
+        self.state.peers.note(peer, MemberInfo(format_version=format_version))
 
     def lead(self) -> list[int]:
         """Return the levels that the leader proposes in its next round."""
         proposed: list[int] = []
-        self._raft.proposals.submit_own = lambda body: proposed.append(body.level)
+        self._raft.proposals.submit_own = lambda body: proposed.append(body.format_version)
         sleep(FACTS_S)
         return proposed
 
@@ -62,7 +62,7 @@ def test_only_when_all_support_it(loop) -> None:
     leader.hear("n2", FORMAT_VERSION + 5)
     leader.hear("n3", FORMAT_VERSION + 5)
     assert leader.lead() == [FORMAT_VERSION], "no more than this node supports itself"
-    leader.state.level = FORMAT_VERSION
+    leader.state.format_version = FORMAT_VERSION
     assert leader.lead() == []
 
 

@@ -64,7 +64,7 @@ def test_it_goes_on_every_node_and_what_was_remembered_stays(cluster):
     assert len(cluster.status("n1")["members"]) == 3
     # Its entry is gone; its verdict is not.
     first = notes.client.propose(*notes.proposals[0], timeout_s=NODE_TIMEOUT_S)
-    assert first.verdict.kind is ApplyResultKind.APPLIED
+    assert first.apply_result.kind is ApplyResultKind.APPLIED
     notes.write(ENOUGH)
     await_compaction(cluster, beyond=max(before.values()))
     notes.assert_everywhere()

@@ -30,7 +30,7 @@ def test_followers_do_not_wait_for_the_leaders_commit():
         wait_until(lambda: cluster.status(leader)["turns"]["waiting"] == 2, "the second request")
         command = encode_command(Command(token, 0, insert(cluster.version, 2, "two")))
         outcome = one.propose(token, command, timeout_s=NODE_TIMEOUT_S)
-        assert outcome.verdict.kind is ApplyResultKind.APPLIED
+        assert outcome.apply_result.kind is ApplyResultKind.APPLIED
         assert next_holder.result().index == outcome.log_index
         assert [len(cluster.rows(name)) for name in followers] == [2, 2]
 

@@ -78,7 +78,7 @@ def test_a_stop_waits_for_what_is_under_way(cluster):
     cluster.pass_time(1)
     assert cluster.status("n1")["not_ready_reason"] == "stopping"
     may_apply.set()
-    assert writing.result().verdict.kind is ApplyResultKind.APPLIED
+    assert writing.result().apply_result.kind is ApplyResultKind.APPLIED
     assert cluster.await_end("n1") == ""
 
 

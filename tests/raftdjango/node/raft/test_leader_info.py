@@ -47,12 +47,16 @@ FOLLOWER = replace(
 
 def test_leader_tells_the_others(loop) -> None:
     state, raft = member_state("n1", ("n1", "n2", "n3")), mock.Mock()
-    state.role, state.level, state.core.status.return_value = Role.LEADER, FORMAT_VERSION, LEADER
+    state.role, state.format_version, state.core.status.return_value = (
+        Role.LEADER,
+        FORMAT_VERSION,
+        LEADER,
+    )
     raft.compaction.lead.return_value = 7
     state.tasks.start(Facts(state, raft).run())
     sleep(0)
     expected = facts_of(LEADER)
-    expected.held, expected.level = 7, FORMAT_VERSION
+    expected.held, expected.format_version = 7, FORMAT_VERSION
     told = [call.args for call in state.transport.send.call_args_list]
     assert told == [("n2", expected), ("n3", expected)]
 

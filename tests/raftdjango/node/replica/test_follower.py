@@ -81,7 +81,7 @@ def increment(cluster, name: str) -> None:
         update = BlindUpdate(NOTES, ((1,),), ((1, f"{value + 1}"),))
         body = WriteSet(cluster.version, (update,), reads=Reads(index, ("",), ()))
         entry = encode_command(Command(token, client.cluster_time_ms() + 60_000, body))
-        kind = client.propose(token, entry, timeout_s=NODE_TIMEOUT_S).verdict.kind
+        kind = client.propose(token, entry, timeout_s=NODE_TIMEOUT_S).apply_result.kind
     client.close()
 
 
@@ -216,7 +216,7 @@ def test_a_rejected_entry_is_not_executed(members_cannot_reverse, chain):
     client, pins = chain.client("r1"), Pins(bytes(16), "2026-01-01 00:00:00.000")
     body = WriteSet(0, (Statement("INSERT INTO note VALUES (1, REVERSE('ab'))", (), pins),))
     outcome = client.propose(*command(body, client=client), timeout_s=NODE_TIMEOUT_S)
-    assert "no node could apply this write" in outcome.verdict.message
+    assert "no node could apply this write" in outcome.apply_result.message
     write(chain, client, 2)
     chain.start("r2").settle()
     assert keys(chain, "r1") == keys(chain, "r2") == [2]
@@ -233,7 +233,7 @@ def test_a_restore_reaches_all_replicas(chain, tmp_path):
         (given := chain.settings(name).group_dir(GROUP) / "given").mkdir(exist_ok=True)
         keep(shutil.copy(backup, given / "sent"), digest, member.cluster_time_ms() + 60_000)
     outcome = member.propose(*command(Restore(digest), client=member), timeout_s=NODE_TIMEOUT_S)
-    assert outcome.verdict.kind is ApplyResultKind.APPLIED, outcome
+    assert outcome.apply_result.kind is ApplyResultKind.APPLIED, outcome
     worker.refresh(timeout_s=NODE_TIMEOUT_S)
     assert keys(chain, "r2") == [1]
 

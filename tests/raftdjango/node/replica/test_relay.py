@@ -17,7 +17,7 @@ from raftdjango.node.context import Process
 from raftdjango.node.replica import relay as relay_module
 from raftdjango.node.replica.relay import Relay
 from raftdjango.node.replica.state import ReplicaState
-from raftdjango.wire.application_pb2 import Answer, Refusal, Request
+from raftdjango.wire.application_pb2 import ErrorResponse, Request, Response
 from raftdjango.wire.replica_pb2 import Frame, Relayed
 from raftdjango.write_lock.node import LAG_MAX
 from tests.support.waiting import await_until
@@ -37,13 +37,13 @@ class Replica(Answering):
         self.relay = Relay(self.state, dict)
         self.session = self.relay.open_session(self, is_greeted=True)
         self.passed_on: list[Request] = []
-        self.answers: list[Answer] = []
+        self.answers: list[Response] = []
         self.is_closed = False
 
     def send(self, frame: Frame, *, in_order: bool) -> None:
         self.passed_on.append(Request.FromString(frame.relayed.message))
 
-    def answer(self, answer: Answer) -> None:
+    def answer(self, answer: Response) -> None:
         self.answers.append(answer)
 
     def close(self) -> None:
@@ -55,14 +55,14 @@ class Replica(Answering):
         self.session.request(parse_frame(request.SerializeToString()))
 
     def hear(self, **body: object) -> None:
-        message = Answer(sequence=1, **body).SerializeToString()
+        message = Response(sequence=1, **body).SerializeToString()
         self.relay.on_relayed(Relayed(session=1, message=message))
 
     def apply(self, index: int) -> None:
         self.state.applied_index = index
         self.relay.on_applied()
 
-    async def next_answer(self) -> Answer:
+    async def next_answer(self) -> Response:
         await await_until(lambda: self.answers, "an answer")
         return self.answers.pop(0)
 
@@ -124,14 +124,14 @@ async def test_a_replica_that_lags_does_not_ask_for_the_write_lock(replica: Repl
 
 @on_loop
 async def test_a_committed_write_is_never_reported_as_not_written(replica: Replica) -> None:
-    replica.ask(timeout_ms=1, propose={"proposal_id": b"id", "patient": True})
+    replica.ask(timeout_ms=1, propose={"proposal_id": b"id", "wait_while_applying": True})
     replica.hear(outcome={"log_index": 7})
     for _ in range(3):
         assert (await replica.next_answer()).HasField("applying")
     replica.holder = "process 12 (sqlite3)"
-    await await_until(lambda: replica.answers and replica.answers[-1].refusal.reason, "a refusal")
-    assert replica.answers[-1].refusal.reason == Refusal.UNCERTAIN
-    assert "process 12" in replica.answers[-1].refusal.message
+    await await_until(lambda: replica.answers and replica.answers[-1].error.reason, "a refusal")
+    assert replica.answers[-1].error.reason == ErrorResponse.UNCERTAIN
+    assert "process 12" in replica.answers[-1].error.message
 
 
 @on_loop
@@ -153,6 +153,9 @@ async def test_without_a_source_writes_wait_until_it_is_an_outage(replica: Repli
     replica.ask(propose={"proposal_id": b"id"})
     replica.ask(keep_lock={"proposal_id": b"token"})
     busy, unavailable, lost = replica.answers
-    assert (busy.refusal.reason, unavailable.refusal.reason) == (Refusal.BUSY, Refusal.UNAVAILABLE)
+    assert (busy.error.reason, unavailable.error.reason) == (
+        ErrorResponse.BUSY,
+        ErrorResponse.UNAVAILABLE,
+    )
     assert lost.HasField("lock_state")
     assert not lost.lock_state.granted

@@ -10,7 +10,7 @@ import pytest
 from raftdjango.node.status.activity import last_hour, meter
 from raftdjango.node.status.activity.exchange import STALE_S, ActivityExchange
 from raftdjango.ops.health.activity import Activity, activity_of
-from raftdjango.wire.application_pb2 import LockRequest, LockState, Note
+from raftdjango.wire.application_pb2 import LockEvent, LockRequest, LockState
 from tests.support.node.states import member_state
 from tests.support.simulated_nodes.clockwork import sleep
 
@@ -96,7 +96,9 @@ def test_all_machines_have_the_same_figures(machines: Machines) -> None:
     machines.answer("a", granted=True)
     machines.run(2)
     machines.meter.on_end(b"a")
-    machines.meter.on_notes([Note(caller="a", event=Note.LOST_IDLE), Note(caller="a", idle_ms=500)])
+    machines.meter.on_notes(
+        [LockEvent(caller="a", event=LockEvent.LOST_IDLE), LockEvent(caller="a", idle_ms=500)]
+    )
     machines.lag = 7
     machines.run(3)
     assert machines.seen("n1")._replace(source="n2") == machines.seen("n2")
@@ -201,5 +203,5 @@ def test_a_restarted_node_gets_the_past_from_the_others(machines: Machines) -> N
 
 
 def test_an_event_of_a_later_release_is_ignored(machines: Machines) -> None:
-    machines.meter.on_notes([Note.FromString(b"\x10\x63")])
+    machines.meter.on_notes([LockEvent.FromString(b"\x10\x63")])
     assert not any(machines.meter.totals.facts()["events"].values())

@@ -121,6 +121,6 @@ def test_an_entry_of_a_newer_release_is_named(shop: Shop, tmp_path: Path) -> Non
     entries[1] = replace(entries[1], command=entries[1].command + b"\xf8\x07\x01")  # Field 127.
     with (
         closing(replay.Replay(tmp_path / "then")) as replaying,
-        pytest.raises(OperationAborted, match=rf"newer version.*--as-of {entries[0].index}\."),
+        pytest.raises(OperationAborted, match=rf"newer release.*--as-of {entries[0].index}\."),
     ):
         replaying.apply(entries)

@@ -103,7 +103,7 @@ def test_it_waits_for_as_long_as_the_database_is_being_replaced(
     monkeypatch.setattr(restore, "node_client", lambda alias: client)
     with pytest.raises(OperationAborted, match="not known yet"):
         pending.commit(bytes(32))
-    assert propose.call_args.kwargs["patient"]
+    assert propose.call_args.kwargs["wait_while_applying"]
 
 
 def test_the_entry_expires_no_later_than_the_members_delete_the_file(

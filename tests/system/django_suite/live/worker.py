@@ -106,7 +106,7 @@ class CountingClient(SocketClient):
 
     def propose(self, proposal_id: bytes, command: bytes, **how: Any) -> Outcome:
         outcome = super().propose(proposal_id, command, **how)
-        verdict = outcome.verdict
+        verdict = outcome.apply_result
         applied = verdict.kind is ApplyResultKind.APPLIED
         with self._lock_of_all:
             self.counted[self.kind if applied else "refused"] += 1

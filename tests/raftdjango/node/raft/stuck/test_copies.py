@@ -65,7 +65,7 @@ def test_a_copy_from_before_a_rejected_entry_catches_up_without_it(node):
         meta = SnapshotMeta(*older.execute(sql).fetchone(), Membership(frozenset({"n1"})), 0)
     with mock.patch.object(statements, "execute_pinned", side_effect=MemoryError):
         rejected = insert_by_sql(client, 1, "rejected")
-    assert rejected.verdict.kind is not ApplyResultKind.APPLIED
+    assert rejected.apply_result.kind is not ApplyResultKind.APPLIED
     last = insert_by_sql(client, 2, "applied").log_index
     assert len(node.status()["rejected_entries"]) == 1
     node.kill()

@@ -49,7 +49,7 @@ def begin_statement(cluster, name: str, sql: str):
     client, pins = cluster.client(name), Pins(bytes(16), "2026-01-01 00:00:00.000")
     body = WriteSet(0, (Statement(sql, (), pins),))
     proposal = command(body, client=client, expires_in_ms=600_000)
-    return cluster.begin(lambda: client.propose(*proposal, timeout_s=90).verdict)
+    return cluster.begin(lambda: client.propose(*proposal, timeout_s=90).apply_result)
 
 
 def stuck_entry(cluster, name: str, **members: str) -> dict:

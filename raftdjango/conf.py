@@ -20,7 +20,7 @@ from django.core.signals import setting_changed
 from django.dispatch import receiver
 
 from raftdjango.data_dir import layout
-from raftdjango.fileio.permissions import RUN_AS_ONE, first_inaccessible, why_inaccessible
+from raftdjango.fileio.permissions import SAME_USER_ADVICE, first_inaccessible, inaccessible_reason
 
 ENGINE = "raftdjango.backends.sqlite3"
 NODE_ID_VARIABLE = "RAFTDJANGO_NODE_ID"
@@ -180,8 +180,8 @@ def database_folder_problem(alias: str, path: Path) -> str:
     """
     if inaccessible := first_inaccessible(path):
         return (
-            f"The file of DATABASES[{alias!r}] cannot be used: {why_inaccessible(inaccessible)}. "
-            f"The raftnode and all that runs the project share it: {RUN_AS_ONE}."
+            f"The file of DATABASES[{alias!r}] cannot be used. "
+            f"{inaccessible_reason(inaccessible)} {SAME_USER_ADVICE}"
         )
     if path.parent.is_dir():
         return ""

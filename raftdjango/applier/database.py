@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from django.db.backends.sqlite3 import base as django_sqlite3
 
 from raftdjango.applier.regexp import regexp
-from raftdjango.fileio.durable import Pacer
+from raftdjango.fileio.durable import IncrementalFlusher
 from raftdjango.fileio.modes import create_private
 
 if TYPE_CHECKING:
@@ -127,9 +127,9 @@ def copy_database(source: sqlite3.Connection, path: Path, *, progress: Progress)
 
     def step(status: int, remaining: int, total: int) -> None:
         progress(total - remaining, total)
-        pacer.keep_up(file.fileno())
+        pacer.flush(file.fileno())
 
-    pacer = Pacer()
+    pacer = IncrementalFlusher()
     _begin_reading(source)
     create_private(path)
     with closing(sqlite3.connect(path, isolation_level=None)) as target, path.open("rb") as file:

@@ -139,7 +139,7 @@ def _is_ordered_by_key(connection: sqlite3.Connection, table: TableDefinition) -
     if not table.key or any(map(_ALIAS.fullmatch, table.key_names)):
         return False
     # The key's unique index may use a different collation from the key column.
-    if has_keyword(table.sql, "COLLATE") and not table.has_automatic_key:
+    if has_keyword(table.sql, "COLLATE") and not table.has_rowid_key:
         return False
     nullable_keys_sql = 'SELECT name FROM pragma_table_info(?) WHERE pk AND NOT "notnull"'
     for (name,) in connection.execute(nullable_keys_sql, (table.name,)).fetchall():

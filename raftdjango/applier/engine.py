@@ -80,7 +80,7 @@ class Applier:
         """
         self._connection = connection
         self._cursor = connection.cursor()
-        pinning = Pinning(connection, outside="refused")
+        pinning = Pinning(connection, require_pins=True)
         self._time_zone_errors = TimeZoneErrors(connection)
         self._machine = StateMachine(
             connection,

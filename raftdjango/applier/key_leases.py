@@ -57,7 +57,7 @@ def lease_used_keys(cursor: sqlite3.Cursor, schema: SchemaCache, name: str) -> N
     SQLite's counter.
     """
     table = schema.table(name)
-    if table is None or not table.has_automatic_key:
+    if table is None or not table.has_rowid_key:
         return
     first_unused = min(highest_key(schema, table) + 1, INTEGER_MAX)
     if first_unused > max(next_key(cursor, table.name), 1):
@@ -134,7 +134,7 @@ def _auto_increment_table(schema: SchemaCache, name: str) -> TableDefinition:
     if table is None:
         # Both messages are stored in apply results. Rewording them would make nodes diverge.
         raise operational_error(f"no such table: {name}", name)
-    if not table.has_automatic_key:
+    if not table.has_rowid_key:
         raise operational_error(f"table {name} has no integer primary key", name)
     return table
 

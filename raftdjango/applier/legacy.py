@@ -82,7 +82,7 @@ class ValidatedReads:
 
     def _check_keys_unused(self, name: str, first: int) -> None:
         table = self._schema.table(name)
-        if table is None or not table.has_automatic_key:
+        if table is None or not table.has_rowid_key:
             return  # The write-set itself creates the table.
         # Statements increase the schema version, which invalidates all leases.
         first_unleased = (

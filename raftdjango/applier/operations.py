@@ -323,7 +323,7 @@ class OperationExecutor:
             key_index = columns.index(key_position)
             if None not in [row[key_index] for row in rows]:
                 return
-        if sql.definition is None or not sql.definition.has_automatic_key:
+        if sql.definition is None or not sql.definition.has_rowid_key:
             return
         if key_leases.highest_key(self._schema, sql.definition) + len(rows) > INTEGER_MAX:
             raise key_leases.no_keys_left(sql.table.name)

@@ -20,7 +20,7 @@ from raftdjango.applier.database import COPY_STEP_PAGES, open_for_editing
 from raftdjango.applier.digests import user_tables
 from raftdjango.applier.errors import Locked
 from raftdjango.applier.key_leases import lease_used_keys, sync_with_tables
-from raftdjango.fileio.durable import Pacer
+from raftdjango.fileio.durable import IncrementalFlusher
 from raftdjango.sql.schema import database_path, objects
 from raftdjango.system_tables.errors import EnvironmentFault
 from raftdjango.system_tables.schema import TABLES, existing_system_tables
@@ -105,7 +105,7 @@ def copy_into(live: sqlite3.Connection, new: sqlite3.Connection, timeout_s: floa
     than `timeout_s`.
     """
     started_at = time.monotonic()
-    pacer = Pacer()
+    pacer = IncrementalFlusher()
     wal_path = f"{database_path(live)}-wal"
 
     def step(status: int, remaining: int, total: int) -> None:
@@ -118,7 +118,7 @@ def copy_into(live: sqlite3.Connection, new: sqlite3.Connection, timeout_s: floa
             # Closing a file releases the process's POSIX locks on it. That is safe here, because
             # SQLite holds no locks on the write-ahead log file.
             with suppress(FileNotFoundError), open(wal_path, "rb") as file:  # noqa: PTH123
-                pacer.keep_up(file.fileno())
+                pacer.flush(file.fileno())
 
     live.execute("PRAGMA synchronous = FULL")
     try:

@@ -14,7 +14,7 @@ from raftdjango.archive.errors import ArchiveError, ArchiveFileCorrupt
 from raftdjango.archive.files import ArchiveFile
 from raftdjango.entries import Restore, decode_command
 from raftdjango.fileio.locations import CHUNK_BYTES, get_storage, is_alias, open_location
-from raftdjango.fileio.privacy import PUBLIC_STORAGES, why_public
+from raftdjango.fileio.privacy import PUBLIC_STORAGES, exposure_reason
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -35,14 +35,17 @@ def open_private_location(where: str | Path) -> Location:
     """Open an archive location for writing. Raise `ArchiveError` if it is publicly accessible."""
     if not is_alias(where) and not Path(where).is_absolute():
         raise ArchiveError(f"{where} is neither an alias in STORAGES nor an absolute path.")
+    reason: str | None
     if where in PUBLIC_STORAGES:
-        raise ArchiveError(
-            f"The archive contains passwords and sessions, but the storage {where} holds files "
-            "that visitors to the site can see."
+        reason = "The files in this storage are publicly accessible."
+    else:
+        reason = exposure_reason(
+            get_storage(str(where)) if is_alias(where) else FileSystemStorage(where)
         )
-    storage = get_storage(str(where)) if is_alias(where) else FileSystemStorage(where)
-    if reason := why_public(storage):
-        raise ArchiveError(f"The archive contains passwords and sessions, but {where} {reason}.")
+    if reason:
+        raise ArchiveError(
+            f"The archive contains passwords and sessions, so it cannot be stored in {where}. {reason}"
+        )
     return open_location(where)
 
 

@@ -15,13 +15,13 @@ from raftdjango.checks.lenient_settings import LenientSettings
 from raftdjango.checks.messages import error, warning
 from raftdjango.conf import group_of, replicated_aliases
 from raftdjango.fileio.locations import (
-    FIT_PLACES,
+    SAFE_LOCATION_ADVICE,
     DirectoryLocation,
     get_storage,
     is_alias,
-    why_unfit,
+    unsafe_backend_reason,
 )
-from raftdjango.fileio.privacy import PUBLIC_STORAGES, way_to_privacy, why_public
+from raftdjango.fileio.privacy import PUBLIC_STORAGES, exposure_reason, privacy_advice
 
 
 @register(Tags.compatibility)
@@ -32,19 +32,21 @@ def check_archive(**kwargs: Any) -> list[CheckMessage]:
     hint = "Name a private folder by its absolute path, or an alias of its own in STORAGES."
     try:
         storage = get_storage(where) if is_alias(where) else FileSystemStorage(where)
-        if why_public(storage) and where not in PUBLIC_STORAGES:
-            hint = way_to_privacy(storage)
+        if exposure_reason(storage) and where not in PUBLIC_STORAGES:
+            hint = privacy_advice(storage)
         place = open_private_location(where)
     except ArchiveError as refusal:
         return [error("E018", f"RAFTDJANGO['ARCHIVE'] cannot be used. {refusal}", hint)]
     for alias in replicated_aliases():
         # A database that is named "media" has a folder of that name in the archive.
         with suppress(AttributeError):  # Its OPTIONS are wrong, which another check reports.
-            if reason := why_public(storage, group_of(alias)):
-                message = f"RAFTDJANGO['ARCHIVE'] cannot be used. For {alias!r} it {reason}."
-                return [error("E018", message, way_to_privacy(storage))]
-    if reason := why_unfit(storage):
-        return [warning("W006", f"RAFTDJANGO['ARCHIVE'] is not safe: {reason}.", FIT_PLACES)]
+            if reason := exposure_reason(storage, group_of(alias)):
+                message = f"RAFTDJANGO['ARCHIVE'] cannot be used for {alias!r}. {reason}"
+                return [error("E018", message, privacy_advice(storage))]
+    if reason := unsafe_backend_reason(storage):
+        return [
+            warning("W006", f"RAFTDJANGO['ARCHIVE'] is not safe. {reason}", SAFE_LOCATION_ADVICE)
+        ]
     if isinstance(place, DirectoryLocation) and not (
         os.path.isdir(place.root) and os.access(place.root, os.W_OK)  # noqa: PTH112
     ):

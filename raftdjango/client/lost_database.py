@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from raftdjango.client.local_database import local_state
-from raftdjango.data_dir.database_marker import is_noted
+from raftdjango.data_dir.database_marker import is_database_recorded
 
 HEADER_ONLY_BYTES = 4096
 """The size of a database file whose tables, if it has any, are all in its `-wal`."""
@@ -28,7 +28,7 @@ def is_nearly_empty(database: Path | str) -> bool:
 def awaits_its_data(data_dir: Path, database: Path) -> bool:
     """Return whether this file has had a cluster's data, and has none now."""
     with suppress(OSError):
-        if is_noted(data_dir, database):
+        if is_database_recorded(data_dir, database):
             # SQLite would delete the `-wal` beside an empty file.
             state = local_state(database) if database.exists() and database.stat().st_size else None
             return state is None or not state.applied_index

@@ -17,13 +17,13 @@ from typing import TYPE_CHECKING
 
 from raftdjango.client.in_raftnode import waits_for_itself
 from raftdjango.fileio.permissions import (
-    RUN_AS_ONE,
+    SAME_USER_ADVICE,
+    current_user_name,
     first_inaccessible,
+    inaccessible_reason,
     owner_of,
-    this_user,
-    why_inaccessible,
 )
-from raftdjango.fileio.unix import IS_UNIX, NEEDS_UNIX, may_be_alive
+from raftdjango.fileio.unix import IS_UNIX, UNIX_REQUIRED, may_be_alive
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -51,17 +51,18 @@ def other_user(socket: Path, database: Path) -> str:
     """Return an explanation if file permissions lock this process out, or an empty string."""
     for path in (socket, database):
         if place := first_inaccessible(path):
-            me, owner = this_user(), owner_of(socket.parents[1]) or owner_of(place)
+            me, owner = current_user_name(), owner_of(socket.parents[1]) or owner_of(place)
             if owner == me:
-                return why_inaccessible(place)
-            return f"this process runs as {me}, the raftnode as {owner}: {RUN_AS_ONE}"
+                return inaccessible_reason(place).removesuffix(".")
+            advice = SAME_USER_ADVICE.removesuffix(".")
+            return f"this process runs as {me}, the raftnode as {owner}. {advice}"
     return ""
 
 
 def never_answers(socket: Path, database: Path) -> str:
     """Return an explanation if no raftnode can ever answer this thread, or an empty string."""
     if not IS_UNIX:
-        return NEEDS_UNIX
+        return UNIX_REQUIRED.removesuffix(".")
     return OWN_PROCESS if waits_for_itself() else other_user(socket, database)
 
 

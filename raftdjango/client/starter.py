@@ -42,7 +42,7 @@ from raftdjango.data_dir.on_demand_files import (
     write_report,
 )
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.fileio.permissions import RUN_AS_ONE, owner_of, this_user
+from raftdjango.fileio.permissions import SAME_USER_ADVICE, current_user_name, owner_of
 from raftdjango.fileio.unix import IS_UNIX
 
 if TYPE_CHECKING:
@@ -151,7 +151,7 @@ class Starter:
         """Start the process, and hand it the lock. Return False if another worker was quicker."""
         databases, python = self._checked_databases(), _python()
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        if (running := FileLock.take(self._directory / layout.ON_DEMAND)) is None:
+        if (running := FileLock.try_acquire(self._directory / layout.ON_DEMAND)) is None:
             return False
         try:
             write_report(running, Report("starting"))
@@ -195,8 +195,8 @@ class Starter:
                     raise _not_started(problem)
         if self._directory.exists() and self._directory.stat().st_uid != os.geteuid() == 0:
             raise _not_started(
-                f"This process runs as {this_user()}, and would leave files in {self._directory} that "
-                f"its owner {owner_of(self._directory)} cannot use: {RUN_AS_ONE}, or start one "
+                f"This process runs as {current_user_name()}, and would leave files in {self._directory} that "
+                f"its owner {owner_of(self._directory)} cannot use. {SAME_USER_ADVICE} Or start one "
                 "yourself: manage.py raftnode"
             )
         return databases

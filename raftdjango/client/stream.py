@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.message import DecodeError
 
-from raftdjango.fileio.unix import IS_UNIX, NEEDS_UNIX
+from raftdjango.fileio.unix import IS_UNIX, UNIX_REQUIRED
 from raftdjango.wire import application_pb2
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ class Stream:
     def __init__(self, path: Path, deadline: float) -> None:
         """Connect to the socket at `path`, or raise `ConnectionLost`."""
         if not IS_UNIX:
-            raise ConnectionLost(NEEDS_UNIX)
+            raise ConnectionLost(UNIX_REQUIRED)
         self._pid = os.getpid()
         self._sequence = 0
         self._buffer = bytearray()

@@ -7,11 +7,12 @@
     database_lock.py       allows only one raftnode per database file
     on_demand_files.py     coordinates the processes that start a raftnode on demand
     replica_marker.py      marks the directory as a replica's
-    database_marker.py     records which database file has held a group's data
-    damage_report.py       asks the raftnode to check its database for corruption
-    divergence_marker.py   records that a database has diverged, or may have
-    whereabouts.py         records the last known addresses, and that the directory is a clone
+    database_marker.py     records which database file last held a group's data
+    corruption_report.py   asks the raftnode to check its database for corruption
+    divergence_marker.py   records that a database has diverged or may have diverged
+    known_addresses.py     records the last known addresses and marks a cloned directory
     errors.py              the errors raised when the directory cannot be used
 
-Application processes, the raftnode and `raftctl` all use this package, so it imports none of them.
+Application processes, the raftnode and `raftctl` all use this package, so it must not import
+code that is specific to any of them.
 """

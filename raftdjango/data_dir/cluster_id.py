@@ -1,11 +1,11 @@
-"""The structure of a cluster id, which shows whether one cluster was recovered from another.
+"""Defines the structure of a cluster id, which shows whether a cluster was recovered from another.
 
-A new cluster has a random id of 16 bytes. A recovery creates a cluster with an id of this form:
+A new cluster has a random 16-byte id. The id of a recovered cluster has the following layout:
 
     4 bytes   random
     1 byte    the number of recoveries so far, at most 255
-    3 bytes   a checksum of the first five bytes, which tells this form from a random id
-    8 bytes   the origin: the last eight bytes of the former cluster's id
+    3 bytes   a checksum of the first five bytes, which distinguishes this layout from a random id
+    8 bytes   the origin: the last eight bytes of the previous cluster's id
 
 Two clusters with the same origin descend from the same original cluster.
 """
@@ -19,14 +19,19 @@ ID_BYTES = 16
 ORIGIN_BYTES = 8
 
 
-def recovered_id(former: bytes) -> bytes:
-    """Return the id for a cluster recovered from the cluster `former`, which may be empty."""
-    head = os.urandom(4) + bytes([min(recoveries(former) + 1, 255)])
-    return head + _checksum(head) + (former or os.urandom(ID_BYTES))[-ORIGIN_BYTES:]
+def recovered_id(previous_id: bytes) -> bytes:
+    """Generate the id for a cluster that is recovered from the cluster with `previous_id`.
+
+    If `previous_id` is empty, the new id has a random origin.
+    """
+    count = min(recovery_count(previous_id) + 1, 255)
+    head = os.urandom(4) + bytes([count])
+    origin = (previous_id or os.urandom(ID_BYTES))[-ORIGIN_BYTES:]
+    return head + _checksum(head) + origin
 
 
-def recoveries(cluster_id: bytes) -> int:
-    """Return how many recoveries have led to a cluster. A random id fails the checksum."""
+def recovery_count(cluster_id: bytes) -> int:
+    """Return the number of recoveries encoded in a cluster id, or 0 if the id is purely random."""
     head = cluster_id[:5]
     return head[-1] if cluster_id[5:8] == _checksum(head) else 0
 

@@ -1,7 +1,8 @@
-"""The marker file with which any local process asks the raftnode to check for corruption.
+"""A marker file that any local process can create to request an integrity check from the raftnode.
 
-Unlike a message, a file also reaches a raftnode that is down, and survives a restart during a
-repair. The raftnode removes the file once the database has passed the check or has been replaced.
+A file is used instead of a message because it also works while the raftnode is down, and because it
+survives a restart during a repair. The raftnode removes the file once the database has passed the
+check or has been replaced.
 """
 
 from __future__ import annotations
@@ -22,11 +23,11 @@ def report_corruption(group_dir: Path) -> None:
 
 
 def is_corruption_reported(group_dir: Path) -> bool:
-    """Return whether a report is pending."""
+    """Return whether a corruption report is pending."""
     return (group_dir / layout.CORRUPTION_REPORT).exists()
 
 
 def remove_corruption_report(group_dir: Path) -> None:
-    """Remove the report, if there is one."""
+    """Remove the corruption report if it exists."""
     with suppress(OSError):
         (group_dir / layout.CORRUPTION_REPORT).unlink()

@@ -1,11 +1,13 @@
-"""Allows only one raftnode to use a database file, even among nodes with different `DATA_DIR`s.
+"""Ensures that only one raftnode uses a database file, even if the nodes' `DATA_DIR`s differ.
 
-The lock is taken on a file `.NAME.lock` beside the real database, and that file names its holder.
-The database itself cannot be locked: healing replaces that file, and closing a descriptor of it
-would release SQLite's locks. The leading dot protects the lock file if somebody deletes `NAME*`.
+The lock is held on a separate file, `.NAME.lock`, which is next to the database and identifies the
+lock holder. Symbolic links are resolved first. The database file itself cannot be locked, because
+healing replaces it and because closing a descriptor for it would release SQLite's locks. The
+leading dot keeps the lock file from being deleted by a command such as `rm NAME*`.
 
-Two hard links to one database therefore count as two files. Rejecting every file with a second
-link would also stop a node whose file is merely linked into a file system snapshot.
+Two hard links to the same database are therefore treated as different files. Rejecting all files
+with multiple links is not an option, because that would also stop a node whose database is merely
+linked into a file system snapshot.
 """
 
 from __future__ import annotations
@@ -23,42 +25,49 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-class DatabaseTaken(StartupError):
-    """Another node, or a command of one, uses a database file."""
+class DatabaseInUse(StartupError):
+    """Raised when a database file is locked by another node's raftnode or management command."""
 
 
 class DatabaseLock:
-    """The lock on one database file. Its file exists only while it is held, or after a crash."""
+    """An exclusive lock on a database file.
+
+    The lock file is deleted on release, so it exists only while the lock is held or after a crash.
+    """
 
     def __init__(self, database: Path, node_id: str, data_dir: Path) -> None:
-        """Take the lock, or raise `DatabaseTaken`."""
+        """Acquire the lock, or raise `DatabaseInUse`."""
         self._path = lock_path(database)
-        while not self._take():
+        while not self._try_acquire():
             if is_locked(self._path):
-                raise _taken(database, _holder(database))
-            time.sleep(POLL_S)  # Another process was only looking.
+                raise _in_use_error(database, _read_holder(database))
+            # The conflict was transient. For example, another process was testing the lock.
+            time.sleep(POLL_S)
         holder = {"node": node_id, "process": os.getpid(), "dir": str(data_dir)}
-        with suppress(OSError):  # On a full disk the holder has no name.
+        with suppress(OSError):  # If the disk is full, the lock still works without these details.
             os.ftruncate(self._lock.descriptor, 0)
             os.pwrite(self._lock.descriptor, json.dumps(holder).encode(), 0)
 
     def release(self) -> None:
         """Release the lock."""
         with suppress(OSError):
-            if self._is_in_place():
+            if self._holds_current_file():
                 self._path.unlink()
         self._lock.release()
 
-    def _take(self) -> bool:
-        if (lock := FileLock.take(self._path)) is None:
+    def _try_acquire(self) -> bool:
+        lock = FileLock.try_acquire(self._path)
+        if lock is None:
             return False
         self._lock = lock
-        # The last holder may have deleted the file after it was opened here.
-        if not (is_taken := self._is_in_place()):
+        # The previous holder may have deleted the lock file after this process opened it.
+        if not self._holds_current_file():
             lock.release()
-        return is_taken
+            return False
+        return True
 
-    def _is_in_place(self) -> bool:
+    def _holds_current_file(self) -> bool:
+        """Return whether the lock path still refers to the file that this object has locked."""
         try:
             return os.path.samestat(os.fstat(self._lock.descriptor), self._path.stat())
         except FileNotFoundError:
@@ -66,35 +75,37 @@ class DatabaseLock:
 
 
 def lock_path(database: Path) -> Path:
-    """Return the file whose lock stands for the database."""
+    """Return the path of a database's lock file."""
     database = database.resolve()
     return database.with_name(f".{database.name}.lock")
 
 
-def check_not_taken(database: Path, data_dir: Path) -> None:
-    """Raise `DatabaseTaken` if a node of another `DATA_DIR` has the lock. This writes nothing.
+def check_not_in_use(database: Path, data_dir: Path) -> None:
+    """Raise `DatabaseInUse` if a node with a different `DATA_DIR` has locked the database.
 
-    It comes before the checks of the file's content, whose advice would harm that node.
+    This check does not write anything. Run it before checking the database's contents, because
+    following the advice in those error messages would harm the node that is using the file.
     """
-    with suppress(OSError):  # `check_rights` has the words for it.
-        holder = _holder(database)
+    with suppress(OSError):  # The startup permission check reports these errors more helpfully.
+        holder = _read_holder(database)
         if holder and holder.get("dir") != str(data_dir) and is_locked(lock_path(database)):
-            raise _taken(database, _holder(database))
+            raise _in_use_error(database, _read_holder(database))
 
 
-def _holder(database: Path) -> dict[str, object]:
+def _read_holder(database: Path) -> dict[str, object]:
     try:
         return dict(json.loads(lock_path(database).read_bytes()))
     except (OSError, ValueError, TypeError):
         return {}
 
 
-def _taken(database: Path, holder: dict[str, object]) -> DatabaseTaken:
-    real = database.resolve()
-    name = f"{database}, which is {real}" if real != database else database
-    who = f" (process {holder.get('process')}, DATA_DIR {holder.get('dir')})" if holder else ""
-    return DatabaseTaken(
-        f"{holder.get('node', 'Another raftnode')} is using this file: {name}{who}. Leave it "
-        "where it is. Each node needs a file of its own for each database: give this one another "
-        "NAME in DATABASES, in a folder of its own."
+def _in_use_error(database: Path, holder: dict[str, object]) -> DatabaseInUse:
+    real_path = database.resolve()
+    path = f"{database} (resolved to {real_path})" if real_path != database else database
+    owner = holder.get("node", "another raftnode")
+    details = f" (process {holder.get('process')}, DATA_DIR {holder.get('dir')})" if holder else ""
+    return DatabaseInUse(
+        f"The database file {path} is in use by {owner}{details}. Do not move or delete it. Each "
+        "node needs its own file for each database, so change this node's NAME in DATABASES to a "
+        "path in a separate directory."
     )

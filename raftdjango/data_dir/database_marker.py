@@ -1,6 +1,6 @@
-"""The marker file that records which database file has held a group's data.
+"""A marker file that records which database file last held a group's data.
 
-It lets a process tell a lost database from a database that has yet to be created.
+The marker allows a process to distinguish a lost database from one that has not been created yet.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ from pathlib import Path
 from raftdjango.data_dir import layout
 
 
-def note_database(group_dir: Path, database: Path) -> None:
+def record_database(group_dir: Path, database: Path) -> None:
     """Record that this database file holds the group's data."""
     with suppress(OSError):
         (group_dir / layout.DATABASE_MARKER).write_bytes(os.fsencode(database.resolve()))
 
 
-def noted_database(group_dir: Path) -> Path | None:
+def recorded_database(group_dir: Path) -> Path | None:
     """Return the database file that last held the group's data, or None if there is no record."""
     try:
         return Path(os.fsdecode((group_dir / layout.DATABASE_MARKER).read_bytes()))
@@ -26,8 +26,11 @@ def noted_database(group_dir: Path) -> Path | None:
         return None
 
 
-def is_noted(data_dir: Path, database: Path) -> bool:
-    """Return whether the marker of any group names this database file. May raise `OSError`."""
+def is_database_recorded(data_dir: Path, database: Path) -> bool:
+    """Return whether any group's marker refers to the given database file.
+
+    Raise `OSError` if a marker cannot be read.
+    """
     path = os.fsencode(database.resolve())
     markers = data_dir.glob(f"*/{layout.DATABASE_MARKER}")
     return any(marker.read_bytes() == path for marker in markers)

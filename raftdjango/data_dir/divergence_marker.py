@@ -1,6 +1,6 @@
-"""The marker file that records that this node's database has diverged, or may have diverged.
+"""A marker file that records that this node's database has diverged or may have diverged.
 
-The file keeps a restart from putting such a database back into service.
+The marker prevents a restart from putting a diverged database back into service.
 """
 
 from __future__ import annotations
@@ -19,50 +19,65 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 FORKED_IN_0_3 = ("its cluster was recovered", "its cluster has gone back to an earlier state")
-"""The values of `differs` that mean `has_forked` in a file of release 0.3, which has no such key."""
-COPIES_MAX = 3
-"""The most snapshots that a node fetches by itself within a day. If it needs more, something keeps
-damaging the database.
+"""Values of `differs` that imply `has_forked` in markers written by release 0.3.
+
+That release did not store `has_forked`. These strings are matched exactly, so do not reword them.
+"""
+RESYNCS_MAX = 3
+"""Maximum number of automatic resyncs per day.
+
+If a node needs more, something is repeatedly corrupting its database.
 """
 DAY_MS = 24 * 3600 * 1000
 
 
 @dataclass(frozen=True, slots=True)
 class DivergenceMarker:
-    """The contents of one group's marker file."""
+    """The contents of a group's divergence marker.
+
+    The field names are used as JSON keys in the file, so they must not be renamed.
+    """
 
     is_suspect: bool = False
-    """Whether the database has to be compared with the other members'."""
+    """Whether the database must be compared with the databases of the other members."""
     differs: str = ""
-    """The difference that a comparison has found. While it is set, the node is out of service."""
+    """A description of the detected divergence. The node is out of service while this is set."""
     copied_at: tuple[int, ...] = ()
-    """The cluster times at which the node has fetched a snapshot by itself."""
+    """The cluster times at which the node resynced automatically."""
     has_lost_commits: bool = False
-    """Whether the database is suspect because it has lost commits. A difference is then damage."""
-    has_forked: bool = False
-    """Whether a replica's database differs because the cluster's history has changed."""
+    """Whether the database is suspect because it lost committed transactions.
 
-    def recent_copies(self, now_ms: int) -> tuple[int, ...]:
-        """Return the times in `copied_at` that are less than a day old."""
-        return tuple(at for at in self.copied_at if now_ms - at < DAY_MS)
+    In that case, any divergence that a comparison finds is treated as corruption.
+    """
+    has_forked: bool = False
+    """Whether a replica's database diverged because the cluster's history changed."""
+
+    def recent_resyncs(self, now_ms: int) -> tuple[int, ...]:
+        """Return the times of the automatic resyncs within the last 24 hours."""
+        return tuple(time_ms for time_ms in self.copied_at if now_ms - time_ms < DAY_MS)
 
 
 def read_marker(group_dir: Path) -> DivergenceMarker:
-    """Read the marker. A missing file means no divergence, and an unreadable one means suspect."""
+    """Read a group's divergence marker.
+
+    A missing file means that no divergence is known. A malformed file makes the database suspect.
+    """
     path = group_dir / layout.DIVERGENCE_MARKER
     try:
-        found = json.loads(path.read_text(encoding="utf-8"))
+        fields = json.loads(path.read_text(encoding="utf-8"))
         return DivergenceMarker(
-            bool(found["is_suspect"]),
-            str(found["differs"]),
-            tuple(map(int, found["copied_at"])),
-            bool(found.get("has_lost_commits")),
-            bool(found.get("has_forked", found["differs"] in FORKED_IN_0_3)),
+            is_suspect=bool(fields["is_suspect"]),
+            differs=str(fields["differs"]),
+            copied_at=tuple(map(int, fields["copied_at"])),
+            has_lost_commits=bool(fields.get("has_lost_commits")),
+            has_forked=bool(fields.get("has_forked", fields["differs"] in FORKED_IN_0_3)),
         )
     except FileNotFoundError:
         return DivergenceMarker()
     except (ValueError, KeyError, TypeError) as error:
-        logger.warning("%s cannot be read (%s), so the database is compared again.", path, error)
+        logger.warning(
+            "Cannot read %s: %s. The database will be checked for divergence again.", path, error
+        )
         return DivergenceMarker(is_suspect=True)
 
 
@@ -72,14 +87,15 @@ def write_marker(group_dir: Path, marker: DivergenceMarker) -> None:
 
 
 def mark_lost_commits(group_dir: Path) -> None:
-    """Note that the database has lost commits, and has to be compared."""
+    """Record that the database lost committed transactions and must be checked for divergence."""
     write_marker(group_dir, replace(read_marker(group_dir), is_suspect=True, has_lost_commits=True))
 
 
 def mark_replaced(group_dir: Path) -> None:
-    """Note that a snapshot has replaced a database that differed.
+    """Record that a diverged database has been replaced with a snapshot.
 
-    The node serves again. It is compared once more, because the snapshot may be wrong too.
+    The node returns to service, but its database is compared once more because the snapshot could
+    itself have come from a diverged node.
     """
     marker = read_marker(group_dir)
     if marker.differs or marker.has_lost_commits:

@@ -1,4 +1,4 @@
-"""The errors raised when a data directory cannot be used. Their messages are for the operator."""
+"""Exceptions raised when a data directory cannot be used. Their messages are shown to operators."""
 
 from __future__ import annotations
 
@@ -11,31 +11,37 @@ if TYPE_CHECKING:
 
 
 class StartupError(Exception):
-    """The raftnode cannot start. The message says what is wrong and what to do about it."""
+    """Raised when the raftnode cannot start. The message explains the problem and how to fix it."""
 
 
 class SnapshotNeeded(StartupError):
-    """A group's database has to be replaced with a snapshot from another node.
+    """Raised when a group's database must be replaced with a snapshot from another node.
 
-    The operator sees the message only if the node knows no other member to ask for a snapshot.
+    The message is shown only if the node knows of no other member that could provide a snapshot.
     """
 
     def __init__(self, reason: str, index_min: int = 0, text: str = "") -> None:
-        super().__init__(text or f"This node cannot go on: {reason}.")
+        super().__init__(text or f"This node cannot continue: {reason}.")
         self.reason = reason
-        """What is wrong, as a clause about the node."""
+        """A short description of the problem, in lowercase so that it can follow a colon."""
         self.index_min = index_min
-        """The oldest applied index from which the log can continue a database."""
+        """The lowest applied index that a snapshot must have for the log to continue from it."""
 
 
 class LogLost(SnapshotNeeded):
-    """The log or the identity is corrupt, so this node may have forgotten votes and entries."""
+    """Raised when the log or identity file is lost or corrupt.
+
+    The node may have lost its record of the votes it cast and the entries it acknowledged.
+    """
 
     def __init__(self, reason: str, group_dir: Path) -> None:
         super().__init__(
             reason,
-            text=f"This node cannot go on: {reason}. No other member is known that could give it a copy, "
-            "so its files were left as they are. To go on from what they hold, run: manage.py "
-            f"raftctl recover. If that cannot read the log, move {group_dir / layout.LOG_DIR} away first. "
-            "If the cluster has other members, just add them to RAFTDJANGO['NODES'].",
+            text=(
+                f"This node cannot continue: {reason}. It knows of no other member that could "
+                "provide a snapshot, so its files were left unchanged. If the cluster has other "
+                "members, add them to RAFTDJANGO['NODES']. Otherwise, to continue with the data "
+                "on this machine, run: manage.py raftctl recover. If that command cannot read the "
+                f"log, move {group_dir / layout.LOG_DIR} elsewhere and try again."
+            ),
         )

@@ -1,8 +1,8 @@
-"""Reads and writes `identity.json`, which says which node, group and cluster a directory is for.
+"""Reads and writes `identity.json`, which ties a directory to a node, a group and a cluster.
 
-The identity includes an incarnation: a random number that is generated when the group's directory
-is created. A wiped directory gets a new incarnation, so peers can tell a node that has forgotten
-its votes from the node that they knew.
+The identity includes an incarnation, which is a random id generated when the group's directory is
+created. A wiped directory gets a new incarnation, so peers can detect that the node has lost its
+record of earlier votes.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from pathlib import Path
 
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.errors import LogLost, StartupError
-from raftdjango.data_dir.replica_marker import check_is_no_replica
+from raftdjango.data_dir.replica_marker import check_not_replica
 from raftdjango.fileio.durable import sync_directory, write_atomically
 
 FORMAT = 1
@@ -31,7 +31,7 @@ class Identity:
     node_id: str
     incarnation: bytes
     cluster_id: bytes = b""
-    """Empty until the cluster has formed."""
+    """The cluster's id, which is empty until the cluster has formed."""
 
 
 def open_identity(group_dir: Path, *, group: str, node_id: str) -> Identity:
@@ -40,11 +40,11 @@ def open_identity(group_dir: Path, *, group: str, node_id: str) -> Identity:
     Raise `StartupError` if the directory belongs to another node or group, and `LogLost` if the
     identity is corrupt.
     """
-    check_is_no_replica(group_dir.parent)
+    check_not_replica(group_dir.parent)
     path = group_dir / layout.IDENTITY
     if not path.exists():
         if any((group_dir / layout.LOG_DIR).glob("*")):
-            raise LogLost(f"its file {path} is missing beside a log", group_dir)
+            raise LogLost(f"the identity file {path} is missing but a log exists", group_dir)
         identity = Identity(group, node_id, os.urandom(INCARNATION_BYTES))
         group_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_identity(group_dir, identity)
@@ -52,15 +52,15 @@ def open_identity(group_dir: Path, *, group: str, node_id: str) -> Identity:
     identity = _read_identity(path)
     if identity.node_id != node_id:
         raise StartupError(
-            f"{group_dir} belongs to node {identity.node_id!r}, and this is node {node_id!r}. "
-            "Correct RAFTDJANGO['NODE_ID'] or RAFTDJANGO['DATA_DIR']. If both are right, the "
-            "folder was copied from another machine or made by a start with a wrong id: move it "
-            "and the database file away."
+            f"{group_dir} belongs to node {identity.node_id!r}, but this is node {node_id!r}. "
+            "Check RAFTDJANGO['NODE_ID'] and RAFTDJANGO['DATA_DIR']. If both are correct, the "
+            "directory was copied from another machine or created with the wrong node id. In that "
+            "case, move the directory and the database file elsewhere."
         )
     if identity.group != group:
         raise StartupError(
             f"{group_dir} belongs to group {identity.group!r}, not to {group!r}. "
-            "Correct OPTIONS['raft']['group'] of the database, or DATA_DIR."
+            "Check the database's OPTIONS['raft']['group'] setting and RAFTDJANGO['DATA_DIR']."
         )
     # The raftnode that wrote the file may have been killed before it synced the directory.
     sync_directory(group_dir)
@@ -69,18 +69,22 @@ def open_identity(group_dir: Path, *, group: str, node_id: str) -> Identity:
 
 
 def cluster_ids(data_dir: Path) -> dict[str, bytes]:
-    """Return the cluster id of each group in `data_dir`. It is b"" until the cluster has formed."""
-    found = {}
+    """Return a mapping from each group in `data_dir` to its cluster id.
+
+    The id is empty if the group's cluster has not formed yet.
+    """
+    ids_by_group = {}
     for path in data_dir.glob(f"*/{layout.IDENTITY}"):
         with suppress(OSError, StartupError, LogLost):
-            # Skip the directories that a recovery has renamed.
-            if (identity := _read_identity(path)).group == path.parent.name:
-                found[identity.group] = identity.cluster_id
-    return found
+            identity = _read_identity(path)
+            # Skip directories that were renamed during a recovery.
+            if identity.group == path.parent.name:
+                ids_by_group[identity.group] = identity.cluster_id
+    return ids_by_group
 
 
 def with_cluster(identity: Identity, cluster_id: bytes) -> Identity:
-    """Return the identity with this cluster id."""
+    """Return a copy of the identity with the given cluster id."""
     return replace(identity, cluster_id=cluster_id)
 
 
@@ -101,13 +105,13 @@ def write_identity(group_dir: Path, identity: Identity) -> None:
 def _read_identity(path: Path) -> Identity:
     try:
         fields = json.loads(path.read_text(encoding="utf-8"))
-        # Earlier releases wrote no checksum.
+        # Files written by earlier releases have no checksum.
         if "checksum" in fields and fields.pop("checksum") != _checksum(fields):
-            raise ValueError("its checksum is wrong")
+            raise ValueError("checksum mismatch")
         if fields["format"] != FORMAT:
             raise StartupError(
-                f"{path} has format {fields['format']}; this release knows {FORMAT}. "
-                "Run the release that wrote it, or a newer one."
+                f"{path} has format version {fields['format']}, but this release supports only "
+                f"version {FORMAT}. Use the release that wrote the file, or a newer release."
             )
         return Identity(
             group=str(fields["group"]),
@@ -116,7 +120,7 @@ def _read_identity(path: Path) -> Identity:
             cluster_id=bytes.fromhex(fields["cluster_id"]),
         )
     except (ValueError, KeyError, TypeError, AttributeError) as error:
-        raise LogLost(f"its file {path} cannot be read ({error})", path.parent) from error
+        raise LogLost(f"the identity file {path} cannot be read ({error})", path.parent) from error
 
 
 def _checksum(fields: object) -> int:

@@ -1,98 +1,159 @@
 """Declares the name of every file and subdirectory in `DATA_DIR`.
 
-The assignments below are the picture of the directory: first its top level, then the subdirectory
-that each Raft group has, and then the subdirectories of a group. Each comment says what the file
-is for, and which module of `raftdjango` defines its contents. In a name, `{}` stands for a part
-that varies: fill it in with `format()`, or use `format("*")` to get a glob pattern.
+The constants are grouped by directory: first the top level, then the subdirectory of each Raft
+group, and then the subdirectories within a group. Each comment describes the file's purpose and,
+where applicable, the `raftdjango` module that defines its contents. In a name, `{}` is a
+placeholder. Fill it in with `format()`, or use `format("*")` to get a glob pattern.
 
-Existing installations have these files, so a name must never change. Not listed are the temporary
-files that accompany a listed file: SQLite's `-wal`, `-shm` and `-journal`, and the `.new` file of
-`write_atomically()`. The databases themselves are wherever `DATABASES` puts them.
+These names must never change, because existing installations contain the files. Temporary files
+that accompany a listed file are omitted: SQLite's `-wal`, `-shm` and `-journal` files, and the
+`.new` file that `write_atomically()` creates. The locations of the databases themselves are set in
+`DATABASES`.
 """
 
 import sys
 
 # -- DATA_DIR/ ------------------------------------------------------------------------------------
 
-LOCK = "lock"  # Locked while a raftnode runs: data_dir/lock.py
-EXIT_REASON = "ended"  # Why the last raftnode failed: data_dir/lock.py
-ON_DEMAND = "on-demand"  # Locked while an on-demand raftnode runs: data_dir/on_demand_files.py
-CLAIM = "claim"  # Locked to make the on-demand raftnode exit: data_dir/on_demand_files.py
-ON_DEMAND_LOG = "raftnode.log"  # The output of the on-demand raftnode: client/starter.py
-KNOWN_ADDRESSES = "whereabouts.json"  # The last known addresses, used to detect a cloned disk
-CLONE_MARKER = "copy"  # Keeps a cloned disk, or an unfinished `raftctl clone`, from starting
+# Locked while a raftnode is running. See data_dir/lock.py.
+LOCK = "lock"
+# Contains the reason why the last raftnode failed. See data_dir/lock.py.
+EXIT_REASON = "ended"
+# Locked while an on-demand raftnode is running. See data_dir/on_demand_files.py.
+ON_DEMAND = "on-demand"
+# Locking this file makes the on-demand raftnode exit. See data_dir/on_demand_files.py.
+CLAIM = "claim"
+# Receives the output of the on-demand raftnode. See client/starter.py.
+ON_DEMAND_LOG = "raftnode.log"
+# Stores the last known member addresses, which are used to detect a cloned disk.
+KNOWN_ADDRESSES = "whereabouts.json"
+# Prevents the raftnode from starting on a cloned disk or after an interrupted `raftctl clone`.
+CLONE_MARKER = "copy"
 
-# A group's name begins with a letter or a digit, so it cannot clash with the next three names.
-REPLICA_MARKER = "_replica"  # The directory belongs to a replica: data_dir/replica_marker.py
-CLONE_WORK_DIR = "_cloning"  # The databases that `raftctl clone` is preparing
-BEFORE_CLONE_DIR = "_before-clone-{}"  # The files that `raftctl clone` replaced, by time
+# The next three names begin with an underscore so that they cannot clash with a group name, which
+# must begin with a letter or a digit.
 
-# These are named after a group, and are siblings of the group's directory.
-ADOPT_WORK_FILE = "{}.adopting"  # The database that `raftctl adopt` is preparing
-NEW_GROUP_DIR = "{}.new"  # The group directory that a recovery is preparing
-FORMER_GROUP_DIR = "{}.before-{}"  # The directory that a recovery replaced, by new cluster id
+# Marks the directory as belonging to a replica. See data_dir/replica_marker.py.
+REPLICA_MARKER = "_replica"
+# Holds the databases that `raftctl clone` is preparing.
+CLONE_WORK_DIR = "_cloning"
+# Holds the files that `raftctl clone` replaced. The placeholder is a timestamp.
+BEFORE_CLONE_DIR = "_before-clone-{}"
+
+# In the next three names, the first placeholder is the group name.
+
+# The database that `raftctl adopt` is preparing.
+ADOPT_WORK_FILE = "{}.adopting"
+# The new group directory that is being prepared during a recovery.
+NEW_GROUP_DIR = "{}.new"
+# The group directory that a recovery replaced. The second placeholder is the new cluster id.
+FORMER_GROUP_DIR = "{}.before-{}"
 
 # -- DATA_DIR/<group>/ ----------------------------------------------------------------------------
 
-SOCKET = "node.sock"  # The Unix socket for application processes: node/app_socket/server.py
+# The Unix socket that application processes connect to. See node/app_socket/server.py.
+SOCKET = "node.sock"
 
-# Membership. A replica has no identity and no peers.
-IDENTITY = "identity.json"  # The node id, incarnation and cluster id: data_dir/identity.py
-PEERS = "peers.json"  # The peers seen while the cluster formed: node/link/roster.py
-SUCCESSOR_DIR = "successor"  # The new identity of a member that has lost its log
-FORMER_CLUSTERS = "former-clusters"  # The clusters that a replica left: node/replica/clusters.py
+# Membership files. Replicas do not have an identity file or a peers file.
 
-# The Raft log. A replica has none.
-LOG_DIR = "log"  # The entries and the hard state: raftcore.storage
-FIRST_CORRUPT_LOG_DIR = "log.damaged-1"  # The first corrupt log, kept for the operator
-LATEST_CORRUPT_LOG_DIR = "log.damaged-2"  # The latest corrupt log, if there were several
-PROGRESS = "progress"  # The synced log position and the applied index: node/raft/watermarks.py
-ENTRIES_LOST = "entries-lost"  # The log is missing acknowledged entries: node/raft/watermarks.py
-TERMS = "terms"  # The index at which each committed term began
-APPLYING = "applying"  # Counts crashes while applying an entry: node/raft/stuck/crashes.py
-REJECTIONS = "rejected.json"  # The state of `raftctl reject`: node/raft/stuck/record.py
+# Stores the node id, incarnation and cluster id. See data_dir/identity.py.
+IDENTITY = "identity.json"
+# Lists the peers that were seen while the cluster was forming. See node/link/roster.py.
+PEERS = "peers.json"
+# Holds the new identity of a member that is rejoining after losing its log.
+SUCCESSOR_DIR = "successor"
+# Lists the clusters that a replica previously followed. See node/replica/clusters.py.
+FORMER_CLUSTERS = "former-clusters"
 
-# The state of the database.
-DATABASE_MARKER = "database-path"  # The file that held the data: data_dir/database_marker.py
-STOP_INDEX = "shown"  # The applied index at the last clean stop: node/startup_checks.py
-INDEX_VERSIONS = "indexes-built-with.json"  # Software versions: node/database/stale_indexes.py
-CORRUPTION_REPORT = "damage-reported"  # Requests an integrity check: data_dir/corruption_report.py
-DIVERGENCE_MARKER = "doubt.json"  # The data may have diverged: data_dir/divergence_marker.py
+# Raft log files. Replicas do not have a Raft log.
 
-# Snapshots in transit: node/database/snapshots.py and node/database/installing.py
-SNAPSHOTS = "copy.*"  # A glob pattern for the next four names
-SNAPSHOT_FOR_MEMBERS = "copy.made"  # Being sent to other members
-SNAPSHOT_FOR_REPLICAS = "copy.for-replicas"  # Being sent to replicas
-PARTIAL_SNAPSHOT = "copy.{}.part"  # Being downloaded, by SHA-256
-RECEIVED_SNAPSHOT = "copy.taken"  # Downloaded, and waiting to be installed
+# Holds the log entries and Raft's hard state. See raftcore.storage.
+LOG_DIR = "log"
+# The first log that was found to be corrupt. It is kept for the operator to inspect.
+FIRST_CORRUPT_LOG_DIR = "log.damaged-1"
+# The most recent corrupt log, if there has been more than one.
+LATEST_CORRUPT_LOG_DIR = "log.damaged-2"
+# Stores the synced log position and the applied index. See node/raft/watermarks.py.
+PROGRESS = "progress"
+# Indicates that acknowledged entries are missing from the log. See node/raft/watermarks.py.
+ENTRIES_LOST = "entries-lost"
+# Stores the log index at which each committed term began.
+TERMS = "terms"
+# Counts the crashes that occurred while applying an entry. See node/raft/stuck/crashes.py.
+APPLYING = "applying"
+# Stores the state of `raftctl reject`. See node/raft/stuck/record.py.
+REJECTIONS = "rejected.json"
 
-# Restores, continuous archiving and the audit trail.
-UPLOADS_DIR = "given"  # The database files for pending restores
-UNDO_BACKUP = "before-restore-{}.sqlite3"  # The backup taken before a restore, by time
-ARCHIVE_DIR = "archive"  # The base backups that have yet to be archived
-FEED = "feed.sqlite3"  # The results and times of applied entries: node/archiving/entry_metadata.py
-AUDIT_TRAIL = "audit_trail"  # The recorded events: node/status/audit_trail/files.py
-AUDIT_NOTE = "audit-{}.note"  # An event from `raftctl` that has yet to be recorded, by key
+# Files that describe the state of the database.
+
+# Stores the path of the database file that last held the data. See data_dir/database_marker.py.
+DATABASE_MARKER = "database-path"
+# Stores the applied index at the last clean shutdown. See node/startup_checks.py.
+STOP_INDEX = "shown"
+# Stores the software versions that built the indexes. See node/database/stale_indexes.py.
+INDEX_VERSIONS = "indexes-built-with.json"
+# Requests an integrity check of the database. See data_dir/corruption_report.py.
+CORRUPTION_REPORT = "damage-reported"
+# Records that the database has diverged or may have diverged. See data_dir/divergence_marker.py.
+DIVERGENCE_MARKER = "doubt.json"
+
+# Snapshots that are being transferred. See node/database/snapshots.py and
+# node/database/installing.py.
+
+# Glob pattern that matches all of the snapshot files below.
+SNAPSHOTS = "copy.*"
+# The snapshot that is being sent to other members.
+SNAPSHOT_FOR_MEMBERS = "copy.made"
+# The snapshot that is being sent to replicas.
+SNAPSHOT_FOR_REPLICAS = "copy.for-replicas"
+# A partially downloaded snapshot. The placeholder is its SHA-256 digest.
+PARTIAL_SNAPSHOT = "copy.{}.part"
+# A fully downloaded snapshot that is waiting to be installed.
+RECEIVED_SNAPSHOT = "copy.taken"
+
+# Files for restores, continuous archiving and the audit trail.
+
+# Holds the database files that were uploaded for pending restores.
+UPLOADS_DIR = "given"
+# The backup that is taken before a restore. The placeholder is a timestamp.
+UNDO_BACKUP = "before-restore-{}.sqlite3"
+# Holds the base backups that have not been archived yet.
+ARCHIVE_DIR = "archive"
+# Stores the results and times of applied entries. See node/archiving/entry_metadata.py.
+FEED = "feed.sqlite3"
+# Stores the events of the audit trail. See node/status/audit_trail/files.py.
+AUDIT_TRAIL = "audit_trail"
+# An event from `raftctl` that is not in the audit trail yet. The placeholder is the event's key.
+AUDIT_NOTE = "audit-{}.note"
 
 # -- DATA_DIR/<group>/log/ ------------------------------------------------------------------------
 
-# `raftcore.storage` chooses the names in this directory. raftdjango relies on two of them.
-LOG_LOCK = "lock"  # Locked while the log is open
-LOG_SEGMENTS = "*.wal"  # A glob pattern for the segment files
+# The names in this directory are defined by `raftcore.storage`. raftdjango relies on these two.
 
-# -- DATA_DIR/<group>/given/: node/database/uploads.py --------------------------------------------
+# Locked while the log is open.
+LOG_LOCK = "lock"
+# Glob pattern that matches the log's segment files.
+LOG_SEGMENTS = "*.wal"
 
-RESTORE_LOCK = "lock"  # Locked while a restore runs on this machine
-PREPARED_RESTORE = "prepared"  # The file that the restore is preparing
-PARTIAL_UPLOAD = "{}.part"  # A file that is being received, by SHA-256
-UPLOAD = "{}.{}.sqlite3"  # A complete file, by SHA-256 and expiry time
+# -- DATA_DIR/<group>/given/ (see node/database/uploads.py) ---------------------------------------
 
-# -- DATA_DIR/<group>/archive/: node/archiving/base_backups.py -------------------------------------------
+# Locked while a restore is running on this machine.
+RESTORE_LOCK = "lock"
+# The database file that is being prepared for a restore.
+PREPARED_RESTORE = "prepared"
+# A partially received upload. The placeholder is its SHA-256 digest.
+PARTIAL_UPLOAD = "{}.part"
+# A complete upload. The placeholders are its SHA-256 digest and its expiry time.
+UPLOAD = "{}.{}.sqlite3"
 
-BASE_BACKUP = "copy"  # The base backup that is being archived
-RESTORED_BASE = "{}.restored"  # The database as a restore left it, by log index
+# -- DATA_DIR/<group>/archive/ (see node/archiving/base_backups.py) -------------------------------
+
+# The base backup that is being archived.
+BASE_BACKUP = "copy"
+# A snapshot of the database immediately after a restore. The placeholder is the log index.
+RESTORED_BASE = "{}.restored"
 
 # -- Limits ---------------------------------------------------------------------------------------
 
 SOCKET_PATH_BYTES_MAX = 107 if sys.platform.startswith("linux") else 103
-"""The longest path that the kernel accepts for a Unix socket. It limits the path of `DATA_DIR`."""
+"""Maximum length of a Unix socket path, which also limits the length of the `DATA_DIR` path."""

@@ -1,8 +1,8 @@
-"""Allows only one raftnode at a time to use a data directory.
+"""Ensures that only one raftnode at a time uses a data directory.
 
-The lock file contains the process id of its holder, and its modification time is when the last
-holder exited. A raftnode that fails records the reason in a second file, which the next start
-removes.
+The lock file contains the process id of the lock holder. After the holder exits, the file's
+modification time is the time of the exit. A raftnode that fails also writes the reason to a second
+file, which is removed at the next start.
 """
 
 from __future__ import annotations
@@ -21,15 +21,18 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-class DataDirTaken(StartupError):
-    """Another process has the lock of the data directory."""
+class DataDirInUse(StartupError):
+    """Raised when another process holds the lock on the data directory."""
 
 
 class DataDirLock:
-    """The lock file that keeps a second raftnode out of a data directory."""
+    """An exclusive lock that prevents two raftnodes from using the same data directory."""
 
     def __init__(self, data_dir: Path, *, takes_over: bool = True) -> None:
-        """If `takes_over` is true, `acquire` first makes any on-demand raftnode exit."""
+        """Create the lock without acquiring it.
+
+        If `takes_over` is true, `acquire()` first asks any on-demand raftnode to exit.
+        """
         self._path = data_dir / layout.LOCK
         self._takes_over = takes_over
         self._claim: FileLock | None = None
@@ -37,8 +40,9 @@ class DataDirLock:
         self._databases: list[DatabaseLock] = []
 
     def acquire(self) -> None:
-        """Take the lock, or raise `DataDirTaken` naming the process that holds it."""
-        import fcntl  # Windows has no fcntl, but imports this module for the admin.
+        """Acquire the lock, or raise `DataDirInUse` if another process holds it."""
+        # Import locally, because the admin imports this module on Windows, which has no fcntl.
+        import fcntl
 
         self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -52,9 +56,9 @@ class DataDirLock:
             if not isinstance(error, BlockingIOError):
                 raise
             process = f" (process {holder})" if holder else ""
-            raise DataDirTaken(
-                f"Another raftnode{process} runs on this data directory: {self._path.parent}. "
-                "Stop it first, or give this one a DATA_DIR of its own."
+            raise DataDirInUse(
+                f"Another raftnode{process} is already using the data directory "
+                f"{self._path.parent}. Stop that raftnode first, or use a different DATA_DIR."
             ) from None
         os.ftruncate(descriptor, 0)
         os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)
@@ -62,23 +66,25 @@ class DataDirLock:
         (self._path.parent / layout.EXIT_REASON).unlink(missing_ok=True)
 
     def add_databases(self, node_id: str, databases: Iterable[Path]) -> None:
-        """Also lock these database files, or raise `DatabaseTaken`. Call `acquire` first."""
+        """Lock the given database files, or raise `DatabaseInUse`. Call `acquire()` first."""
         for database in databases:
             self._databases.append(DatabaseLock(database, node_id, self._path.parent))
 
     def release(self, reason: str = "") -> None:
-        """Release the lock. If the raftnode failed, record the reason `why` for `raftctl status`.
+        """Release the lock. If the raftnode failed, pass a `reason` for `raftctl status` to show.
 
-        The file is not removed, because two processes could then lock two different files.
+        The lock file is not deleted, because two processes could then lock different files at the
+        same path.
         """
-        # Release the databases first, so that the next holder of this lock finds them free.
+        # Release the database locks first, so that the next holder of this lock can acquire them.
         while self._databases:
             self._databases.pop().release()
         if self._descriptor >= 0:
             if reason:
                 with suppress(OSError):  # Most likely the disk is full.
                     (self._path.parent / layout.EXIT_REASON).write_text(reason, encoding="utf-8")
-            # This tells application processes when the raftnode exited. A broken disk may fail.
+            # Application processes use the modification time to determine when the raftnode
+            # exited. Updating it can fail if the disk is faulty.
             with suppress(OSError):
                 os.utime(self._descriptor)
             os.close(self._descriptor)
@@ -88,9 +94,9 @@ class DataDirLock:
             self._claim = None
 
 
-def why_it_ended(data_dir: Path) -> str:
-    """Return why the last raftnode on this data directory failed, or "" if it did not."""
+def last_exit_reason(data_dir: Path) -> str | None:
+    """Return the reason why the last raftnode in this directory failed, or None if it did not."""
     try:
         return (data_dir / layout.EXIT_REASON).read_text(encoding="utf-8")
     except OSError:
-        return ""
+        return None

@@ -1,12 +1,12 @@
-"""The two lock files through which processes coordinate a raftnode that starts on demand.
+"""Lock files that coordinate the starting and stopping of an on-demand raftnode.
 
-* `layout.ON_DEMAND` is locked for as long as such a node runs, and contains its `Report`.
-* `layout.CLAIM` is locked by a process that needs `DATA_DIR` for itself, such as `manage.py
-  raftnode`. The on-demand node then exits, and no new one is started.
+* `layout.ON_DEMAND` is locked while an on-demand raftnode is running, and contains its `Report`.
+* `layout.CLAIM` is locked by a process that needs exclusive use of `DATA_DIR`, such as `manage.py
+  raftnode`. The on-demand raftnode then exits and is not restarted while the lock is held.
 
-The kernel releases the locks of a killed process, and no process id is involved that could be stale
-or belong to another container. These files only decide who waits: it is `lock.py` that keeps a
-second node out.
+File locks are used instead of process ids because the kernel releases them when a process is
+killed, whereas a process id could be stale or belong to another container. These files only
+determine which process waits. Mutual exclusion between raftnodes is enforced by `lock.py`.
 """
 
 from __future__ import annotations
@@ -24,33 +24,39 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 POLL_S = 0.02
-END_S = 60.0
-"""How long a claim waits for the on-demand node to exit."""
+EXIT_TIMEOUT_S = 60.0
+"""Maximum time that `claim()` waits for the on-demand raftnode to exit."""
 
 
 @dataclass(frozen=True)
 class Report:
-    """What the latest on-demand node says of itself. It is empty after a clean stop."""
+    """The status of the most recent on-demand raftnode. It is empty after a clean shutdown.
+
+    The field names are used as JSON keys in the file, so they must not be renamed.
+    """
 
     phase: str = ""
-    """One of "starting", "serving", "stopping" and "failed"."""
+    """One of "starting", "serving", "stopping" or "failed"."""
     port: int = 0
     groups: list[str] = field(default_factory=list)
     failure: str = ""
     secret: str = field(default="", repr=False)
-    """What requests to that port must be signed with. Only the file's owner can read it."""
+    """The secret for signing requests to `port`. Only the file's owner can read it."""
 
 
 class FileLock:
-    """An exclusive lock on a file, which is held through an open descriptor."""
+    """An exclusive lock on a file, held through an open descriptor."""
 
     def __init__(self, descriptor: int) -> None:
         self.descriptor = descriptor
 
     @classmethod
-    def take(cls, path: Path) -> FileLock | None:
-        """Lock the file without waiting. Return None if another process holds or tests the lock."""
-        import fcntl  # Windows has none.
+    def try_acquire(cls, path: Path) -> FileLock | None:
+        """Lock a file without blocking.
+
+        Return None if another process holds the lock or is testing it with `is_locked()`.
+        """
+        import fcntl  # Imported locally because fcntl is not available on Windows.
 
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
         try:
@@ -63,7 +69,7 @@ class FileLock:
         return cls(descriptor)
 
     def release(self) -> None:
-        """Release the lock, also if a forked child has a copy of the descriptor."""
+        """Release the lock, even if a forked child process has inherited the descriptor."""
         import fcntl
 
         fcntl.flock(self.descriptor, fcntl.LOCK_UN)
@@ -88,32 +94,37 @@ def is_locked(path: Path) -> bool:
 
 
 def claim(data_dir: Path) -> FileLock | None:
-    """Make the on-demand node exit and wait for it. No new node starts while the lock is held.
+    """Claim the data directory and wait for any on-demand raftnode to exit.
 
-    Return None if another process has claimed the directory.
+    No on-demand raftnode is started while the returned lock is held. Return None if another process
+    has already claimed the directory.
     """
-    deadline = time.monotonic() + END_S
+    deadline = time.monotonic() + EXIT_TIMEOUT_S
     lock = None
     while True:
-        lock = lock or FileLock.take(data_dir / layout.CLAIM)
-        is_decided = lock is not None or is_locked(data_dir / layout.CLAIM)
-        if (
-            is_decided and not is_locked(data_dir / layout.ON_DEMAND)
-        ) or time.monotonic() > deadline:
+        if lock is None:
+            lock = FileLock.try_acquire(data_dir / layout.CLAIM)
+        is_claimed = lock is not None or is_locked(data_dir / layout.CLAIM)
+        if is_claimed and not is_locked(data_dir / layout.ON_DEMAND):
+            return lock
+        if time.monotonic() > deadline:
             return lock
         time.sleep(POLL_S)
 
 
-def write_report(running: FileLock, report: Report) -> None:
-    """Replace the report. That may fail on a full disk, which the node then reports in its log."""
+def write_report(lock: FileLock, report: Report) -> None:
+    """Overwrite the report in the locked file.
+
+    Errors are ignored. The write can fail on a full disk, which the raftnode logs separately.
+    """
     data = json.dumps(asdict(report)).encode()
     with suppress(OSError):
-        os.pwrite(running.descriptor, data, 0)
-        os.ftruncate(running.descriptor, len(data))
+        os.pwrite(lock.descriptor, data, 0)
+        os.ftruncate(lock.descriptor, len(data))
 
 
 def read_report(data_dir: Path) -> Report:
-    """Return the report, or an empty one if there is none or it is just being written."""
+    """Read the report. Return an empty report if the file is missing or only partially written."""
     try:
         return Report(**json.loads((data_dir / layout.ON_DEMAND).read_bytes()))
     except (OSError, ValueError, TypeError):
@@ -121,6 +132,6 @@ def read_report(data_dir: Path) -> Report:
 
 
 def on_demand_port(data_dir: Path) -> int:
-    """Return the loopback port of the on-demand node, or 0 if none runs."""
+    """Return the loopback port of the on-demand raftnode, or 0 if it is not running."""
     port = read_report(data_dir).port
     return port if port and is_locked(data_dir / layout.ON_DEMAND) else 0

@@ -1,4 +1,4 @@
-"""The marker file that distinguishes a replica's data directory from a member's."""
+"""A marker file that distinguishes a replica's data directory from a member's."""
 
 from __future__ import annotations
 
@@ -16,19 +16,21 @@ TEXT = "This is the DATA_DIR of a replica: manage.py raftnode --follow URL\n"
 
 def is_replica(data_dir: Path) -> bool:
     """Return whether a replica has ever been started on this data directory."""
-    return os.path.exists(data_dir / layout.REPLICA_MARKER)  # noqa: PTH110 - `Path.exists` may raise
+    # Unlike `os.path.exists()`, `Path.exists()` can raise `PermissionError`.
+    return os.path.exists(data_dir / layout.REPLICA_MARKER)  # noqa: PTH110
 
 
 def mark_as_replica(data_dir: Path) -> None:
-    """Record that the data directory is a replica's."""
+    """Record that the data directory belongs to a replica."""
     if not is_replica(data_dir):
         (data_dir / layout.REPLICA_MARKER).write_text(TEXT, encoding="ascii")
 
 
-def check_is_no_replica(data_dir: Path) -> None:
-    """Raise `StartupError` if the data directory is a replica's."""
+def check_not_replica(data_dir: Path) -> None:
+    """Raise `StartupError` if the data directory belongs to a replica."""
     if is_replica(data_dir):
         raise StartupError(
-            f"{data_dir} is the DATA_DIR of a replica. Start it with: manage.py raftnode --follow "
-            "URL. To make this machine a member, move that folder and the database files away."
+            f"{data_dir} is the DATA_DIR of a replica. Start the replica with: manage.py raftnode "
+            "--follow URL. To make this machine a member instead, move that directory and the "
+            "database files elsewhere."
         )

@@ -1,4 +1,4 @@
 """Low-level file handling: durable writes, permissions, free space, transfers and backup locations.
 
-The storage for a project's uploaded files is `raftdjango.storage`.
+For the Django storage backend that replicates uploaded files, see `raftdjango.storage`.
 """

@@ -1,6 +1,6 @@
-"""Where backups and the archive are kept: in a folder, or in one of the project's `STORAGES`.
+"""Locations for backups and the archive: a directory, or one of the project's `STORAGES`.
 
-Files are streamed in chunks, so they may be larger than memory.
+Files are streamed in chunks, so they do not have to fit in memory.
 """
 
 from __future__ import annotations
@@ -35,38 +35,50 @@ Names = list[str]
 CHUNK_BYTES = 1024 * 1024
 PRIVATE_MODE = 0o600
 ABANDONED_S = 24 * 3600
-"""An unfinished file that has not grown for so long was left by a process that was killed."""
-_UNFIT_BACKENDS = {
-    "storages.backends.apache_libcloud": "lists no folders",
-    "storages.backends.dropbox": "lists only the first files of a large folder",
-    "storages.backends.ftp": "shows unfinished files, and lets two writers mix theirs",
-    "storages.backends.sftpstorage": "shows unfinished files, and lets two writers mix theirs",
+"""Time after which a partial file that is no longer being written is considered abandoned."""
+_NOT_ATOMIC = "{backend} exposes partially written files and lets concurrent writers corrupt them."
+_UNSAFE_BACKENDS = {
+    "storages.backends.apache_libcloud": "{backend} does not list directories.",
+    "storages.backends.dropbox": "{backend} does not list all of the files in a large directory.",
+    "storages.backends.ftp": _NOT_ATOMIC,
+    "storages.backends.sftpstorage": _NOT_ATOMIC,
 }
-"""All backends of django-storages but those for S3, Google Cloud Storage and Azure."""
-FIT_PLACES = "Use a folder, which may be mounted, or a bucket of S3, Google Cloud Storage or Azure."
+"""Maps each unsafe django-storages backend to a message template that explains the problem.
+
+Only the S3, Google Cloud Storage and Azure backends are safe.
+"""
+SAFE_LOCATION_ADVICE = (
+    "Use a local or mounted directory, or a bucket on S3, Google Cloud Storage or Azure."
+)
 
 
 class LocationError(Exception):
-    """A place cannot do what was asked. The message says why, in whole sentences."""
+    """Raised when an operation on a location fails. The message consists of complete sentences."""
 
 
 class FileMissing(LocationError):
-    """A file is not there."""
+    """Raised when a file does not exist in a location."""
 
 
 class Location(ABC):
-    """Stores files under paths with slashes. Any thread may use it, and gets `LocationError`."""
+    """Base class for file stores that identify files by slash-separated paths.
+
+    A location can be used from any thread. All failures are raised as `LocationError`.
+    """
 
     def __init__(self, label: str) -> None:
         self.label = label
 
     def list(self, directory: str) -> tuple[Names, Names]:
-        """Return the names of the folders and of the files in a folder, which may not exist."""
+        """Return the names of a directory's subdirectories and files.
+
+        Both lists are empty if the directory does not exist.
+        """
         with self._errors("list", directory):
             return self._list(directory)
 
     def save(self, name: str, file: IO[bytes], progress: Progress = no_progress) -> str:
-        """Store a file durably, and return the name that it got."""
+        """Store a file durably and return the name under which it was stored."""
         with self._errors("write", name):
             return self._save(name, _Upload(file, name, progress))
 
@@ -77,11 +89,12 @@ class Location(ABC):
         progress: Progress = no_progress,
         size: int = 0,
     ) -> bytes:
-        """Return the SHA-256 digest of a stored file, and copy it to `into` if that is given.
+        """Read a stored file and return its SHA-256 digest, optionally copying the data to `into`.
 
-        `size` is the total that `progress` gets. Raise `FileMissing` if there is no such file.
+        `size` is passed to `progress` as the total. Raise `FileMissing` if the file does not exist.
         """
-        digest, done = hashlib.sha256(), 0
+        digest = hashlib.sha256()
+        bytes_read = 0
         with self._errors("read", name):
             try:
                 with self._open(name) as file:
@@ -89,7 +102,8 @@ class Location(ABC):
                         digest.update(data)
                         if into is not None:
                             into.write(data)
-                        progress(done := done + len(data), size)
+                        bytes_read += len(data)
+                        progress(bytes_read, size)
             except Exception as error:
                 if self._exists(name):
                     raise
@@ -97,26 +111,30 @@ class Location(ABC):
         return digest.digest()
 
     def exists(self, name: str) -> bool:
-        """Return whether a file is there. Some storages know that before they list it."""
+        """Return whether a file exists.
+
+        In some storages, this can return True before the file appears in directory listings.
+        """
         with self._errors("find", name):
             return self._exists(name)
 
     def delete(self, name: str) -> None:
-        """Delete a file, unless it is gone already."""
+        """Delete a file if it exists."""
         with self._errors("delete", name), suppress(FileNotFoundError):
             self._delete(name)
 
     @contextmanager
-    def _errors(self, verb: str, name: str) -> Iterator[None]:
+    def _errors(self, action: str, name: str) -> Iterator[None]:
+        """Convert any exception raised in the block to `LocationError`."""
         try:
             yield
         except LocationError:
             raise
-        except Exception as error:  # Storages have no common class of errors.
+        except Exception as error:  # Storage backends do not share a common exception class.
             reason = (
                 getattr(error, "strerror", None) or f"{error}".rstrip(".") or type(error).__name__
             )
-            raise LocationError(f"Cannot {verb} {name} in {self.label}: {reason}.") from error
+            raise LocationError(f"Cannot {action} {name} in {self.label}: {reason}.") from error
 
     @abstractmethod
     def _list(self, directory: str) -> tuple[Names, Names]: ...
@@ -131,7 +149,11 @@ class Location(ABC):
 
 
 class DirectoryLocation(Location):
-    """A folder that must exist: a missing one is often a disk that is not mounted."""
+    """A location in a directory of the file system.
+
+    The root directory is never created automatically, because a missing root often means that a
+    disk is not mounted.
+    """
 
     def __init__(self, root: Path, mode: int = PRIVATE_MODE) -> None:
         super().__init__(str(root))
@@ -139,7 +161,7 @@ class DirectoryLocation(Location):
         self._mode = mode
 
     def remove_abandoned(self, directory: str) -> None:
-        """Delete the unfinished files of writers that were killed."""
+        """Delete partial files left behind by processes that were killed while writing."""
         for path in (self.root / directory).glob("*/*.part"):
             with suppress(OSError):
                 if time.time() - path.stat().st_mtime > ABANDONED_S:  # noqa: TID251
@@ -147,45 +169,48 @@ class DirectoryLocation(Location):
 
     def _list(self, directory: str) -> tuple[Names, Names]:
         try:
-            with os.scandir(self.root / directory) as found:
-                names = [(each.name, each.is_dir()) for each in found]
+            with os.scandir(self.root / directory) as iterator:
+                entries = [(entry.name, entry.is_dir()) for entry in iterator]
         except FileNotFoundError:
             self._check_root()
-            names = []
-        directories = [name for name, is_dir in names if is_dir]
-        return directories, [name for name, is_dir in names if not is_dir]
+            entries = []
+        directories = [name for name, is_dir in entries if is_dir]
+        files = [name for name, is_dir in entries if not is_dir]
+        return directories, files
 
     def _save(self, name: str, file: _Upload) -> str:
         path = self.root / name
-        self._make(path.parent)
+        self._create_directory(path.parent)
         with (
-            replacing(path, path.with_name(f"{uuid4().hex}.part"), sync=False) as part,
-            open(part, "xb", opener=partial(os.open, mode=self._mode)) as target,
+            replacing(path, path.with_name(f"{uuid4().hex}.part"), sync=False) as temporary_path,
+            open(temporary_path, "xb", opener=partial(os.open, mode=self._mode)) as target,
         ):
             while data := file.read(16 * CHUNK_BYTES):
                 target.write(data)
                 target.flush()
-                # One sync of a large file would delay the log's syncs on the same disk.
+                # Sync after each chunk. Syncing a large file all at once would delay the Raft log's
+                # fsync calls on the same disk.
                 os.fsync(target.fileno())
         self._sync(path.parent)
         return name
 
-    def _make(self, directory: Path) -> None:
+    def _create_directory(self, directory: Path) -> None:
         if directory == self.root:
             self._check_root()
         elif not directory.is_dir():
-            self._make(directory.parent)
-            # Whoever may read the files may enter their folders.
-            directory.mkdir(self._mode | (self._mode & 0o444) >> 2, exist_ok=True)
+            self._create_directory(directory.parent)
+            # Grant execute permission on the directory to everyone who may read the files.
+            execute_bits = (self._mode & 0o444) >> 2
+            directory.mkdir(self._mode | execute_bits, exist_ok=True)
             self._sync(directory.parent)
 
     def _sync(self, directory: Path) -> None:
-        with suppress(OSError):  # Some network file systems cannot sync a folder.
+        with suppress(OSError):  # Some network file systems cannot sync a directory.
             sync_directory(directory)
 
     def _check_root(self) -> None:
         if not self.root.is_dir():
-            raise LocationError(f"The folder {self.root} does not exist. Make it, or mount it.")
+            raise LocationError(f"The directory {self.root} does not exist. Create or mount it.")
 
     def _open(self, name: str) -> IO[bytes]:
         return (self.root / name).open("rb")
@@ -199,7 +224,7 @@ class DirectoryLocation(Location):
 
 
 class StorageLocation(Location):
-    """A Django storage."""
+    """A location backed by a Django storage."""
 
     def __init__(self, label: str, storage: Storage) -> None:
         super().__init__(label)
@@ -211,11 +236,11 @@ class StorageLocation(Location):
             return self._storage.size(name)
 
     @contextmanager
-    def drafting(self, name: str) -> Iterator[str]:
-        """Yield the name under which to save a file that has `name` when the block has ended.
+    def temporary_name(self, name: str) -> Iterator[str]:
+        """Yield the name to save a file under, so that it is called `name` after the block exits.
 
-        It is another name if the storage can rename files. Raise `FileExistsError` if `name` is
-        taken by then.
+        This implementation yields `name` itself. Subclasses that can rename files yield a temporary
+        name instead, and raise `FileExistsError` if `name` already exists when the block exits.
         """
         yield name
 
@@ -224,17 +249,20 @@ class StorageLocation(Location):
             directories, files = self._storage.listdir(directory)
         except FileNotFoundError:
             return [], []
-        # Azure's storage lists all files below a folder, by their whole paths in the container.
+        # The Azure backend lists files recursively and returns their full paths in the container.
+        # Convert these paths to the names of the directory's immediate children.
         location = getattr(self._storage, "location", "")
-        prefix = posixpath.normpath(f"{location}/{directory}").lstrip("./") + "/"
-        paths = [
-            name.removeprefix(prefix if name.startswith(prefix) else f"{directory}/").partition("/")
-            for name in files
-        ]
-        return (
-            sorted({*directories, *(name for name, slash, _ in paths if slash)}),
-            [name for name, slash, _ in paths if not slash],
-        )
+        full_prefix = posixpath.normpath(f"{location}/{directory}").lstrip("./") + "/"
+        directory_names = set(directories)
+        file_names = []
+        for path in files:
+            prefix = full_prefix if path.startswith(full_prefix) else f"{directory}/"
+            name, slash, _ = path.removeprefix(prefix).partition("/")
+            if slash:
+                directory_names.add(name)
+            else:
+                file_names.append(name)
+        return sorted(directory_names), file_names
 
     def _save(self, name: str, file: _Upload) -> str:
         return self._storage.save(name, file)
@@ -250,9 +278,10 @@ class StorageLocation(Location):
 
 
 class LocalStorageLocation(StorageLocation):
-    """A `FileSystemStorage` that is used by its own methods, which a project may have overridden.
+    """A location that calls the methods of a `FileSystemStorage`, which a project may override.
 
-    Unlike a `DirectoryLocation` it changes the process' umask while it saves, so the raftnode cannot use it.
+    Unlike `DirectoryLocation`, this class changes the process-wide umask while it saves a file, so
+    it must not be used in the raftnode.
     """
 
     _storage: FileSystemStorage
@@ -262,25 +291,28 @@ class LocalStorageLocation(StorageLocation):
         self._mode = mode
 
     @contextmanager
-    def drafting(self, name: str) -> Iterator[str]:
-        """Yield another name, and rename the file in the end."""
-        draft = f"{name}.{uuid4().hex[:8]}.part"
-        path, part = Path(self._storage.path(name)), Path(self._storage.path(draft))
+    def temporary_name(self, name: str) -> Iterator[str]:
+        """Yield a temporary file name, and rename that file to `name` when the block exits."""
+        temporary_name = f"{name}.{uuid4().hex[:8]}.part"
+        path = Path(self._storage.path(name))
+        temporary_path = Path(self._storage.path(temporary_name))
         try:
-            yield draft
+            yield temporary_name
             try:
-                path.hardlink_to(part)  # Unlike renaming, this never replaces a file.
+                # Unlike a rename, creating a hard link never overwrites an existing file.
+                path.hardlink_to(temporary_path)
             except OSError:
                 if os.path.lexists(path):
                     raise FileExistsError(name) from None
-                part.rename(path)  # The file system has no links.
+                temporary_path.rename(path)  # The file system does not support hard links.
         finally:
-            part.unlink(missing_ok=True)
+            temporary_path.unlink(missing_ok=True)
         sync_directory(path.parent)
 
     def _save(self, name: str, file: _Upload) -> str:
         self._storage.file_permissions_mode = self._mode
-        umask = os.umask(0o077)  # Django sets a file's mode only after writing it.
+        # Django sets the file's mode only after writing it, so use the umask to keep it private.
+        umask = os.umask(0o077)
         if self._mode != PRIVATE_MODE:
             os.umask(umask)
         try:
@@ -292,7 +324,7 @@ class LocalStorageLocation(StorageLocation):
 
 
 class _Upload(File):  # type: ignore[type-arg]
-    """A file that reports how much of it has been read, and that a storage cannot close."""
+    """A file wrapper that reports read progress and prevents the storage from closing the file."""
 
     def __init__(self, file: IO[bytes], name: str, progress: Progress) -> None:
         super().__init__(file, name)
@@ -305,26 +337,33 @@ class _Upload(File):  # type: ignore[type-arg]
         return data
 
     def close(self) -> None:
-        pass  # Its owner goes on using it.
+        pass  # The caller still needs the underlying file and is responsible for closing it.
 
 
 def is_alias(where: str | os.PathLike[str]) -> bool:
-    """Return whether `where` names a storage, and not a folder."""
+    """Return whether `where` is an alias in `STORAGES` rather than a directory path."""
     return isinstance(where, str) and where in settings.STORAGES
 
 
 def open_location(where: str | os.PathLike[str]) -> Location:
-    """Return the place of a folder, or of an alias in `STORAGES`: a `DirectoryLocation` if it is local."""
+    """Return the location for a directory path or an alias in `STORAGES`.
+
+    If the alias refers to a `FileSystemStorage`, its directory is accessed directly through a
+    `DirectoryLocation`.
+    """
     if not is_alias(where):
         return DirectoryLocation(Path(where).absolute())
-    if isinstance(storage := get_storage(alias := str(where)), FileSystemStorage):
+    alias = str(where)
+    storage = get_storage(alias)
+    if isinstance(storage, FileSystemStorage):
         return DirectoryLocation(Path(storage.location or ""), _file_mode(alias))
     return open_storage(alias)
 
 
 def open_storage(alias: str) -> StorageLocation:
-    """Return the place of an alias in `STORAGES` that does all its work through that storage."""
-    storage, label = get_storage(alias), f"the storage {alias}"
+    """Return a location that performs all file operations through the storage named `alias`."""
+    storage = get_storage(alias)
+    label = f"the storage {alias}"
     if isinstance(storage, FileSystemStorage):
         return LocalStorageLocation(label, storage, _file_mode(alias))
     # By default, django-storages downloads a whole file into memory.
@@ -334,7 +373,7 @@ def open_storage(alias: str) -> StorageLocation:
 
 
 def get_storage(alias: str) -> Storage:
-    """Return the Django storage of an alias, or raise `LocationError`."""
+    """Return the Django storage for an alias, or raise `LocationError`."""
     try:
         return storages[alias]
     except Exception as error:
@@ -342,15 +381,18 @@ def get_storage(alias: str) -> Storage:
         raise LocationError(f"The storage {alias} cannot be used: {reason}.") from error
 
 
-def why_unfit(storage: Storage) -> str:
-    """Return why copies of data are not safe in this kind of storage, or an empty string."""
-    for kind in type(storage).__mro__:
-        if flaw := _UNFIT_BACKENDS.get(kind.__module__):
-            return f"{kind.__name__} {flaw}"
-    return ""
+def unsafe_backend_reason(storage: Storage) -> str | None:
+    """Explain why a storage's backend is unsafe for backups and the archive, or return None."""
+    for storage_class in type(storage).__mro__:
+        if template := _UNSAFE_BACKENDS.get(storage_class.__module__):
+            return template.format(backend=storage_class.__name__)
+    return None
 
 
 def _file_mode(alias: str) -> int:
-    """Return the mode for new files of a file system storage. Django's lets anyone read them."""
+    """Return the mode for new files in a file system storage.
+
+    The default is owner-only access, because Django's default would make the files world-readable.
+    """
     options = settings.STORAGES[alias].get("OPTIONS", {})
     return options.get("file_permissions_mode") or PRIVATE_MODE

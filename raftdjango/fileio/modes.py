@@ -1,7 +1,8 @@
-"""Keeps the files that hold the site's rows for their owner alone, whatever the umask is.
+"""Restricts files that contain the site's data to their owner, regardless of the umask.
 
-A mode has to be right from the start: whoever has opened a file can read it after a `chmod`, too.
-SQLite gives a database's `-wal`, `-shm` and `-journal` the mode of the database.
+A file must be created with the correct mode, because a process that has already opened the file can
+still read it after a `chmod`. SQLite creates the `-wal`, `-shm` and `-journal` files with the same
+mode as the database file.
 """
 
 from __future__ import annotations
@@ -13,36 +14,42 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-PRIVATE = 0o600
-_FOR_A_GROUP = stat.S_ISGID | stat.S_IXGRP
+PRIVATE_MODE = 0o600
+_GROUP_SHARING_BITS = stat.S_ISGID | stat.S_IXGRP
 
 
-def private(path: str, flags: int) -> int:
-    """Be the `opener` of an `open()` that may create its file."""
-    return os.open(path, flags, PRIVATE)
+def private_opener(path: str, flags: int) -> int:
+    """Open a file, creating it with owner-only permissions. Use as the `opener` for `open()`."""
+    return os.open(path, flags, PRIVATE_MODE)
 
 
 def create_private(path: Path | str) -> None:
-    """Create an empty file for SQLite, unless there is one. SQLite would let everybody read it.
+    """Create an empty database file with restricted permissions, unless the file already exists.
 
-    By the setgid bit of a folder that a group may enter, the operator lets that group read. A
-    failure is left for SQLite to meet and to report.
+    SQLite would create the file world-readable. To give a group read access, the operator can set
+    the setgid and group execute bits on the parent directory.
+
+    Errors are ignored, because SQLite will report them when it opens the file.
     """
     with suppress(OSError):
-        real = Path(os.path.realpath(path))
-        is_shared = real.parent.stat().st_mode & _FOR_A_GROUP == _FOR_A_GROUP
-        mode = PRIVATE | stat.S_IRGRP if is_shared else PRIVATE
+        real_path = Path(os.path.realpath(path))
+        is_shared = real_path.parent.stat().st_mode & _GROUP_SHARING_BITS == _GROUP_SHARING_BITS
+        mode = PRIVATE_MODE | stat.S_IRGRP if is_shared else PRIVATE_MODE
         if sys.platform == "linux":
-            # Closing a descriptor would release the locks of a thread that has just connected.
-            with suppress(OSError):  # Some file systems refuse this call.
-                os.mknod(real, mode)
-        real.touch(mode, exist_ok=False)  # This opens no file that exists.
+            # mknod() creates the file without opening it. Closing a descriptor would release the
+            # SQLite locks of any other thread that has just connected to the new file.
+            with suppress(OSError):  # Some file systems do not support mknod().
+                os.mknod(real_path, mode)
+        # With exist_ok=False, touch() fails without opening the file if it already exists.
+        real_path.touch(mode, exist_ok=False)
 
 
-def pass_on_rights(former: Path, new: Path) -> None:
-    """Give a private file the group and the mode of the one that it replaces, if there is one."""
-    # With another group, the same mode would admit other users. So the file then stays private.
+def copy_permissions(old_path: Path, new_path: Path) -> None:
+    """Copy the group and mode from a file, if it exists, to the private file that replaces it."""
+    # If the group cannot be changed, leave the new file private. Applying the same mode with a
+    # different group would grant access to the wrong users.
     with suppress(FileNotFoundError, PermissionError):
-        if (group := former.stat().st_gid) != new.stat().st_gid:
-            os.chown(new, -1, group)
-        shutil.copymode(former, new)
+        group_id = old_path.stat().st_gid
+        if group_id != new_path.stat().st_gid:
+            os.chown(new_path, -1, group_id)
+        shutil.copymode(old_path, new_path)

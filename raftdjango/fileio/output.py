@@ -1,7 +1,7 @@
-"""Keeps the output of other code out of a command's standard output.
+"""Prevents unrelated code from writing to a management command's standard output.
 
-The file descriptor itself is redirected, so this also covers logging handlers that already have
-`sys.stdout`, C libraries and child processes.
+The redirection is done at the file descriptor level, so it also applies to C libraries, child
+processes, and logging handlers that already hold a reference to `sys.stdout`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ STDOUT = 1
 STDERR = 2
 
 _reserved: list[TextIO] = []
-"""The real standard output, while it is reserved."""
+"""Holds the original standard output stream while the redirection is active."""
 
 
 def command_output() -> TextIO:
@@ -23,13 +23,14 @@ def command_output() -> TextIO:
 
 
 def reserve_output() -> None:
-    """Send everything to standard error that is not written to `command_output()`.
+    """Redirect standard output to standard error, except for writes to `command_output()`.
 
-    That includes earlier output which is still in the buffer of `sys.stdout`.
+    Any output that is still buffered in `sys.stdout` is redirected too.
     """
     if sys.__stdout__ is None or sys.__stderr__ is None:
-        return  # The process was started without these streams.
-    encoding, errors = sys.__stdout__.encoding, sys.__stdout__.errors
+        return  # The process was started without standard output or standard error.
+    encoding = sys.__stdout__.encoding
+    errors = sys.__stdout__.errors
     _reserved.append(os.fdopen(os.dup(STDOUT), "w", encoding=encoding, errors=errors))
     os.dup2(STDERR, STDOUT)
 

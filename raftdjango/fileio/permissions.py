@@ -1,7 +1,8 @@
-"""Finds out which file or folder this process may not use, and who owns it.
+"""Diagnoses permission errors by finding the inaccessible file or directory and its owner.
 
-The raftnode and the workers share a database file and a data directory, so they have to run as the
-same user. If they do not, the system's "Permission denied" names neither user.
+The raftnode and the application processes share the database file and the data directory, so they
+must run as the same user. When they do not, the operating system's "Permission denied" error is
+unhelpful because it does not name either user.
 """
 
 from __future__ import annotations
@@ -11,57 +12,64 @@ from pathlib import Path
 
 from raftdjango.fileio.unix import IS_UNIX
 
-RUN_AS_ONE = "run both as one user"
+SAME_USER_ADVICE = "Run the raftnode and all application processes as the same user."
 
 
-def this_user() -> str:
+def current_user_name() -> str:
     """Return the name of the user that this process runs as."""
     return _user_name(os.geteuid() if IS_UNIX else 0)
 
 
 def owner_of(path: Path) -> str:
-    """Return the name of a file's owner, or an empty string if the file cannot be examined."""
+    """Return the name of a file's owner, or an empty string if the owner cannot be determined."""
     try:
         return _user_name(path.stat().st_uid)
     except OSError:
         return ""
 
 
-def first_inaccessible(path: Path, *, to_make: bool = False) -> Path | None:
-    """Return the first part of `path`, from the root on, that this process may not use.
+def first_inaccessible(path: Path, *, for_creation: bool = False) -> Path | None:
+    """Return the first component of `path`, from the root down, that this process cannot access.
 
-    Return None if there is none. A path that does not exist counts as usable, except that with
-    `to_make` the last existing folder has to be writable.
+    Return None if the whole path is accessible. A path that does not exist counts as accessible,
+    unless `for_creation` is true and its nearest existing ancestor is not writable.
     """
-    path = directory = path.absolute()
-    for step in (*reversed(path.parents), path):
-        if not step.exists():
-            return directory if to_make and not _may(directory, os.W_OK | os.X_OK) else None
-        needed = os.X_OK if step.is_dir() else 0
-        if not _may(step, needed | os.R_OK | os.W_OK if step == path else needed):
-            return step
-        directory = step
+    path = path.absolute()
+    last_existing = path
+    for component in (*reversed(path.parents), path):
+        if not component.exists():
+            if for_creation and not _has_access(last_existing, os.W_OK | os.X_OK):
+                return last_existing
+            return None
+        required_mode = os.X_OK if component.is_dir() else 0
+        if component == path:
+            required_mode |= os.R_OK | os.W_OK
+        if not _has_access(component, required_mode):
+            return component
+        last_existing = component
     return None
 
 
-def why_inaccessible(path: Path) -> str:
-    """Return why this process may not use a path that `first_inaccessible` has returned."""
-    me, owner = this_user(), owner_of(path)
-    if owner == me:
-        return f"{path} is write-protected, also for {me}, its owner"
-    return f"{path} belongs to {owner}, and this process runs as {me}"
+def inaccessible_reason(path: Path) -> str:
+    """Explain why this process cannot access a path returned by `first_inaccessible()`."""
+    user = current_user_name()
+    owner = owner_of(path)
+    if owner == user:
+        return f"{path} is write-protected, even for its owner {user}."
+    return f"{path} is owned by {owner}, but this process is running as {user}."
 
 
-def _may(path: Path, needed: int) -> bool:
-    return os.access(path, needed, effective_ids=os.access in os.supports_effective_ids)
+def _has_access(path: Path, mode: int) -> bool:
+    return os.access(path, mode, effective_ids=os.access in os.supports_effective_ids)
 
 
-def _user_name(user: int) -> str:
+def _user_name(user_id: int) -> str:
     if not IS_UNIX:  # Windows reports the same owner for all files.
         return "this user"
-    import pwd  # Imported late: Windows has no `pwd`, and projects may be tested there.
+    # Import locally, because `pwd` is not available on Windows, where projects may run their tests.
+    import pwd
 
     try:
-        return pwd.getpwuid(user).pw_name
-    except KeyError:  # In a container users often have no names.
-        return f"user {user}"
+        return pwd.getpwuid(user_id).pw_name
+    except KeyError:  # In containers, a user id often has no entry in the password database.
+        return f"user {user_id}"

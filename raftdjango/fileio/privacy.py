@@ -1,6 +1,8 @@
-"""Tells whether visitors of the site can see a storage or a folder, which copies of data avoid.
+"""Detects storages and directories whose files may be publicly accessible.
 
-It reads settings and calls no storage, so it cannot see a bucket's policy or a web server's rules.
+Backups and the archive contain all of the site's data, so they must not be written to such a
+location. The checks only inspect settings and never contact a storage service, so they cannot
+detect access that is granted by a bucket policy or by the web server's configuration.
 """
 
 from __future__ import annotations
@@ -23,130 +25,175 @@ if TYPE_CHECKING:
     from django.core.files.storage import Storage
 
 PUBLIC_STORAGES = ("default", "staticfiles")
-"""The aliases of the storages whose files a site shows to its visitors."""
-_EVERYONE = ("public", "authenticated", "allusers")
-"""Parts of the ACLs and grants for strangers. Any customer of the cloud is "authenticated"."""
+"""Aliases of the storages whose files are served to the site's visitors."""
+_PUBLIC_ACL_WORDS = ("public", "authenticated", "allusers")
+"""Substrings that identify a public ACL or grant.
+
+An "authenticated" ACL counts as public because it applies to every customer of the cloud provider.
+"""
 
 
-def why_public(storage: Storage, name: str = "") -> str:
-    """Return why visitors may see this storage's files, or the one of this name, or else ""."""
+def exposure_reason(storage: Storage, name: str = "") -> str | None:
+    """Explain why files in a storage may be publicly accessible, or return None if they are not.
+
+    If `name` is given, check that particular path within the storage.
+    """
     if getattr(storage, "_is_replicated", False):
-        return gettext("keeps its files in the cluster itself")
+        return gettext("The storage keeps its files in the cluster itself.")
     if isinstance(storage, FileSystemStorage):
-        return _why_folder_is_public(storage, name)
-    bucket = _bucket(storage)
-    for alias, public in _public_storages():
-        if bucket and _bucket(public) == bucket:
-            named = {"alias": f"STORAGES[{alias!r}]"}
-            if _path(storage, name).is_relative_to(_path(public)):
-                return gettext("writes within the location of %(alias)s, which is public") % named
-            if _is_opened_by_policy(public):
-                return gettext("is in the bucket of %(alias)s, whose URLs are not signed") % named
-    if option := _public_acl(storage, name):
-        return gettext("makes its files public by its %(option)s") % {"option": option}
-    return ""
+        return _directory_exposure_reason(storage, name)
+    if reason := _bucket_exposure_reason(storage, name):
+        return reason
+    if option := _public_acl_option(storage, name):
+        message = gettext("The storage's %(option)s option makes its files public.")
+        return message % {"option": option}
+    return None
 
 
-def way_to_privacy(storage: Storage) -> str:
-    """Return all that the operator must change in a storage that `why_public` objects to."""
+def privacy_advice(storage: Storage) -> str:
+    """Return instructions for fixing a storage that `exposure_reason()` reports as public."""
     if hasattr(storage, "azure_container"):
         advice = gettext(
-            'Its "azure_container" must be a private one without media or static files.'
+            'Set "azure_container" to a private container that holds no media or static files.'
         )
     elif hasattr(storage, "bucket_name"):
-        advice = gettext('Its "bucket_name" must be a private one without media or static files.')
+        advice = gettext(
+            'Set "bucket_name" to a private bucket that holds no media or static files.'
+        )
     else:
-        advice = gettext("Choose a folder outside those of media and static files.")
-    if _public_acl(storage, ""):
+        advice = gettext("Choose a directory outside the media and static file directories.")
+    if _public_acl_option(storage, ""):
         advice += " " + gettext(
-            'Its own OPTIONS must have "default_acl": None, and "object_parameters" without an ACL '
-            "or a grant, such as {}. Its class must add none."
+            'In the storage\'s OPTIONS, set "default_acl" to None and "object_parameters" to a '
+            "value that contains no ACL or grant, such as {}. Make sure that the storage class "
+            "does not add an ACL or grant either."
         )
     return advice
 
 
 def _public_storages() -> Iterator[tuple[str, Storage]]:
-    """Yield the storages of media and static files, and others that the project gives a URL."""
+    """Yield the media and static file storages, and any other storage that has a `base_url`."""
     configs: dict[str, Any] = settings.STORAGES
     for alias, config in configs.items():
-        with suppress(Exception):  # A storage that cannot be made shows nothing.
+        with suppress(Exception):  # A storage that cannot be instantiated serves no files.
             options = config.get("OPTIONS") or {}
             if alias in PUBLIC_STORAGES or options.get("base_url"):
-                kind = import_string(config["BACKEND"])
-                if hasattr(kind, "load_manifest"):  # It would call the bucket, which may fail.
-                    kind = type(kind.__name__, (kind,), {"load_manifest": lambda _: ({}, "")})
-                yield alias, kind(**options)
+                storage_class = import_string(config["BACKEND"])
+                if hasattr(storage_class, "load_manifest"):
+                    # Skip loading the manifest, which would contact the bucket and could fail.
+                    overrides: dict[str, Any] = {"load_manifest": lambda _: ({}, "")}
+                    storage_class = type(storage_class.__name__, (storage_class,), overrides)
+                yield alias, storage_class(**options)
 
 
-def _why_folder_is_public(storage: FileSystemStorage, name: str) -> str:
+def _directory_exposure_reason(storage: FileSystemStorage, name: str) -> str | None:
     if not storage.base_location or storage.base_location == settings.MEDIA_ROOT:
-        return gettext("writes to MEDIA_ROOT")
-    for directory in filter(None, _public_folders()):
+        return gettext("Files would be written to MEDIA_ROOT, which is publicly accessible.")
+    for directory in filter(None, _public_directories()):
         if Path(storage.location, name).resolve().is_relative_to(Path(directory).resolve()):
-            return gettext("writes to %(path)s, which visitors can see") % {"path": directory}
-    return ""
+            message = gettext("Files would be written to %(path)s, which is publicly accessible.")
+            return message % {"path": directory}
+    return None
 
 
-def _public_folders() -> Iterator[Any]:
+def _public_directories() -> Iterator[Any]:
     yield from (settings.MEDIA_ROOT, settings.STATIC_ROOT, getattr(settings, "WHITENOISE_ROOT", ""))
     for _, storage in _public_storages():
         if isinstance(storage, FileSystemStorage):
             yield storage.base_location
-    for each in settings.STATICFILES_DIRS:  # An item may be a pair of a prefix and a folder.
-        yield each[1] if isinstance(each, list | tuple) else each
+    for entry in settings.STATICFILES_DIRS:  # An entry is either a path or a (prefix, path) pair.
+        yield entry[1] if isinstance(entry, list | tuple) else entry
     yield from (Path(app.path, "static") for app in apps.get_app_configs())
 
 
-def _bucket(storage: Storage) -> tuple[object, ...]:
-    """Return what tells a bucket or server of django-storages from others, or else ()."""
+def _bucket_exposure_reason(storage: Storage, name: str) -> str | None:
+    """Explain how sharing a bucket with a public storage exposes the files, or return None."""
+    bucket_id = _bucket_id(storage)
+    for alias, public_storage in _public_storages():
+        if not bucket_id or _bucket_id(public_storage) != bucket_id:
+            continue
+        if _path(storage, name).is_relative_to(_path(public_storage)):
+            message = gettext(
+                "Files would be written inside the location of %(alias)s, which is public."
+            )
+        elif _is_public_by_policy(public_storage):
+            message = gettext(
+                "The storage shares a bucket with %(alias)s, which serves files through unsigned "
+                "URLs."
+            )
+        else:
+            continue
+        return message % {"alias": f"STORAGES[{alias!r}]"}
+    return None
+
+
+def _bucket_id(storage: Storage) -> tuple[object, ...] | None:
+    """Return a key that identifies the bucket or server of a django-storages backend.
+
+    Return None for any other kind of storage.
+    """
     if container := getattr(storage, "azure_container", None):
         return container, getattr(storage, "account_name", None)
     if name := getattr(storage, "bucket_name", None):
-        usual = "googleapis.com" if hasattr(storage, "blob_chunk_size") else "amazonaws.com"
-        url = urlsplit(getattr(storage, "endpoint_url", None) or f"//{usual}")
-        # A provider has many names for one bucket, which have the same end.
-        host = (url.hostname or "").replace("localhost", "127.0.0.1").split(".")[-2:]
-        return name, host, url.netloc.partition(":")[2].removesuffix("443")
-    for backend in (each.__module__ for each in type(storage).__mro__):
-        if backend.startswith("storages.backends."):
-            return backend, getattr(storage, "host", None), getattr(storage, "provider", None)
-    return ()
+        default_host = "googleapis.com" if _is_google_storage(storage) else "amazonaws.com"
+        url = urlsplit(getattr(storage, "endpoint_url", None) or f"//{default_host}")
+        # A bucket can be reached through several host names, so compare only the provider's domain.
+        domain = (url.hostname or "").replace("localhost", "127.0.0.1").split(".")[-2:]
+        port = url.netloc.partition(":")[2].removesuffix("443")
+        return name, domain, port
+    for storage_class in type(storage).__mro__:
+        module = storage_class.__module__
+        if module.startswith("storages.backends."):
+            return module, getattr(storage, "host", None), getattr(storage, "provider", None)
+    return None
+
+
+def _is_google_storage(storage: Storage) -> bool:
+    return hasattr(storage, "blob_chunk_size")
 
 
 def _path(storage: Storage, name: str = "") -> PurePosixPath:
-    """Return where a file of the storage is in its bucket or on its server."""
+    """Return the normalized absolute path of a file within the storage's bucket or server."""
     root = getattr(storage, "root_path", None) or getattr(storage, "location", None) or ""
     path = f"{root}/{name}".replace("\\", "/").lstrip("/")
     return PurePosixPath(posixpath.normpath(f"/{path}"))
 
 
-def _public_acl(storage: Storage, name: str) -> str:
-    """Return the option by which strangers may read a new file, or an empty string."""
+def _public_acl_option(storage: Storage, name: str) -> str | None:
+    """Return the name of the option that makes new files publicly readable, or None."""
     parameters = getattr(storage, "object_parameters", None) or {}
-    with suppress(Exception):  # A project's class may override this, and expect its own names.
-        parameters = storage.get_object_parameters(str(_path(storage, name))[1:])  # type: ignore[attr-defined]
+    # A subclass may override get_object_parameters() and fail on a file name it does not expect.
+    with suppress(Exception):
+        key = str(_path(storage, name))[1:]
+        parameters = storage.get_object_parameters(key)  # type: ignore[attr-defined]
     grants = [
         ("object_parameters", value)
-        for key, value in parameters.items()
-        if key in ("ACL", "acl") or key.startswith("Grant")
+        for parameter, value in parameters.items()
+        if parameter in ("ACL", "acl") or parameter.startswith("Grant")
     ]
-    # Each backend knows its own spelling, which then takes the place of the default.
-    if ("acl" if hasattr(storage, "blob_chunk_size") else "ACL") not in parameters:
+    # An ACL in the object parameters overrides default_acl, but only if the parameter is spelled
+    # the way the backend expects.
+    acl_parameter = "acl" if _is_google_storage(storage) else "ACL"
+    if acl_parameter not in parameters:
         grants.append(("default_acl", getattr(storage, "default_acl", None)))
     for option, value in grants:
-        if any(word in str(value).lower() for word in _EVERYONE):
+        if _is_public_acl(value):
             return option
-    return ""
+    return None
 
 
-def _is_opened_by_policy(storage: Storage) -> bool:
-    """Return whether visitors get this storage's files without an ACL or a signature.
+def _is_public_acl(acl: object) -> bool:
+    return any(word in str(acl).lower() for word in _PUBLIC_ACL_WORDS)
 
-    Then a policy or a CDN serves them, which as a rule covers the whole bucket.
+
+def _is_public_by_policy(storage: Storage) -> bool:
+    """Return whether a storage serves its files without a public ACL or signed URLs.
+
+    Such a storage must rely on a bucket policy or a CDN, which usually exposes the whole bucket.
     """
     if hasattr(storage, "azure_container"):
         return not getattr(storage, "expiration_secs", None)
     is_signed = getattr(storage, "querystring_auth", True) and (
         not getattr(storage, "custom_domain", None) or getattr(storage, "cloudfront_signer", None)
     )
-    return not is_signed and not _public_acl(storage, "")
+    return not is_signed and not _public_acl_option(storage, "")

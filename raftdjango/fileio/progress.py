@@ -1,19 +1,25 @@
-"""How long work on a file says how far it is."""
+"""Progress callbacks for long-running file operations."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
 Progress = Callable[[int, int], None]
-"""Gets how much is done, and how much there is in all. It may raise to cancel the work."""
+"""A callback that receives the completed and total amounts of work.
+
+The callback may raise an exception to cancel the operation.
+"""
 
 
 def no_progress(done: int, total: int) -> None:
-    """Ignore a report of progress."""
+    """Discard a progress update."""
 
 
 def copying_and_checking(progress: Progress) -> tuple[Progress, Progress]:
-    """Divide a step between making a copy and checking it, which takes about twice as long."""
+    """Split a progress callback into two: one for copying a file and one for checking the copy.
+
+    Checking takes about twice as long as copying, so it accounts for two thirds of the total.
+    """
     return (
         lambda done, total: progress(done, 3 * total),
         lambda done, total: progress(total + 2 * done, 3 * total),

@@ -1,7 +1,7 @@
-"""Measures free disk space, and recognizes the errors that a full disk causes.
+"""Measures free disk space and recognizes errors caused by a full disk.
 
-A full disk is not a broken disk, so the raftnode keeps running. When it reopens the group, it reads
-again whatever the failed write has left.
+Unlike a disk failure, a full disk does not make the raftnode exit. The raftnode reopens the group
+instead, and rereads its files to find out what state the failed write left them in.
 """
 
 from __future__ import annotations
@@ -20,39 +20,42 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 FULL_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT})
-LOW_BYTES, LOW_FRACTION = 1 << 30, 0.1
-"""A disk is nearly full when its free space is below both of these."""
-TRIAL_BYTES = 1 << 20
+# A disk counts as nearly full when its free space is below both of these thresholds.
+LOW_BYTES = 1 << 30
+LOW_FRACTION = 0.1
+TEST_WRITE_BYTES = 1 << 20
 
 
-def needed_to_resume(command_bytes_max: int) -> int:
-    """Return the free bytes that a node needs before it goes on after a full disk.
+def bytes_needed_to_resume(command_bytes_max: int) -> int:
+    """Return the free space that a node needs in order to resume after its disk was full.
 
-    These hold the log's next segment, and the largest entry both in the log and in the database.
+    There must be room for the next log segment, and for writing the largest possible entry to both
+    the log and the database.
     """
     return SEGMENT_BYTES + 2 * command_bytes_max
 
 
-def to_replace(database: Path, size: int) -> int:
-    """Return the free bytes with which SQLite replaces a database's content by one of `size`.
+def bytes_needed_to_replace(database: Path, size: int) -> int:
+    """Return the free space that SQLite needs to overwrite a database with `size` bytes of data.
 
-    All of that passes through the write-ahead log, and the file may have to grow.
+    All of the new data passes through the write-ahead log, and the database file may have to grow.
     """
-    return size + max(0, size - (database.stat().st_size if database.exists() else 0))
+    current_size = database.stat().st_size if database.exists() else 0
+    return size + max(0, size - current_size)
 
 
-def shortage(
+def describe_shortage(
     directories: Iterable[Path], size: int = LOW_BYTES, fraction: float = LOW_FRACTION
 ) -> str:
-    """Describe the first folder that is short of space, or return "" if none is.
+    """Describe the first directory that is low on disk space, or return "" if there is none.
 
-    A folder is short of space if less than `size` bytes and less than `fraction` of its disk are
-    free.
+    A directory is low on space if its free space is less than both `size` bytes and `fraction` of
+    the disk's capacity. Like the text of an `OSError`, the description is meant to follow a colon.
     """
     for directory in directories:
         try:
             disk = shutil.disk_usage(directory)
-        except OSError:  # The next write to this folder will report the error.
+        except OSError:  # The next write to this directory will report the error.
             continue
         if disk.free < min(size, fraction * disk.total):
             return f"the disk is nearly full: {disk.free >> 20} MiB are free in {directory}"
@@ -60,19 +63,22 @@ def shortage(
 
 
 def is_writable(directory: Path) -> bool:
-    """Return whether a trial write finds space. An exhausted quota shows in no other way."""
+    """Return False if a test write to the directory fails for lack of space.
+
+    A test write is the only way to detect an exhausted disk quota.
+    """
     try:
-        with TemporaryFile(dir=directory) as trial:
-            trial.write(bytes(TRIAL_BYTES))
-            trial.flush()
-            os.fsync(trial.fileno())
+        with TemporaryFile(dir=directory) as file:
+            file.write(bytes(TEST_WRITE_BYTES))
+            file.flush()
+            os.fsync(file.fileno())
     except OSError as error:
         return error.errno not in FULL_ERRNOS
     return True
 
 
 def is_full(error: BaseException | None, directory: Path) -> bool:
-    """Return whether this error, or its cause, means that `folder` has no space left."""
+    """Return whether an exception or any of its causes indicates that `directory` is full."""
     while error is not None:
         if isinstance(error, OSError) and error.errno in FULL_ERRNOS:
             return True

@@ -1,4 +1,4 @@
-"""Passes a large file from one machine to another in chunks, under the digest of the whole."""
+"""Transfers a large file between machines in chunks, and verifies it with a SHA-256 digest."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import hashlib
 import os
 from typing import TYPE_CHECKING
 
-from raftdjango.fileio.durable import SYNC_BYTES, Pacer
-from raftdjango.fileio.modes import private
+from raftdjango.fileio.durable import SYNC_BYTES, IncrementalFlusher
+from raftdjango.fileio.modes import private_opener
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -15,15 +15,16 @@ if TYPE_CHECKING:
     from raftdjango.fileio.progress import Progress
 
 CHUNK_BYTES = 1024 * 1024
-WINDOW = 4
-"""How many chunks are on their way at a time, so that neither end waits for the other."""
+CHUNKS_IN_FLIGHT_MAX = 4
+"""Maximum number of chunks in flight. Pipelining keeps both the sender and the receiver busy."""
 UNSYNCED_BYTES = SYNC_BYTES + CHUNK_BYTES
-"""So much of the end of an incoming file may be wrong after a power cut."""
+"""Number of bytes at the end of a partial file that cannot be trusted after a power failure."""
 
 
 def digest_of(path: Path, progress: Progress) -> bytes:
-    """Return the digest of a file. `progress` counts bytes."""
-    digest, size = hashlib.sha256(), path.stat().st_size
+    """Return the SHA-256 digest of a file, reporting progress in bytes."""
+    digest = hashlib.sha256()
+    size = path.stat().st_size
     with path.open("rb") as file:
         while data := file.read(CHUNK_BYTES):
             digest.update(data)
@@ -32,44 +33,56 @@ def digest_of(path: Path, progress: Progress) -> bytes:
 
 
 class IncomingFile:
-    """A file that arrives in chunks. Its methods block, and raise `OSError`."""
+    """A file that is being received in chunks. Its methods block and may raise `OSError`."""
 
-    def __init__(self, path: Path, size: int, digest: bytes, *, goes_on: bool = False) -> None:
-        """With `goes_on`, keep what an earlier process has received. The digest covers that too."""
-        self.path, self.size, self.digest = path, size, digest
-        self._sum, self._pacer = hashlib.sha256(), Pacer()
-        self._early: dict[int, bytes] = {}
-        with open(path, "r+b" if goes_on else "w+b", opener=private) as file:
-            self.received = max(0, min(size, os.fstat(file.fileno()).st_size) - UNSYNCED_BYTES)
+    def __init__(self, path: Path, size: int, digest: bytes, *, resume: bool = False) -> None:
+        """Create the file, or continue an interrupted transfer if `resume` is true.
+
+        When a transfer is resumed, the final digest check also covers the data received earlier.
+        """
+        self.path = path
+        self.size = size
+        self.digest = digest
+        self._hash = hashlib.sha256()
+        self._flusher = IncrementalFlusher()
+        self._pending_chunks: dict[int, bytes] = {}
+        with open(path, "r+b" if resume else "w+b", opener=private_opener) as file:
+            existing_bytes = min(size, os.fstat(file.fileno()).st_size)
+            self.received = max(0, existing_bytes - UNSYNCED_BYTES)
             file.truncate(self.received)
             while data := file.read(CHUNK_BYTES):
-                self._sum.update(data)
+                self._hash.update(data)
 
     @property
     def is_complete(self) -> bool:
-        """Whether all of the file is here. It is then durable, and has the digest."""
+        """Whether the whole file has been received, synced to disk and verified."""
         return self.received >= self.size
 
     def put(self, offset: int, data: bytes) -> None:
-        """Take a chunk that may have overtaken others, or that is here already."""
-        if offset == self.received or (offset > self.received and len(self._early) < WINDOW):
-            self._early[offset] = data
-        while chunk := self._early.pop(self.received, None):
+        """Accept a chunk at the given offset. Chunks may arrive out of order or more than once."""
+        has_room = len(self._pending_chunks) < CHUNKS_IN_FLIGHT_MAX
+        if offset == self.received or (offset > self.received and has_room):
+            self._pending_chunks[offset] = data
+        while chunk := self._pending_chunks.pop(self.received, None):
             self.add(chunk)
 
     def add(self, data: bytes) -> None:
-        """Append the next chunk."""
+        """Append the next chunk, and verify the file's digest if this is the last chunk."""
         received = self.received + len(data)
+        is_last = received >= self.size
         with self.path.open("r+b") as file:
             file.seek(self.received)
             file.write(data)
             file.flush()
-            (os.fsync if received >= self.size else self._pacer.keep_up)(file.fileno())
-        self._sum.update(data)
-        if received >= self.size and self._sum.digest() != self.digest:
-            raise CorruptedInTransit("it was damaged on its way")
+            if is_last:
+                os.fsync(file.fileno())
+            else:
+                self._flusher.flush(file.fileno())
+        self._hash.update(data)
+        if is_last and self._hash.digest() != self.digest:
+            raise CorruptedInTransit("the file was corrupted in transit")
         self.received = received
 
 
 class CorruptedInTransit(OSError):
-    """A file has arrived with another digest than was announced."""
+    """Raised when the digest of a received file does not match the expected digest."""

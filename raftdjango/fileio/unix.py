@@ -1,4 +1,7 @@
-"""Says whether this operating system can run a raftnode. Checks and tests work on any."""
+"""Detects whether the operating system can run a raftnode.
+
+A raftnode requires Unix, but a project's system checks and tests work on any platform.
+"""
 
 from __future__ import annotations
 
@@ -12,18 +15,19 @@ except ImportError:
 else:
     IS_UNIX = hasattr(socket, "AF_UNIX")
 
-NEEDS_UNIX = (
-    "a raftnode needs Linux or macOS, for their Unix sockets and file locks. On Windows, run the "
-    "project in WSL 2 or in a container; check, test and makemigrations work without"
+UNIX_REQUIRED = (
+    "A raftnode requires Linux or macOS, because it uses Unix sockets and file locks. On Windows, "
+    "run the project in WSL 2 or in a container. The check, test and makemigrations commands work "
+    "without a raftnode."
 )
 
 
-def may_be_alive(process: int) -> bool:
-    """Return False if it is certain that no process has this id."""
-    if not IS_UNIX:  # To Windows, the signal 0 is Ctrl-C.
+def may_be_alive(pid: int) -> bool:
+    """Return False if the process definitely does not exist, and True otherwise."""
+    if not IS_UNIX:  # On Windows, signal 0 would send Ctrl-C to the process.
         return True
     try:
-        os.kill(process, 0)
+        os.kill(pid, 0)
     except (ProcessLookupError, OverflowError):
         return False
     except PermissionError:

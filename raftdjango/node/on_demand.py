@@ -24,7 +24,7 @@ from django.conf import settings as django_settings
 from raftdjango.client.starter import ORDER_VARIABLE
 from raftdjango.conf import Settings
 from raftdjango.data_dir import layout
-from raftdjango.data_dir.lock import DataDirTaken
+from raftdjango.data_dir.lock import DataDirInUse
 from raftdjango.data_dir.on_demand_files import FileLock, Report, is_locked, write_report
 from raftdjango.entries import FORMAT_VERSION
 from raftdjango.node.errors import StartupError
@@ -143,7 +143,7 @@ def main() -> None:
     try:
         if not is_locked(settings.data_dir / layout.CLAIM):
             failure = run_node(lambda: OnDemandNode(settings, databases, running))
-    except DataDirTaken as refusal:
+    except DataDirInUse as refusal:
         logger.info("%s", refusal)  # Another raftnode has come first.
     except StartupError as refusal:
         logger.error("%s", failure := str(refusal))

@@ -12,8 +12,8 @@ import sqlite3
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from raftdjango.data_dir.database_lock import check_not_taken
-from raftdjango.data_dir.known_addresses import BEING_CLONED, why_copy
+from raftdjango.data_dir.database_lock import check_not_in_use
+from raftdjango.data_dir.known_addresses import BEING_CLONED, clone_reason
 from raftdjango.data_dir.lock import DataDirLock
 from raftdjango.node.context import Process
 from raftdjango.node.errors import StartupError
@@ -58,10 +58,10 @@ class Node(Process, ABC, Generic[Role]):
         settings = self.settings
         try:
             for database in self.databases.values():
-                check_not_taken(database, settings.data_dir)
+                check_not_in_use(database, settings.data_dir)
             self._check_files()
             self._lock.acquire()
-            if reason := why_copy(settings.data_dir, BEING_CLONED):
+            if reason := clone_reason(settings.data_dir, BEING_CLONED):
                 raise StartupError(reason)
             self._lock.add_databases(settings.node_id, self.databases.values())
             if owns_process:

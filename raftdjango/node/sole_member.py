@@ -14,7 +14,7 @@ from raftcore import Membership
 from raftcore.state.membership import MembershipHistory
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.data_dir import layout
-from raftdjango.data_dir.database_marker import noted_database
+from raftdjango.data_dir.database_marker import recorded_database
 from raftdjango.entries import MemberRole, member_name
 from raftdjango.node.database.quarantine import is_lost
 from raftdjango.node.errors import StartupError
@@ -54,7 +54,7 @@ def _refuse_neighbours_log(directory: Path, database: Path) -> None:
 
     A file in another folder is no obstacle, since the project may have been copied from there.
     """
-    owner = noted_database(directory)
+    owner = recorded_database(directory)
     if owner is None or owner.parent != database.parent or is_lost(owner):
         return
     if not (database.exists() and owner.samefile(database)):

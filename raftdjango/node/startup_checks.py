@@ -16,9 +16,9 @@ from raftdjango.client.local_database import not_adopted
 from raftdjango.conf import raftctl
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.database_lock import lock_path
-from raftdjango.data_dir.replica_marker import check_is_no_replica
+from raftdjango.data_dir.replica_marker import check_not_replica
 from raftdjango.fileio.durable import sync_database, write_atomically
-from raftdjango.fileio.permissions import first_inaccessible, this_user, why_inaccessible
+from raftdjango.fileio.permissions import current_user_name, first_inaccessible, inaccessible_reason
 from raftdjango.node.database.quarantine import is_lost
 from raftdjango.node.errors import DatabaseIncomplete, LogLost, StartupError
 from raftdjango.node.link.http.address import check_address
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 def check_before_writing(settings: Settings, databases: Mapping[str, Path]) -> None:
     """Run the checks that write nothing, and raise `StartupError` if one fails."""
-    check_is_no_replica(settings.data_dir)
+    check_not_replica(settings.data_dir)
     check_address(settings)
     if settings.speaks_tls:
         # Refuse unusable files now, before a machine that joins has become a member.
@@ -65,10 +65,10 @@ def check_rights(group_dir: Path, database: Path) -> None:
     files += [database.with_name(database.name + end) for end in ("", "-wal", "-shm")]
     files.append(lock_path(database))
     for path in files:
-        if place := first_inaccessible(path, to_make=True):
-            me = this_user()
+        if place := first_inaccessible(path, for_creation=True):
+            me = current_user_name()
             raise StartupError(
-                f"{why_inaccessible(place)}. {me} has to own what the raftnode uses: all of "
+                f"{inaccessible_reason(place)} {me} has to own what the raftnode uses: all of "
                 f"{group_dir.parent}, and {database} with its folder. Hand them over with chown, "
                 "or start the raftnode as the user that has them."
             )

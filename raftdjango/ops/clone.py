@@ -33,7 +33,7 @@ from raftdjango.applier.restoring import copy_into
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import DEFAULT_URL, database_path, get_settings, group_of, replicated_aliases
 from raftdjango.data_dir import known_addresses, layout
-from raftdjango.data_dir.database_marker import noted_database
+from raftdjango.data_dir.database_marker import recorded_database
 from raftdjango.data_dir.identity import Identity, open_identity
 from raftdjango.fileio.durable import sync_directory, write_atomically
 from raftdjango.models import LockPlace
@@ -80,7 +80,7 @@ def check_has_data(copies: Mapping[str, Path | None]) -> None:
     """Refuse unless the first machine has each database, but for those that are new."""
     settings = get_settings()
     for alias, copy in copies.items():
-        has_had = noted_database(settings.group_dir(group_of(alias)))
+        has_had = recorded_database(settings.group_dir(group_of(alias)))
         if copy is None and (has_had or not any(copies.values())):
             raise OperationAborted(
                 f"Nothing was changed. The new site gets its data from {settings.node_id}, but "
@@ -205,7 +205,7 @@ def replace_files(new: Mapping[str, Path]) -> list[Path]:
     if is_member:
         old.add(data_dir / layout.REPLICA_MARKER)
     kept: list[Path | None] = []
-    known_addresses.note_copy(data_dir, known_addresses.BEING_CLONED, INTERRUPTED)
+    known_addresses.mark_as_clone(data_dir, known_addresses.BEING_CLONED, INTERRUPTED)
     if present := sorted(filter(os.path.lexists, old)):
         (directory := data_dir / layout.BEFORE_CLONE_DIR.format(timestamp)).mkdir(mode=0o700)
         for path in present:

@@ -1,1 +1,4 @@
-"""SQL text, values and schemas as SQLite defines them. This package imports no other of ours."""
+"""Utilities for working with SQLite's SQL syntax, values and schemas.
+
+This package is the lowest layer, so it must not import any other raftdjango package.
+"""

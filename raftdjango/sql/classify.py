@@ -1,7 +1,7 @@
-"""Tells from the first words of a statement what kind it is, and what it names.
+"""Classifies an SQL statement by its first few tokens, and extracts its table or savepoint name.
 
-A wrong answer can cause a confusing error but never an unreplicated write, because the connection's
-authorizer (the guard) refuses any write that is not being captured.
+A misclassified statement can cause a confusing error, but never an unreplicated write, because the
+connection's authorizer (`Guard`) rejects any write that is not being captured.
 """
 
 from __future__ import annotations
@@ -21,32 +21,33 @@ if TYPE_CHECKING:
 
 
 class Kind(Enum):
-    """The kind of a statement, which decides how the backend executes it."""
+    """The kind of a statement, which determines how the backend executes it."""
 
     READ = "read"
     WRITE = "write"
-    """A change of rows, which the capture triggers record."""
+    """A statement that modifies rows. The capture triggers record its changes."""
     SEQUENCE = "sequence"
-    """A change of `sqlite_sequence`. That table cannot have triggers, so the SQL is replicated."""
+    """A write to `sqlite_sequence`, replicated as SQL because that table cannot have triggers."""
     SCHEMA = "schema"
-    """DDL, REINDEX or ANALYZE, which is replicated as SQL."""
+    """A DDL, REINDEX or ANALYZE statement. These statements are replicated as SQL."""
     PRAGMA = "pragma"
     SAVEPOINT = "savepoint"
     RELEASE = "release"
     ROLLBACK_TO = "rollback to"
     TRANSACTION = "transaction"
-    """BEGIN, COMMIT, END or ROLLBACK."""
-    REFUSED = "refused"
-    """ATTACH, DETACH or VACUUM."""
+    """A BEGIN, COMMIT, END or ROLLBACK statement."""
+    UNSUPPORTED = "unsupported"
+    """An ATTACH, DETACH or VACUUM statement, which the backend rejects."""
 
-    # `Enum.__hash__` is written in Python, and every statement looks up its kind several times.
+    # Use the faster C implementation. `Enum.__hash__` is written in Python, and a statement's kind
+    # is hashed several times per execution.
     __hash__ = object.__hash__
 
 
 SAVEPOINTS = frozenset({Kind.SAVEPOINT, Kind.RELEASE, Kind.ROLLBACK_TO})
 WRITES = frozenset({Kind.WRITE, Kind.SEQUENCE, Kind.SCHEMA})
 
-_KINDS_BY_VERB = {
+_KINDS_BY_KEYWORD = {
     "SELECT": Kind.READ,
     "VALUES": Kind.READ,
     "EXPLAIN": Kind.READ,
@@ -66,79 +67,98 @@ _KINDS_BY_VERB = {
     "COMMIT": Kind.TRANSACTION,
     "END": Kind.TRANSACTION,
     "ROLLBACK": Kind.TRANSACTION,
-    "ATTACH": Kind.REFUSED,
-    "DETACH": Kind.REFUSED,
-    "VACUUM": Kind.REFUSED,
+    "ATTACH": Kind.UNSUPPORTED,
+    "DETACH": Kind.UNSUPPORTED,
+    "VACUUM": Kind.UNSUPPORTED,
 }
-_VERBS_AFTER_WITH = frozenset({"SELECT", "VALUES", "INSERT", "REPLACE", "UPDATE", "DELETE"})
+_KEYWORDS_AFTER_WITH = frozenset({"SELECT", "VALUES", "INSERT", "REPLACE", "UPDATE", "DELETE"})
 _BEGIN_MODES = frozenset({"DEFERRED", "IMMEDIATE", "EXCLUSIVE"})
 _TARGET = re.compile(rf"(?:INSERT INTO|UPDATE|DELETE FROM) ({QUOTED_NAME_PATTERN})")
 
 
-class Parsed(NamedTuple):
-    """What the beginning of a statement says."""
+class ParsedStatement(NamedTuple):
+    """The information that `parse()` extracts from the beginning of a statement."""
 
     kind: Kind
-    verb: str
-    """The first word in upper case, or the verb that follows a WITH clause."""
+    keyword: str
+    """The statement's first keyword in uppercase, not counting a leading WITH clause."""
     table: str = ""
-    """The table of a write, if that begins as Django's do."""
+    """The target table of a write. Only set if the statement has the form that Django generates."""
     name: str = ""
-    """The savepoint that it names, in lower case; or the word after BEGIN or CREATE, in upper."""
+    """The savepoint name in lowercase, or the keyword that follows BEGIN or CREATE in uppercase."""
 
 
 @lru_cache(maxsize=2048)
-def parse(sql: str) -> Parsed:
-    """Read the beginning of `sql`. An unknown verb counts as a read, which cannot do harm."""
+def parse(sql: str) -> ParsedStatement:
+    """Parse the beginning of an SQL statement.
+
+    An unrecognized statement is treated as a read. This is safe because the authorizer rejects
+    writes that are not being captured.
+    """
     tokens = tokenize(sql)
-    verb = _verb(tokens)
-    if verb == "WITH":
-        verb = _verb_after_with(tokens)
-        return Parsed(_KINDS_BY_VERB[verb], verb)
-    kind = _KINDS_BY_VERB.get(verb, Kind.READ)
+    keyword = _first_keyword(tokens)
+    if keyword == "WITH":
+        keyword = _keyword_after_with(tokens)
+        return ParsedStatement(_KINDS_BY_KEYWORD[keyword], keyword)
+    kind = _KINDS_BY_KEYWORD.get(keyword, Kind.READ)
     if kind is Kind.WRITE:
-        kind = Kind.SEQUENCE if _writes_sqlite_sequence(tokens) else kind
-        target = _TARGET.match(sql)
-        return Parsed(kind, verb, table=unquote(target[1]) if target else "")
-    if verb in {"BEGIN", "CREATE"}:
-        word = next(tokens, NO_TOKEN).symbol
-        return Parsed(kind, verb, name=word if verb == "CREATE" or word in _BEGIN_MODES else "")
-    if verb == "ROLLBACK" and any(token.symbol == "TO" for token in tokens):
+        return _parse_write(sql, keyword, tokens)
+    if keyword == "CREATE":
+        return ParsedStatement(kind, keyword, name=next(tokens, NO_TOKEN).symbol)
+    if keyword == "BEGIN":
+        mode = next(tokens, NO_TOKEN).symbol
+        return ParsedStatement(kind, keyword, name=mode if mode in _BEGIN_MODES else "")
+    if keyword == "ROLLBACK" and any(token.symbol == "TO" for token in tokens):
         kind = Kind.ROLLBACK_TO
     if kind in SAVEPOINTS:
-        rest = [token for token in tokens if token.symbol != ";"]
-        return Parsed(kind, verb, name=rest[-1].unquoted.lower() if rest else "")
-    return Parsed(kind, verb)
+        return ParsedStatement(kind, keyword, name=_savepoint_name(tokens))
+    return ParsedStatement(kind, keyword)
 
 
 def classify(sql: str) -> Kind:
-    """Return the kind of `sql`."""
+    """Return the kind of an SQL statement."""
     return parse(sql).kind
 
 
-def _verb(tokens: Iterator[Token]) -> str:
-    """Consume the tokens up to the statement's first word, and return that word."""
+def _first_keyword(tokens: Iterator[Token]) -> str:
+    """Consume tokens up to and including the statement's first keyword, and return the keyword."""
     for token in tokens:
         if token.symbol not in {";", "("}:
             return token.symbol
     return ""
 
 
-def _verb_after_with(tokens: Iterator[Token]) -> str:
-    """Skip the common table expressions of a WITH clause, and return the verb that follows."""
+def _keyword_after_with(tokens: Iterator[Token]) -> str:
+    """Skip the common table expressions of a WITH clause and return the keyword that follows."""
     depth = 0
     for token in tokens:
-        depth += (token.symbol == "(") - (token.symbol == ")")
-        if depth == 0 and token.symbol in _VERBS_AFTER_WITH:
+        if token.symbol == "(":
+            depth += 1
+        elif token.symbol == ")":
+            depth -= 1
+        elif depth == 0 and token.symbol in _KEYWORDS_AFTER_WITH:
             return token.symbol
     return "SELECT"
 
 
+def _parse_write(sql: str, keyword: str, tokens: Iterator[Token]) -> ParsedStatement:
+    """Parse a write statement whose first keyword has already been consumed from `tokens`."""
+    kind = Kind.SEQUENCE if _writes_sqlite_sequence(tokens) else Kind.WRITE
+    target = _TARGET.match(sql)
+    return ParsedStatement(kind, keyword, table=unquote(target[1]) if target else "")
+
+
+def _savepoint_name(tokens: Iterator[Token]) -> str:
+    """Return the savepoint name, which is the statement's last token, in lowercase."""
+    remaining = [token for token in tokens if token.symbol != ";"]
+    return remaining[-1].unquoted.lower() if remaining else ""
+
+
 def _writes_sqlite_sequence(tokens: Iterator[Token]) -> bool:
-    """Return whether the tokens after a write's verb name `sqlite_sequence` as its table."""
+    """Return whether a write targets `sqlite_sequence`, given the tokens after its keyword."""
     token = next(tokens, NO_TOKEN)
     if token.symbol == "OR":
-        next(tokens, NO_TOKEN)  # This is the conflict resolution, such as IGNORE.
+        next(tokens, NO_TOKEN)  # Skip the conflict resolution keyword, such as IGNORE.
         token = next(tokens, NO_TOKEN)
     if token.symbol in {"INTO", "FROM"}:
         token = next(tokens, NO_TOKEN)

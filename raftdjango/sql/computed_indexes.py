@@ -1,16 +1,16 @@
 """Finds and rebuilds the indexes whose entries SQLite computes from the rows.
 
-These are expression indexes, partial indexes, and indexes on virtual generated columns. SQLite
-assumes that an expression always has the same value for the same row. That is not true across
-versions: SQLite 3.40 and 3.46 parse a few decimal numbers to different floats, and Django's SQL
-functions depend on Python and on the time zone data.
+Computed indexes are expression indexes, partial indexes, and indexes on virtual generated columns.
+SQLite assumes that an expression always has the same value for a given row, but upgrades can break
+that assumption. SQLite 3.40 and 3.46 parse some decimal numbers to different floats, and Django's
+SQL functions depend on the Python version and the time zone database.
 
-An index that other software has built can therefore be *stale*. Queries that use it miss rows, and
-updating or deleting those rows fails with `SQLITE_CORRUPT_INDEX`, although the rows are intact. See
-https://sqlite.org/staleexpridx.html.
+An index that was built with other software versions can therefore be *stale*. Queries that use a
+stale index miss rows, and updating or deleting those rows fails with `SQLITE_CORRUPT_INDEX` even
+though the rows are intact. See https://sqlite.org/staleexpridx.html.
 
-Rebuilding an index changes neither rows nor the schema, so each node can do it by itself without
-affecting the digests that nodes compare.
+Rebuilding an index changes neither the rows nor the schema, so each node can rebuild its indexes
+independently without affecting the digests that the nodes compare.
 """
 
 from __future__ import annotations
@@ -24,8 +24,9 @@ from raftdjango.sql.schema import fetch_all
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-# In index_xinfo, a `cid` of -2 is an expression. In table_xinfo, a `hidden` of 2 is a virtual
-# generated column. An index on a stored generated column only copies the stored value.
+# In index_xinfo, `cid` is -2 for an expression. In table_xinfo, `hidden` is 2 for a virtual
+# generated column. Stored generated columns are excluded because SQLite indexes their stored value
+# without recomputing it.
 _COMPUTED_INDEXES = """
 SELECT i.name FROM main.sqlite_master AS t, pragma_index_list(t.name, 'main') AS i
 WHERE t.type = 'table' AND t.rootpage > 0 AND (i.partial OR EXISTS (
@@ -35,21 +36,23 @@ WHERE t.type = 'table' AND t.rootpage > 0 AND (i.partial OR EXISTS (
 ))
 ORDER BY i.name
 """
-_ERRORS_OF_THE_ROWS = frozenset(
+_DATA_ERROR_CODES = frozenset(
     {sqlite3.SQLITE_CONSTRAINT, sqlite3.SQLITE_ERROR, sqlite3.SQLITE_TOOBIG}
 )
 
 
 def computed_indexes(connection: sqlite3.Connection) -> list[str]:
-    """Return the names of the indexes that an upgrade can make stale."""
+    """Return the names of the indexes that can become stale after a software upgrade."""
     return [name for (name,) in fetch_all(connection, _COMPUTED_INDEXES)]
 
 
 def reindex(connection: sqlite3.Connection, names: Iterable[str]) -> dict[str, str]:
-    """Rebuild those of the named indexes that exist, and return SQLite's error for each failure.
+    """Rebuild the named indexes, skipping any that do not exist.
 
-    An index cannot be rebuilt if it is unique and two rows now have the same key, or if its
-    expression now fails for a row. Such an index stays as it was. Disk errors are raised.
+    Return a mapping from each index that could not be rebuilt to SQLite's error message. Rebuilding
+    fails if two rows now have the same key in a unique index, or if the index expression now fails
+    for a row. In both cases the index is left unchanged. Other errors, such as I/O errors, are
+    raised.
     """
     existing = fetch_all(connection, "SELECT name FROM main.sqlite_master WHERE type = 'index'")
     failures = {}
@@ -57,12 +60,12 @@ def reindex(connection: sqlite3.Connection, names: Iterable[str]) -> dict[str, s
         try:
             connection.execute(f"REINDEX main.{quote(name)}")
         except sqlite3.Error as error:
-            if getattr(error, "sqlite_errorcode", 0) & 0xFF not in _ERRORS_OF_THE_ROWS:
+            if getattr(error, "sqlite_errorcode", 0) & 0xFF not in _DATA_ERROR_CODES:
                 raise
             failures[name] = str(error)
     return failures
 
 
 def is_index_mismatch(error: BaseException) -> bool:
-    """Return whether a statement has failed because an index has no entry for one of the rows."""
+    """Return whether a statement failed because an index is missing the entry for a row."""
     return getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_CORRUPT_INDEX

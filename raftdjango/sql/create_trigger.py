@@ -1,4 +1,4 @@
-"""Reads the parts of a CREATE TRIGGER statement, and edits its WHEN clause."""
+"""Parses a CREATE TRIGGER statement and edits its WHEN clause."""
 
 from __future__ import annotations
 
@@ -6,67 +6,69 @@ from itertools import pairwise
 
 from raftdjango.sql.tokenizer import NO_TOKEN, Token, tokenize
 
-_VERBS = frozenset({"INSERT", "REPLACE", "UPDATE", "DELETE", "SELECT", "WITH"})
+_STATEMENT_KEYWORDS = frozenset({"INSERT", "REPLACE", "UPDATE", "DELETE", "SELECT", "WITH"})
 
 
 class CreateTrigger:
-    """The text of a CREATE TRIGGER statement. Syntax errors are left for SQLite to report."""
+    """A tokenized CREATE TRIGGER statement. Syntax errors are left for SQLite to report."""
 
     def __init__(self, sql: str) -> None:
         self.sql = sql
         self.tokens = list(tokenize(sql))
-        symbols = self._symbols = [token.symbol for token in self.tokens]
-        self._head = symbols[: symbols.index("ON")] if "ON" in symbols else []
-        # BEGIN may also be the name of a column, but then no statement follows it.
-        bodies = (
-            at
-            for at, (symbol, following) in enumerate(pairwise(symbols))
-            if symbol == "BEGIN" and following in _VERBS
-        )
-        self._begin = next(bodies, len(symbols))
+        symbols = [token.symbol for token in self.tokens]
+        self._symbols = symbols
+        self._symbols_before_on = symbols[: symbols.index("ON")] if "ON" in symbols else []
+        self._begin_position = _find_begin(symbols)
 
     @property
     def name(self) -> str:
         """The trigger's name."""
-        at = self._skip(self._symbols.index("TRIGGER") + 1, "IF", "NOT", "EXISTS")
-        return self._token(self._skip_database_name(at)).unquoted
+        position = self._skip(self._symbols.index("TRIGGER") + 1, "IF", "NOT", "EXISTS")
+        return self._token(self._skip_database_name(position)).unquoted
 
     @property
     def is_instead_of(self) -> bool:
-        """Whether the trigger fires instead of a write to a view."""
-        return ("INSTEAD", "OF") in pairwise(self._head)
+        """Whether this is an INSTEAD OF trigger on a view."""
+        return ("INSTEAD", "OF") in pairwise(self._symbols_before_on)
 
     @property
     def update_of(self) -> set[str] | None:
-        """The lower-case tokens between UPDATE and ON, or None if this is no UPDATE trigger."""
-        if "UPDATE" not in self._head:
+        """The lowercased tokens between UPDATE and ON, or None if this is not an UPDATE trigger."""
+        header = self._symbols_before_on
+        if "UPDATE" not in header:
             return None
-        tokens = self.tokens[self._head.index("UPDATE") + 1 : len(self._head)]
+        tokens = self.tokens[header.index("UPDATE") + 1 : len(header)]
         return {token.unquoted.lower() for token in tokens}
 
     @property
     def written_tables(self) -> list[str]:
-        """The lower-case names of the tables that the trigger's body writes."""
-        symbols, positions = self._symbols, []
-        for at in range(self._begin + 1, len(symbols) - 1):
-            if symbols[at] == "INTO" or symbols[at - 1 : at + 1] == ["DELETE", "FROM"]:
-                positions.append(at + 1)
-            elif symbols[at] == "UPDATE" and symbols[at + 1] != "SET":  # DO UPDATE SET names none.
-                positions.append(at + (3 if symbols[at + 1] == "OR" else 1))
-        return [self._token(at).unquoted.lower() for at in positions]
+        """The lowercased names of the tables that the trigger's body writes to."""
+        symbols = self._symbols
+        table_positions = []
+        for position in range(self._begin_position + 1, len(symbols) - 1):
+            previous, symbol, following = symbols[position - 1 : position + 2]
+            if symbol == "INTO" or (previous == "DELETE" and symbol == "FROM"):
+                table_positions.append(position + 1)
+            elif symbol == "UPDATE" and following == "OR":  # For example, UPDATE OR IGNORE table.
+                table_positions.append(position + 3)
+            elif symbol == "UPDATE" and following != "SET":  # DO UPDATE SET has no table name.
+                table_positions.append(position + 1)
+        return [self._token(position).unquoted.lower() for position in table_positions]
 
     def with_condition(self, condition: str) -> str:
         """Return the statement with `condition` added to its WHEN clause."""
-        sql, begin = self.sql, self._body_offset
-        table = self._skip_database_name(self._symbols.index("ON") + 1)
-        when = self._token(self._skip(table + 1, "FOR", "EACH", "ROW"))
+        sql = self.sql
+        begin = self._body_offset
+        table_position = self._skip_database_name(self._symbols.index("ON") + 1)
+        when = self._token(self._skip(table_position + 1, "FOR", "EACH", "ROW"))
         if when.symbol != "WHEN":
             return f"{sql[:begin]}WHEN {condition} {sql[begin:]}"
-        # The parenthesis closes on a new line, because the old condition may end in a comment.
+        # Put the closing parenthesis on a new line in case the existing condition ends with a
+        # comment.
         return f"{sql[: when.end]} {condition} AND ({sql[when.end : begin]}\n) {sql[begin:]}"
 
     def without_condition(self, condition: str) -> str:
-        """Return the statement as it was before `with_condition()`, apart from white space."""
+        """Undo `with_condition()`. The result may differ from the original in whitespace."""
         begin = self._body_offset
         head, _, rest = self.sql[:begin].partition(f" {condition} ")
         if not rest:
@@ -75,15 +77,26 @@ class CreateTrigger:
 
     @property
     def _body_offset(self) -> int:
-        return self.tokens[self._begin].start if self._begin < len(self.tokens) else len(self.sql)
+        if self._begin_position < len(self.tokens):
+            return self.tokens[self._begin_position].start
+        return len(self.sql)
 
-    def _token(self, at: int) -> Token:
-        return self.tokens[at] if at < len(self.tokens) else NO_TOKEN
+    def _token(self, position: int) -> Token:
+        return self.tokens[position] if position < len(self.tokens) else NO_TOKEN
 
-    def _skip(self, at: int, *keywords: str) -> int:
-        """Return the position after the keywords if they stand at `at`, and otherwise `at`."""
-        end = at + len(keywords)
-        return end if self._symbols[at:end] == list(keywords) else at
+    def _skip(self, position: int, *keywords: str) -> int:
+        """Advance `position` past an optional sequence of keywords and return the new position."""
+        end = position + len(keywords)
+        return end if self._symbols[position:end] == list(keywords) else position
 
-    def _skip_database_name(self, at: int) -> int:
-        return at + 2 if self._token(at + 1).symbol == "." else at
+    def _skip_database_name(self, position: int) -> int:
+        return position + 2 if self._token(position + 1).symbol == "." else position
+
+
+def _find_begin(symbols: list[str]) -> int:
+    """Return the position of the BEGIN that opens the body, or `len(symbols)` if there is none."""
+    for position, (symbol, following) in enumerate(pairwise(symbols)):
+        # BEGIN is also a valid column name, so check that a statement follows it.
+        if symbol == "BEGIN" and following in _STATEMENT_KEYWORDS:
+            return position
+    return len(symbols)

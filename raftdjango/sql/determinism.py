@@ -1,14 +1,21 @@
-"""Recognises SQL that gives the same result on every node whose table has the same rows.
+"""Decides whether SQL is repeatable, meaning that it gives the same result on every node.
 
-Every node's applier evaluates the condition of a large UPDATE or DELETE, and the queries in legacy
-entries. Their results must therefore not depend on SQLite's query plan, build or version: on which
-of two equal values DISTINCT keeps, on the order in which floats are added, on the project's own
-functions, or on the row at which an error ends the query. Nor may they hold up the applier, so they
-read one table at most once: a join or subquery can take far longer on other rows. Only SQL that is
-built from a short allowlist passes.
+The applier on every node evaluates the condition of a large UPDATE or DELETE, as well as the
+queries in legacy entries. Given the same rows, the results must not depend on SQLite's query plan,
+build options or version. In particular, they must not depend on:
 
-What `is_repeatable()` accepts is part of the log's format. A node stops at an entry with a query
-that it does not accept, so a release that accepts more or less needs a new format version.
+* which of two equal values DISTINCT keeps;
+* the order in which floats are added;
+* SQL functions defined by the project;
+* the row at which an error aborts the query.
+
+Such SQL must not stall the applier either, so it may scan only one table, and only once. The cost
+of a join or subquery can vary greatly with the data. Both requirements are enforced by accepting
+only SQL that is built from a short allowlist of tokens.
+
+The set of queries that `is_repeatable()` accepts is part of the log format. A node stops applying
+entries when it reaches a query that it does not accept, so any change to that set requires a new
+format version.
 """
 
 from __future__ import annotations
@@ -26,9 +33,12 @@ if TYPE_CHECKING:
 
     from raftdjango.sql.values import Row
 
+_Clause = tuple[str, list[Token]]
+"""A quoted column name and the tokens of its new value. The name is empty for a WHERE clause."""
+
 SQL_LENGTH_MAX = 64 * 1024
 _DIGITS_MAX = 18
-_WHITE_SPACE = " \t\n\v\f\r"
+_WHITESPACE = " \t\n\v\f\r"
 
 
 def _words(text: str) -> frozenset[str]:
@@ -42,7 +52,7 @@ _ALLOWED_WORDS = _words(
     """AND AS ASC BETWEEN BY CASE DESC ELSE END FIRST FROM IN IS ISNULL LAST LIMIT NOT NOTNULL NULL
     NULLS OR ORDER SELECT THEN WHEN WHERE"""
 )
-_REFUSED_WORDS = _words(
+_FORBIDDEN_WORDS = _words(
     """ABORT ACTION ADD AFTER ALL ALTER ALWAYS ANALYZE ATTACH AUTOINCREMENT BEFORE BEGIN CASCADE
     CAST CHECK COLLATE COLUMN COMMIT CONFLICT CONSTRAINT CREATE CROSS CURRENT CURRENT_DATE
     CURRENT_TIME CURRENT_TIMESTAMP DATABASE DEFAULT DEFERRABLE DEFERRED DELETE DETACH DISTINCT DO
@@ -54,8 +64,8 @@ _REFUSED_WORDS = _words(
     TABLE TEMP TEMPORARY TIES TO TRANSACTION TRIGGER UNBOUNDED UNION UNIQUE UPDATE USING VACUUM
     VALUES VIEW VIRTUAL WINDOW WITH WITHIN WITHOUT"""
 )
-"""All of SQLite's other keywords. A column with such a name passes if it is quoted."""
-_REFUSED_NAMES = frozenset(
+"""SQLite keywords that are not on the allowlist. They are allowed as column names if quoted."""
+_FORBIDDEN_NAMES = frozenset(
     {
         "rowid",
         "oid",
@@ -68,7 +78,7 @@ _REFUSED_NAMES = frozenset(
         "json_tree",
     }
 )
-_REFUSED_PREFIXES = ("raftdjango_", "sqlite_", "pragma_")
+_FORBIDDEN_PREFIXES = ("raftdjango_", "sqlite_", "pragma_")
 _FUNCTIONS = frozenset({"COALESCE", "IFNULL", "NULLIF"})
 _WORDS_IN_EXPRESSIONS = (_ALLOWED_WORDS | _FUNCTIONS) - _words("AS FROM LIMIT ORDER WHERE")
 _BEFORE_PARENTHESIS = _FUNCTIONS | _words(
@@ -78,7 +88,7 @@ _AFTER_TABLE = ("WHERE", "ORDER", "LIMIT")
 
 
 def are_repeatable_parameters(parameters: Row) -> bool:
-    """Return whether all versions of SQLite convert these parameters in the same way."""
+    """Return whether all SQLite versions convert the given parameters identically."""
     return all(
         type(value) is not float and (type(value) is not str or converts_exactly(value))
         for value in parameters
@@ -86,7 +96,7 @@ def are_repeatable_parameters(parameters: Row) -> bool:
 
 
 def is_literal(sql: str) -> bool:
-    """Return whether the expression is a single literal, which may be in parentheses."""
+    """Return whether an expression is a single literal, optionally enclosed in parentheses."""
     tokens = list(tokenize(sql))
     while len(tokens) > 2 and (tokens[0].symbol, tokens[-1].symbol) == ("(", ")"):
         tokens = tokens[1:-1]
@@ -103,7 +113,7 @@ def is_literal(sql: str) -> bool:
 
 @lru_cache(maxsize=4096)
 def is_repeatable(sql: str) -> bool:
-    """Return whether every node may execute the query again."""
+    """Return whether a query gives the same result on every node and is safe for the applier."""
     tokens = _allowed_tokens(sql)
     if not tokens or tokens[0].symbol != "SELECT":
         return False
@@ -112,18 +122,20 @@ def is_repeatable(sql: str) -> bool:
 
 @lru_cache(maxsize=1024)
 def storage_sql(sql: str, columns: int) -> str:
-    """Wrap a query so that it returns storage values even if the connection has converters.
+    """Wrap a query so that it returns raw storage values, bypassing the driver's converters.
 
-    The columns of a UNION have the declared types of its first part, which here has none.
+    Converters are selected by declared type. A UNION takes its declared types from its first
+    SELECT, and the SELECT that is prepended here has none.
     """
-    nothing = ", ".join(["NULL"] * columns)
-    return f"SELECT {nothing} WHERE 0 UNION ALL SELECT * FROM ({sql})"
+    nulls = ", ".join(["NULL"] * columns)
+    return f"SELECT {nulls} WHERE 0 UNION ALL SELECT * FROM ({sql})"
 
 
 def _after_count(tokens: list[Token]) -> int:
     """Return the position of FROM in `SELECT COUNT(...) [AS name] FROM`, or 1 for other queries.
 
-    COUNT must be alone, because a column beside an aggregate would come from an arbitrary row.
+    COUNT must be the only result column, because SQLite would take the value of any other column
+    from an arbitrary row.
     """
     if len(tokens) < 5 or tokens[1].symbol != "COUNT" or tokens[2].symbol != "(":
         return 1
@@ -143,59 +155,82 @@ def _after_count(tokens: list[Token]) -> int:
 
 @dataclass(frozen=True, slots=True)
 class RowExpression:
-    """An expression over the columns of one row that has the same value on every node."""
+    """An expression over the columns of a single row that evaluates identically on every node."""
 
     start: int
+    """The offset at which the expression starts in the SQL text."""
     end: int
-    """The offsets of the expression in the SQL text, including the white space after it."""
+    """The offset at which the expression ends in the SQL text, including trailing whitespace."""
     names: frozenset[str]
-    """The quoted names in the expression, with their quotes. They name columns or the table."""
+    """The quoted column and table names in the expression, including their quotes."""
     is_parameter: bool
-    """Whether the expression is nothing but one parameter."""
+    """Whether the expression consists of a single parameter."""
     may_convert: bool
-    """Whether it has arithmetic or compares columns, which may convert between text and number."""
+    """Whether arithmetic or a comparison of columns may convert between text and numbers."""
     has_arithmetic: bool
-    """Whether it has `+`, `-` or `*`."""
+    """Whether the expression contains `+`, `-` or `*`."""
 
 
 @lru_cache(maxsize=4096)
 def repeatable_change(sql: str) -> tuple[tuple[str, RowExpression], ...] | None:
-    """Parse what follows the table's name in an UPDATE or DELETE.
+    """Parse the part of an UPDATE or DELETE statement that follows the table name.
 
-    For `SET "a" = ?, "b" = ("b" + ?) WHERE "c" > ?`, return each quoted column with its new value,
-    and then "" with the condition. The SET clause and the WHERE clause are both optional.
+    For example, `SET "a" = ?, "b" = ("b" + ?) WHERE "c" > ?` produces a `(quoted column, value)`
+    pair for each assignment, followed by `("", condition)`. Both clauses are optional.
 
-    Return None if the effect may depend on more than the rows of the table. The caller must rule
-    out that it depends on the order in which rows are changed, as it does for unique columns.
+    Return None if the statement's effect may depend on anything other than the table's rows. The
+    caller must ensure that the effect does not depend on the order in which rows are modified, as
+    it can when a unique column is updated.
     """
     is_update = sql.startswith("SET ")
     tokens = _allowed_tokens(sql, len("SET ") if is_update else 0)
     if tokens is None:
         return None
-    where = next((at for at, token in enumerate(tokens) if token.symbol == "WHERE"), len(tokens))
-    if where and not is_update:
-        return None  # This is the LIMIT of a DELETE, for example.
-    clauses = []
-    for assignment in _split_at_commas(tokens[:where]) if is_update else ():
-        if len(assignment) < 2:
-            return None
-        column, operator, *value = assignment
-        if column.kind is not TokenKind.QUOTED_NAME or operator.symbol != "=":
-            return None
-        clauses.append((column.text, value))
+    clauses = _split_clauses(tokens, is_update=is_update)
+    if clauses is None:
+        return None
+    if not all(_is_repeatable_expression(expression) for _, expression in clauses):
+        return None
+    return tuple((column, _describe(sql, expression)) for column, expression in clauses)
+
+
+def _split_clauses(tokens: list[Token], *, is_update: bool) -> list[_Clause] | None:
+    """Split the tokens into assignments and a condition, or return None if that is not possible."""
+    where = _find_where(tokens)
+    clauses: list[_Clause] = []
+    if is_update:
+        for assignment in _split_at_commas(tokens[:where]):
+            if not _is_assignment(assignment):
+                return None
+            clauses.append((assignment[0].text, assignment[2:]))
+    elif where > 0:
+        return None  # The DELETE has some other clause, such as LIMIT.
     if where < len(tokens):
         clauses.append(("", tokens[where + 1 :]))
-    if not all(_is_repeatable_expression(value) for _, value in clauses):
-        return None
-    return tuple((column, _describe(sql, value)) for column, value in clauses)
+    return clauses
+
+
+def _find_where(tokens: list[Token]) -> int:
+    """Return the position of the WHERE keyword, or `len(tokens)` if there is none."""
+    for position, token in enumerate(tokens):
+        if token.symbol == "WHERE":
+            return position
+    return len(tokens)
+
+
+def _is_assignment(tokens: list[Token]) -> bool:
+    return len(tokens) >= 2 and tokens[0].kind is TokenKind.QUOTED_NAME and tokens[1].symbol == "="
 
 
 def _split_at_commas(tokens: list[Token]) -> list[list[Token]]:
-    """Split the tokens at the commas that are outside parentheses."""
+    """Split a list of tokens at each comma that is not inside parentheses."""
     parts: list[list[Token]] = [[]]
     depth = 0
     for token in tokens:
-        depth += (token.symbol == "(") - (token.symbol == ")")
+        if token.symbol == "(":
+            depth += 1
+        elif token.symbol == ")":
+            depth -= 1
         if depth == 0 and token.symbol == ",":
             parts.append([])
         else:
@@ -208,7 +243,8 @@ def _is_repeatable_expression(tokens: list[Token]) -> bool:
     if not tokens or not words <= _WORDS_IN_EXPRESSIONS:
         return False
     if _has_arithmetic(tokens) and (tokens[0].kind is TokenKind.WORD or "CASE" in words):
-        return False  # Only some of the possible results would be calculated numbers.
+        # The expression could yield a computed number for some rows and another value for others.
+        return False
     query = [*tokenize("SELECT"), *tokens, *tokenize('FROM "t"')]
     return _Grammar(query, allows_arithmetic=True).accepts(1)
 
@@ -221,7 +257,7 @@ def _describe(sql: str, tokens: list[Token]) -> RowExpression:
     )
     return RowExpression(
         start=tokens[0].start,
-        end=len(sql) - len(sql[tokens[-1].end :].lstrip(_WHITE_SPACE)),
+        end=len(sql) - len(sql[tokens[-1].end :].lstrip(_WHITESPACE)),
         names=frozenset(token.text for token in tokens if token.kind is TokenKind.QUOTED_NAME),
         is_parameter=len(tokens) == 1 and tokens[0].kind is TokenKind.PARAMETER,
         may_convert=compares_columns or _has_arithmetic(tokens),
@@ -237,24 +273,25 @@ def _has_arithmetic(tokens: list[Token]) -> bool:
 
 
 def _allowed_tokens(sql: str, start: int = 0) -> list[Token] | None:
-    """Return the tokens of `sql`, or None if it has a comment or a token that is not allowed."""
+    """Tokenize `sql`. Return None if it is too long or contains a comment or a forbidden token."""
     if len(sql) > SQL_LENGTH_MAX:
         return None
-    tokens, end = [], start
-    for token in _format_tokens(sql, start):
-        if sql[end : token.start].strip(_WHITE_SPACE):
+    tokens = []
+    end = start
+    for token in _log_format_tokens(sql, start):
+        if sql[end : token.start].strip(_WHITESPACE):
             return None
         end = token.end
         if not _is_allowed(token) or (token.symbol == "*" and sql[end : end + 1].isdigit()):
             return None
         tokens.append(token)
-    return None if sql[end:].strip(_WHITE_SPACE) else tokens
+    return None if sql[end:].strip(_WHITESPACE) else tokens
 
 
-def _format_tokens(sql: str, start: int) -> Iterator[Token]:
-    """Yield the tokens as the log's format defines them, which differs from SQLite in two ways.
+def _log_format_tokens(sql: str, start: int) -> Iterator[Token]:
+    """Tokenize `sql` by the rules of the log format, which differ from SQLite's in two ways.
 
-    A blob literal is the word X and a string, and a vertical tab is always white space.
+    A blob literal is split into the word X and a string, and a vertical tab is always whitespace.
     """
     tokens = tokenize(sql, start)
     while token := next(tokens, None):
@@ -268,11 +305,9 @@ def _format_tokens(sql: str, start: int) -> Iterator[Token]:
 def _is_allowed(token: Token) -> bool:
     kind, text, _, symbol = token
     if kind is TokenKind.WORD:
-        return text.isascii() and symbol not in _REFUSED_WORDS and _is_allowed_name(text)
+        return text.isascii() and symbol not in _FORBIDDEN_WORDS and _is_allowed_name(text)
     if kind is TokenKind.QUOTED_NAME:
-        # SQLite reads a name in double quotes as a string if no column has that name.
-        name = text[1:-1]
-        return text[0] == '"' and name != "" and _is_allowed_name(name) and converts_exactly(name)
+        return _is_allowed_quoted_name(text)
     if kind is TokenKind.STRING:
         return converts_exactly(text[1:-1])
     if kind is TokenKind.NUMBER:
@@ -280,22 +315,29 @@ def _is_allowed(token: Token) -> bool:
     return text == "?" or symbol in _ALLOWED_OPERATORS
 
 
+def _is_allowed_quoted_name(text: str) -> bool:
+    name = text[1:-1]
+    # SQLite treats a double-quoted name as a string literal if no column has that name, so the name
+    # must also be acceptable as a string.
+    return text[0] == '"' and name != "" and _is_allowed_name(name) and converts_exactly(name)
+
+
 def _is_allowed_name(name: str) -> bool:
     name = name.lower()
-    return name not in _REFUSED_NAMES and not name.startswith(_REFUSED_PREFIXES)
+    return name not in _FORBIDDEN_NAMES and not name.startswith(_FORBIDDEN_PREFIXES)
 
 
 class _Grammar:
-    """Checks that each token of a query stands in a position where it is allowed.
+    """Checks that each token of a query appears in a position where it is allowed.
 
-    The queries in legacy entries must not have arithmetic, which joined the allowlist later.
+    Arithmetic is not allowed in the queries of legacy entries, because their format predates it.
     """
 
     def __init__(self, tokens: list[Token], *, allows_arithmetic: bool) -> None:
         self._tokens = tokens
         self._allows_arithmetic = allows_arithmetic
         self._open_parentheses = 0
-        self._tables = 0
+        self._table_count = 0
         self._rules: dict[str, Callable[[int], bool]] = {
             "(": self._open,
             ")": self._close,
@@ -310,33 +352,33 @@ class _Grammar:
         }
 
     def accepts(self, start: int) -> bool:
-        """Return whether the tokens from position `start` on are allowed and read one table."""
+        """Return whether the tokens from `start` onward are valid and read exactly one table."""
         for position in range(start, len(self._tokens)):
             rule = self._rules.get(self._tokens[position].symbol)
             if rule is not None and not rule(position):
                 return False
-        return not self._open_parentheses and self._tables == 1
+        return not self._open_parentheses and self._table_count == 1
 
     def _at(self, position: int) -> Token:
         return self._tokens[position] if position < len(self._tokens) else NO_TOKEN
 
     def _open(self, position: int) -> bool:
-        """Refuse a call of any function that is not on the allowlist."""
+        """Accept an opening parenthesis unless it calls a function that is not on the allowlist."""
         self._open_parentheses += 1
-        before = self._at(position - 1)
-        if before.symbol == "*":
+        previous = self._at(position - 1)
+        if previous.symbol == "*":
             return self._allows_arithmetic
-        if before.kind is TokenKind.OPERATOR:
-            return before.symbol not in {")", "."}
-        return before.symbol in _BEFORE_PARENTHESIS
+        if previous.kind is TokenKind.OPERATOR:
+            return previous.symbol not in {")", "."}
+        return previous.symbol in _BEFORE_PARENTHESIS
 
     def _close(self, position: int) -> bool:
         self._open_parentheses -= 1
         return self._open_parentheses >= 0
 
     def _from(self, position: int) -> bool:
-        """Accept exactly one table, which may have an alias."""
-        self._tables += 1
+        """Accept a FROM clause that names exactly one table, optionally with an alias."""
+        self._table_count += 1
         if self._open_parentheses or not self._at(position + 1).is_identifier:
             return False
         position += 2
@@ -350,9 +392,10 @@ class _Grammar:
         return following is NO_TOKEN or following.symbol in _AFTER_TABLE
 
     def _star(self, position: int) -> bool:
-        """Accept `*` for all columns, and as a multiplication if arithmetic is allowed."""
-        before, following = self._at(position - 1).symbol, self._at(position + 1).symbol
-        is_all_columns = before in {"SELECT", ",", "."} and following in {"FROM", ","}
+        """Accept `*` as a column wildcard, or as multiplication if arithmetic is allowed."""
+        previous = self._at(position - 1).symbol
+        following = self._at(position + 1).symbol
+        is_all_columns = previous in {"SELECT", ",", "."} and following in {"FROM", ","}
         return is_all_columns or self._allows_arithmetic
 
     def _dot(self, position: int) -> bool:
@@ -360,6 +403,6 @@ class _Grammar:
         return following.is_identifier or following.symbol == "*"
 
     def _limit(self, position: int) -> bool:
-        """Accept a LIMIT only if it is a number that ends the query."""
+        """Accept a LIMIT clause only if it has a literal number and is at the end of the query."""
         is_last = self._at(position + 2) is NO_TOKEN and not self._open_parentheses
         return is_last and self._at(position + 1).kind is TokenKind.NUMBER

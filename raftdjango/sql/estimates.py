@@ -1,4 +1,4 @@
-"""Tells how far SQLite is with reading a whole database, and lets an exception end that work."""
+"""Estimates the progress of statements that scan a whole database, and makes them interruptible."""
 
 from __future__ import annotations
 
@@ -12,13 +12,18 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 CHECK_STEPS = 2
-"""How many steps of SQLite's virtual machine its integrity check takes for a value, as measured."""
-STEPS_MIN, STEPS_MAX = 10_000, 100_000
-"""The fewest and the most steps between two reports."""
+"""Measured number of SQLite virtual machine steps that an integrity check needs per value."""
+REPORT_STEPS_MIN = 10_000
+"""Minimum number of virtual machine steps between two progress reports."""
+REPORT_STEPS_MAX = 100_000
+"""Maximum number of virtual machine steps between two progress reports."""
 
 
-class Estimate:
-    """Counts the steps of statements that take about `steps_per_value` for each stored value."""
+class ProgressEstimator:
+    """Estimates progress by counting the steps that SQLite's virtual machine executes.
+
+    The expected total is `steps_per_value` times the number of values stored in the database.
+    """
 
     def __init__(
         self,
@@ -26,46 +31,56 @@ class Estimate:
         progress: Callable[[int, int], None],
         steps_per_value: int = CHECK_STEPS,
     ) -> None:
-        self._connection, self._progress = connection, progress
-        self._done, self._total = 0, steps_per_value * _count_values(connection)
-        self._steps = min(max(self._total // 1000, STEPS_MIN), STEPS_MAX)
+        self._connection = connection
+        self._progress = progress
+        self._steps_done = 0
+        self._steps_total = steps_per_value * _count_values(connection)
+        self._steps_per_report = min(
+            max(self._steps_total // 1000, REPORT_STEPS_MIN), REPORT_STEPS_MAX
+        )
 
     @contextmanager
     def counting(self, weight: int = 1) -> Iterator[None]:
-        """Report the progress of the block's statements, whose steps count `weight` times.
+        """Report progress for the statements in the block, counting each step `weight` times.
 
-        What `progress` or a signal handler raises, as for Ctrl-C, ends the statement and the block.
+        If the progress callback or a signal handler raises an exception, such as
+        `KeyboardInterrupt`, the running statement is aborted and the exception is re-raised.
         """
-        raised: list[BaseException] = []
+        errors: list[BaseException] = []
 
-        # The driver drops a callback's exceptions. A pending signal's handler runs as the callback
-        # is entered, and only a generator is entered inside its `try`.
-        def reports() -> Iterator[bool]:
+        # The sqlite3 module discards exceptions raised by a progress handler, so they must be
+        # caught here. A pending signal is handled as soon as Python code is entered, which in a
+        # plain function would be before the `try` block. A generator resumes inside its `try`.
+        def report_progress() -> Iterator[bool]:
             try:
                 while True:
                     yield False
-                    self._done += self._steps
-                    self._progress(self._done, max(self._total, self._done + self._steps))
+                    self._steps_done += self._steps_per_report
+                    total = max(self._steps_total, self._steps_done + self._steps_per_report)
+                    self._progress(self._steps_done, total)
             except GeneratorExit:
                 raise
             except BaseException as error:
-                raised.append(error)
+                errors.append(error)
 
-        next(callback := reports(), None)
-        self._connection.set_progress_handler(callback.__next__, self._steps // weight)
+        reporter = report_progress()
+        next(reporter, None)
+        self._connection.set_progress_handler(reporter.__next__, self._steps_per_report // weight)
         try:
             yield
         finally:
             self._connection.set_progress_handler(None, 0)
-            if raised:
-                raise raised.pop() from None
+            if errors:
+                raise errors.pop() from None
 
 
 def _count_values(connection: sqlite3.Connection) -> int:
-    """Return the number of rowids, of values and of entries in indexes."""
-    total, tables = 0, "SELECT name FROM main.sqlite_master WHERE type = 'table' AND rootpage"
-    with suppress(sqlite3.Error, UnicodeDecodeError):  # A check will name the damage.
-        for (name,) in connection.execute(tables).fetchall():
+    """Return the total number of rowids, column values and index entries in the database."""
+    total = 0
+    tables_sql = "SELECT name FROM main.sqlite_master WHERE type = 'table' AND rootpage"
+    # Ignore errors caused by a corrupt database. The integrity check will report the corruption.
+    with suppress(sqlite3.Error, UnicodeDecodeError):
+        for (name,) in connection.execute(tables_sql).fetchall():
             rows, columns, indexes = connection.execute(
                 f"SELECT (SELECT count(*) FROM main.{quote(name)}),"
                 " (SELECT count(*) FROM pragma_table_info(:name)),"

@@ -1,4 +1,4 @@
-"""Asks SQLite what a statement would do, by having it compile the statement under EXPLAIN."""
+"""Uses EXPLAIN to determine what a statement would do without executing it."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
 ANY_TABLE = ""
-"""A stand-in for tables that are not known by name, as in `entries.Reads.tables`."""
+"""Wildcard meaning that a query may read any table. `entries.Reads.tables` uses the same value."""
 _INTERNAL_PREFIXES = ("sqlite_", "raftdjango_")
 _PURE_VIRTUAL_TABLES = frozenset({"json_each", "json_tree"})
-"""The virtual tables whose rows depend only on their arguments."""
+"""Virtual tables whose rows depend only on their arguments."""
 _DECLARATION_SQL = (
     "SELECT name, sql FROM main.sqlite_master"
     " WHERE type IN ('table', 'view') AND name = ? COLLATE NOCASE"
@@ -26,13 +26,13 @@ _serial_numbers = itertools.count()
 
 
 class Authorizer(Protocol):
-    """The authorizer that is installed on a connection."""
+    """The interface that `Explainer` requires of a connection's authorizer."""
 
     observer: Callable[..., None] | None
-    """A function that receives the arguments of every call of the authorizer."""
+    """Optional callback that receives the arguments of every authorizer call."""
 
     def unlocked(self) -> AbstractContextManager[object]:
-        """Return a context in which the authorizer allows every statement."""
+        """Return a context manager within which the authorizer allows every statement."""
 
 
 class Explainer:
@@ -52,24 +52,24 @@ class Explainer:
 
         Each instruction begins with (address, opcode, p1, p2, p3, p4).
         """
-        # The number defeats the driver's cache. SQLite does not compile a cached EXPLAIN again, even
-        # after the schema has changed.
+        # Make the SQL unique to bypass the driver's statement cache. SQLite does not recompile a
+        # cached EXPLAIN statement, even after a schema change.
         with self._authorizer.unlocked():
             return self._fetch(f"EXPLAIN /* {next(_serial_numbers)} */ {sql}", parameters)
 
     def calls_python(self, sql: str, parameters: Any, registered: set[str]) -> bool:
-        """Return whether a statement calls a Python function, in this worker or in the appliers.
+        """Return whether a statement calls a Python function, either locally or in the applier.
 
-        `registered` has the lower-case names of the functions that were added to the connection.
+        `registered` contains the lowercased names of the functions registered on the connection.
         """
-        python = PINNED_FUNCTIONS | registered
+        python_functions = PINNED_FUNCTIONS | registered
         return any(
-            "Func" in opcode and str(name).partition("(")[0].lower() in python
+            "Func" in opcode and str(name).partition("(")[0].lower() in python_functions
             for _, opcode, _, _, _, name, *_ in self.program(sql, parameters)
         )
 
     def tables_read(self, sql: str, parameters: Any) -> set[str]:
-        """Return the tables that a query reads, with `ANY_TABLE` if there may be others."""
+        """Return the tables that a query reads, plus `ANY_TABLE` if the set may be incomplete."""
         tables: set[str] = set()
         views: set[str] = set()
 
@@ -88,25 +88,30 @@ class Explainer:
             return {ANY_TABLE}
         finally:
             self._authorizer.observer = None
-        read = {
-            ANY_TABLE
-            if name.lower().startswith(_INTERNAL_PREFIXES) or text.startswith("CREATE VIRTUAL")
-            else name
-            for name, text in map(self._declaration, tables)
-        }
-        if any(map(_joins_by_name, [sql, *(self._declaration(view)[1] for view in views)])):
-            read.add(ANY_TABLE)
-        return read
+        table_names = {self._tracked_name(table) for table in tables}
+        statements = [sql, *(self._declaration(view)[1] for view in views)]
+        if any(map(_joins_by_name, statements)):
+            table_names.add(ANY_TABLE)
+        return table_names
 
-    def _declaration(self, name: str) -> tuple[Any, ...]:
-        """Return the name of a table or view as it was declared, and its CREATE statement."""
-        return (self._fetch(_DECLARATION_SQL, (name,)) or [(ANY_TABLE, "")])[0]
+    def _tracked_name(self, table: str) -> str:
+        """Return a table's declared name, or `ANY_TABLE` for internal and virtual tables."""
+        name, create_sql = self._declaration(table)
+        if name.lower().startswith(_INTERNAL_PREFIXES) or create_sql.startswith("CREATE VIRTUAL"):
+            return ANY_TABLE
+        return name
+
+    def _declaration(self, name: str) -> tuple[str, str]:
+        """Return the declared name and the CREATE statement of a table or view."""
+        rows = self._fetch(_DECLARATION_SQL, (name,))
+        return rows[0] if rows else (ANY_TABLE, "")
 
 
 def _joins_by_name(sql: str) -> bool:
-    """Return whether `sql` has a join with USING or NATURAL.
+    """Return whether `sql` contains a NATURAL join or a join with a USING clause.
 
-    SQLite does not ask the authorizer about the columns of such a join, so it may miss a table.
+    SQLite does not call the authorizer for the join columns of such a join, so the authorizer may
+    not see every table that the query reads.
     """
     upper = sql.upper()
     keywords = {keyword for keyword in ("USING", "NATURAL") if keyword in upper}

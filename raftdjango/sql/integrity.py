@@ -1,9 +1,11 @@
-"""Asks SQLite whether a database file is damaged.
+"""Checks a database file for corruption with SQLite's integrity check.
 
-Only what the disk can have caused counts. A finding that equal databases share would take all nodes
-out of service at once. So a row that violates a constraint does not count, and neither does a stale
-index: see `computed_indexes.py`. Backups and the files that are restored or adopted get the same
-check, so a backup that has passed can be restored.
+Only findings that a storage fault could have caused count as corruption. A finding that follows
+from the data itself would occur on every node and take the whole cluster out of service at once.
+Constraint violations and stale indexes (see `computed_indexes.py`) are therefore not corruption.
+
+The same check is used for backups and for files that are restored or adopted, so a backup that
+passed the check can also be restored.
 """
 
 from __future__ import annotations
@@ -19,26 +21,31 @@ from raftdjango.sql.schema import names
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterator
 
-_DAMAGE_CODES = frozenset({sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB})
+_CORRUPTION_CODES = frozenset({sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB})
 _UNREADABLE_CODES = frozenset(
     {sqlite3.SQLITE_IOERR_READ, sqlite3.SQLITE_IOERR_SHORT_READ, sqlite3.SQLITE_IOERR_CORRUPTFS}
 )
-_OF_PAGES = "*** in database main ***"
-_OF_KEYS = "row not in PRIMARY KEY order"
-_ALL = 2**31 - 1
+_PAGE_FINDING_PREFIX = "*** in database main ***"
+_KEY_ORDER_FINDING_PREFIX = "row not in PRIMARY KEY order"
+_FINDINGS_MAX = 2**31 - 1
 
 
 def may_be_corruption(error: BaseException | None) -> bool:
-    """Return whether a damaged file gives this error or its cause. `find_corruption` makes sure."""
+    """Return whether an exception, or any exception in its cause chain, suggests a corrupt file.
+
+    Use `find_corruption()` to confirm that the file is corrupt.
+    """
     while error is not None:
         code = getattr(error, "sqlite_errorcode", 0)
         if code == sqlite3.SQLITE_CORRUPT_VTAB:
-            return False  # Statements alone can spoil a full-text index.
-        if code & 0xFF in _DAMAGE_CODES or code in _UNREADABLE_CODES:
+            # Ordinary SQL can make a full-text index inconsistent without any storage fault.
+            return False
+        if code & 0xFF in _CORRUPTION_CODES or code in _UNREADABLE_CODES:
             return True
         if code == sqlite3.SQLITE_ERROR and str(error) == "unsupported file format":
             return True
-        # The driver cannot decode SQLite's message if that quotes a damaged schema.
+        # SQLite's error message may quote invalid UTF-8 from a corrupt schema, in which case the
+        # driver fails to decode the message.
         if isinstance(error, UnicodeDecodeError) and b"malformed database schema" in error.object:
             return True
         error = error.__cause__
@@ -48,50 +55,59 @@ def may_be_corruption(error: BaseException | None) -> bool:
 def find_corruption(
     connection: sqlite3.Connection, *, on_stale: Callable[[str], object] = lambda index: None
 ) -> str:
-    """Read every page, compare each index with its table, and return the first damage or "".
+    """Run a full integrity check and return the first sign of corruption, or an empty string.
 
-    `on_stale` is called with the name of a computed index for each mismatch in that index.
-    Afterwards the connection ignores CHECK constraints.
+    The check reads every page and compares each index with its table. A mismatch in a computed
+    index is not corruption; `on_stale` is called with the index name for each such mismatch.
+
+    As a side effect, CHECK constraints remain disabled on the connection.
     """
     try:
         connection.execute("PRAGMA ignore_check_constraints = ON")
-        # Each row is looked up in each index. With SQLite's 2 MB of cache that takes twice as long.
+        # The check looks up every row in every index, which takes twice as long with SQLite's
+        # default cache size of 2 MB.
         connection.execute("PRAGMA cache_size = -65536")
         computed = set(computed_indexes(connection))
         plain = set(names(connection, "index")) - computed
         for finding in _findings(connection):
-            if finding.startswith(_OF_PAGES):
+            if finding.startswith(_PAGE_FINDING_PREFIX):
                 return finding.splitlines()[1]
             index = index_named_in(finding)
             if index in computed:
                 on_stale(index)
-            elif index in plain or finding.startswith(_OF_KEYS):
+            elif index in plain or finding.startswith(_KEY_ORDER_FINDING_PREFIX):
                 return finding
     except (sqlite3.Error, UnicodeDecodeError) as error:
         if not may_be_corruption(error):
             raise
-        return describe(error)
+        return describe_corruption(error)
     return ""
 
 
 def index_named_in(finding: str) -> str:
-    """Return the name in a finding such as "row 7 missing from index by_name", or ""."""
+    """Return the index name from a finding such as "row 7 missing from index by_name".
+
+    Return an empty string if the finding does not mention an index.
+    """
     return finding.partition(" index ")[2]
 
 
 def _findings(connection: sqlite3.Connection) -> Iterator[str]:
-    # By default SQLite stops after 100 findings, which may all be such as do not count.
-    if (yield from _run(connection, f"integrity_check({_ALL})")):
+    # Raise SQLite's default limit of 100 findings. Otherwise, harmless findings such as constraint
+    # violations could hide real corruption.
+    completed = yield from _run_check(connection, f"integrity_check({_FINDINGS_MAX})")
+    if completed:
         return
-    # An index needs a function that is missing here. That says nothing about the file.
-    yield from _run(connection, f"quick_check({_ALL})")
-    tables = "SELECT name FROM main.sqlite_master WHERE type = 'table'"
-    for (table,) in connection.execute(tables).fetchall():
-        yield from _run(connection, f"integrity_check({quote(table)})")
+    # An index uses an SQL function that this connection does not have. That is not corruption, so
+    # fall back to a quick check and then run the full check on each table separately.
+    yield from _run_check(connection, f"quick_check({_FINDINGS_MAX})")
+    tables_sql = "SELECT name FROM main.sqlite_master WHERE type = 'table'"
+    for (table,) in connection.execute(tables_sql).fetchall():
+        yield from _run_check(connection, f"integrity_check({quote(table)})")
 
 
-def _run(connection: sqlite3.Connection, check: str) -> Generator[str, None, bool]:
-    """Yield the findings of a check, and return whether SQLite could run it."""
+def _run_check(connection: sqlite3.Connection, check: str) -> Generator[str, None, bool]:
+    """Yield the findings of a check pragma, and return whether SQLite was able to run it."""
     try:
         with closing(connection.execute(f"PRAGMA main.{check}")) as findings:
             yield from (finding for (finding,) in findings)
@@ -105,8 +121,8 @@ def _run(connection: sqlite3.Connection, check: str) -> Generator[str, None, boo
     return True
 
 
-def describe(error: BaseException) -> str:
-    """Return SQLite's own words for an error that `may_be_corruption` has recognised."""
+def describe_corruption(error: BaseException) -> str:
+    """Return SQLite's original message for an error that `may_be_corruption()` recognized."""
     while error.__cause__ is not None:
         error = error.__cause__
     return "malformed database schema" if isinstance(error, UnicodeDecodeError) else str(error)

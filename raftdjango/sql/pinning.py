@@ -1,12 +1,12 @@
 """Makes `random()`, `CURRENT_TIMESTAMP` and `'now'` give the same result on every node.
 
-Every node executes the statements of a migration itself. The SQL functions that would read the
-clock or draw random numbers are therefore replaced with ones that use the time and the seed in the
-log entry, its `Pins`. `unpinnable()` finds SQL for which that is not enough, and the backend
-refuses such SQL.
+Every node executes a migration's statements independently. SQL functions that read the clock or
+generate random numbers are therefore replaced with versions that use the timestamp and seed stored
+in the log entry (its `Pins`). Some SQL is nondeterministic even then. `nondeterminism_reason()`
+detects such SQL so that the backend can reject it.
 
-SQLite cannot restore a built-in function once it is replaced, so the replacements stay on the
-connection while nothing is pinned.
+SQLite cannot restore a built-in function after it has been overridden, so the replacements remain
+installed on the connection even while no values are pinned.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import uuid
 from contextlib import contextmanager
 from hashlib import blake2b
 from itertools import chain, pairwise
-from typing import TYPE_CHECKING, Any, Literal, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from raftdjango.sql.tokenizer import NO_TOKEN, TokenKind, tokenize
 from raftdjango.sql.values import evaluate
@@ -26,13 +26,16 @@ from raftdjango.sql.values import evaluate
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from raftdjango.sql.tokenizer import Token
+
 RANDOM_BYTES_MAX = 1_000_000_000
+_RANDOM_BLOCK_BYTES = 64
 _NOW = "now"
 _EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 _SUBSECOND = frozenset({"subsec", "subsecond"})
 _LOCAL_TIME = frozenset({"localtime", "utc"})
 _TIME_ARGUMENTS = {
-    # The positions of each function's arguments that are time values.
+    # Maps each date and time function to the positions of its time value arguments.
     "date": (0,),
     "time": (0,),
     "datetime": (0,),
@@ -50,37 +53,46 @@ _CURRENT = {
 TIME_AND_RANDOM_FUNCTIONS = frozenset(
     {*_TIME_ARGUMENTS, "random", "randomblob", "rand", "uuidv4", "uuidv7"}
 )
-"""The functions that may read the clock or draw random numbers.
+"""SQL functions that may read the clock or generate random numbers.
 
-The applier lets them do so only in a statement that has pins, and not while it applies rows.
+The applier allows this only in a statement with pinned values, and never while it is applying row
+changes.
 """
 PINNED_FUNCTIONS = TIME_AND_RANDOM_FUNCTIONS | _CURRENT.keys()
+
+_DEPENDS_ON_CONNECTION = "The result of {name} depends on the state of the database connection."
+_DEPENDS_ON_BUILD = "The result of {name} depends on SQLite's compile-time options."
+_DEPENDS_ON_LAYOUT = "The result of {name} depends on the physical layout of the database file."
+_DEPENDS_ON_VERSION = "The result of {name} depends on the SQLite version."
+_LOADS_CODE = "The function {name} loads code on only one node."
+
 FORBIDDEN_FUNCTIONS = {
-    "changes": "depends on what the connection did before",
-    "last_insert_rowid": "depends on what the connection did before",
-    "total_changes": "depends on what the connection did before",
-    "load_extension": "loads code into one node only",
-    "fts3_tokenizer": "loads code into one node only",
-    "readfile": "reads a file of one node",
-    "writefile": "writes a file of one node",
-    "edit": "starts a program on one node",
-    "sqlite_compileoption_get": "depends on how SQLite was built",
-    "sqlite_compileoption_used": "depends on how SQLite was built",
-    "sqlite_offset": "depends on how the file is laid out",
-    "sqlite_source_id": "depends on the version of SQLite",
-    "sqlite_version": "depends on the version of SQLite",
+    "changes": _DEPENDS_ON_CONNECTION,
+    "last_insert_rowid": _DEPENDS_ON_CONNECTION,
+    "total_changes": _DEPENDS_ON_CONNECTION,
+    "load_extension": _LOADS_CODE,
+    "fts3_tokenizer": _LOADS_CODE,
+    "readfile": "The function {name} reads a file that is local to one node.",
+    "writefile": "The function {name} writes a file that is local to one node.",
+    "edit": "The function {name} starts a program on only one node.",
+    "sqlite_compileoption_get": _DEPENDS_ON_BUILD,
+    "sqlite_compileoption_used": _DEPENDS_ON_BUILD,
+    "sqlite_offset": _DEPENDS_ON_LAYOUT,
+    "sqlite_source_id": _DEPENDS_ON_VERSION,
+    "sqlite_version": _DEPENDS_ON_VERSION,
 }
+"""Maps each SQL function that cannot be replicated to a message template that explains why."""
 _FORBIDDEN_TABLES = {
-    "bytecode": "depends on the version of SQLite",
-    "dbstat": "depends on how the file is laid out",
-    "sqlite_dbpage": "depends on how the file is laid out",
-    "sqlite_stmt": "depends on the connection",
-    "tables_used": "depends on the version of SQLite",
+    "bytecode": _DEPENDS_ON_VERSION,
+    "dbstat": _DEPENDS_ON_LAYOUT,
+    "sqlite_dbpage": _DEPENDS_ON_LAYOUT,
+    "sqlite_stmt": _DEPENDS_ON_CONNECTION,
+    "tables_used": _DEPENDS_ON_VERSION,
 }
 
 
 class PinnedValues(Protocol):
-    """The seed and the time that a log entry fixes for one statement, as in `entries.Pins`."""
+    """The random seed and timestamp that a log entry stores for a statement. See `entries.Pins`."""
 
     @property
     def random_seed(self) -> bytes: ...
@@ -90,84 +102,90 @@ class PinnedValues(Protocol):
 
 
 class _RandomBytes:
-    """An endless stream of bytes that depends only on a seed, and not on the version of Python."""
+    """A pseudorandom byte stream that depends only on its seed, not on the Python version."""
 
     def __init__(self, seed: bytes) -> None:
         self._seed = blake2b(seed).digest()
-        self._blocks = 0
+        self._block_count = 0
         self._buffer = b""
 
-    def take(self, count: int) -> bytes:
-        first = self._blocks
-        self._blocks += max(0, -(-(count - len(self._buffer)) // 64))
+    def read(self, count: int) -> bytes:
+        first_block = self._block_count
+        missing_bytes = max(0, count - len(self._buffer))
+        self._block_count += (missing_bytes + _RANDOM_BLOCK_BYTES - 1) // _RANDOM_BLOCK_BYTES
         self._buffer += b"".join(
             blake2b(block.to_bytes(8, "big"), key=self._seed).digest()
-            for block in range(first, self._blocks)
+            for block in range(first_block, self._block_count)
         )
-        taken, self._buffer = self._buffer[:count], self._buffer[count:]
-        return taken
+        data = self._buffer[:count]
+        self._buffer = self._buffer[count:]
+        return data
 
 
 class Pinning:
-    """Replaces a connection's time and random functions with ones that `pinned()` controls."""
+    """Overrides a connection's time and random functions so that their results can be pinned."""
 
-    def __init__(
-        self, connection: sqlite3.Connection, *, outside: Literal["real", "refused"] = "real"
-    ) -> None:
-        """`outside` says what the functions do while nothing is pinned.
+    def __init__(self, connection: sqlite3.Connection, *, require_pins: bool = False) -> None:
+        """Prepare to pin values on `connection`.
 
-        With "real" they behave as SQLite's own. With "refused" they fail if they would read the
-        clock or draw random numbers. The applier needs that, because a column's default or a CHECK
-        constraint could otherwise use each node's own time.
+        By default, the functions behave like SQLite's built-in versions outside a `pinned()` block.
+        If `require_pins` is true, they fail instead of reading the clock or generating random
+        numbers. The applier relies on this, because a column default or a CHECK constraint could
+        otherwise use each node's own clock.
         """
         self._connection = connection
-        self._outside = outside
+        self._require_pins = require_pins
         self._now: str | None = None
         self._random: _RandomBytes | None = None
         self._installed = False
-        if outside == "refused":
+        if require_pins:
             self._install()
 
     @contextmanager
     def pinned(self, pins: PinnedValues) -> Iterator[None]:
-        """Make the functions compute their results from `pins` within the `with` block."""
+        """Derive the results of the time and random functions from `pins` within the block."""
         self._install()
-        before = self._now, self._random
-        self._now, self._random = pins.now, _RandomBytes(pins.random_seed)
+        previous_now = self._now
+        previous_random = self._random
+        self._now = pins.now
+        self._random = _RandomBytes(pins.random_seed)
         try:
             yield
         finally:
-            self._now, self._random = before
+            self._now = previous_now
+            self._random = previous_random
 
     def _install(self) -> None:
         if self._installed:
             return
         create = self._connection.create_function
         for name in _CURRENT:
-            create(name, 0, self._current(name), deterministic=True)
-        known = str(evaluate("group_concat(name, ' ') FROM pragma_function_list")).split()
+            create(name, 0, self._current_time_function(name), deterministic=True)
+        built_in = str(evaluate("group_concat(name, ' ') FROM pragma_function_list")).split()
         for name in _TIME_ARGUMENTS:
-            if name in known:
+            if name in built_in:
                 create(name, -1, self._time_function(name), deterministic=True)
         create("random", 0, self._random_integer)
         create("randomblob", 1, self._random_blob)
-        # Django adds these functions, the last two since version 6.1.
+        # Django registers these three functions. uuidv4() and uuidv7() were added in Django 6.1.
         create("rand", 0, self._random_fraction)
         create("uuidv4", 0, self._uuid4)
         create("uuidv7", 0, self._uuid7)
         self._installed = True
 
-    def _refuse(self, what: str) -> None:
-        if self._outside == "refused":
-            raise ValueError(f"{what} would differ from node to node.")
+    def _check_unpinned_allowed(self, expression: str) -> None:
+        # The driver replaces the message of any exception raised in an SQL function with a fixed
+        # text, so this wording never becomes part of an apply result.
+        if self._require_pins:
+            raise ValueError(f"{expression} would return a different value on each node.")
 
-    def _current(self, name: str) -> Any:
+    def _current_time_function(self, name: str) -> Any:
         part = _CURRENT[name]
 
         def current() -> Any:
             if self._now is not None:
                 return self._now[part]
-            self._refuse(name)
+            self._check_unpinned_allowed(name)
             return evaluate(name)
 
         return current
@@ -177,19 +195,15 @@ class Pinning:
 
         def compute(*arguments: Any) -> Any:
             values = [_as_time_argument(argument) for argument in arguments]
-            if len(values) == positions[0]:
-                values.append(_NOW)
-            first = values[positions[0]] if len(values) > positions[0] else None
-            if isinstance(first, str) and first.lower() in _SUBSECOND and len(positions) == 1:
-                values.insert(positions[0], _NOW)
+            _insert_implicit_now(values, positions)
             for position in positions:
                 if len(values) > position and isinstance(values[position], str):
                     values[position] = self._time_value(name, values[position])
-            for value in values[positions[-1] + 1 :]:
-                if isinstance(value, str) and _is_local_time(value):
-                    self._refuse_local_time(value)
-            marks = ", ".join("?" * len(values))
-            return evaluate(f"{name}({marks})", values)
+            for modifier in values[positions[-1] + 1 :]:
+                if isinstance(modifier, str) and _is_local_time(modifier):
+                    self._check_local_time_allowed(modifier)
+            placeholders = ", ".join("?" * len(values))
+            return evaluate(f"{name}({placeholders})", values)
 
         return compute
 
@@ -198,12 +212,12 @@ class Pinning:
             return value
         if self._now is not None:
             return self._now
-        self._refuse(f"{name}('now')")
+        self._check_unpinned_allowed(f"{name}('now')")
         return value
 
-    def _refuse_local_time(self, modifier: str) -> None:
-        if self._now is not None or self._outside == "refused":
-            raise ValueError(f"'{modifier}' depends on the time zone of the machine.")
+    def _check_local_time_allowed(self, modifier: str) -> None:
+        if self._now is not None or self._require_pins:
+            raise ValueError(f"The modifier '{modifier}' depends on the machine's time zone.")
 
     def _random_integer(self) -> int:
         return int.from_bytes(self._bytes("random()", 8), "big", signed=True)
@@ -219,19 +233,34 @@ class Pinning:
         return uuid.UUID(bytes=self._bytes("UUID4()", 16), version=4).hex
 
     def _uuid7(self) -> str:
-        """Return a UUID of version 7 (RFC 9562, section 5.7) with the pinned time and seed."""
-        rest = self._uuid4()[13:]
+        """Return a version 7 UUID (RFC 9562, section 5.7) based on the pinned time and seed."""
+        random_digits = self._uuid4()[13:]
         if self._now is None:
-            # Django offers this function only on Python 3.14 and later, which have `uuid7()`.
+            # `uuid.uuid7()` requires Python 3.14, but so does Django's UUID7 database function.
             return str(uuid.uuid7().hex)  # type: ignore[attr-defined]
-        ms = (dt.datetime.fromisoformat(f"{self._now}Z") - _EPOCH) // dt.timedelta(milliseconds=1)
-        return f"{ms:012x}7{rest}"
+        since_epoch = dt.datetime.fromisoformat(f"{self._now}Z") - _EPOCH
+        timestamp_ms = since_epoch // dt.timedelta(milliseconds=1)
+        return f"{timestamp_ms:012x}7{random_digits}"
 
-    def _bytes(self, what: str, count: int) -> bytes:
+    def _bytes(self, expression: str, count: int) -> bytes:
         if self._random is not None:
-            return self._random.take(count)
-        self._refuse(what)
+            return self._random.read(count)
+        self._check_unpinned_allowed(expression)
         return random.SystemRandom().randbytes(count)
+
+
+def _insert_implicit_now(arguments: list[Any], positions: tuple[int, ...]) -> None:
+    """Insert an explicit 'now' into the arguments where SQLite would default to the current time.
+
+    SQLite does so if the time value is omitted, or if the 'subsec' modifier is given in its place.
+    """
+    position = positions[0]
+    if len(arguments) == position:
+        arguments.append(_NOW)
+    elif len(arguments) > position and len(positions) == 1:
+        value = arguments[position]
+        if isinstance(value, str) and value.lower() in _SUBSECOND:
+            arguments.insert(position, _NOW)
 
 
 def _is_local_time(modifier: str) -> bool:
@@ -239,41 +268,73 @@ def _is_local_time(modifier: str) -> bool:
 
 
 def _as_time_argument(argument: Any) -> Any:
-    """Convert an argument as SQLite's time functions do, to recognise every spelling of 'now'.
+    """Normalize a time function's argument as SQLite does, so that 'now' is always recognized.
 
-    They read a blob as text, and a text only up to its first NUL.
+    SQLite interprets a blob as text and ignores everything after the first NUL character.
     """
     if isinstance(argument, bytes):
         argument = argument.decode("utf-8", "replace")
     return argument.partition("\0")[0] if isinstance(argument, str) else argument
 
 
-def unpinnable(sql: str, *, in_time_zone: bool = False) -> str | None:
-    """Return why a statement could give different results on different nodes, or None.
+def nondeterminism_reason(sql: str, *, in_time_zone: bool = False) -> str | None:
+    """Explain why a statement could give different results on different nodes, or return None.
 
-    With `in_time_zone`, the statement may depend on the machine's time zone.
+    If `in_time_zone` is true, the statement is allowed to depend on the machine's time zone.
 
-    The check looks only at the text and errs on the safe side. It needlessly refuses a column named
-    like one of SQLite's diagnostic tables, but quoting a forbidden name does not hide it.
+    The check is purely textual and errs on the side of caution. It also rejects a column that has
+    the same name as one of SQLite's diagnostic tables, and it cannot be bypassed by quoting a name.
     """
-    in_time_function = [False]  # One item for each open parenthesis.
-    for before, token in pairwise(chain([NO_TOKEN], tokenize(sql))):
+    in_time_function = [False]  # A stack with one item for each level of parentheses.
+    for previous, token in pairwise(chain([NO_TOKEN], tokenize(sql))):
+        reason = None
         if token.kind is TokenKind.STRING:
-            if in_time_function[-1] and not in_time_zone and _is_local_time(token.unquoted):
-                return f"the modifier {token.text} depends on the time zone of the machine"
+            if in_time_function[-1] and not in_time_zone:
+                reason = _time_modifier_reason(token)
         elif token.is_identifier:
-            name = token.unquoted.lower()
-            if name.startswith("pragma_"):
-                return f"{name} describes one node's database"
-            if name in _FORBIDDEN_TABLES:
-                return f"{name} {_FORBIDDEN_TABLES[name]}"
+            reason = _forbidden_table_reason(token.unquoted.lower())
         elif token.symbol == "(":
-            function = before.unquoted.lower() if before.is_identifier else ""
-            if function in FORBIDDEN_FUNCTIONS:
-                return f"{function}() {FORBIDDEN_FUNCTIONS[function]}"
-            # In the arguments of Django's functions, 'UTC' names a time zone and is no modifier.
-            is_within = in_time_function[-1] and not function.startswith("django_")
-            in_time_function.append(is_within or function in _TIME_ARGUMENTS)
+            function = _function_name(previous)
+            reason = _forbidden_function_reason(function)
+            in_time_function.append(_accepts_time_modifiers(function, nested=in_time_function[-1]))
         elif token.symbol == ")" and len(in_time_function) > 1:
             in_time_function.pop()
+        if reason is not None:
+            return reason
+    return None
+
+
+def _function_name(token: Token) -> str:
+    """Return the lowercased name in a token that precedes "(", or "" if it is not an identifier."""
+    return token.unquoted.lower() if token.is_identifier else ""
+
+
+def _accepts_time_modifiers(function: str, *, nested: bool) -> bool:
+    """Return whether a string in the arguments of `function` could act as a time modifier.
+
+    `nested` indicates whether the call is itself inside the arguments of a date or time function.
+    """
+    if function in _TIME_ARGUMENTS:
+        return True
+    # In the arguments of Django's SQL functions, 'UTC' is a time zone name rather than a modifier.
+    return nested and not function.startswith("django_")
+
+
+def _time_modifier_reason(token: Token) -> str | None:
+    if _is_local_time(token.unquoted):
+        return f"The modifier {token.text} depends on the machine's time zone."
+    return None
+
+
+def _forbidden_table_reason(name: str) -> str | None:
+    if name.startswith("pragma_"):
+        return f"The result of {name} is specific to each node's database."
+    if name in _FORBIDDEN_TABLES:
+        return _FORBIDDEN_TABLES[name].format(name=name)
+    return None
+
+
+def _forbidden_function_reason(name: str) -> str | None:
+    if name in FORBIDDEN_FUNCTIONS:
+        return FORBIDDEN_FUNCTIONS[name].format(name=f"{name}()")
     return None

@@ -1,4 +1,4 @@
-"""Quotes identifiers for SQL text, and takes the quotes off again."""
+"""Quotes and unquotes SQL identifiers."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ def quote(name: str) -> str:
 
 
 def unquote(text: str) -> str:
-    """Return the content of an identifier or string in any of SQLite's four kinds of quotes."""
+    """Remove the quotes from an identifier or string in any of SQLite's four quoting styles."""
     if text[0] == "[":
         return text[1:-1]
     return text[1:-1].replace(text[0] * 2, text[0])

@@ -1,6 +1,6 @@
-"""Fetches text that is not valid UTF-8.
+"""Support for reading TEXT values that are not valid UTF-8.
 
-SQLite stores such text unchanged, but Python's driver can neither fetch nor bind it.
+SQLite stores such text unchanged, but Python's sqlite3 module can neither fetch nor bind it.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 _TEXT_FACTORY: Any = vars(sqlite3.Connection)["text_factory"]
-"""The driver's own `text_factory` descriptor, which the backend's connection class overrides."""
+"""The original `text_factory` descriptor, which the backend's connection class overrides."""
 
 
 class RawText(bytes):
@@ -22,7 +22,7 @@ class RawText(bytes):
     __slots__ = ()
 
 
-def _text(data: bytes) -> str | RawText:
+def _decode_text(data: bytes) -> str | RawText:
     try:
         return data.decode()
     except UnicodeDecodeError:
@@ -30,16 +30,17 @@ def _text(data: bytes) -> str | RawText:
 
 
 def read_any_text(connection: sqlite3.Connection, read: Callable[[], T]) -> tuple[T, bool]:
-    """Call `read`. If it meets invalid UTF-8, call it again with a slower text factory.
+    """Call `read()`, retrying with a slower text factory if it fails on invalid UTF-8.
 
-    Return the result of `read`, and whether the rows that it fetched contain `RawText`.
+    Return the result of `read()` and a flag that indicates whether the fetched rows contain
+    `RawText` values.
     """
     try:
         return read(), False
     except sqlite3.OperationalError as error:
         if not str(error).startswith("Could not decode"):
             raise
-    _TEXT_FACTORY.__set__(connection, _text)
+    _TEXT_FACTORY.__set__(connection, _decode_text)
     try:
         return read(), True
     finally:

@@ -1,4 +1,4 @@
-"""Names tables and rows in error messages by their model and primary key."""
+"""Describes tables and rows by model label and primary key, for use in error messages."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 def model_label(table: str) -> str | None:
-    """Return `app_label.Model` for a table, or None if no installed model has this table."""
+    """Return `app_label.Model` for a table, or None if no installed model uses the table."""
     if not table or not apps.models_ready:
         return None
     for model in apps.get_models(include_auto_created=True):
@@ -21,7 +21,7 @@ def model_label(table: str) -> str | None:
 
 
 def row_name(table: str, key: Sequence[Any]) -> str:
-    """Return a name such as `booking.Seat 17`. A table without a model keeps its own name."""
+    """Return a label such as `booking.Seat 17`, using the table name if there is no model."""
     name = model_label(table) or table
     if not key:
         return name

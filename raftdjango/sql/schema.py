@@ -1,10 +1,10 @@
 """Reads a database's schema: its objects, columns, keys, unique indexes and foreign keys.
 
-Every function asks SQLite anew, so callers cache what they need often. The results do not depend
-on the row factory of the connection.
+Every call queries SQLite, so callers should cache results that they need frequently. The results do
+not depend on the connection's row factory.
 
-The applier's verdicts depend on what these functions return. A change of a result, or of the order
-of `foreign_keys()`, therefore needs a new cluster level.
+Apply results depend on the values that these functions return. Changing a return value, including
+the order of `foreign_keys()`, therefore requires a new format version.
 """
 
 from __future__ import annotations
@@ -23,24 +23,24 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 ROW_CHANGING_ACTIONS = frozenset({"CASCADE", "SET NULL", "SET DEFAULT"})
-"""The ON DELETE and ON UPDATE actions of a foreign key that change the child rows."""
+"""The ON DELETE and ON UPDATE actions that modify the child rows of a foreign key."""
 
-_OBJECT = "type, name, tbl_name, ifnull(sql, ''), ifnull(rootpage, 0)"
+_OBJECT_COLUMNS = "type, name, tbl_name, ifnull(sql, ''), ifnull(rootpage, 0)"
 _ASCII_TO_LOWER = str.maketrans(ascii_uppercase, ascii_lowercase)
 
 
 class SchemaObject(NamedTuple):
-    """A table, index, view or trigger: one row of `sqlite_master`."""
+    """A row of `sqlite_master`, which describes a table, index, view or trigger."""
 
     type: str
-    """One of "table", "index", "view" and "trigger"."""
+    """One of "table", "index", "view" or "trigger"."""
     name: str
     table: str
-    """The table of an index or trigger. For a table or view, its own name."""
+    """The table that an index or trigger belongs to. For a table or view, the same as `name`."""
     sql: str
-    """The CREATE statement. It is empty for an index that SQLite made for a constraint."""
+    """The CREATE statement. Empty for an index that SQLite created to enforce a constraint."""
     root_page: int
-    """The page at which the object begins in the file, or 0 if it has no pages."""
+    """The page number of the object's B-tree root, or 0 if the object has no B-tree."""
 
     @property
     def is_virtual_table(self) -> bool:
@@ -49,11 +49,11 @@ class SchemaObject(NamedTuple):
 
     @property
     def is_internal(self) -> bool:
-        """Whether the object belongs to SQLite itself, like `sqlite_sequence`."""
+        """Whether the object is internal to SQLite, such as `sqlite_sequence`."""
         return fold_case(self.name).startswith("sqlite_")
 
     def declares(self, phrase: str) -> bool:
-        """Return whether the CREATE statement has these keywords in a row, such as "ON DELETE"."""
+        """Return whether the CREATE statement contains a keyword sequence such as "ON DELETE"."""
         return _has_phrase(self.sql, phrase)
 
 
@@ -62,19 +62,19 @@ class Column(NamedTuple):
 
     name: str
     type: str
-    """The declared type, in upper case."""
+    """The declared type, in uppercase."""
     default: str | None
     """The SQL text of the default value."""
     key_rank: int
-    """The column's position in the primary key, counted from 1, or 0 if it is not in the key."""
+    """The column's 1-based position in the primary key, or 0 if it is not part of the key."""
     is_generated: bool
     """Whether the column is generated, or is a hidden column of a virtual table."""
 
     @property
     def affinity(self) -> str:
-        """The type affinity, by the rules of https://sqlite.org/datatype3.html.
+        """The column's type affinity, as defined in https://sqlite.org/datatype3.html.
 
-        A column of type ANY counts as BLOB, because a STRICT table stores its values as they are.
+        The type ANY maps to BLOB, because a STRICT table stores such values without conversion.
         """
         return _affinity(self.type)
 
@@ -84,22 +84,22 @@ class TableDefinition:
     """A table's columns and primary key."""
 
     name: str
-    """The name as it was declared."""
+    """The table name, spelled as in the CREATE statement."""
     sql: str
     all_columns: tuple[Column, ...]
     columns: tuple[Column, ...]
-    """The columns that can be written, which are all but the generated ones."""
+    """The writable columns, which excludes generated columns."""
     key: tuple[int, ...]
-    """The positions in `columns` of the primary key. Empty if the table declares none."""
+    """The positions of the primary key columns in `columns`. Empty if no key is declared."""
 
     @property
     def column_names(self) -> tuple[str, ...]:
-        """The names of the columns that can be written."""
+        """The names of the writable columns."""
         return tuple([column.name for column in self.columns])
 
     @property
     def key_names(self) -> tuple[str, ...]:
-        """The names of the primary key's columns."""
+        """The names of the primary key columns."""
         return tuple([self.columns[position].name for position in self.key])
 
     @property
@@ -109,53 +109,53 @@ class TableDefinition:
         return self.columns[self.key[0]].name if is_integer else None
 
     @property
-    def has_automatic_key(self) -> bool:
-        """Whether the primary key is the rowid, so that SQLite chooses it if an INSERT does not."""
+    def has_rowid_key(self) -> bool:
+        """Whether the primary key is the rowid, which SQLite assigns if an INSERT omits it."""
         options = self.sql.rpartition(")")[2]
         return self.integer_key is not None and "WITHOUT" not in options.upper()
 
     @property
     def has_autoincrement(self) -> bool:
-        """Whether SQLite remembers the highest key ever used, in `sqlite_sequence`."""
+        """Whether AUTOINCREMENT is used, so that the highest key is kept in `sqlite_sequence`."""
         return has_keyword(self.sql, "AUTOINCREMENT")
 
     @property
     def has_conflict_clause(self) -> bool:
-        """Whether a constraint may have an ON CONFLICT clause."""
+        """Whether any of the table's constraints may have an ON CONFLICT clause."""
         return has_keyword(self.sql, "CONFLICT")
 
 
 class UniqueIndex(NamedTuple):
-    """A unique index, also one that SQLite made for a UNIQUE or PRIMARY KEY constraint."""
+    """A unique index, created explicitly or by a UNIQUE or PRIMARY KEY constraint."""
 
     columns: tuple[str, ...]
-    """The names of the indexed columns. An empty name stands for an expression."""
+    """The names of the indexed columns. An expression is represented by an empty string."""
     collations: tuple[str, ...]
     is_partial: bool
 
 
 class ForeignKey(NamedTuple):
-    """A foreign key as it was declared. Its parent table need not exist."""
+    """A foreign key declaration. The parent table does not necessarily exist."""
 
     child: str
     columns: tuple[str, ...]
     parent: str
     parent_columns: tuple[str, ...]
-    """Empty if the declaration names no columns, and so means the parent's primary key."""
+    """The referenced columns. Empty if the key implicitly references the parent's primary key."""
     on_update: str
     on_delete: str
 
 
 @lru_cache(maxsize=4096)
 def fold_case(name: str) -> str:
-    """Return the name in the form in which SQLite compares names: only ASCII ignores case."""
+    """Normalize a name for comparison. Like SQLite, fold the case of ASCII letters only."""
     return name.translate(_ASCII_TO_LOWER)
 
 
 def fetch_all(
     connection: sqlite3.Connection, sql: str, parameters: Sequence[object] = ()
 ) -> list[tuple[Any, ...]]:
-    """Return all rows of a query as tuples, whatever row factory the connection has."""
+    """Return all rows of a query as tuples, regardless of the connection's row factory."""
     cursor = connection.execute(sql, parameters)
     cursor.row_factory = None
     return cursor.fetchall()
@@ -164,36 +164,39 @@ def fetch_all(
 def objects(
     connection: sqlite3.Connection, *types: str, database: str = "main"
 ) -> list[SchemaObject]:
-    """Return the objects of these types, or of all types, in the order of their creation."""
-    sql = f"SELECT {_OBJECT} FROM {database}.sqlite_master WHERE {_is_of(types)} ORDER BY rowid"
+    """Return the schema objects of the given types (by default, all types) in creation order."""
+    sql = (
+        f"SELECT {_OBJECT_COLUMNS} FROM {database}.sqlite_master"
+        f" WHERE {_type_filter(types)} ORDER BY rowid"
+    )
     return list(map(SchemaObject._make, fetch_all(connection, sql, types)))
 
 
 def names(connection: sqlite3.Connection, *types: str, database: str = "main") -> list[str]:
-    """Return the sorted names of the objects of these types, or of all types."""
-    sql = f"SELECT name FROM {database}.sqlite_master WHERE {_is_of(types)} ORDER BY name"
+    """Return the sorted names of the schema objects of the given types (by default, all types)."""
+    sql = f"SELECT name FROM {database}.sqlite_master WHERE {_type_filter(types)} ORDER BY name"
     return [name for (name,) in fetch_all(connection, sql, types)]
 
 
 def objects_of(connection: sqlite3.Connection, table: str) -> list[SchemaObject]:
     """Return a table or view together with its indexes and triggers."""
-    sql = f"SELECT {_OBJECT} FROM main.sqlite_master WHERE tbl_name = ? COLLATE NOCASE"
+    sql = f"SELECT {_OBJECT_COLUMNS} FROM main.sqlite_master WHERE tbl_name = ? COLLATE NOCASE"
     return list(map(SchemaObject._make, fetch_all(connection, sql, (table,))))
 
 
 def find_table_or_view(
     connection: sqlite3.Connection, name: str, *, database: str = "main"
 ) -> SchemaObject | None:
-    """Return the table or view of this name, ignoring case as SQLite does."""
+    """Look up a table or view by its case-insensitive name. Return None if it does not exist."""
     sql = (
-        f"SELECT {_OBJECT} FROM {database}.sqlite_master"
+        f"SELECT {_OBJECT_COLUMNS} FROM {database}.sqlite_master"
         " WHERE name = ? COLLATE NOCASE AND type IN ('table', 'view')"
     )
     return next(map(SchemaObject._make, fetch_all(connection, sql, (name,))), None)
 
 
 def has_table(connection: sqlite3.Connection, name: str) -> bool:
-    """Return whether a table of exactly this name exists."""
+    """Return whether a table with the given name exists. The comparison is case-sensitive."""
     sql = "SELECT 1 FROM main.sqlite_master WHERE type = 'table' AND name = ?"
     return bool(fetch_all(connection, sql, (name,)))
 
@@ -201,14 +204,17 @@ def has_table(connection: sqlite3.Connection, name: str) -> bool:
 def describe(
     connection: sqlite3.Connection, table: SchemaObject, *, database: str = "main"
 ) -> TableDefinition:
-    """Return the definition of a table that `objects()` or `find_table_or_view()` has found."""
+    """Return the definition of a table returned by `objects()` or `find_table_or_view()`."""
     rows = fetch_all(connection, f"PRAGMA {database}.table_xinfo({quote(table.name)})")
     return _definition(table.name, table.sql, tuple(rows))
 
 
 @lru_cache(maxsize=1024)
 def _definition(name: str, sql: str, rows: tuple[tuple[Any, ...], ...]) -> TableDefinition:
-    """Build a definition from `table_xinfo`. Cached, since each new connection asks again."""
+    """Build a table definition from the rows of `PRAGMA table_xinfo`.
+
+    The result is cached because every new connection reads the same definitions.
+    """
     all_columns = tuple(
         Column(column, declared_type.upper(), default, key_rank, bool(hidden))
         for _, column, declared_type, _, default, key_rank, hidden in rows
@@ -222,15 +228,15 @@ def _definition(name: str, sql: str, rows: tuple[tuple[Any, ...], ...]) -> Table
 def read_table(
     connection: sqlite3.Connection, name: str, *, database: str = "main"
 ) -> TableDefinition | None:
-    """Return the definition of the table of this name, or None if there is no such table."""
-    found = find_table_or_view(connection, name, database=database)
-    if found is None or found.type != "table":
+    """Return the definition of the named table, or None if the table does not exist."""
+    table = find_table_or_view(connection, name, database=database)
+    if table is None or table.type != "table":
         return None
-    return describe(connection, found, database=database)
+    return describe(connection, table, database=database)
 
 
 def unique_indexes(connection: sqlite3.Connection, table: str) -> list[UniqueIndex]:
-    """Return the unique indexes of a table. A primary key that is the rowid has no index."""
+    """Return the unique indexes of a table. A rowid primary key does not have an index."""
     indexes = []
     for _, index, is_unique, _, is_partial in fetch_all(
         connection, f"PRAGMA main.index_list({quote(table)})"
@@ -246,7 +252,7 @@ def unique_indexes(connection: sqlite3.Connection, table: str) -> list[UniqueInd
 def foreign_keys(
     connection: sqlite3.Connection, *, parent: str | None = None, child: str | None = None
 ) -> list[ForeignKey]:
-    """Return all foreign keys, or those to `parent` or of `child`, sorted by child table."""
+    """Return foreign keys sorted by child table, optionally filtered by `parent` or `child`."""
     rows = fetch_all(
         connection,
         'SELECT m.name, f.id, f."table", f.on_update, f.on_delete, f."from", f."to"'
@@ -255,22 +261,23 @@ def foreign_keys(
         " AND m.name = ifnull(?, m.name) ORDER BY m.name, f.id, f.seq",
         (parent, parent, child),
     )
-    found = []
+    keys = []
     for (name, _, table, on_update, on_delete), pairs in groupby(rows, lambda row: row[:5]):
         columns, parent_columns = zip(*[row[5:] for row in pairs], strict=True)
-        named = () if parent_columns[0] is None else parent_columns
-        found.append(ForeignKey(name, columns, table, named, on_update, on_delete))
-    return found
+        if parent_columns[0] is None:
+            parent_columns = ()
+        keys.append(ForeignKey(name, columns, table, parent_columns, on_update, on_delete))
+    return keys
 
 
 def orphans(connection: sqlite3.Connection, table: str) -> list[int | None]:
-    """Return the rowids of the table's rows that lack a parent. This reads the whole table."""
-    found = fetch_all(connection, f"PRAGMA main.foreign_key_check({quote(table)})")
-    return [rowid for _, rowid, _, _ in found]
+    """Return the rowids of the rows that violate a foreign key. This scans the whole table."""
+    violations = fetch_all(connection, f"PRAGMA main.foreign_key_check({quote(table)})")
+    return [rowid for _, rowid, _, _ in violations]
 
 
 def database_path(connection: sqlite3.Connection) -> str:
-    """Return the path of the main database's file, or "" for a database in memory."""
+    """Return the path of the main database file, or an empty string for an in-memory database."""
     databases = fetch_all(connection, "PRAGMA database_list")
     return next(str(path) for _, name, path in databases if name == "main")
 
@@ -286,7 +293,7 @@ def _affinity(declared_type: str) -> str:
     return "REAL" if any(word in declared_type for word in ("REAL", "FLOA", "DOUB")) else "NUMERIC"
 
 
-def _is_of(types: Sequence[str]) -> str:
+def _type_filter(types: Sequence[str]) -> str:
     return f"type IN ({', '.join('?' * len(types))})" if types else "1"
 
 
@@ -294,5 +301,5 @@ def _is_of(types: Sequence[str]) -> str:
 def _has_phrase(sql: str, phrase: str) -> bool:
     upper = sql.upper()
     if not all(word in upper for word in phrase.split()):
-        return False  # This spares most statements the tokenizer.
+        return False  # Fast path that avoids tokenizing most statements.
     return f" {phrase} " in f" {' '.join(token.symbol for token in tokenize(sql))} "

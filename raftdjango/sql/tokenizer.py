@@ -1,10 +1,10 @@
-"""Splits SQL text into tokens, by the rules of `sqlite3GetToken()` in SQLite's tokenize.c.
+"""An SQL tokenizer that follows the rules of sqlite3GetToken() in SQLite's tokenize.c.
 
-Tokens are produced on demand and in linear time, so a caller that needs only the first words of a
-huge statement pays only for those. Django's placeholder `%s` is two tokens, `%` and `s`.
+Tokens are produced lazily and in linear time, so reading the first few tokens of a huge statement
+is cheap. Django's `%s` placeholder is tokenized as two tokens, `%` and `s`.
 
-What a node accepts in a log entry depends on these rules (see `determinism.py`), so they must not
-follow the version of SQLite that happens to be installed.
+These rules determine which log entries a node accepts (see `determinism.py`), so they must not
+depend on the installed SQLite version.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ class TokenKind(Enum):
     """The lexical class of a token."""
 
     WORD = "word"
-    """A keyword, or an identifier without quotes."""
+    """A keyword or an unquoted identifier."""
     QUOTED_NAME = "quoted_name"
     """An identifier in double quotes, backticks or square brackets."""
     STRING = "string"
     BLOB = "blob"
     NUMBER = "number"
     PARAMETER = "parameter"
-    """`?`, `?1`, `:name`, `@name` or `$name`."""
+    """A parameter placeholder: `?`, `?1`, `:name`, `@name` or `$name`."""
     OPERATOR = "operator"
     """An operator or a punctuation mark."""
     ILLEGAL = "illegal"
@@ -39,17 +39,17 @@ class TokenKind(Enum):
 
 
 class Token(NamedTuple):
-    """One token of an SQL text."""
+    """A single SQL token."""
 
     kind: TokenKind
     text: str
-    """The token as it is written, quotes included."""
+    """The token's source text, including any quotes."""
     start: int
     """The offset of the token in the SQL text."""
     symbol: str
-    """The text to compare with keywords and punctuation, such as "SELECT" or "(".
+    """The normalized text for matching keywords and punctuation, such as "SELECT" or "(".
 
-    It is in upper case for an ASCII word, unchanged for an operator, and empty for any other token.
+    ASCII words are uppercased and operators are unchanged. For all other tokens, this is empty.
     """
 
     @property
@@ -59,7 +59,7 @@ class Token(NamedTuple):
 
     @property
     def unquoted(self) -> str:
-        """The content of a string or quoted name, or the text of any other token."""
+        """The token's text, with the quotes removed if it is a string or a quoted name."""
         is_quoted = self.kind is TokenKind.QUOTED_NAME or self.kind is TokenKind.STRING
         return unquote(self.text) if is_quoted else self.text
 
@@ -70,15 +70,16 @@ class Token(NamedTuple):
 
 
 NO_TOKEN = Token(TokenKind.ILLEGAL, "", 0, "")
-"""A stand-in for the token before the first or after the last."""
+"""Sentinel for a position before the first token or after the last token."""
 
-# A group that repeats possessively is atomic too. Before Python 3.11.5, which Debian 12 has not
-# reached, an ordinary one keeps what a failed repetition has consumed (CPython's gh-106052).
+# Groups with a possessive quantifier are also made atomic to work around CPython bug gh-106052.
+# Before Python 3.11.5 (Debian 12 ships an older version), a non-atomic group does not give back the
+# characters consumed by a failed repetition.
 QUOTED_NAME_PATTERN = r'"[^"]*+(?>""[^"]*+)*+"'
-"""A regular expression for a name in double quotes, which is how Django writes every name."""
+"""Regular expression for a double-quoted identifier, the only form that Django generates."""
 
-# Every character beyond ASCII may be part of an identifier. The classes list what is excluded,
-# because a range up to U+10FFFF takes 50 times as long to compile.
+# Any non-ASCII character can be part of an identifier. These character classes are negated because
+# a range that extends to U+10FFFF takes 50 times as long to compile.
 _FIRST = r"[^\x00-@\[-^`{-\x7f]"
 _REST = r"[^\x00-\#%-/:-@\[-^`{-\x7f]"
 _NUMBER = r"""(?>0[xX][0-9a-fA-F][0-9a-fA-F_]*
@@ -104,7 +105,7 @@ _KINDS = {kind.value: kind for kind in TokenKind}
 
 
 def tokenize(sql: str, start: int = 0) -> Iterator[Token]:
-    """Yield the tokens of `sql` from the offset `start`, without comments and white space."""
+    """Yield the tokens of `sql` starting at offset `start`, skipping comments and whitespace."""
     for match in _TOKEN.finditer(sql, start):
         group = match.lastgroup
         if group is None:
@@ -114,30 +115,34 @@ def tokenize(sql: str, start: int = 0) -> Iterator[Token]:
             symbol = text.upper() if text.isascii() else ""
         else:
             symbol = text if group == "operator" else ""
-        # `Token()` would go through a constructor that is written in Python.
+        # For speed, bypass the named tuple's constructor, which is implemented in Python.
         yield tuple.__new__(Token, (_KINDS[group], text, match.start(group), symbol))
 
 
-def calls(sql: str) -> Iterator[tuple[Token, bool]]:
-    """Yield each token that may name a function or a collation, and whether it is a collation."""
+def functions_and_collations(sql: str) -> Iterator[tuple[Token, bool]]:
+    """Yield `(token, is_collation)` for each token that may be a function or collation name."""
     tokens = [NO_TOKEN, *tokenize(sql), NO_TOKEN]
-    for before, token, behind in zip(tokens, tokens[1:], tokens[2:], strict=False):
-        if before.symbol == "COLLATE" or (token.is_identifier and behind.symbol == "("):
-            yield token, before.symbol == "COLLATE"
+    for previous, token, following in zip(tokens, tokens[1:], tokens[2:], strict=False):
+        is_collation = previous.symbol == "COLLATE"
+        if is_collation or (token.is_identifier and following.symbol == "("):
+            yield token, is_collation
 
 
 @lru_cache(maxsize=1024)
 def has_keyword(sql: str, keyword: str) -> bool:
-    """Return whether `sql` has the upper-case `keyword` outside quotes and comments.
+    """Return whether `sql` contains `keyword`, given in uppercase, outside quotes and comments.
 
-    The applier reads table definitions with this function, so all releases must give the same
-    answer. That is why it keeps two departures from SQLite: a non-ASCII sign such as "€" ends a
-    keyword, and a byte order mark directly before a keyword hides it.
+    The applier uses this function to inspect table definitions, so its result must not change
+    between releases. It therefore preserves two deviations from SQLite's rules: a non-ASCII symbol
+    such as "€" terminates a keyword, and a keyword directly after a byte order mark is ignored.
     """
-    for token in tokenize(sql) if keyword in sql.upper() else ():
-        head, following = token.text[: len(keyword)], token.text[len(keyword) :][:1]
-        if token.kind is TokenKind.WORD and head.isascii() and head.upper() == keyword:
-            has_ended = not following.isalnum() and following not in {"_", "$"}
-            if has_ended and not sql.endswith("\ufeff", 0, token.start):
+    if keyword not in sql.upper():
+        return False
+    for token in tokenize(sql):
+        prefix = token.text[: len(keyword)]
+        if token.kind is TokenKind.WORD and prefix.isascii() and prefix.upper() == keyword:
+            next_character = token.text[len(keyword) : len(keyword) + 1]
+            is_whole_word = not next_character.isalnum() and next_character not in {"_", "$"}
+            if is_whole_word and not sql.endswith("\ufeff", 0, token.start):
                 return True
     return False

@@ -1,8 +1,9 @@
-"""SQLite's storage values, and the conversions between them and Python's objects.
+"""Conversions between Python objects and SQLite's storage classes.
 
-A value is converted twice on its way into a table: the `sqlite3` driver adapts it when it binds a
-parameter, and SQLite applies the column's affinity (https://sqlite.org/datatype3.html). This module
-does the same for statements that a worker sends to the cluster without executing them.
+A value is converted twice before it is stored. The `sqlite3` driver adapts the value when binding
+it as a parameter, and SQLite then applies the column's affinity (see
+https://sqlite.org/datatype3.html). This module reproduces both conversions for blind writes, which
+an application process sends to the cluster without executing them locally.
 """
 
 from __future__ import annotations
@@ -21,25 +22,27 @@ Row = tuple[Value, ...]
 
 STORAGE_TYPES = frozenset({type(None), int, float, str, bytes})
 """The Python types of SQLite's five storage classes."""
-INTEGER_MIN, INTEGER_MAX = -(2**63), 2**63 - 1
+INTEGER_MIN = -(2**63)
+INTEGER_MAX = 2**63 - 1
 _ALWAYS_BINDABLE = STORAGE_TYPES - {int, float}
 
-# The quantifiers are possessive: backtracking over a long run of digits would take quadratic time.
+# Possessive quantifiers prevent quadratic backtracking on a long run of digits.
 _NUMBER = re.compile(r"\s*[+-]?(?:\d++\.?\d*+|\.\d+)(?:e[+-]?\d+)?\s*", re.IGNORECASE | re.ASCII)
 _INTEGER = re.compile(r"\s*[+-]?\d{1,18}\s*", re.ASCII)
 
 
-# From Python to SQLite: what the driver does -----------------------------------------------------
+# Conversion from Python to SQLite ----------------------------------------------------------------
 
 
 class NotBindable(Exception):
-    """The driver would refuse a parameter, or only the driver knows how to bind it."""
+    """Raised for a parameter that the driver would reject, or that only the driver can bind."""
 
 
 def storage_row(values: Sequence[Any]) -> Row:
-    """Convert subclasses of the storage types, such as `bool`, and byte buffers to those types.
+    """Convert values to plain storage types without using the driver's adapters.
 
-    The driver's adapters are not used. Raise `TypeError` for a value of any other type.
+    Buffers and subclasses of the storage types, such as `bool`, are converted. Raise `TypeError`
+    for a value of any other type.
     """
     if STORAGE_TYPES.issuperset(map(type, values)):
         return tuple(values)
@@ -47,15 +50,18 @@ def storage_row(values: Sequence[Any]) -> Row:
 
 
 def adapt_row(values: Sequence[Any]) -> tuple[Any, ...]:
-    """Apply the driver's adapters, and convert the results as `storage_row()` does.
+    """Apply the driver's adapters and convert the results to plain storage types.
 
-    A value that cannot be converted is kept, so that the driver raises its own error for it.
+    A value that cannot be converted is passed through, so that the driver raises its usual error.
     """
     return tuple([value if type(value) in STORAGE_TYPES else _adapt(value) for value in values])
 
 
 def bound_row(values: Sequence[Any]) -> Row:
-    """Return the values that SQLite would receive for these parameters, or raise `NotBindable`."""
+    """Return the values that the driver would pass to SQLite for the given parameters.
+
+    Raise `NotBindable` if a parameter has an unsupported type or is an out-of-range integer.
+    """
     return tuple(
         [
             value
@@ -75,14 +81,18 @@ def _storage_value(value: Any) -> Value:
         return float(value)
     if isinstance(value, str):
         return str.__str__(value)
-    if isinstance(value, memoryview) and type(whole := value.obj) is bytes:
-        # Django wraps the value of a `BinaryField`, which may be too large to copy.
-        return whole if value.c_contiguous and value.nbytes == len(whole) else bytes(value)
+    if isinstance(value, memoryview) and type(value.obj) is bytes:
+        # Django wraps `BinaryField` values in a memoryview. Unwrap it to avoid copying large data.
+        underlying = value.obj
+        is_complete = value.c_contiguous and value.nbytes == len(underlying)
+        return underlying if is_complete else bytes(value)
     if isinstance(value, (bytes, bytearray, memoryview)):
         return bytes(value)
     if value is None:
         return None
-    raise TypeError(f"{type(value).__name__} is no SQLite storage class; adapt the value first.")
+    raise TypeError(
+        f"SQLite cannot store a value of type {type(value).__name__}. Adapt the value first."
+    )
 
 
 def _adapt(value: Any) -> Any:
@@ -99,50 +109,52 @@ def _bound_value(value: Any) -> Value:
         raise NotBindable
     if type(bound) is int and not INTEGER_MIN <= bound <= INTEGER_MAX:
         raise NotBindable
-    return bound if bound == bound else None  # SQLite stores a NaN as NULL.
+    return bound if bound == bound else None  # SQLite stores NaN as NULL.
 
 
 def size_of(values: Sequence[Any]) -> int:
-    """Estimate how many bytes the values take in a log entry."""
-    return len(values) + sum([len(each) for each in values if type(each) in {str, bytes}])
+    """Estimate the number of bytes that the values occupy in a log entry."""
+    return len(values) + sum([len(value) for value in values if type(value) in {str, bytes}])
 
 
-# From SQLite to Python ---------------------------------------------------------------------------
+# Conversion from SQLite to Python ----------------------------------------------------------------
 
 
 def converter(declared_type: str) -> Callable[[bytes], Any] | None:
-    """Return the driver's converter for columns of `declared_type` (in upper case), if any."""
+    """Return the driver's converter for an uppercase column type, or None if there is none."""
     return sqlite3.converters.get(declared_type.partition(" ")[0].partition("(")[0])
 
 
 def fetched_value(value: Value, declared_type: str) -> Any:
-    """Return the object that the driver would fetch for `value` in a column of that type."""
+    """Convert `value` as the driver would when fetching it from a column of `declared_type`."""
     convert = converter(declared_type)
     if value is None or convert is None:
         return value
     return convert(value if isinstance(value, bytes) else str(value).encode())
 
 
-# Numeric affinity: what SQLite does --------------------------------------------------------------
+# Numeric affinity --------------------------------------------------------------------------------
 
 
 def is_number(text: str) -> bool:
-    """Return whether a numeric column converts `text` to a number."""
+    """Return whether a column with numeric affinity would convert `text` to a number."""
     return _NUMBER.fullmatch(text) is not None
 
 
 def converts_exactly(text: str) -> bool:
-    """Return whether `text` is either not a number or an integer of at most 18 digits.
+    """Return whether all SQLite versions convert `text` identically under numeric affinity.
 
-    Versions of SQLite disagree on the last bit when they convert any other text to a number.
+    This holds for non-numeric text and for integers of up to 18 digits. For other numeric text,
+    different versions may produce floats that differ in the last bit.
     """
     return not is_number(text) or _INTEGER.fullmatch(text) is not None
 
 
 def to_number(value: Value) -> Value:
-    """Convert a numeric text as a numeric column would, and return any other value unchanged.
+    """Convert numeric text to a number as SQLite would. Return any other value unchanged.
 
-    This process's SQLite converts it, so that a local query with the same text finds the value.
+    The conversion uses the local SQLite library, so that a later local query for the same text
+    matches the stored value.
     """
     return _text_to_number(value) if type(value) is str and is_number(value) else value
 
@@ -151,28 +163,31 @@ def with_numbers(row: Row, positions: Sequence[int]) -> Row:
     """Return `row` with `to_number()` applied to the values at `positions`."""
     values = list(row)
     for position in positions:
-        # This repeats `to_number()` to save a call for each value of an INSERT.
-        if type(value := row[position]) is str and is_number(value):
+        # `to_number()` is inlined here to avoid a function call for every inserted value.
+        value = row[position]
+        if type(value) is str and is_number(value):
             values[position] = _text_to_number(value)
     return tuple(values)
 
 
 @lru_cache(maxsize=10_000)
 def _text_to_number(text: str) -> Value:
-    # Only newer versions of SQLite keep the sign of -0.0.
-    return evaluate("CAST(? AS NUMERIC)", (text,)) or 0
+    number = evaluate("CAST(? AS NUMERIC)", (text,))
+    # Normalize -0.0 to 0, because only newer SQLite versions preserve the sign.
+    return number or 0
 
 
 def evaluate(expression: str, parameters: Sequence[Any] = ()) -> Value:
-    """Have SQLite evaluate an expression with its built-in functions, none of them replaced."""
+    """Evaluate an SQL expression on a connection that has SQLite's original built-in functions."""
     value: Value = _scratch_connection().execute(f"SELECT {expression}", parameters).fetchone()[0]
     return value
 
 
 @lru_cache(maxsize=1)
 def _scratch_connection() -> sqlite3.Connection:
-    # All threads share this connection. From Python 3.12 on they could also share a cached
-    # statement and get each other's results: https://github.com/python/cpython/issues/118172
+    # This connection is shared by all threads, so disable its statement cache. Since Python 3.12,
+    # threads that use the same cached statement can receive each other's results. See
+    # https://github.com/python/cpython/issues/118172.
     connection = sqlite3.connect(
         ":memory:", isolation_level=None, check_same_thread=False, cached_statements=0
     )

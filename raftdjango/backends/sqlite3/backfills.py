@@ -11,8 +11,8 @@ from functools import lru_cache
 from itertools import pairwise
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.sql.pinning import PINNED_FUNCTIONS, unpinnable
-from raftdjango.sql.tokenizer import NO_TOKEN, TokenKind, calls, tokenize
+from raftdjango.sql.pinning import PINNED_FUNCTIONS, nondeterminism_reason
+from raftdjango.sql.tokenizer import NO_TOKEN, TokenKind, functions_and_collations, tokenize
 
 if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.cursor import UserStatement
@@ -83,14 +83,20 @@ def _parse(sql: str) -> _Change | None:
         case _:
             return None
     names = frozenset(token.unquoted.lower() for token in rest if token.is_identifier)
-    if names & _BY_ORDER or unpinnable(sql) or not all(map(_stays_in_row, pairwise(rest))):
+    if (
+        names & _BY_ORDER
+        or nondeterminism_reason(sql)
+        or not all(map(_stays_in_row, pairwise(rest)))
+    ):
         return None
     where = next((at for at, token in enumerate(rest) if token.symbol == "WHERE"), len(rest))
     assigned = _assigned(rest[:where])
     if assigned is None:
         return None
     condition = sql[rest[where].start : rest[-1].end] if rest[where:] else ""
-    called = (names & _OPERATORS).union(token.unquoted.lower() for token, _ in calls(sql))
+    called = (names & _OPERATORS).union(
+        token.unquoted.lower() for token, _ in functions_and_collations(sql)
+    )
     return _Change(
         table.unquoted,
         assigned,

@@ -142,7 +142,7 @@ class Committer:
     def execute(self, statement: UserStatement, for_update: Wanted | None) -> None:
         """Execute a statement of a transaction. Of a large `delete()`, only count the rows."""
         executor, parsed = self.executor, statement.parsed
-        if parsed.verb == "DELETE" and parsed.table and self.begins_implicit_block():
+        if parsed.keyword == "DELETE" and parsed.table and self.begins_implicit_block():
             executor.follow_schema(needs_lock=True)
             plan = executor.planner.plan(statement, Place.FIRST)
             if isinstance(plan, Unexecuted):

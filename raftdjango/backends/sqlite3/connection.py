@@ -22,7 +22,7 @@ from raftdjango.exceptions import NotReplicable
 from raftdjango.sql.classify import Kind, classify
 from raftdjango.sql.pinning import PINNED_FUNCTIONS
 from raftdjango.sql.schema import objects_of
-from raftdjango.sql.tokenizer import TokenKind, calls
+from raftdjango.sql.tokenizer import TokenKind, functions_and_collations
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -164,7 +164,7 @@ class LockedConnection(sqlite3.Connection):
 
     def only_here(self, sql: str) -> str | None:
         """Return why appliers cannot execute this SQL, if it uses a function that they lack."""
-        for token, is_collation in calls(sql) if self._of_project else ():
+        for token, is_collation in functions_and_collations(sql) if self._of_project else ():
             if token.unquoted.lower() in self._of_project:
                 if is_collation:
                     return f"the collation {token.unquoted} {_ONLY_HERE}"

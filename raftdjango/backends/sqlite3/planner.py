@@ -140,7 +140,7 @@ class Planner:
 
     def _target_table(self, statement: UserStatement) -> TableSpec | None:
         """Return the statement's table, if the appliers would write it just as SQLite does."""
-        verb, name = statement.parsed.verb, statement.parsed.table
+        verb, name = statement.parsed.keyword, statement.parsed.table
         if not name or statement.many or type(statement.params) is not tuple:
             return None
         if (

@@ -32,7 +32,7 @@ _INSERTING_ALL = (["INSERT"], ["REPLACE"], ["INSERT", "OR", "REPLACE"], ["INSERT
 def refuse_huge_value(statement: UserStatement, local: LocalTransaction, bytes_max: int) -> None:
     """Raise `TransactionTooLarge` if a parameter of a write is too large for any entry."""
     # A write in another spelling than Django's is refused once it has stored the value.
-    table = statement.parsed.table if statement.parsed.verb != "DELETE" else ""
+    table = statement.parsed.table if statement.parsed.keyword != "DELETE" else ""
     for value in statement.params if table and type(statement.params) is tuple else ():
         is_huge = (type(value) is str or type(value) is bytes) and len(value) > bytes_max
         if is_huge and not _may_be_stored(local, table, len(value)):

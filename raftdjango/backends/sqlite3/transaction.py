@@ -137,7 +137,7 @@ class Transaction:
                 self.executor.raise_if_aborted()
             return
         self.committer.settle(kind)
-        if django.is_beginning and statement.parsed.verb == "BEGIN":
+        if django.is_beginning and statement.parsed.keyword == "BEGIN":
             self.begin(statement.parsed.name)
             return
         local = self.local

@@ -21,8 +21,8 @@ def refuse_unreplicable(
     statement: UserStatement, django: DjangoState, *, in_transaction: bool
 ) -> None:
     """Refuse a statement that would bypass replication, or that a replay could not repeat."""
-    kind, word = statement.kind, statement.parsed.verb
-    if kind is Kind.REFUSED:
+    kind, word = statement.kind, statement.parsed.keyword
+    if kind is Kind.UNSUPPORTED:
         way = " Run `manage.py raftctl vacuum` on each machine." if word == "VACUUM" else ""
         raise NotReplicable(
             f"Not replicable: {word} would work on this machine's database file alone.{way}"

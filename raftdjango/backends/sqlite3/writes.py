@@ -13,7 +13,7 @@ from raftdjango.backends.sqlite3.parameters import positional
 from raftdjango.backends.sqlite3.planner import Executed, Place
 from raftdjango.exceptions import NotReplicable
 from raftdjango.sql.classify import Kind
-from raftdjango.sql.pinning import unpinnable
+from raftdjango.sql.pinning import nondeterminism_reason
 from raftdjango.sql.virtual_tables import virtual_tables
 
 if TYPE_CHECKING:
@@ -44,8 +44,8 @@ def _as_statement(local: LocalTransaction, given: UserStatement) -> None:
     capture, sql = local.capture, given.sql
     if given.parsed.name == "TRIGGER":
         sql = replicable(local.connection, sql, virtual_tables(local.connection))
-    elif reason := unpinnable(sql) or local.connection.only_here(sql):
-        raise NotReplicable(f"Not replicable: {reason}. The statement was: {sql}")
+    elif reason := nondeterminism_reason(sql) or local.connection.only_here(sql):
+        raise NotReplicable(f"Not replicable: {reason.removesuffix('.')}. The statement was: {sql}")
     capture.prepare_triggers_for_statement()
     capture.drop_triggers()
     local.allow_spill()

@@ -11,7 +11,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError, CommandParser
 
 from raftdjango.conf import database_path, get_settings, group_of, replicated_aliases
-from raftdjango.fileio.unix import IS_UNIX, NEEDS_UNIX
+from raftdjango.fileio.unix import IS_UNIX, UNIX_REQUIRED
 from raftdjango.management.operator_command import OperatorCommand
 from raftdjango.node.errors import StartupError
 
@@ -73,7 +73,7 @@ class Command(OperatorCommand):
     ) -> None:
         """Run the node. If it cannot start or fails, raise `CommandError` with the reason."""
         if not IS_UNIX:
-            raise CommandError(f"This system is not supported: {NEEDS_UNIX}.")
+            raise CommandError(f"This system is not supported. {UNIX_REQUIRED}")
         if observer and not join:
             raise CommandError("--observer works only together with --join.", returncode=2)
         if follow and join:

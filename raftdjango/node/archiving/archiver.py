@@ -26,7 +26,7 @@ from raftdjango.archive import Archive, ArchiveError, files
 from raftdjango.archive.writing import open_private_location
 from raftdjango.entries import RESTORE_FORMAT_VERSION, Barrier, member_name
 from raftdjango.fileio.locations import DirectoryLocation
-from raftdjango.fileio.space import shortage
+from raftdjango.fileio.space import describe_shortage
 from raftdjango.node.archiving import maintenance
 from raftdjango.node.archiving.applied import FeedGap
 from raftdjango.node.archiving.base_backups import BaseBackupStaging
@@ -558,7 +558,9 @@ class Archiver(Part):
         devices = {path.stat().st_dev for path in (self._opened.group_dir, self._opened.database)}
         if location.root.stat().st_dev not in devices:
             return
-        reason = shortage([location.root]) or shortage([location.root], size + LOG_KEPT_BYTES, 1)
+        reason = describe_shortage([location.root]) or describe_shortage(
+            [location.root], size + LOG_KEPT_BYTES, 1
+        )
         if reason:
             raise ArchiveError(f"The archive shares a disk with the database, and {reason}.")
 

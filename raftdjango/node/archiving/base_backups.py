@@ -19,7 +19,7 @@ from raftdjango.archive import ArchiveError
 from raftdjango.client.local_database import local_state
 from raftdjango.data_dir import layout
 from raftdjango.fileio.durable import sync_directory
-from raftdjango.fileio.space import shortage
+from raftdjango.fileio.space import describe_shortage
 from raftdjango.node.limits import LOG_KEPT_BYTES
 
 if TYPE_CHECKING:
@@ -99,7 +99,7 @@ class BaseBackupStaging:
     def check_space(self, size: int) -> None:
         """Raise `ArchiveError` if staging `size` bytes would leave too little space for writes."""
         self.directory.mkdir(mode=0o700, exist_ok=True)
-        if reason := shortage([self.directory], size + LOG_KEPT_BYTES, 1):
+        if reason := describe_shortage([self.directory], size + LOG_KEPT_BYTES, 1):
             raise ArchiveError(f"Cannot take a base backup because {reason}.")
 
     @contextmanager

@@ -27,8 +27,13 @@ from raftdjango.node.database.quarantine import is_lost
 from raftdjango.node.errors import SnapshotNeeded
 from raftdjango.node.problems import Kind
 from raftdjango.node.tasks import every, offload
-from raftdjango.sql.estimates import Estimate
-from raftdjango.sql.integrity import describe, find_corruption, index_named_in, may_be_corruption
+from raftdjango.sql.estimates import ProgressEstimator
+from raftdjango.sql.integrity import (
+    describe_corruption,
+    find_corruption,
+    index_named_in,
+    may_be_corruption,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -156,13 +161,13 @@ def check_file(
     try:
         with (
             closing(open_database(database, for_applier=False)) as connection,
-            Estimate(connection, progress).counting() if progress else nullcontext(),
+            ProgressEstimator(connection, progress).counting() if progress else nullcontext(),
         ):
             return find_corruption(connection, on_stale=on_stale)
     except (sqlite3.Error, UnicodeDecodeError) as error:
         if not may_be_corruption(error):
             raise
-        return describe(error)
+        return describe_corruption(error)
 
 
 def file_identities(database: Path) -> dict[Path, int | None]:

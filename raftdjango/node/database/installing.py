@@ -24,9 +24,9 @@ from raftdjango.applier.restoring import copy_into, match_page_size
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.corruption_report import remove_corruption_report
 from raftdjango.fileio.durable import sync_directory, sync_file
-from raftdjango.fileio.modes import pass_on_rights
-from raftdjango.fileio.space import shortage, to_replace
-from raftdjango.fileio.transfer import WINDOW, IncomingFile
+from raftdjango.fileio.modes import copy_permissions
+from raftdjango.fileio.space import bytes_needed_to_replace, describe_shortage
+from raftdjango.fileio.transfer import CHUNKS_IN_FLIGHT_MAX, IncomingFile
 from raftdjango.node.database.corruption import file_identities
 from raftdjango.node.database.quarantine import is_lost, quarantine_database
 from raftdjango.node.database.stale_indexes import forget_software
@@ -99,7 +99,7 @@ class Download:
         return head
 
     async def _go_on_with(self, path: Path, head: CallEnvelope) -> None:
-        reopen = partial(IncomingFile, path, head.size, head.digest, goes_on=True)
+        reopen = partial(IncomingFile, path, head.size, head.digest, resume=True)
         try:
             self._file = await offload(reopen)
         except OSError:
@@ -112,8 +112,8 @@ class Download:
         context, database = self._context, self._context.database.resolve()
         # A file that is replaced need not grow, unless it is on a disk without the copy.
         stays = not context.damage and (context.applied_index or _is_open(database))
-        needed = head.size + (to_replace(database, head.size) if stays else head.size)
-        reason = shortage(context.directories, needed - self.received, 1)
+        needed = head.size + (bytes_needed_to_replace(database, head.size) if stays else head.size)
+        reason = describe_shortage(context.directories, needed - self.received, 1)
         return reason and f"copy of {head.size >> 20} MiB has to wait for room: {reason}"
 
     async def take(self, node: Callee, head: CallEnvelope) -> None:
@@ -145,7 +145,9 @@ class Download:
         chunk_bytes = file.size  # The first chunk shows how large the other node makes them.
         try:
             while not file.is_complete:
-                offsets = range(file.received, file.size, chunk_bytes)[len(coming) : WINDOW]
+                offsets = range(file.received, file.size, chunk_bytes)[
+                    len(coming) : CHUNKS_IN_FLIGHT_MAX
+                ]
                 coming += [asyncio.create_task(node.call(GetChunk(name, at))) for at in offsets]
                 if not (data := (await coming.popleft()).data):
                     raise CallFailed("malformed", "it ends too early")
@@ -205,7 +207,7 @@ def _move_in(copy: Path, database: Path) -> bool:
     """Give the copy the name and the rights of a database, or return False if that is in use."""
     for path in (copy, database):
         open_database(path).close()  # Both are in WAL mode then, and neither is empty.
-    pass_on_rights(database, copy)
+    copy_permissions(database, copy)
     new, old = copy.stat(), database.stat()
     if (new.st_uid, new.st_gid) != (old.st_uid, old.st_gid):
         return False

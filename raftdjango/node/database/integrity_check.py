@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.applier.database import open_snapshot, register_functions
 from raftdjango.applier.digests import Digests, database_digests
-from raftdjango.sql.estimates import CHECK_STEPS, Estimate
+from raftdjango.sql.estimates import CHECK_STEPS, ProgressEstimator
 from raftdjango.sql.integrity import find_corruption
 
 if TYPE_CHECKING:
@@ -120,7 +120,7 @@ def examine(connection: sqlite3.Connection, progress: Progress, stale: set[str])
 
     The names of stale indexes are added to `stale`.
     """
-    estimate = Estimate(connection, progress, 2 * CHECK_STEPS)
+    estimate = ProgressEstimator(connection, progress, 2 * CHECK_STEPS)
     with estimate.counting():
         # The digests do not read indexes and free pages.
         if finding := find_corruption(connection, on_stale=stale.add):

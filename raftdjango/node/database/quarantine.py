@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.applier.database import remove_database
 from raftdjango.fileio.durable import sync_directory
-from raftdjango.fileio.modes import PRIVATE, pass_on_rights
+from raftdjango.fileio.modes import PRIVATE_MODE, copy_permissions
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -48,11 +48,11 @@ def quarantine_database(database: Path, label: str = "damaged") -> Path | None:
     for end in ("-wal", "-shm", "-journal"):
         _beside(database, end).unlink(missing_ok=True)
     if kept is not None and kept.exists():
-        database.touch(PRIVATE)
-        pass_on_rights(kept, database)
+        database.touch(PRIVATE_MODE)
+        copy_permissions(kept, database)
     for path in (kept, _beside(kept, "-wal")) if kept else ():
         with suppress(OSError):  # It may be missing, or another user's.
-            path.chmod(PRIVATE)
+            path.chmod(PRIVATE_MODE)
     sync_directory(database.parent)
     return kept
 

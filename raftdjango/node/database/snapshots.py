@@ -19,7 +19,7 @@ from raftcore.codec import encode_snapshot_meta
 from raftdjango.applier import copy_database, open_snapshot, remove_database
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.corruption_report import report_corruption
-from raftdjango.fileio.space import shortage
+from raftdjango.fileio.space import describe_shortage
 from raftdjango.fileio.transfer import CHUNK_BYTES, digest_of
 from raftdjango.node.context import Part
 from raftdjango.node.database.corruption import check_file
@@ -168,7 +168,9 @@ class SnapshotServer(Part):
     def _begin_reading(self, index_min: int) -> tuple[sqlite3.Connection, int]:
         database = self._context.database
         # Leave space for the log: helping another node must not stop this one.
-        if reason := shortage([self._path.parent], database.stat().st_size + LOG_KEPT_BYTES, 1):
+        if reason := describe_shortage(
+            [self._path.parent], database.stat().st_size + LOG_KEPT_BYTES, 1
+        ):
             raise OSError(reason)
         source = open_snapshot(database)
         if (index := (read_state(source) or AppliedState()).applied_index) < max(index_min, 1):

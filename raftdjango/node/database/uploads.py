@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from raftdjango.applier import remove_database
 from raftdjango.data_dir import layout
 from raftdjango.fileio.durable import sync_directory
-from raftdjango.fileio.space import shortage, to_replace
+from raftdjango.fileio.space import bytes_needed_to_replace, describe_shortage
 from raftdjango.fileio.transfer import IncomingFile
 from raftdjango.node.context import Part
 from raftdjango.node.limits import COPY_IDLE_S, LOG_KEPT_BYTES
@@ -133,8 +133,12 @@ def space_problem(directory: Path, database: Path, size: int, stored: int | None
 
     First `stored` more bytes go into `folder`, by default the file. The log needs space as well.
     """
-    needed = (size if stored is None else stored) + to_replace(database, size) + LOG_KEPT_BYTES
-    return shortage([directory, database.resolve().parent], needed, 1)
+    needed = (
+        (size if stored is None else stored)
+        + bytes_needed_to_replace(database, size)
+        + LOG_KEPT_BYTES
+    )
+    return describe_shortage([directory, database.resolve().parent], needed, 1)
 
 
 def keep(path: Path, digest: bytes, until_ms: int) -> None:

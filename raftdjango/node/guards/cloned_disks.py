@@ -21,7 +21,7 @@ from urllib.parse import urlsplit
 
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.identity import Identity, open_identity
-from raftdjango.data_dir.known_addresses import KnownAddresses, note_copy, why_copy
+from raftdjango.data_dir.known_addresses import KnownAddresses, clone_reason, mark_as_clone
 from raftdjango.entries import MemberRole, member_name
 from raftdjango.node.database.stored_state import survey
 from raftdjango.node.errors import LogLost, StartupError
@@ -150,7 +150,7 @@ def _has_only_new_addresses(me: str, nodes: dict[str, str], known: dict[str, lis
 async def _ask_for_original(caller: Caller, urls: Sequence[str]) -> None:
     settings = caller.settings
     me = caller.identity
-    if message := why_copy(settings.data_dir, me.cluster):
+    if message := clone_reason(settings.data_dir, me.cluster):
         raise StartupError(message)
     for url in urls:
         timeout_s = OWN_ADDRESS_S if url == settings.url.rstrip("/") else ANSWER_S
@@ -162,7 +162,7 @@ async def _ask_for_original(caller: Caller, urls: Sequence[str]) -> None:
                 f"raftnode for good, run manage.py raftctl replace {me.node_id} on another member, "
                 f"move {settings.data_dir} and the database files away here, and start again."
             )
-            note_copy(settings.data_dir, me.cluster, message)
+            mark_as_clone(settings.data_dir, me.cluster, message)
             raise StartupError(message)
 
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import raftctl
-from raftdjango.data_dir.cluster_id import ORIGIN_BYTES, recoveries
+from raftdjango.data_dir.cluster_id import ORIGIN_BYTES, recovery_count
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import names
 from raftdjango.sql.virtual_tables import virtual_tables
@@ -44,7 +44,7 @@ def why_precedes(first: ClusterInfo, second: ClusterInfo) -> str:
     """Return the reason why the first cluster takes precedence, or "" if the second cluster does."""
     is_fork = first.id[-ORIGIN_BYTES:] == second.id[-ORIGIN_BYTES:]
     longer = first.applied_index - second.applied_index
-    later = recoveries(first.id) - recoveries(second.id) if is_fork else 0
+    later = recovery_count(first.id) - recovery_count(second.id) if is_fork else 0
     # The first criterion in which the clusters differ decides.
     for lead, reason in (
         (later, "raftctl recover has made it from the other one"),

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Protocol, Self
 from urllib.parse import urlsplit
 
 from raftdjango.data_dir.identity import open_identity
-from raftdjango.data_dir.known_addresses import left_addresses, why_copy
+from raftdjango.data_dir.known_addresses import abandoned_addresses, clone_reason
 from raftdjango.data_dir.on_demand_files import on_demand_port, read_report
 from raftdjango.node.link.calls import CompareClusters
 from raftdjango.node.link.client import (
@@ -96,9 +96,9 @@ class Caller:
         self, name: str, urls: Iterable[str], timeout_s: float, certified_host: str | None = None
     ) -> Remote:
         """Return the node of this name at one of these URLs."""
-        if why_copy(self.settings.data_dir, self.identity.cluster):
+        if clone_reason(self.settings.data_dir, self.identity.cluster):
             raise CallFailed(UNREACHABLE, "this machine is a copy, and calls no member")
-        left = left_addresses(self.settings.data_dir, self.settings.nodes)
+        left = abandoned_addresses(self.settings.data_dir, self.settings.nodes)
         if not (known := [url for url in dict.fromkeys(urls) if url and url not in left]):
             raise CallFailed(UNREACHABLE, "its address is not known")
         path, ca_file = f"/raft/v1/{self.group}", self.settings.ca_file

@@ -24,7 +24,7 @@ from raftdjango.node.database.stale_indexes import mark_all_stale
 from raftdjango.node.errors import DatabaseCorrupt
 from raftdjango.node.problems import Kind
 from raftdjango.node.tasks import offload
-from raftdjango.sql.integrity import describe, index_named_in, may_be_corruption
+from raftdjango.sql.integrity import describe_corruption, index_named_in, may_be_corruption
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -64,7 +64,7 @@ class Healer(CorruptionMonitor):
             return
         if may_be_corruption(error):
             self._applier_error = error
-            self._state.problems[Kind.DAMAGED] = f"{BEING_CHECKED} ({describe(error)})"
+            self._state.problems[Kind.DAMAGED] = f"{BEING_CHECKED} ({describe_corruption(error)})"
             report_corruption(self._state.directory)
             self._begin_check()
         else:

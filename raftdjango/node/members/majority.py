@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from raftcore.quorum import majority
 from raftcore.types import Role
 from raftdjango.conf import raftctl
-from raftdjango.data_dir.divergence_marker import COPIES_MAX, DivergenceMarker
+from raftdjango.data_dir.divergence_marker import RESYNCS_MAX, DivergenceMarker
 from raftdjango.entries import RESTORE_FORMAT_VERSION, Compare
 from raftdjango.node.database.comparing import Comparer, digests_at, diverging_tables
 from raftdjango.node.link.calls import Declined
@@ -128,7 +128,7 @@ class MemberComparer(Comparer):
             return
         if self._state.settings.auto_resync and not marker.differs:
             # Count one copy, however often this node restarts before it is installed.
-            copied_at = (*marker.recent_copies(now_ms := self._state.cluster_time_ms()), now_ms)
+            copied_at = (*marker.recent_resyncs(now_ms := self._state.cluster_time_ms()), now_ms)
         # The database is now known to differ, so it is no longer merely suspect.
         differs = f"its database differs from the other nodes' in {tables}"
         self._save_marker(DivergenceMarker(differs=differs, copied_at=copied_at))
@@ -144,9 +144,9 @@ class MemberComparer(Comparer):
         by_hand = f"have it take another's copy: {raftctl('resync', state.name)} {state.machine}"
         if not state.settings.auto_resync:
             reason = f"{marker.differs}; {by_hand}"
-        elif len(marker.recent_copies(state.cluster_time_ms())) > COPIES_MAX:
+        elif len(marker.recent_resyncs(state.cluster_time_ms())) > RESYNCS_MAX:
             reason = (
-                f"{marker.differs}, again after {COPIES_MAX} copies of another's within a day: "
+                f"{marker.differs}, again after {RESYNCS_MAX} copies of another's within a day: "
                 f"find the program that writes to it, or replace the disk; then {by_hand}"
             )
         else:

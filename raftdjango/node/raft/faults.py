@@ -18,7 +18,7 @@ from raftcore.errors import EntriesLost, InvariantViolation
 from raftcore.storage.errors import LogDamaged
 from raftdjango.applier.restoring import FileMissing
 from raftdjango.conf import raftctl
-from raftdjango.fileio.space import is_full, is_writable, needed_to_resume, shortage
+from raftdjango.fileio.space import bytes_needed_to_resume, describe_shortage, is_full, is_writable
 from raftdjango.node.problems import Kind, sentence
 from raftdjango.node.raft.watermarks import note_lost_entries
 from raftdjango.node.tasks import offload
@@ -99,7 +99,7 @@ def on_core_failure(state: GroupState, error: BaseException) -> None:
 def warn_of_low_space(state: GroupState) -> None:
     """Note a disk that is nearly full, and log when it has become so."""
     problems = state.problems
-    low = "" if problems[Kind.DISK_FULL] else shortage(state.directories)
+    low = "" if problems[Kind.DISK_FULL] else describe_shortage(state.directories)
     if low and not problems[Kind.DISK_LOW]:
         logger.warning("Group %s, node %s: %s.", state.name, state.machine, low)
     problems[Kind.DISK_LOW] = low
@@ -107,19 +107,19 @@ def warn_of_low_space(state: GroupState) -> None:
 
 def describe_full_disk(context: Context, directory: Path) -> str:
     """Return the problem of a node that waits for space in this folder."""
-    needed = needed_to_resume(context.settings.transaction_bytes_max)
+    needed = bytes_needed_to_resume(context.settings.transaction_bytes_max)
     return f"the disk is full; it goes on by itself once {needed >> 20} MiB are free in {directory}"
 
 
 async def wait_for_space(context: Context) -> None:
     """Wait until a group can go on after a full disk."""
     needed, directories = (
-        needed_to_resume(context.settings.transaction_bytes_max),
+        bytes_needed_to_resume(context.settings.transaction_bytes_max),
         context.directories,
     )
     while True:
         await asyncio.sleep(POLL_S)
-        if not shortage(directories, needed, 1) and await offload(
+        if not describe_shortage(directories, needed, 1) and await offload(
             all, map(is_writable, directories)
         ):
             return

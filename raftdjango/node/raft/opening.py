@@ -20,10 +20,10 @@ from raftcore.storage.errors import LogDamaged, StorageError
 from raftcore.storage.wal import WriteAheadLog
 from raftdjango.applier import Applier, EnvironmentFault, open_database
 from raftdjango.data_dir import layout
-from raftdjango.data_dir.database_marker import note_database
+from raftdjango.data_dir.database_marker import record_database
 from raftdjango.data_dir.divergence_marker import mark_lost_commits
 from raftdjango.data_dir.identity import open_identity, with_cluster, write_identity
-from raftdjango.data_dir.known_addresses import left_addresses
+from raftdjango.data_dir.known_addresses import abandoned_addresses
 from raftdjango.node.database.local import APPLIER_LOCK_TIMEOUT_S
 from raftdjango.node.database.quarantine import is_lost, quarantine_database
 from raftdjango.node.errors import (
@@ -38,7 +38,7 @@ from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.raft.stuck.record import RejectionRecord
 from raftdjango.node.raft.watermarks import MarksFile, check_log_end, read_marks
 from raftdjango.node.startup_checks import check_state, save_stop_index
-from raftdjango.sql.integrity import describe, may_be_corruption
+from raftdjango.sql.integrity import describe_corruption, may_be_corruption
 from raftdjango.system_tables.members import read_members
 
 if TYPE_CHECKING:
@@ -74,7 +74,7 @@ class OpenedGroup:
 
     def save_cluster_id(self, cluster_id: bytes) -> None:
         """Write the cluster's id to the identity file, unless it is there already."""
-        note_database(self.group_dir, self.database)
+        record_database(self.group_dir, self.database)
         if self.identity.cluster_id != cluster_id:
             self.identity = with_cluster(self.identity, cluster_id)
             # This happens once in a cluster's life, so the event loop may wait for the disk.
@@ -162,7 +162,9 @@ def _open_with_log(
             members = read_members(connection)
         except (sqlite3.Error, EnvironmentFault, UnicodeDecodeError) as error:
             if identity.cluster_id and may_be_corruption(error):
-                raise DatabaseCorrupt(database, describe(error), store.first_index - 1) from error
+                raise DatabaseCorrupt(
+                    database, describe_corruption(error), store.first_index - 1
+                ) from error
             raise StartupError(f"Database file {database} cannot be used: {error}") from error
         if join and not store.last_index and not applier.state.applied_index:
             raise MustJoin(name)
@@ -200,7 +202,7 @@ def _make_roster(settings: Settings, identity: Identity) -> Roster:
             settings.nodes,
             identity.incarnation,
             memory=path,
-            left=left_addresses(settings.data_dir, settings.nodes),
+            left=abandoned_addresses(settings.data_dir, settings.nodes),
         )
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise LogLost(f"its file {path} cannot be read ({error})", path.parent) from error

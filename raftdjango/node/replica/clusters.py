@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftdjango.data_dir import layout
-from raftdjango.data_dir.cluster_id import ORIGIN_BYTES, recoveries
+from raftdjango.data_dir.cluster_id import ORIGIN_BYTES, recovery_count
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -35,7 +35,7 @@ class Lineage:
             return ""
         elif mine[-ORIGIN_BYTES:] != theirs[-ORIGIN_BYTES:]:
             which = f"and this replica to {mine.hex()}"
-        elif recoveries(theirs) <= recoveries(mine):
+        elif recovery_count(theirs) <= recovery_count(mine):
             which = f"which was not recovered from this replica's, {mine.hex()}"
         else:
             return ""

@@ -23,7 +23,7 @@ from raftdjango.node.database.local import APPLIER_LOCK_TIMEOUT_S, LocalDatabase
 from raftdjango.node.database.quarantine import is_lost, quarantine_database
 from raftdjango.node.errors import SnapshotNeeded, StartupError
 from raftdjango.node.replica.applied import position_of
-from raftdjango.sql.integrity import describe, may_be_corruption
+from raftdjango.sql.integrity import describe_corruption, may_be_corruption
 from raftdjango.system_tables.members import read_members
 from raftdjango.system_tables.schema import AppliedState, last_proposal, read_state
 from raftdjango.wire.replica_pb2 import Position
@@ -62,7 +62,7 @@ class ReplicaDatabase(LocalDatabase):
                 if not may_be_corruption(error):
                     reason = f"Database file {state.database} cannot be used: {error}"
                     raise StartupError(reason) from error
-                state.damage = f"its database is damaged ({describe(error)})"
+                state.damage = f"its database is damaged ({describe_corruption(error)})"
                 raise SnapshotNeeded(state.damage) from error
             state.cluster_id = applied.cluster_id or b""
             self.received = Position(

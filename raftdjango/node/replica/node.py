@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 from raftdjango.client.local_database import local_state
 from raftdjango.conf import NODE_ID_VARIABLE
 from raftdjango.data_dir import layout
-from raftdjango.data_dir.database_marker import note_database, noted_database
+from raftdjango.data_dir.database_marker import record_database, recorded_database
 from raftdjango.data_dir.replica_marker import mark_as_replica
 from raftdjango.fileio.durable import sync_directory
 from raftdjango.node.database.quarantine import is_lost
@@ -69,7 +69,7 @@ class ReplicaNode(Node[Replica]):
         for name, database in self.databases.items():
             (directory := self.settings.group_dir(name)).mkdir(mode=0o700, exist_ok=True)
             # From now on workers get an error that says why, instead of an empty database.
-            note_database(directory, database)
+            record_database(directory, database)
             sync_directory(directory)
         sync_directory(self.settings.data_dir)
 
@@ -115,7 +115,7 @@ def _check_files(settings: Settings, databases: Mapping[str, Path]) -> None:
         group_dir = settings.group_dir(name)
         check_socket_path(settings.socket_path(name))
         check_rights(group_dir, database)
-        is_own = noted_database(group_dir) == database.resolve()
+        is_own = recorded_database(group_dir) == database.resolve()
         check_file(database, has_identity=is_own)
         state = None if is_own or is_lost(database) else local_state(database)
         if state is not None and state.applied_index:

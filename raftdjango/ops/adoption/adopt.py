@@ -22,10 +22,10 @@ from raftdjango.backends.sqlite3.capture.table_specs import read_spec
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import database_path
 from raftdjango.exceptions import NotReplicable
-from raftdjango.fileio.durable import Pacer
-from raftdjango.fileio.modes import PRIVATE
+from raftdjango.fileio.durable import IncrementalFlusher
+from raftdjango.fileio.modes import PRIVATE_MODE
 from raftdjango.fileio.progress import copying_and_checking
-from raftdjango.fileio.space import shortage
+from raftdjango.fileio.space import describe_shortage
 from raftdjango.node.database.uploads import space_problem
 from raftdjango.ops.backups.file_kinds import check_kind, unpack
 from raftdjango.ops.backups.plain_sqlite import (
@@ -35,7 +35,7 @@ from raftdjango.ops.backups.plain_sqlite import (
 )
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore.database_mark import check_is_of, unmark
-from raftdjango.sql.integrity import describe, index_named_in, may_be_corruption
+from raftdjango.sql.integrity import describe_corruption, index_named_in, may_be_corruption
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import objects
 from raftdjango.sql.virtual_tables import MODULES, shadow_tables, virtual_tables
@@ -78,7 +78,7 @@ def copy_file(source: Path, path: Path, progress: Progress) -> None:
     """Copy the database `source` to `path` as an ordinary file, and refuse a damaged one."""
     with _refusing(source):
         # The copy does not go to the node's disk.
-        _copy(source, path, lambda size, rest: shortage([path.parent], rest, 1), progress)
+        _copy(source, path, lambda size, rest: describe_shortage([path.parent], rest, 1), progress)
 
 
 def _copy(
@@ -94,16 +94,16 @@ def _copy(
     # Closing any descriptor of a file releases SQLite's locks on it.
     is_compressed = not is_open and check_kind(source)
     remove_database(path)
-    path.touch(PRIVATE)
+    path.touch(PRIVATE_MODE)
     copying, checking = copying_and_checking(progress)
     if is_compressed:
-        pacer = Pacer()
+        pacer = IncrementalFlusher()
         with path.open("wb") as file:
             for data in unpack(source, copying):
                 # The size is known only at the end, and the node's disk must not fill up before.
                 check_space(file.tell() + len(data), len(data))
                 file.write(data)
-                pacer.keep_up(file.fileno())
+                pacer.flush(file.fileno())
     else:
         check_space(size := source.stat().st_size, size)
         with closing(connect_read_only(source)) as original:
@@ -130,7 +130,10 @@ def _refusing(source: Path) -> Iterator[None]:
                 "%(path)s cannot be read: %(error)s. If a program is writing to it, stop that "
                 "first. If the file is damaged, name another backup."
             )
-            % {"path": source, "error": describe(error) if may_be_corruption(error) else error}
+            % {
+                "path": source,
+                "error": describe_corruption(error) if may_be_corruption(error) else error,
+            }
         ) from error
 
 

@@ -41,8 +41,8 @@ from raftdjango.entries import (
     encode_command,
 )
 from raftdjango.fileio.durable import replacing
-from raftdjango.fileio.modes import create_private, private
-from raftdjango.fileio.unix import IS_UNIX, NEEDS_UNIX
+from raftdjango.fileio.modes import create_private, private_opener
+from raftdjango.fileio.unix import IS_UNIX, UNIX_REQUIRED
 from raftdjango.node.database.quarantine import is_lost
 from raftdjango.node.sole_member import check_logs
 from raftdjango.ops.adoption.adopt import prepare_file
@@ -88,7 +88,7 @@ def adopt_in_place(alias: str, progress: Progress) -> Adopted:
     """Adopt the alias' own file, or raise `OperationAborted` and leave its content as it is."""
     settings, group, database = get_settings(), group_of(alias), database_path(alias)
     if not IS_UNIX:
-        raise OperationAborted(f"This system is not supported: {NEEDS_UNIX}.")
+        raise OperationAborted(f"This system is not supported. {UNIX_REQUIRED}")
     if len(settings.nodes) > 1:
         raise OperationAborted(not_adopted(database))  # All machines need the data.
     with _refusing(database), ExitStack() as stack:
@@ -197,7 +197,7 @@ def _keep_original(file: BufferedReader, database: Path) -> Path:
                     return kept
     part = database.with_name(f"{database.name}.before.part")
     part.unlink(missing_ok=True)
-    with replacing(kept, part), open(part, "xb", opener=private) as copy:
+    with replacing(kept, part), open(part, "xb", opener=private_opener) as copy:
         file.seek(0)
         shutil.copyfileobj(file, copy)
     return kept

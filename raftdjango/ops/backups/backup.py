@@ -16,14 +16,14 @@ from raftdjango.conf import database_path, get_settings, group_of, replicated_al
 from raftdjango.consistency import linearizable
 from raftdjango.data_dir.corruption_report import report_corruption
 from raftdjango.fileio.durable import replacing
-from raftdjango.fileio.modes import PRIVATE, pass_on_rights
+from raftdjango.fileio.modes import PRIVATE_MODE, copy_permissions
 from raftdjango.fileio.progress import copying_and_checking, no_progress
-from raftdjango.fileio.space import shortage
+from raftdjango.fileio.space import describe_shortage
 from raftdjango.ops.backups.plain_sqlite import CorruptCopy, check_and_make_ordinary, make_ordinary
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.status import Unreachable, get_status
 from raftdjango.shards.databases import KEYS_ALIAS, KEYS_TABLE
-from raftdjango.sql.integrity import describe, may_be_corruption
+from raftdjango.sql.integrity import describe_corruption, may_be_corruption
 from raftdjango.system_tables.schema import read_state
 
 if TYPE_CHECKING:
@@ -87,7 +87,7 @@ def writing_backup(
     With `checking=None` there is no check.
     """
     _check_target(target)
-    if reason := shortage([target.parent], size + SPARE_BYTES, 1):
+    if reason := describe_shortage([target.parent], size + SPARE_BYTES, 1):
         raise OperationAborted(
             gettext("There is not enough free space for a backup: %(why)s. Choose another folder.")
             % {"why": reason}
@@ -97,17 +97,17 @@ def writing_backup(
     remove_database(part)
     try:
         with replacing(target, part):
-            part.touch(PRIVATE, exist_ok=False)
+            part.touch(PRIVATE_MODE, exist_ok=False)
             yield part
             if checking is not None:
                 check_and_make_ordinary(part, checking)
             else:
                 with open_for_editing(part) as copy:
                     make_ordinary(copy)
-            pass_on_rights(target, part)
+            copy_permissions(target, part)
     except (sqlite3.Error, OSError, UnicodeDecodeError) as error:
         if may_be_corruption(error):
-            raise CorruptCopy(describe(error)) from error
+            raise CorruptCopy(describe_corruption(error)) from error
         raise OperationAborted(
             gettext("The backup could not be written: %(error)s. %(path)s is as it was.")
             % {"error": error, "path": target}

@@ -13,7 +13,7 @@ from raftdjango.applier import open_for_editing
 from raftdjango.backends.sqlite3.capture.project_triggers import as_declared
 from raftdjango.ops.restore.database_mark import mark
 from raftdjango.sql.computed_indexes import reindex
-from raftdjango.sql.estimates import Estimate
+from raftdjango.sql.estimates import ProgressEstimator
 from raftdjango.sql.integrity import find_corruption
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import has_table, objects
@@ -35,7 +35,7 @@ def check_and_make_ordinary(path: Path, progress: Progress) -> None:
     """Make a copy ordinary and rebuild its stale indexes, or raise `CorruptCopy`."""
     stale: set[str] = set()
     with open_for_editing(path) as copy:
-        with Estimate(copy, progress).counting():
+        with ProgressEstimator(copy, progress).counting():
             if damage := find_corruption(copy, on_stale=stale.add):
                 raise CorruptCopy(damage)
         # An index that cannot be rebuilt must not prevent a backup. Nodes warn about it.

@@ -20,7 +20,7 @@ from django.core.files.storage import FileSystemStorage
 from django.utils.translation import gettext
 
 from raftdjango.fileio.locations import CHUNK_BYTES, LocationError, get_storage, open_storage
-from raftdjango.fileio.privacy import PUBLIC_STORAGES, way_to_privacy, why_public
+from raftdjango.fileio.privacy import PUBLIC_STORAGES, exposure_reason, privacy_advice
 from raftdjango.fileio.progress import no_progress
 from raftdjango.fileio.transfer import digest_of
 from raftdjango.ops.errors import OperationAborted
@@ -75,13 +75,14 @@ def find_storage(alias: str) -> StorageLocation:
 def find_private_storage(alias: str, name: str = "") -> StorageLocation:
     """Return the storage for a new backup. Also refuse one that would show or spoil it."""
     place, storage = find_storage(alias), get_storage(alias)
-    if reason := why_public(storage, name):
+    if reason := exposure_reason(storage, name):
         raise OperationAborted(
             gettext(
-                "The storage %(alias)s %(why)s, and a backup has passwords and sessions. Give it a "
-                "private location of its own in its OPTIONS in STORAGES. %(advice)s"
+                "The storage %(alias)s cannot be used, because a backup has passwords and "
+                "sessions. %(why)s Give the storage a private location of its own in its OPTIONS "
+                "in STORAGES. %(advice)s"
             )
-            % {"alias": alias, "why": reason, "advice": way_to_privacy(storage)}
+            % {"alias": alias, "why": reason, "advice": privacy_advice(storage)}
         )
     # Google's and Azure's clients unpack such a file as they read it, and S3's if it may pack.
     unpacks = any(hasattr(storage, each) for each in ("blob_chunk_size", "azure_container"))
@@ -98,10 +99,10 @@ def find_private_storage(alias: str, name: str = "") -> StorageLocation:
 
 def check_private_path(path: Path) -> None:
     """Refuse a file of this machine that visitors can see."""
-    if reason := why_public(directory := FileSystemStorage(path.absolute())):
+    if reason := exposure_reason(directory := FileSystemStorage(path.absolute())):
         raise OperationAborted(
-            gettext("A backup has passwords and sessions, but this one %(why)s. %(advice)s")
-            % {"why": reason, "advice": way_to_privacy(directory)}
+            gettext("A backup has passwords and sessions. %(why)s %(advice)s")
+            % {"why": reason, "advice": privacy_advice(directory)}
         )
 
 
@@ -146,7 +147,7 @@ def upload(
     check_name_unused(place, name)
     with _storage_errors_as_refusals(name):
         try:
-            with place.drafting(name) as draft:
+            with place.temporary_name(name) as draft:
                 saved = _send(place, draft, path, on_sent)
                 if not _read_back(place, saved, path, on_checked, is_shared=saved == name):
                     raise NameTaken(name)

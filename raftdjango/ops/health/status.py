@@ -12,7 +12,7 @@ from raftdjango.client.interface import reason_of
 from raftdjango.client.socket import NotRunning
 from raftdjango.client.starter import starter_for
 from raftdjango.conf import get_settings
-from raftdjango.data_dir.lock import why_it_ended
+from raftdjango.data_dir.lock import last_exit_reason
 from raftdjango.exceptions import ReplicationError
 from raftdjango.node.members.versions import mixed_releases
 from raftdjango.node.problems import Kind, Problem
@@ -74,7 +74,7 @@ def _start_node(alias: str) -> None:
 def _why_unreachable(error: Exception) -> str:
     """Return a message that says why there is no status, and what to try next."""
     start = gettext("Start it with: %(command)s.") % {"command": START_COMMAND}
-    if explanation := why_it_ended(get_settings().data_dir):
+    if explanation := last_exit_reason(get_settings().data_dir):
         text = gettext("The raftnode of this machine had to end: %(explanation)s") % {
             "explanation": explanation
         }

@@ -157,7 +157,7 @@ class Plan:
     def _has_begun_anew(self, table: str) -> bool:
         """Return whether the table's automatic keys are lower than then, as after `flush`."""
         now, old = self.gone.now[table], self.gone.old[table]
-        if not (now.has_automatic_key and old.integer_key):
+        if not (now.has_rowid_key and old.integer_key):
             return False
         connection = self.gone.connection
         highest = max(
@@ -316,7 +316,7 @@ class Plan:
             reason = gettext("%(row)s: its row in %(parent)s is missing")
             if self._leave_out_because(table, where, reason, parent):
                 return True
-        if not (self._is_renumbered and self.gone.now[link.parent].has_automatic_key):
+        if not (self._is_renumbered and self.gone.now[link.parent].has_rowid_key):
             return False
         columns = self.gone.common_columns(link.parent)
         where = (

@@ -26,7 +26,7 @@ from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import database_path, get_settings, group_of, replicated_aliases
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.cluster_id import recovered_id
-from raftdjango.data_dir.database_lock import DatabaseTaken
+from raftdjango.data_dir.database_lock import DatabaseInUse
 from raftdjango.data_dir.errors import StartupError
 from raftdjango.data_dir.identity import Identity, open_identity, with_cluster, write_identity
 from raftdjango.data_dir.lock import DataDirLock
@@ -39,7 +39,7 @@ from raftdjango.node.database.uploads import UploadedFiles
 from raftdjango.node.link.client import BAD_GATEWAY, UNREACHABLE, describe_failure, new_session
 from raftdjango.node.raft.stuck.decision import rejections_in
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.sql.integrity import describe, may_be_corruption
+from raftdjango.sql.integrity import describe_corruption, may_be_corruption
 from raftdjango.system_tables.members import read_members
 from raftdjango.system_tables.schema import MEMBER, STATE, AppliedState, read_state
 
@@ -167,7 +167,7 @@ def node_stopped(why_not: str = "") -> Iterator[None]:
         databases = map(database_path, replicated_aliases())
         try:
             lock.add_databases(get_settings().node_id, filter(os.path.exists, databases))
-        except (DatabaseTaken, OSError) as refusal:
+        except (DatabaseInUse, OSError) as refusal:
             raise OperationAborted(f"{refusal}") from refusal
         yield
     finally:
@@ -208,7 +208,7 @@ def _read_database(
                     raise _damaged(database, damage)
     except (sqlite3.Error, UnicodeDecodeError, EnvironmentFault) as error:
         if may_be_corruption(error):
-            raise _damaged(database, describe(error)) from error
+            raise _damaged(database, describe_corruption(error)) from error
         raise OperationAborted(
             gettext("%(path)s cannot be read: %(error)s.") % {"path": database, "error": error}
         ) from error

@@ -17,7 +17,7 @@ from raftdjango.applier import open_database
 from raftdjango.conf import database_path, get_settings
 from raftdjango.data_dir.errors import StartupError
 from raftdjango.data_dir.lock import DataDirLock
-from raftdjango.fileio.space import shortage
+from raftdjango.fileio.space import describe_shortage
 from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
@@ -78,7 +78,7 @@ def vacuum(alias: str) -> Vacuumed:
 def _rebuild(connection: sqlite3.Connection, directories: list[Path]) -> Vacuumed:
     before, free = _bytes(connection, "page_count"), _bytes(connection, "freelist_count")
     # SQLite writes the rows to a temporary file, and from there to its write-ahead log.
-    if reason := shortage(directories, 2 * (before - free), 1):
+    if reason := describe_shortage(directories, 2 * (before - free), 1):
         raise OperationAborted(
             gettext("Nothing was changed. The command needs %(size)d MiB, and %(why)s.")
             % {"size": (2 * (before - free) >> 20) + 1, "why": reason}

@@ -7,7 +7,7 @@ from django.utils.translation import gettext
 from raftdjango.client.local_database import has_project_tables, local_state
 from raftdjango.conf import database_path, get_settings, replicated_aliases
 from raftdjango.data_dir.identity import cluster_ids
-from raftdjango.data_dir.known_addresses import BEING_CLONED, why_copy
+from raftdjango.data_dir.known_addresses import BEING_CLONED, clone_reason
 from raftdjango.ops import clone
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.status import Unreachable
@@ -20,7 +20,7 @@ def is_empty_machine() -> bool:
         has_project_tables(path) or ((state := local_state(path)) and state.cluster_id)
         for path in map(database_path, replicated_aliases())
     )
-    is_interrupted = bool(why_copy(settings.data_dir, BEING_CLONED))
+    is_interrupted = bool(clone_reason(settings.data_dir, BEING_CLONED))
     return settings.node_id in settings.nodes and (is_interrupted or not has_data)
 
 

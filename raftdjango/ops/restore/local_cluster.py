@@ -21,7 +21,7 @@ from raftdjango.archive import PointInTimeUnreachable
 from raftdjango.archive.reader import describe_timelines
 from raftdjango.client.local_database import has_project_tables, local_state
 from raftdjango.conf import database_path, get_settings, group_of
-from raftdjango.data_dir.cluster_id import ORIGIN_BYTES, recoveries
+from raftdjango.data_dir.cluster_id import ORIGIN_BYTES, recovery_count
 from raftdjango.exceptions import ReplicationError
 from raftdjango.fileio.locations import open_location
 from raftdjango.fileio.unix import IS_UNIX
@@ -125,11 +125,11 @@ def with_ancestors(own: Timeline, timelines: list[Timeline]) -> list[Timeline]:
 def _parent(child: Timeline, timelines: list[Timeline]) -> Timeline | None:
     """Return the timeline that leads to the first entry of `child`, or None if that is in doubt."""
     origin = child.cluster_id[-ORIGIN_BYTES:]
-    generation = recoveries(child.cluster_id)
+    generation = recovery_count(child.cluster_id)
     earlier = [
         timeline
         for timeline in timelines
-        if timeline.cluster_id.endswith(origin) and recoveries(timeline.cluster_id) < generation
+        if timeline.cluster_id.endswith(origin) and recovery_count(timeline.cluster_id) < generation
     ]
     if not earlier or not child.segments:
         return None
@@ -145,7 +145,7 @@ def _parent(child: Timeline, timelines: list[Timeline]) -> Timeline | None:
         timeline
         for timeline in earlier
         if _ends_before(timeline, index, cluster_ms)
-        and recoveries(timeline.cluster_id) == generation - 1
+        and recovery_count(timeline.cluster_id) == generation - 1
     ]
     return behind[0] if len(behind) == 1 else None
 

@@ -27,7 +27,7 @@ from raftdjango.data_dir import layout
 from raftdjango.entries import RESTORE_FORMAT_VERSION, Command, Restore, encode_command
 from raftdjango.exceptions import CommitUncertain
 from raftdjango.fileio.durable import sync_file
-from raftdjango.fileio.transfer import WINDOW, digest_of
+from raftdjango.fileio.transfer import CHUNKS_IN_FLIGHT_MAX, digest_of
 from raftdjango.node.database.uploads import keep
 from raftdjango.node.link.calls import Upload
 from raftdjango.node.link.remote import Caller
@@ -223,7 +223,7 @@ class FileUpload:
             return node.ask(upload).offset
 
         arrived = 0
-        window = WINDOW
+        window = CHUNKS_IN_FLIGHT_MAX
         with (
             self._caller.member(member.name, member.address) as node,
             self._path.open("rb") as file,

@@ -13,7 +13,7 @@ from raftdjango.applier.digests import user_tables
 from raftdjango.conf import raftctl
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.text.escaping import plain
-from raftdjango.sql.integrity import describe
+from raftdjango.sql.integrity import describe_corruption
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import read_table
 
@@ -78,7 +78,7 @@ def reading(database: Path) -> Iterator[None]:
                 "the command on another machine, or have this one check and heal its database: "
                 "%(verify)s."
             )
-            % {"error": describe(error), "verify": raftctl("verify", database)}
+            % {"error": describe_corruption(error), "verify": raftctl("verify", database)}
         ) from error
 
 

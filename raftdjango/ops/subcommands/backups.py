@@ -18,7 +18,7 @@ from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.backends.sqlite3.replication import catch_up
 from raftdjango.client.local_database import local_state
 from raftdjango.conf import database_path, group_of, raftctl
-from raftdjango.fileio.locations import FIT_PLACES, get_storage, why_unfit
+from raftdjango.fileio.locations import SAFE_LOCATION_ADVICE, get_storage, unsafe_backend_reason
 from raftdjango.fileio.output import command_output
 from raftdjango.fileio.progress import no_progress
 from raftdjango.ops.backups.backup import back_up, backup_order, check_not_diverged
@@ -204,8 +204,12 @@ class Backup(FileOperation):
         self.check_usage()
         if (storage := self.options.storage) is not None:
             find_storage(storage)
-            if (reason := why_unfit(get_storage(storage))) and self.options.verbosity >= 1:
-                self.dialog.warn(f"The storage {storage} is not safe: {reason}. {FIT_PLACES}")
+            if (
+                reason := unsafe_backend_reason(get_storage(storage))
+            ) and self.options.verbosity >= 1:
+                self.dialog.warn(
+                    f"The storage {storage} is not safe. {reason} {SAFE_LOCATION_ADVICE}"
+                )
         try:
             if self.options.all:
                 self._back_up_all()

@@ -21,7 +21,7 @@ from raftdjango.checks.lenient_settings import LenientSettings, database_file
 from raftdjango.checks.validators import NAME_PATTERN
 from raftdjango.conf import NODE_ID_VARIABLE, database_path, replicated_aliases
 from raftdjango.fileio.locations import DirectoryLocation, LocationError, open_location
-from raftdjango.fileio.permissions import this_user
+from raftdjango.fileio.permissions import current_user_name
 from raftdjango.fileio.unix import IS_UNIX
 from raftdjango.ops.errors import OperationAborted
 
@@ -100,7 +100,7 @@ def _checked(name: str, option: str) -> str:
 def _default_user() -> str:
     if os.geteuid() == 0:
         raise OperationAborted("The services should not run as root. Name their user with --user.")
-    return this_user()
+    return current_user_name()
 
 
 def _nodes(raft: LenientSettings) -> list[str]:

@@ -15,7 +15,7 @@ from tests.support.simulated_nodes.commands import run_command
 from tests.support.waiting import wait_until
 from tests.system.recipes.page import Page
 
-USING = "n1 is using this file: .*another NAME in DATABASES"
+USING = "is in use by n1 .*change this node.s NAME in DATABASES"
 
 
 @pytest.mark.parametrize("is_link", [False, True])
@@ -53,7 +53,7 @@ def test_of_two_that_start_at_once_one_runs():
         wait_until(lambda: all(each.has_started or each.refusal for each in machines), "both")
         (running,) = cluster.running
         (refusal,) = filter(None, (each.refusal for each in machines))
-        assert f"{running} is using this file" in f"{refusal}"
+        assert f"is in use by {running}" in f"{refusal}"
 
 
 @pytest.fixture
@@ -76,7 +76,7 @@ def test_a_replica_is_not_told_to_move_the_file_away(cluster):
 
     cluster.stop("n3")
     cluster["n3"].databases[GROUP] = replica.database
-    with pytest.raises(StartupError, match="r1 is using this file"):
+    with pytest.raises(StartupError, match="is in use by r1"):
         cluster.start("n3")
     cluster["n3"].databases[GROUP] = cluster["n3"].database
     cluster.start("n3")

@@ -36,7 +36,7 @@ def test_only_the_owner_may_look_in(tmp_path):
 @pytest.mark.parametrize(
     ("asked", "words"),
     [
-        ({"group": "g", "node_id": "n2"}, "belongs to node 'n1', and this is node 'n2'.*NODE_ID"),
+        ({"group": "g", "node_id": "n2"}, "belongs to node 'n1', but this is node 'n2'.*NODE_ID"),
         ({"group": "h", "node_id": "n1"}, "belongs to group 'g', not to 'h'"),
     ],
 )
@@ -55,7 +55,9 @@ def test_a_damaged_identity_is_refused(tmp_path, content):
 
 def test_an_identity_of_a_later_release_is_refused(tmp_path):
     (tmp_path / "identity.json").write_text('{"format": 2}')
-    with pytest.raises(StartupError, match="format 2; this release knows 1"):
+    with pytest.raises(
+        StartupError, match="format version 2, but this release supports only version 1"
+    ):
         open_identity(tmp_path, group="g", node_id="n1")
 
 
@@ -63,7 +65,7 @@ def test_a_log_without_an_identity_is_refused(tmp_path):
     """A new incarnation over an old log could vote twice."""
     (tmp_path / "log").mkdir()
     (tmp_path / "log" / "segment").touch()
-    with pytest.raises(StartupError, match="missing beside a log"):
+    with pytest.raises(StartupError, match="missing but a log exists"):
         open_identity(tmp_path, group="g", node_id="n1")
 
 

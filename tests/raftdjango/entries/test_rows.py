@@ -28,7 +28,7 @@ def test_near_misses_become_storage_classes():
 
 
 def test_what_sqlite_cannot_store_is_refused():
-    with pytest.raises(TypeError, match="dict is no SQLite storage class"):
+    with pytest.raises(TypeError, match="cannot store a value of type dict"):
         pack_row(({},))
     with pytest.raises(OverflowError):
         pack_row((2**63,))

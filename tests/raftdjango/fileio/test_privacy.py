@@ -102,13 +102,13 @@ def test_a_public_acl_is_refused_and_the_advice_ends_it(
     for name, value in everywhere.items():
         setattr(settings, name, value)
     told = verdict(settings, new)
-    assert '"default_acl": None, and "object_parameters"' in told
+    assert '"default_acl" to None and "object_parameters"' in told
     options = new["OPTIONS"] | {"default_acl": None, "object_parameters": {}}
     assert not verdict(settings, new | {"OPTIONS": options})
 
 
 def test_the_acl_that_counts_is_the_one_that_is_sent(settings: Any) -> None:
-    assert "by its object_parameters" in verdict(settings, s3(f"{__name__}.Opening"))
+    assert "object_parameters option" in verdict(settings, s3(f"{__name__}.Opening"))
     private = s3(default_acl="public-read", object_parameters={"ACL": "private"})
     assert not verdict(settings, private)
 
@@ -138,7 +138,7 @@ def test_the_bucket_of_public_files_is_refused_and_the_advice_leads_out(
 ) -> None:
     told = verdict(settings, new, **{alias: public})
     assert f"STORAGES[{alias!r}]" in told
-    (option,) = [each for each in new["OPTIONS"] if f'Its "{each}" must be a private' in told]
+    (option,) = [each for each in new["OPTIONS"] if f'Set "{each}" to a private' in told]
     assert not verdict(settings, new | {"OPTIONS": new["OPTIONS"] | {option: "own"}})
 
 
@@ -175,7 +175,7 @@ def test_other_folders_that_visitors_see(settings: Any, tmp_path: Path) -> None:
     uploads = directory(tmp_path / "uploads", base_url="/uploads/")
     static = Path(apps.get_app_config("raftdjango").path, "static")
     for public in (tmp_path / "root", tmp_path / "uploads", static):
-        assert "outside those" in verdict(settings, directory(public / "a"), uploads=uploads)
+        assert "outside the media" in verdict(settings, directory(public / "a"), uploads=uploads)
     assert not verdict(settings, directory(tmp_path / "a"))
 
 
@@ -184,7 +184,7 @@ def test_a_plain_file_among_the_media_is_refused(
     settings: Any, tmp_path: Path, more: list[str]
 ) -> None:
     settings.MEDIA_ROOT = tmp_path
-    with pytest.raises(CommandError, match="which visitors can see"):
+    with pytest.raises(CommandError, match="which is publicly accessible"):
         raftctl("backup", tmp_path / "a", *more)
     assert not list(tmp_path.iterdir())
 
@@ -198,4 +198,4 @@ def test_other_backends_get_a_warning(
     monkeypatch.setattr("storages.backends.ftp.FTPStorage.exists", lambda self, name: True)
     with pytest.raises(CommandError, match="there already"):
         raftctl("backup", "--storage", "new", "a")
-    assert "not safe: FTPStorage" in capsys.readouterr().err
+    assert "not safe. FTPStorage" in capsys.readouterr().err

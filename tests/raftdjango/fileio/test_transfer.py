@@ -44,7 +44,7 @@ def test_the_chunks_replace_what_was_there(file):
 def test_it_goes_on_after_what_was_synced(file, monkeypatch, left, kept):
     monkeypatch.setattr(transfer, "UNSYNCED_BYTES", 2)
     file.path.write_bytes(left)
-    file = IncomingFile(file.path, len(DATA), DIGEST, goes_on=True)
+    file = IncomingFile(file.path, len(DATA), DIGEST, resume=True)
     assert (file.received, file.is_complete) == (kept, False)
     file.add(DATA[kept:])
     assert (file.is_complete, file.path.read_bytes()) == (True, DATA)
@@ -53,7 +53,7 @@ def test_it_goes_on_after_what_was_synced(file, monkeypatch, left, kept):
 def test_what_it_goes_on_with_has_to_match_the_digest_too(file, monkeypatch):
     monkeypatch.setattr(transfer, "UNSYNCED_BYTES", 2)
     file.path.write_bytes(b"0X234")
-    file = IncomingFile(file.path, len(DATA), DIGEST, goes_on=True)
+    file = IncomingFile(file.path, len(DATA), DIGEST, resume=True)
     with pytest.raises(CorruptedInTransit):
         file.add(DATA[3:])
 
@@ -80,7 +80,7 @@ def test_chunks_may_overtake_each_other_and_come_twice(file):
 def test_only_a_few_early_chunks_are_kept(file):
     for offset in (*range(1, 10), 0):
         file.put(offset, DATA[offset : offset + 1])
-    assert file.received == 1 + transfer.WINDOW
+    assert file.received == 1 + transfer.CHUNKS_IN_FLIGHT_MAX
 
 
 def test_it_is_synced_on_the_way_and_at_its_end(file, monkeypatch):

@@ -103,9 +103,9 @@ def test_little_room_is_told_once(cluster):
 def test_a_small_disk_is_nearly_full_below_a_tenth(monkeypatch, tmp_path):
     disk = SimpleNamespace(total=10_000 * MIB, free=1001 * MIB)
     monkeypatch.setattr(free_space.shutil, "disk_usage", lambda directory: disk)
-    assert not free_space.shortage([tmp_path])
+    assert not free_space.describe_shortage([tmp_path])
     disk.free = 999 * MIB
-    assert "999 MiB are free" in free_space.shortage([tmp_path])
+    assert "999 MiB are free" in free_space.describe_shortage([tmp_path])
 
 
 @pytest.mark.parametrize(("number", "full"), [(errno.EDQUOT, True), (errno.EIO, False)])

@@ -27,7 +27,7 @@ from raftdjango.sql.classify import Kind, classify, parse
         ("ROLLBACK", Kind.TRANSACTION),
         ("ROLLBACK -- TO a", Kind.TRANSACTION),
         ("rollback transaction to a", Kind.ROLLBACK_TO),
-        ("VACUUM", Kind.REFUSED),
+        ("VACUUM", Kind.UNSUPPORTED),
     ],
 )
 def test_kinds(sql, kind):
@@ -63,4 +63,4 @@ def test_savepoint_name(sql):
     ],
 )
 def test_only_a_write_that_begins_as_djangos_do_names_its_table(sql, verb, table):
-    assert (parse(sql).verb, parse(sql).table) == (verb, table)
+    assert (parse(sql).keyword, parse(sql).table) == (verb, table)

@@ -10,7 +10,7 @@ from contextlib import closing
 import pytest
 
 from raftdjango.fileio.progress import no_progress
-from raftdjango.sql.estimates import Estimate
+from raftdjango.sql.estimates import ProgressEstimator
 
 
 def test_a_signal_that_comes_while_sqlite_works_raises_what_its_handler_raises() -> None:
@@ -19,7 +19,10 @@ def test_a_signal_that_comes_while_sqlite_works_raises_what_its_handler_raises()
     try:
         with closing(sqlite3.connect(":memory:")) as connection:
             connection.create_function("send", 1, _thread.interrupt_main)  # It runs no Python code.
-            with pytest.raises(KeyboardInterrupt), Estimate(connection, no_progress).counting():
+            with (
+                pytest.raises(KeyboardInterrupt),
+                ProgressEstimator(connection, no_progress).counting(),
+            ):
                 connection.execute(long, [int(signal.SIGUSR1)])
     finally:
         signal.signal(signal.SIGUSR1, former)

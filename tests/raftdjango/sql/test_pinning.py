@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftdjango.entries import Pins
-from raftdjango.sql.pinning import TIME_AND_RANDOM_FUNCTIONS, Pinning, unpinnable
+from raftdjango.sql.pinning import TIME_AND_RANDOM_FUNCTIONS, Pinning, nondeterminism_reason
 
 PINS = Pins(b"seed", "2026-02-03 04:05:06.789")
 NOW = "2026-02-03 04:05:06"
@@ -122,7 +122,7 @@ def test_outside_of_pins_the_functions_are_as_sqlites_own(connection):
     ],
 )
 def test_the_applier_refuses_outside_of_pins(connection, expression):
-    Pinning(connection, outside="refused")
+    Pinning(connection, require_pins=True)
     with pytest.raises(sqlite3.OperationalError):
         ask(connection, expression)
     assert ask(connection, "date('2026-01-01', '+1 day')") == "2026-01-02"
@@ -153,7 +153,7 @@ def test_the_time_zone_of_the_machine_is_refused_in_a_statement(connection):
     ],
 )
 def test_what_cannot_be_pinned_is_named(sql, reason):
-    assert reason in str(unpinnable(sql))
+    assert reason in str(nondeterminism_reason(sql))
 
 
 @pytest.mark.parametrize(
@@ -171,13 +171,13 @@ def test_what_cannot_be_pinned_is_named(sql, reason):
     ],
 )
 def test_what_can_be_pinned_passes(sql):
-    assert unpinnable(sql) is None
+    assert nondeterminism_reason(sql) is None
 
 
 @given(st.text(max_size=80))
 def test_any_text_can_be_judged(text):
-    unpinnable(text)
-    assert unpinnable(f"SELECT changes() -- {text}") is not None
+    nondeterminism_reason(text)
+    assert nondeterminism_reason(f"SELECT changes() -- {text}") is not None
 
 
 def test_every_function_of_djangos_that_is_not_deterministic_is_pinned():
@@ -197,7 +197,7 @@ def test_every_function_of_djangos_that_is_not_deterministic_is_pinned():
 def test_uuids_are_the_same_on_every_node(version):
     def drawn():
         with closing(sqlite3.connect(":memory:")) as connection:
-            pinning, query = Pinning(connection, outside="refused"), f"SELECT UUIDV{version}()"
+            pinning, query = Pinning(connection, require_pins=True), f"SELECT UUIDV{version}()"
             with pytest.raises(sqlite3.OperationalError):
                 connection.execute(query)
             with pinning.pinned(Pins(b"seed", "2022-02-22 19:22:22.000")):

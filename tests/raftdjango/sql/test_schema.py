@@ -33,8 +33,8 @@ def test_columns_and_keys(connection):
     parent, child = (schema.read_table(connection, name) for name in ("PARENT", "child"))
     assert (parent.name, parent.column_names, parent.key) == ("Parent", ("a", "b"), (1, 0))
     assert [column.affinity for column in parent.all_columns] == ["TEXT", "INTEGER", "BLOB"]
-    assert (parent.has_automatic_key, parent.has_autoincrement) == (False, False)
-    assert (child.has_automatic_key, child.has_autoincrement) == (True, True)
+    assert (parent.has_rowid_key, parent.has_autoincrement) == (False, False)
+    assert (child.has_rowid_key, child.has_autoincrement) == (True, True)
 
 
 def test_a_view_is_neither_a_table_nor_the_trigger_of_its_name(connection):

@@ -20,7 +20,7 @@ from django.db import connections, transaction
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from raftdjango.fileio.privacy import why_public
+from raftdjango.fileio.privacy import exposure_reason
 from raftdjango.storage import ReplicatedStorage, tables
 from raftdjango.storage.backend import bucket_of
 
@@ -211,7 +211,7 @@ def test_a_missing_database_is_named_with_the_line_to_add(settings):
 
 
 def test_backups_do_not_go_into_the_cluster_itself():
-    assert why_public(ReplicatedStorage(database="other", bucket="backups"))
+    assert exposure_reason(ReplicatedStorage(database="other", bucket="backups"))
 
 
 def closed(file):

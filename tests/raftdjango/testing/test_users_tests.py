@@ -286,5 +286,5 @@ def test_without_what_only_unix_has(project: Path) -> None:
     assert f"Ran {IN_CLASSES} tests" in run(project, "windows.py", "test")
     for command, code in ((["raftnode"], 1), (["migrate"], 1), (["raftctl", "status"], 2)):
         said = run(project, "windows.py", *command, code=code)
-        assert "needs Linux or macOS" in said
+        assert "requires Linux or macOS" in said
         assert "Traceback" not in said

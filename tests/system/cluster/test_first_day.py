@@ -50,7 +50,7 @@ def test_a_worker_of_another_user_hears_so_at_once(machine: Cluster) -> None:
     for script in (["create_plain", "x"], ["create_in_block", "x"], ["update_all"], ["ask_status"]):
         kind, message = worker.call("failure", *script)
         assert kind == ("CommandError" if script == ["ask_status"] else "ClusterUnavailable")
-        assert "this process runs as nobody, the raftnode as root: run both as one" in message
+        assert "this process runs as nobody, the raftnode as root. Run the raftnode" in message
         assert "manage.py raftnode" not in message
 
 
@@ -64,7 +64,8 @@ def test_a_database_of_another_user_is_named(machine: Cluster, closed: str) -> N
     kind, message = worker.call("failure", "create_plain", "x")
     assert kind == "OperationalError"
     assert (
-        f"{machine.directory / closed} belongs to root, and this process runs as nobody" in message
+        f"{machine.directory / closed} is owned by root, but this process is running as nobody"
+        in message
     )
 
 
@@ -111,7 +112,9 @@ def test_what_a_first_start_as_root_left_is_named(directory: Path, left: str) ->
     os.chown(files / left, 0, 0)
     (files / left).chmod(0o700)
     said = as_nobody(files / "db.sqlite3")
-    assert said.startswith(f"{files / left} belongs to root, and this process runs as nobody.")
+    assert said.startswith(
+        f"{files / left} is owned by root, but this process is running as nobody."
+    )
     assert f"nobody has to own what the raftnode uses: all of {files / 'raft'}" in said
 
 
@@ -121,7 +124,7 @@ def test_a_write_protected_file_is_told_from_another_users(directory: Path) -> N
     database.touch(mode=0o444)
     os.chown(database, NOBODY, NOBODY)
     os.chown(directory, NOBODY, NOBODY)
-    assert "db.sqlite3 is write-protected, also for nobody, its owner" in as_nobody(database)
+    assert "db.sqlite3 is write-protected, even for its owner nobody" in as_nobody(database)
 
 
 def test_nodes_start_although_an_application_writes_when_it_is_ready(tmp_path: Path) -> None:

@@ -116,7 +116,7 @@ def test_a_project_without_nodes(tmp_path: Path) -> None:
         cluster.database("n2").symlink_to(cluster.database("n1"))
         refused = cluster.manage("n2", "raftctl", "verify", "--timeout=60")
         assert refused.returncode, refused.stdout
-        assert "n1 is using this file" in refused.stderr
+        assert "is in use by n1" in refused.stderr
         worker.call("create_item", "later")
         cluster.dismiss_workers()
 
@@ -141,7 +141,7 @@ def test_a_raftnode_on_the_file_of_another_is_refused(tmp_path: Path) -> None:
         cluster.await_status("n1")
         refused = cluster.manage("n2", "raftnode")
         assert refused.returncode == 1
-        assert "n1 is using this file" in refused.stderr
+        assert "is in use by n1" in refused.stderr
         assert f"process {cluster.nodes['n1'].pid}," in refused.stderr
         cluster.database("n2").unlink()
         cluster.start("n2")

@@ -205,7 +205,7 @@ def test_a_second_raftnode_on_the_same_directory_is_refused(machine):
     machine.start()
     assert machine.process is not None
     line = machine.refusal()
-    assert f"Another raftnode (process {machine.process.pid}) runs on this data dir" in line
+    assert f"Another raftnode (process {machine.process.pid}) is already using the data dir" in line
     machine.client().refresh(timeout_s=NODE_TIMEOUT_S)
 
 
@@ -248,7 +248,7 @@ def test_a_data_directory_of_another_node_is_refused(machine):
     machine.start()
     machine.end(signal.SIGTERM)
     line = machine.refusal(NODE_ID="n2", NODES={"n2": machine.url})
-    assert "belongs to node 'n1', and this is node 'n2'" in line
+    assert "belongs to node 'n1', but this is node 'n2'" in line
 
 
 def test_a_database_of_another_cluster_is_refused(machine):

@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING
 
 from raftdjango.exceptions import NotReplicable
 from raftdjango.sql.create_trigger import CreateTrigger
-from raftdjango.sql.pinning import TIME_AND_RANDOM_FUNCTIONS, unpinnable
+from raftdjango.sql.pinning import TIME_AND_RANDOM_FUNCTIONS, nondeterminism_reason
 from raftdjango.sql.schema import objects
-from raftdjango.sql.tokenizer import calls, tokenize
+from raftdjango.sql.tokenizer import functions_and_collations, tokenize
 from raftdjango.sql.virtual_tables import shadow_tables, virtual_tables
 
 if TYPE_CHECKING:
@@ -117,7 +117,7 @@ def replicable(worker: LockedConnection, sql: str, virtual: Iterable[str]) -> st
         )
     if indexed and reason:
         raise NotReplicable(
-            f'{refused} writes "{indexed[0]}" on every node, and {reason}. Keep the value in a '
+            f'{refused} writes "{indexed[0]}" on every node: {reason.removesuffix(".")}. Keep the value in a '
             "column, and have the trigger take it from there."
         )
     if indexed and trigger.is_instead_of:
@@ -127,8 +127,8 @@ def replicable(worker: LockedConnection, sql: str, virtual: Iterable[str]) -> st
         )
     if indexed or not (ordinary or reason):
         return sql
-    if reason := unpinnable(sql, in_time_zone=True) or worker.only_here(sql):
-        raise NotReplicable(f"{refused}: {reason}.")
+    if reason := nondeterminism_reason(sql, in_time_zone=True) or worker.only_here(sql):
+        raise NotReplicable(f"{refused}: {reason.removesuffix('.')}.")
     if replaces_rows(sql):
         raise NotReplicable(
             f"{refused} replaces rows, and nothing would tell which ones were deleted for that. "
@@ -144,9 +144,9 @@ def as_declared(sql: str) -> str:
 
 def _why_nondeterministic(trigger: CreateTrigger, python_functions: set[str]) -> str | None:
     """Return why the trigger might act differently on another node, or None if it cannot."""
-    if reason := unpinnable(trigger.sql):
+    if reason := nondeterminism_reason(trigger.sql):
         return reason
-    for token, is_collation in calls(trigger.sql):
+    for token, is_collation in functions_and_collations(trigger.sql):
         name = token.unquoted.lower()
         if name in TIME_AND_RANDOM_FUNCTIONS and not is_collation:
             return f"{name}() may give something else there"

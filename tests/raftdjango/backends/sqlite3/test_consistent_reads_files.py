@@ -11,7 +11,7 @@ from django.db import connection, transaction
 from raftdjango.backends.sqlite3 import consistent_reads, database_file
 from raftdjango.backends.sqlite3.database_file import DatabaseFile
 from raftdjango.consistency import at_least, bounded, linearizable
-from raftdjango.data_dir.database_marker import note_database
+from raftdjango.data_dir.database_marker import record_database
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.transaction import transaction_mode
 from tests.support.backend.consistency_support import Clock, Node, balance, clock, node
@@ -117,7 +117,7 @@ def test_a_file_that_is_lost_while_a_worker_connects_is_refused(
     settings.RAFTDJANGO = {**getattr(settings, "RAFTDJANGO", {}), "DATA_DIR": tmp_path}
     path = tmp_path / "db.sqlite3"
     (tmp_path / "default").mkdir()
-    note_database(tmp_path / "default", path)
+    record_database(tmp_path / "default", path)
     with closing(sqlite3.connect(path)) as without_its_wal:
         without_its_wal.execute("PRAGMA journal_mode = WAL")
 

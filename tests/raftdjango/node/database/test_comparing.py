@@ -15,7 +15,7 @@ import pytest
 from raftcore.types import Role
 from raftdjango.applier import open_database
 from raftdjango.applier.digests import database_digests
-from raftdjango.data_dir.divergence_marker import COPIES_MAX, DAY_MS, mark_replaced
+from raftdjango.data_dir.divergence_marker import DAY_MS, RESYNCS_MAX, mark_replaced
 from raftdjango.entries import RESTORE_FORMAT_VERSION
 from raftdjango.node.database import comparing, integrity_check
 from raftdjango.node.database.comparing import (
@@ -266,7 +266,7 @@ def test_a_node_out_of_service_that_a_restore_has_made_equal_is_back(node: Any) 
 
 def test_copies_are_taken_by_itself_until_they_do_not_help(node: Any) -> None:
     n = node(auto_resync=True)
-    for _ in range(COPIES_MAX):
+    for _ in range(RESYNCS_MAX):
         assert not n.takes_copy
         n.compare(6, "differ")
         n.compare(7, "differ")  # This one has read the same database, so it does not count.
@@ -278,7 +278,7 @@ def test_copies_are_taken_by_itself_until_they_do_not_help(node: Any) -> None:
         n.restart()
     n.compare(8, "differ")
     assert not n.takes_copy
-    assert f"again after {COPIES_MAX} copies" in n.refusal()
+    assert f"again after {RESYNCS_MAX} copies" in n.refusal()
     assert "raftctl resync" in n.left[-1]
     n.now_ms += DAY_MS
     n.restart()

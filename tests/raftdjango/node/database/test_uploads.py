@@ -78,7 +78,7 @@ def test_a_command_that_was_ended_can_be_run_again_at_once(files: UploadedFiles)
 
 
 def test_no_room_is_told(files: UploadedFiles, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(uploaded, "shortage", lambda *asked: "9 MiB are free")
+    monkeypatch.setattr(uploaded, "describe_shortage", lambda *asked: "9 MiB are free")
     with pytest.raises(Declined, match=r"^9 MiB are free$"):
         files.receive(part(0, DATA))
 

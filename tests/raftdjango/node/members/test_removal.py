@@ -9,7 +9,7 @@ import pytest
 from raftcore import Membership, SnapshotMeta
 from raftcore.messages import Heartbeat, Removed
 from raftcore.storage import WriteAheadLog
-from raftdjango.data_dir.lock import why_it_ended
+from raftdjango.data_dir.lock import last_exit_reason
 from raftdjango.entries import ChangeMember, MemberRole
 from tests.support.node.members import (
     await_log,
@@ -55,7 +55,7 @@ def test_a_machine_that_was_removed_while_it_was_away(cluster, lost):
     cluster.start("n3", wait=False)
     assert "was removed" in cluster.await_end("n3")
     # `raftctl status` reads this, since it finds no raftnode there.
-    assert "was removed" in why_it_ended(cluster.data_dir("n3"))
+    assert "was removed" in (last_exit_reason(cluster.data_dir("n3")) or "")
 
 
 def test_the_end_of_a_former_member_is_not_its_successor_s(cluster):

@@ -8,7 +8,7 @@ from contextlib import closing
 
 import pytest
 
-from raftdjango.data_dir.database_marker import note_database
+from raftdjango.data_dir.database_marker import record_database
 from raftdjango.entries import FORMAT_VERSION
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.node.errors import StartupError
@@ -79,7 +79,7 @@ def test_the_folders_of_members_and_replicas_are_not_confused(cluster):
     assert "'r2' is a member's" in refusal(replica("r2", nodes={"r2": "http://r2"}))
     assert "the DATA_DIR of a member" in refusal(replica("r3", data_dir=cluster.data_dir("n1")))
     replica("r4").database.symlink_to(cluster.database("n1"))
-    assert "n1 is using this file" in refusal(cluster["r4"])
+    assert "is in use by n1" in refusal(cluster["r4"])
     cluster.stop("n1")
     assert "it may be a member's" in refusal(cluster["r4"])
     cluster.start("n1")
@@ -229,7 +229,7 @@ def test_a_copy_with_another_sites_settings_calls_no_member_that_it_remembers(cl
     copy = cluster.add_replica("s2", follow="s1", start=False, node_id="r1", nodes=nodes)
     cluster.stop("r1")
     shutil.copytree(cluster["r1"].directory, copy.directory, dirs_exist_ok=True)
-    note_database(copy.settings.group_dir(GROUP), copy.database)  # Its paths would be the same.
+    record_database(copy.settings.group_dir(GROUP), copy.database)  # Its paths would be the same.
     cluster.start("r1", "s1", "s2").pass_time(10)
     write(cluster, cluster.client("n1"), 2)
     with pytest.raises(ClusterUnavailable, match="http://s1: it belongs to cluster"):

@@ -140,7 +140,7 @@ def test_refusals_say_what_to_do(database: Path, tmp_path: Path) -> None:
 def test_too_little_free_space_is_refused_before_copying(
     database: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(backup, "shortage", lambda *asked: "9 MiB are free in /backup")
+    monkeypatch.setattr(backup, "describe_shortage", lambda *asked: "9 MiB are free in /backup")
     with pytest.raises(OperationAborted, match=r"9 MiB are free.*another folder"):
         back_up(database, tmp_path / "copy", quiet)
 

@@ -137,7 +137,7 @@ def test_the_progress_of_an_upload_does_not_stay_with_a_member_that_has_failed(
 ) -> None:
     def member(name: str, address: str) -> Any:
         def ask(upload: Upload) -> SimpleNamespace:
-            if name == "n2" and upload.offset >= restore.WINDOW:
+            if name == "n2" and upload.offset >= restore.CHUNKS_IN_FLIGHT_MAX:
                 raise OSError("its disk is full")
             return SimpleNamespace(offset=upload.offset + 1)
 

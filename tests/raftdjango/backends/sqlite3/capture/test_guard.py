@@ -9,7 +9,7 @@ from django.db import DatabaseError, connection, transaction
 from django.test import TransactionTestCase
 
 from raftdjango.exceptions import NotReplicable
-from raftdjango.sql.classify import Kind, Parsed
+from raftdjango.sql.classify import Kind, ParsedStatement
 from tests.support.backend.block_support import lock_to_write
 from tests.support.backend.helpers import elsewhere, entries, raw
 from tests.support.backend.models import Account
@@ -212,7 +212,8 @@ class TestRefused(TransactionTestCase):
         unknown = "SELECT 1 /* and */"
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(
-                "raftdjango.backends.sqlite3.cursor.parse", lambda _: Parsed(Kind.READ, "SELECT")
+                "raftdjango.backends.sqlite3.cursor.parse",
+                lambda _: ParsedStatement(Kind.READ, "SELECT"),
             )
             with pytest.raises(NotReplicable):
                 raw(INSERT)

@@ -9,7 +9,7 @@ from django.utils.translation import gettext
 from raftdjango.entries import MEMBERS_FORMAT_VERSION
 from raftdjango.exceptions import ReplicationError
 from raftdjango.node.problems import Severity
-from raftdjango.node.status.summary import listed
+from raftdjango.node.status.summary import join_names
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.overview import patience_s
 from raftdjango.ops.health.site_view import scope_of
@@ -104,7 +104,9 @@ def carry_out(verb: str, aliases: Sequence[str], **options: Any) -> tuple[Outcom
         except (OperationAborted, Unreachable, ReplicationError) as refusal:
             words = [str(refusal), scope_of([alias])] if len(aliases) > 1 else [str(refusal)]
             if outcomes:
-                words.append(gettext("It was done only in %s.") % listed(aliases[: len(outcomes)]))
+                words.append(
+                    gettext("It was done only in %s.") % join_names(aliases[: len(outcomes)])
+                )
             return Outcome(" ".join(words)), True
     if len(aliases) > 1:
         return Outcome(f"{outcomes[0].text} {scope_of(aliases)}"), False

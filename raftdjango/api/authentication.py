@@ -16,6 +16,7 @@ from raftdjango.api.errors import RequestRejected, unknown_group
 from raftdjango.node.errors import MustJoin
 from raftdjango.node.link.http.server import REQUEST_KEY
 from raftdjango.node.link.signing import SCHEME, InvalidSignature
+from raftdjango.node.problems import with_reason
 
 if TYPE_CHECKING:
     from django.http import HttpRequest
@@ -63,14 +64,14 @@ def find_served(request: HttpRequest, name: str) -> Group | Replica:
     if (found := groups.get(name)) is None:
         raise unknown_group(name, list(groups))
     if (served := found.served) is None:
-        if isinstance(found.context.need, MustJoin):
+        if isinstance(found.context.snapshot_needed, MustJoin):
             detail = "It is joining a cluster."
             raise RequestRejected(HTTPStatus.SERVICE_UNAVAILABLE, "starting", detail)
         if found.context.process.stop.is_set():
             detail = "The raftnode is stopping."
             raise RequestRejected(HTTPStatus.SERVICE_UNAVAILABLE, "stopping", detail)
         # Only what is wrong: what it waits for would quote this answer of other damaged nodes.
-        detail = f"Its database is closed for now, because {found.why_closed}."
+        detail = with_reason("The database is temporarily closed.", found.closed_reason)
         raise RequestRejected(HTTPStatus.SERVICE_UNAVAILABLE, "healing", detail)
     return served
 

@@ -38,7 +38,7 @@ class LogLost(SnapshotNeeded):
         super().__init__(
             reason,
             text=(
-                f"This node cannot continue: {reason}. It knows of no other member that could "
+                f"This node cannot continue. {reason} It knows of no other member that could "
                 "provide a snapshot, so its files were left unchanged. If the cluster has other "
                 "members, add them to RAFTDJANGO['NODES']. Otherwise, to continue with the data "
                 "on this machine, run: manage.py raftctl recover. If that command cannot read the "

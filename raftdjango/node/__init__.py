@@ -1,18 +1,19 @@
-"""The raftnode: the one process on each machine that keeps the log and commits to the database.
+"""The raftnode: the process on each machine that stores the log and commits to the database.
 
-Start reading at `process.py`, which runs one `life_cycle.py` for each replicated database. Its steps
-are in `member.py`, which builds a `group.py` at each opening, and in `replica/node.py`. From there
-on the folders are layers, and each imports only those after it:
+Start reading at `process.py`, which runs one `LifeCycle` (`life_cycle.py`) for each replicated
+database. The steps of the life cycle are implemented in `member.py`, which builds a `Group`
+(`group.py`) each time the database is opened, and in `replica/life_cycle.py`. The subpackages are
+layers, and each may import only the layers listed below it:
 
-    replica/     following a source, feeding and relaying for replicas, and their tree
-    workers/     requests from this machine's workers
-    status/      readiness, health, reports, the workers' activity and the audit trail
-    archiving/   applied entries with their verdicts, and writing them to the archive
-    members/     forming and joining a cluster, and healing from its other members
+    replica/     following a source, feeding replicas, relaying their requests, the replica tree
+    app_socket/  requests from this machine's application processes
+    status/      readiness, health, reports, application activity and the audit trail
+    archiving/   the feed of applied entries and their results, and writing it to the archive
+    members/     forming and joining a cluster, and healing from other members
     raft/        the write path: the loop around the Raft core, proposals, reads, stuck entries
     guards/      protection against cloned disks, split brain and rolled-back disks
-    database/    the local database: applying, damage, comparing, copies
+    database/    the local database: applying entries, corruption, comparisons, snapshots
     link/        messages and calls between nodes, and the HTTP server
 
-All parts plug into `context.py`, `problems/` and `tasks.py`.
+All layers build on `context.py`, `problems/` and `tasks.py`.
 """

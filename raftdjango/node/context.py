@@ -1,7 +1,11 @@
-"""What the parts of a group plug into, on a member and on a replica.
+"""The shared state and the base class of a group's parts, on both members and replicas.
 
-A part gets the `Context`, and the parts of lower layers that it uses. It reaches higher layers only
-through the context: it sets a problem, or asks to have the group reopened.
+Each part receives the `Context` and the lower-layer parts that it uses. A part communicates with
+higher layers only through the context, by setting a problem or by requesting a reopening.
+
+Every description for the operator that is stored in the context must consist of complete sentences.
+This applies to the details of problems, to `corruption`, to `wait_reason` and to the reason in
+`snapshot_needed`. The docstring of `problems/__init__.py` explains how to combine them.
 """
 
 from __future__ import annotations
@@ -29,158 +33,174 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 OUTAGE_ELECTIONS = 4
-"""Writes wait for a leader for at least so many election timeouts."""
+"""Minimum number of election timeouts for which a write waits for a leader."""
 
 
 class Process:
-    """What all groups of a raftnode share."""
+    """The state that all groups of a raftnode share."""
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
         self.id = os.urandom(16).hex()
-        """What tells the members whether it is this raftnode that answers at an address."""
+        """A random id that lets members check which raftnode is listening at an address."""
         self.failure = ""
-        """Why the node had to stop; empty unless it has failed."""
+        """The reason why the node had to stop, or "" if it has not failed."""
         self.stop = asyncio.Event()
-        self.hurry = asyncio.Event()
-        """Set when the stop must not wait for pending writes."""
-        self.serving: dict[str, Callable[[], set[str] | None]] = {}
-        """For each group of a member, what names the other machines that serve it, once formed."""
+        self.stop_now = asyncio.Event()
+        """Set when the node must stop without waiting for pending writes."""
+        self.serving_machines: dict[str, Callable[[], set[str] | None]] = {}
+        """For each group of a member, a function that returns the other machines that serve the
+        group, or None if the group's cluster has not formed yet."""
 
     def request_stop(self) -> None:
-        """Ask for a clean stop. A second call makes the node stop at once."""
+        """Request a clean stop. A second call makes the node stop immediately."""
         if self.stop.is_set():
-            self.hurry.set()
+            self.stop_now.set()
         self.stop.set()
 
     def fail(self, reason: str) -> None:
-        """End the raftnode at once."""
+        """Stop the raftnode immediately. Only the first reason is recorded and logged."""
         if not self.failure:
             self.failure = reason
             logger.critical("%s", reason)
         self.stop.set()
-        self.hurry.set()
+        self.stop_now.set()
 
 
 class Context:
-    """The state of one group that several of its parts read. Only the event loop changes it."""
+    """The state that the parts of one group share. Only the event loop may change it."""
 
     def __init__(self, process: Process, name: str, database: Path) -> None:
-        self.process, self.settings = process, process.settings
+        self.process = process
+        self.settings = process.settings
         self.name = name
         """The name of the group."""
         self.machine = self.settings.node_id
-        """This node's name as operators know it."""
+        """The name of this node, as shown to operators."""
         self.database = database
         self.directory = self.settings.group_dir(name)
         self.directories = self.settings.data_dir, database.resolve().parent
-        """The folders that the group writes to."""
+        """The directories that the group writes to."""
         self.problems = Problems(self.machine, name)
         self.tasks = Tasks()
-        """What runs until the database is closed."""
+        """The tasks that run until the database is closed."""
         self.applied_index = 0
-        """The last applied entry that the event loop has heard of."""
+        """The index of the last entry that was reported to the event loop as applied."""
         self.format_version = 1
-        """The cluster's level as of `applied_index`."""
+        """The cluster's format version as of `applied_index`."""
         self.cluster_id = b""
-        """Empty until the cluster has formed."""
+        """The id of the cluster, which is empty until the cluster has formed."""
         self.history = History()
-        """The terms of the committed entries. Only a member that is open knows them."""
+        """The terms of the committed entries. Only set on a member whose database is open."""
         self.leaderless_since: float | None = self.now()
-        """The monotonic time since which no leader is known, or None while one is."""
+        """The monotonic time since which the node has had no leader, or None if it has a leader."""
         elections_s = OUTAGE_ELECTIONS * self.settings.election_timeout_ms / 1000
         self.outage_s = max(self.settings.commit_timeout_s / 2, elections_s)
-        """How long without a leader counts as an outage, which no election would explain."""
+        """Time after which a missing leader counts as an outage rather than a normal election."""
         self.stopping = False
-        self.problems.watch(Kind.STOPPING, lambda: "stopping" if self.stopping else "")
-        self.damage = ""
-        """What is wrong with the database's file, once that is certain. A copy gets a new file."""
+        self.problems.watch(Kind.STOPPING, self._describe_stopping)
+        self.corruption = ""
+        """A description of confirmed corruption in the database file, or "". While this is set,
+        a snapshot is installed as a new file and the corrupt file is quarantined."""
         self.stale_indexes: set[str] = set()
-        """The indexes that a check has found not to match their tables, until they are rebuilt."""
-        self.waits_for = ""
-        """Why this node has no copy or no place yet, as the end of a line."""
-        self.copied_bytes: tuple[int, int] | None = None
-        """How much of a copy is here, and its size, which is 0 while another node makes it."""
+        """The indexes that do not match their tables and have not been rebuilt yet."""
+        self.wait_reason = ""
+        """The reason why the node is still waiting to join or to receive a snapshot, or ""."""
+        self.download_progress: tuple[int, int] | None = None
+        """The received and total bytes of the snapshot being downloaded. The total is 0 while the
+        other node is still creating the snapshot."""
         self.must_reopen = asyncio.Event()
-        self.need: SnapshotNeeded | None = None
-        """Why the database has to be replaced when the group is reopened."""
+        self.snapshot_needed: SnapshotNeeded | None = None
+        """Set if the database must be replaced with a snapshot when the group is reopened."""
 
-    def reopen(self, need: SnapshotNeeded | None = None) -> None:
-        """Have the group closed and opened again, with a copy of the database if it needs one.
+    def reopen(self, snapshot_needed: SnapshotNeeded | None = None) -> None:
+        """Request that the group be closed and reopened, optionally from a snapshot.
 
-        The first request counts. The opening finds again what a later one would have mended.
+        Only the first request takes effect. Later requests can be ignored because opening the
+        database detects any problem that remains.
         """
         if not self.must_reopen.is_set():
-            self.need = need
+            self.snapshot_needed = snapshot_needed
             self.must_reopen.set()
 
-    async def depend_on(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Do work without which the group cannot go on. Its error ends the raftnode."""
+    async def run_essential(self, work: Callable[[], Awaitable[None]]) -> None:
+        """Run work that the group depends on, and stop the raftnode if the work raises an error."""
         try:
             await work()
         except Exception as error:
-            logger.exception("Group %s met an unexpected error.", self.name)
-            self.process.fail(f"Group {self.name} cannot go on: {error}")
+            logger.exception("Group %s encountered an unexpected error.", self.name)
+            self.process.fail(f"Group {self.name} cannot continue: {error}")
 
     @property
     def is_alone(self) -> bool:
-        """Whether no other node has the database."""
+        """Whether this is the only node that has the database."""
         return False
 
     @property
-    def another_serves(self) -> bool:
-        """Whether another machine is ready in all groups, or lacks only a leader."""
+    def another_machine_serves(self) -> bool:
+        """Whether another machine is ready in all groups, or would be if it had a leader."""
         return True
 
     def now(self) -> float:
-        """Return the monotonic time in seconds, in which all deadlines are given."""
+        """Return the monotonic time in seconds. All deadlines use this clock."""
         return time.monotonic()
+
+    def _describe_stopping(self) -> str:
+        return "The raftnode is stopping." if self.stopping else ""
 
 
 class Part:
-    """One job of a group, which lasts from the opening of its database to the closing."""
+    """One component of a group. A part exists for as long as the group's database is open."""
 
     def handlers(self) -> Handlers:
-        """Return this part's handler for each type of message or call that it takes.
+        """Return this part's handler for each type of message or call that it accepts.
 
-        That of a message gets the sender's member id and the message. That of a call is a
-        coroutine that returns the answer: see `link/calls.py`.
+        A message handler receives the sender's member id and the message. A call handler is a
+        coroutine function that returns the response (see `link/calls.py`).
         """
         return {}
 
     async def run(self) -> None:
-        """Do the part's own work. Closing the database cancels it, and its error ends the node."""
+        """Run the part's background work until the database is closed.
+
+        An exception from this method stops the raftnode.
+        """
 
     def status(self) -> Status:
-        """Return the part's piece of the status."""
+        """Return the part's section of the status."""
         return {}
 
     async def close(self) -> None:
-        """Release what the part holds. Its tasks have ended, and the log is still open."""
+        """Release the part's resources. Its tasks have finished, but the log is still open."""
 
 
 class Parts:
-    """The parts of an open group. They start in the order given, and are closed in that order."""
+    """The parts of an open group. They are started and closed in the order given."""
 
     def __init__(self, context: Context, *parts: Part | None) -> None:
-        self._context, self._tasks = context, context.tasks
+        self._context = context
+        self._tasks = context.tasks
         self._parts = [part for part in parts if part is not None]
-        self.handlers = {key: each for part in self._parts for key, each in part.handlers().items()}
+        self.handlers = {
+            message_type: handler
+            for part in self._parts
+            for message_type, handler in part.handlers().items()
+        }
 
     def start(self) -> None:
-        """Run each part."""
+        """Start the background work of each part."""
         for part in self._parts:
-            self._tasks.start(self._context.depend_on(part.run))
+            self._tasks.start(self._context.run_essential(part.run))
 
     def status(self) -> Status:
-        """Return the pieces of all parts."""
+        """Return the combined status sections of all parts."""
         status: Status = {}
         for part in self._parts:
             status.update(part.status())
         return status
 
     async def close(self) -> None:
-        """End the parts' tasks, and close each part."""
+        """Cancel the group's tasks, and then close each part."""
         await self._tasks.close()
         for part in self._parts:
             await part.close()

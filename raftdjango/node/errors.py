@@ -1,6 +1,6 @@
-"""The errors that keep a raftnode from starting. Their messages are written for the operator.
+"""Errors that prevent a raftnode from starting. Their messages are written for the operator.
 
-The base classes and `LogLost` are defined in `data_dir/errors.py`, because `raftctl` needs them too.
+The base classes and `LogLost` are defined in `data_dir/errors.py` because `raftctl` also uses them.
 """
 
 from __future__ import annotations
@@ -26,7 +26,9 @@ class DatabaseIncomplete(SnapshotNeeded):
     """Entries are missing between the database's applied index and the first entry of the log."""
 
     def __init__(self, text: str, index_min: int) -> None:
-        super().__init__("its database is lost, or ends before its log begins", index_min, text)
+        super().__init__(
+            "The database is missing or is older than the first entry in the log.", index_min, text
+        )
 
 
 class MustJoin(SnapshotNeeded):
@@ -34,9 +36,9 @@ class MustJoin(SnapshotNeeded):
 
     def __init__(self, group: str) -> None:
         super().__init__(
-            "it asks to join the cluster",
-            text=f"Group {group} has to join a cluster, and RAFTDJANGO['NODES'] names no other "
-            "machine to ask. Add the cluster's members there.",
+            "The node is requesting to join the cluster.",
+            text=f"Group {group} must join a cluster, but RAFTDJANGO['NODES'] lists no other "
+            "machine. Add the cluster's members to that setting.",
         )
 
 
@@ -44,17 +46,18 @@ class DatabaseCorrupt(SnapshotNeeded):
     """SQLite cannot read the database."""
 
     def __init__(self, database: Path, finding: str, index_min: int) -> None:
+        # Do not reword this text. Members of all supported releases search for it in each other's
+        # error responses to find out whether they share the corruption (`members/majority.py`).
         reason = f"its database is damaged ({finding})"
-        super().__init__(
-            reason, index_min, f"This node cannot go on: {reason}. {self.remedy(database)}."
-        )
+        text = f"This node cannot start because its database is corrupt ({finding})."
+        super().__init__(reason, index_min, f"{text} {self.remedy(database)}")
 
     @staticmethod
     def remedy(database: Path) -> str:
-        """Return what the operator of a cluster's only node can do."""
+        """Return the recovery instructions for a node that is the only member of its cluster."""
         return (
-            f"No other member is known that could give it a copy, so {database} was left as it "
-            "is. Stop the raftnode and the workers, move that file away with its -wal and -shm, "
-            "and start the raftnode: it makes the database anew from the log, or says how to go "
-            "on from a backup"
+            f"No other member is available to provide a snapshot, so {database} was left "
+            "unchanged. Stop the raftnode and the application processes, move that file and its "
+            "-wal and -shm files elsewhere, and start the raftnode. It will rebuild the database "
+            "from the log or explain how to restore a backup."
         )

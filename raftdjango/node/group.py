@@ -1,6 +1,7 @@
-"""The parts of one open database on a member, and the order in which they hear of events.
+"""Builds the parts of one open database on a member, and passes events to them in a fixed order.
 
-The decisions are made in the parts. Each gets the `GroupState` and the parts below it that it uses.
+All decisions are made in the parts. Each part receives the `GroupState` and the lower-layer parts
+that it uses.
 """
 
 from __future__ import annotations
@@ -32,8 +33,8 @@ from raftdjango.node.status.clocks import member_clocks
 from raftdjango.node.status.member import RaftStatus
 from raftdjango.node.status.readiness import Readiness
 from raftdjango.node.status.reports import REPORT_S, MemberReports
-from raftdjango.node.status.slowness import Slowness
-from raftdjango.node.tasks import every
+from raftdjango.node.status.slowness import SlownessMonitor
+from raftdjango.node.tasks import run_periodically
 
 if TYPE_CHECKING:
     import asyncio
@@ -47,53 +48,57 @@ if TYPE_CHECKING:
     from raftdjango.node.status.machine import MachineInfo
     from raftdjango.wire.status import Status
 
-READY_S = 0.2
-"""How often readiness is checked when no event calls for it."""
+READINESS_CHECK_S = 0.2
+"""Interval between periodic readiness checks. Some events trigger an additional check."""
 
 
 @dataclass(slots=True)
-class Lasting:
-    """What a group hands on to the one that replaces it."""
+class RetainedState:
+    """The state that is kept when a group is closed and reopened."""
 
     machine: MachineInfo
     turns: ConnectionTurns
     audit_trail: AuditTrailKeeper
     first_ready: asyncio.Event
-    worker_socket: Sized
+    app_socket: Sized
     wants_to_join: bool
     activity: ActivityExchange | None = None
     passed_index: int | None = None
-    is_from_copy: bool = False
-    """Whether another member's copy has replaced the database since the last closing."""
+    is_from_snapshot: bool = False
+    """Whether a snapshot has replaced the database since the group was last closed."""
     healed: str = ""
-    """What this raftnode has last healed in the group, and where it keeps the damaged files."""
+    """A description of the most recent healing, including where the corrupt files are kept."""
 
 
 class Group:
-    """Runs from its creation until `close`. Used only on the event loop."""
+    """One open database on a member, running until `close`. Use it only on the event loop."""
 
-    def __init__(self, state: GroupState, lasting: Lasting) -> None:
-        self.state, self._lasting, opened = state, lasting, state.opened
-        self._audit_trail = lasting.audit_trail
+    def __init__(self, state: GroupState, retained: RetainedState) -> None:
+        self.state = state
+        self._retained = retained
+        opened = state.opened
+        self._audit_trail = retained.audit_trail
         self._is_clean_stop = False
         self.database = database = LocalDatabase(state, opened.connection, opened.applier, self)
-        self.raft = raft = Replication(state, database, self, lasting.turns)
+        self.raft = raft = Replication(state, database, self, retained.turns)
         self._bootstrap = Bootstrap(state, raft)
-        self.rejection = Rejection(state, raft, database, lasting.passed_index)
+        self.rejection = Rejection(state, raft, database, retained.passed_index)
         self._healer = Healer(state, database, self.rejection)
         self.comparer = MemberComparer(state, database, self._healer, raft.proposals)
         self._healer.is_shared = self.comparer.is_shared_by_damaged_members
-        self._feed = self._archiver = None
-        if lasting.is_from_copy or not state.settings.archive:
+        self._feed: Feed | None = None
+        self._archiver: Archiver | None = None
+        if retained.is_from_snapshot or not state.settings.archive:
             remove_entry_metadata(state.directory)
         if state.settings.archive:
             self._feed = Feed(state, lambda: member_clocks(state.peers))
             self._archiver = Archiver(state, self._feed, self.comparer, raft)
-        self.activity = ActivityExchange(state, raft.locks, lasting.activity)
-        self._readiness = Readiness(state, lasting.first_ready)
-        lost_writes, turns = LostWrites(state, self.comparer.resync), raft.locks.turns
+        self.activity = ActivityExchange(state, raft.locks, retained.activity)
+        self._readiness = Readiness(state, retained.first_ready)
+        lost_writes = LostWrites(state, self.comparer.resync)
+        fairness = raft.locks.turns
         self._reports = MemberReports(
-            state, lasting.machine, lasting.audit_trail, lost_writes, turns
+            state, retained.machine, retained.audit_trail, lost_writes, fairness
         )
         self.replicas = MemberSource(self, self.comparer)
         self.source = self.replicas.source
@@ -110,7 +115,7 @@ class Group:
             Facts(state, raft),
             JoinRequests(state, raft.proposals),
             MembershipChanges(state, raft),
-            SplitBrainGuard(state, wants_to_join=lasting.wants_to_join),
+            SplitBrainGuard(state, wants_to_join=retained.wants_to_join),
             self.comparer,
             lost_writes,
             SnapshotServer(state, state.core),
@@ -118,41 +123,43 @@ class Group:
             self.replicas,
             self.activity,
             RaftStatus(state, raft, database),
-            Slowness(state, database, turns),
+            SlownessMonitor(state, database, fairness),
             self._readiness,
             self._reports,
         )
-        state.handlers = {**self._parts.handlers, GetStatus: self._give_status}
-        if lasting.is_from_copy:
-            self._audit_trail.note("resync", f"{state.machine} copied another member's database.")
+        state.handlers = {**self._parts.handlers, GetStatus: self._handle_get_status}
+        if retained.is_from_snapshot:
+            self._audit_trail.note(
+                "resync", f"{state.machine} resynced its database from another member."
+            )
         self._parts.start()
-        state.tasks.start(every(READY_S, self._check_readiness))
-        state.tasks.start(every(REPORT_S, self._report))
+        state.tasks.start(run_periodically(READINESS_CHECK_S, self._check_readiness))
+        state.tasks.start(run_periodically(REPORT_S, self._report))
 
     async def drain(self) -> None:
-        """Let pending writes finish, hand leadership over, and archive the last entries."""
+        """Let pending writes finish, transfer leadership, and archive the last entries."""
         await self.raft.drain()
         if self._archiver is not None:
             await self._archiver.finish()
         self._is_clean_stop = True
 
     async def close(self) -> None:
-        """Stop all parts at once and close the files. Nothing that is durable is lost."""
+        """Stop all parts immediately and close the files. No durable data is lost."""
         self.raft.stop()
         self.source.close()
         self.database.runner.stop()
         self._audit_trail.save()
         await self._parts.close()
-        lasting = self._lasting
-        lasting.activity, lasting.passed_index = self.activity, self.rejection.passed_index
-        lasting.is_from_copy = False
+        self._retained.activity = self.activity
+        self._retained.passed_index = self.rejection.passed_index
+        self._retained.is_from_snapshot = False
         self.state.opened.close(
             is_clean_stop=self._is_clean_stop,
             is_applying=self.database.is_in_use,
             is_writing=self.raft.is_log_in_use,
         )
 
-    # -- events of the write path --------------------------------------------------------------
+    # -- Events of the write path --------------------------------------------------------------
 
     def on_persist(self, entries: Sequence[Entry]) -> None:
         self._bootstrap.on_persist(entries)
@@ -165,15 +172,16 @@ class Group:
             self._feed.on_applied(batch)
         self.replicas.on_applied(batch)
         if batch.members:
-            before = state.roster.rows
+            previous_rows = state.roster.rows
             self._bootstrap.on_members(batch.cluster_id, batch.members, batch.last_index)
-            self._audit_trail.on_members(before, state.roster.rows)
+            self._audit_trail.on_members(previous_rows, state.roster.rows)
             if state.roster.evicted:
                 state.process.fail(state.roster.evicted)
         self.raft.on_applied(batch)
 
     def on_applier_fault(self, error: BaseException) -> None:
-        if not self.state.tasks.is_closed:  # Otherwise the closing has interrupted it.
+        # Closing the group interrupts the applier, and the resulting error is not a fault.
+        if not self.state.tasks.is_closed:
             self._healer.on_applier_fault(error)
 
     def on_leader(self) -> None:
@@ -188,18 +196,19 @@ class Group:
     def on_caught_up(self) -> None:
         self._check_readiness()
 
-    # -- the status ----------------------------------------------------------------------------
+    # -- The status ----------------------------------------------------------------------------
 
     def status(self) -> Status:
-        """Return what `raftctl status --json` prints."""
+        """Return the group's status, as printed by `raftctl status --json`."""
         status = self._parts.status()
         status.setdefault("archive", None)
-        status["healed"], status["from_copy"] = self._lasting.healed, self._lasting.is_from_copy
-        status["queues"]["connections"] = len(self._lasting.worker_socket)
+        status["healed"] = self._retained.healed
+        status["from_copy"] = self._retained.is_from_snapshot
+        status["queues"]["connections"] = len(self._retained.app_socket)
         self._reports.describe(status)
         return status
 
-    async def _give_status(self, call: GetStatus, caller: object) -> Status:
+    async def _handle_get_status(self, call: GetStatus, caller: object) -> Status:
         return self.status()
 
     def _check_readiness(self) -> None:

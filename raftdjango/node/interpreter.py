@@ -1,4 +1,4 @@
-"""Sets up the Python process in which a raftnode runs: its log, event loop, signals and limits."""
+"""Sets up logging, the event loop, signal handlers and limits for the raftnode's process."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ if TYPE_CHECKING:
 LOG_FORMAT = "%(asctime)s.%(msecs)03dZ %(levelname)-7s %(message)s"
 LOG_TIME_FORMAT = "%Y-%m-%dT%H:%M:%S"
 SWITCH_INTERVAL_S = 0.000_5
-"""The longest time that a thread waits for the GIL while another thread computes.
+"""Maximum time that a thread waits for the GIL while another thread is running Python code.
 
-The event loop releases the GIL at every system call, many times per write. Measured on three busy
-nodes against Python's default of 5 ms, this takes a third off one client's latency and costs no
-throughput.
+The event loop releases the GIL at every system call, many times per write. In measurements on three
+busy nodes, this value reduced a single client's latency by a third compared with Python's default
+of 5 ms, with no loss of throughput.
 """
 
 
@@ -35,7 +35,7 @@ class _UtcFormatter(logging.Formatter):
 
 
 def log_to(stream: TextIO, level: int) -> None:
-    """Log to this stream, unless the project's `LOGGING` gives the logger a handler."""
+    """Send raftdjango's log to the stream, unless `LOGGING` already configures a handler for it."""
     logger = logging.getLogger("raftdjango")
     if logger.handlers:
         return
@@ -49,7 +49,7 @@ def log_to(stream: TextIO, level: int) -> None:
 def run_node(
     make_node: Callable[[], Node[Any]], on_ready: Callable[[], None] = lambda: None
 ) -> str:
-    """Run a node on a new event loop, and return why it failed, or an empty string."""
+    """Run a node on a new event loop. Return the reason for its failure, or "" if none."""
 
     async def announce(node: Node[Any]) -> None:
         await node.ready()
@@ -58,8 +58,8 @@ def run_node(
     async def serve() -> str:
         loop = asyncio.get_running_loop()
         node = make_node()
-        for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, node.request_stop)
+        for signal_number in (signal.SIGTERM, signal.SIGINT):
+            loop.add_signal_handler(signal_number, node.request_stop)
         await node.start(owns_process=True)
         _tune_interpreter()
         node.tasks.start(announce(node))
@@ -72,11 +72,12 @@ def run_node(
 
 
 def _tune_interpreter() -> None:
-    """Keep other threads and the garbage collector from delaying the event loop.
+    """Prevent other threads and the garbage collector from delaying the event loop.
 
-    A full collection stops every thread, and so the heartbeats. A large entry consists of hundreds
-    of thousands of objects, which would trigger one. Collections can be rare here: reference
-    counting frees nearly everything, and the objects made at start are frozen.
+    A full garbage collection pauses every thread and therefore delays heartbeats. With the default
+    thresholds, the hundreds of thousands of objects in a large entry would trigger a collection.
+    Infrequent collections are enough here, because reference counting frees nearly everything and
+    the objects created at startup are frozen.
     """
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     gc.collect()
@@ -87,6 +88,6 @@ def _tune_interpreter() -> None:
 def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
     try:
         import uvloop
-    except ImportError:  # Fall back to asyncio's own loop, whatever policy an app has set.
+    except ImportError:  # Use asyncio's own loop, even if an app has set an event loop policy.
         return asyncio.SelectorEventLoop
     return uvloop.new_event_loop

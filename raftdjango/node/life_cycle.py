@@ -1,10 +1,11 @@
-"""The life of one database on a node, be that a member or a replica.
+"""The life cycle of one database on a member or a replica.
 
-It is opened, and serves until one of its parts asks to have it reopened. If it needs another node's
-copy, that is fetched and installed first. A database that cannot be opened skips the serving.
+The database is opened and then serves requests until one of its parts requests a reopening. If the
+database must be replaced, a snapshot from another node is downloaded and installed before it is
+reopened. A database that cannot be opened proceeds directly to the download.
 
-Every step may fail or be cut short by a crash. Nothing is repaired step by step then: the next
-opening finds what is wrong with the files.
+Any step may fail or be interrupted by a crash. The steps have no recovery logic of their own,
+because the next attempt to open the database detects whatever is wrong with the files.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from raftdjango.applier import Locked, remove_database
 from raftdjango.node.app_socket.server import AppSocketServer
 from raftdjango.node.database.installing import copy_path
 from raftdjango.node.errors import SnapshotNeeded, StartupError
-from raftdjango.node.tasks import Stopped, offload, unless
+from raftdjango.node.tasks import Stopped, cancel_on, offload
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable
@@ -32,83 +33,92 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 Fetched = TypeVar("Fetched")
-"""What the step `_fetch` returns and the step `_install` takes."""
+"""The type of the downloaded snapshot, which `_fetch` returns and `_install` accepts."""
 
 
 class LifeCycle(ABC, Generic[Fetched]):
-    """One database from the raftnode's start to its end. `Member` and `Replica` supply the steps."""
+    """Runs one database until the raftnode stops. `Member` and `Replica` implement the steps."""
 
     serves_while_fetching = True
 
     def __init__(self, context: Context) -> None:
         self.context = context
-        """That of the last opening."""
-        self._process, settings = context.process, context.settings
-        self.why_closed = "it is being started"
+        """The context that was created when the database was last opened."""
+        self._process = context.process
+        settings = context.settings
+        self.closed_reason = "The raftnode is starting."
+        """The reason why the database is closed, as one or more complete sentences."""
         self.first_ready = asyncio.Event()
-        self.worker_socket = AppSocketServer(
+        self.app_socket = AppSocketServer(
             settings.socket_path(context.name),
             command_bytes_max=settings.transaction_bytes_max,
             session=self.open_session,
         )
 
     def start(self) -> None:
-        """Open the database, or note that it needs a copy. Raise `StartupError` if neither helps."""
+        """Open the database, or schedule the download of a snapshot if it cannot be opened.
+
+        Raise `StartupError` if neither is possible.
+        """
         try:
             self._open()
-        except SnapshotNeeded as need:
-            self.context.need = need
+        except SnapshotNeeded as snapshot_needed:
+            self.context.snapshot_needed = snapshot_needed
             self.context.must_reopen.set()
-            self._await_copy(need)
+            self._await_snapshot(snapshot_needed)
 
     async def run(self) -> None:
-        """After `start`, serve until the raftnode stops. An error that no step handles ends that."""
-        process, name = self._process, self.context.name
+        """Serve until the raftnode stops. An error that no step handles stops the raftnode.
+
+        Call `start` first.
+        """
+        process = self._process
+        name = self.context.name
         try:
             with suppress(Stopped):
                 while True:
                     await self._serve_and_reopen()
             with suppress(Stopped):
-                await unless(process.hurry, self._drain())
-        except StartupError as refusal:
-            process.fail(f"{refusal}")
+                await cancel_on(process.stop_now, self._drain())
+        except StartupError as error:
+            process.fail(str(error))
         except Exception as error:
             if not isinstance(error, OSError | sqlite3.Error):
-                logger.exception("Group %s met an unexpected error.", name)
-            process.fail(f"Group {name} could not be opened anew: {error}")
-        await self.end()
+                logger.exception("Group %s encountered an unexpected error.", name)
+            process.fail(f"Group {name} could not be reopened: {error}")
+        await self.shut_down()
 
-    async def end(self) -> None:
-        """Close everything at once. Nothing that is durable is lost."""
-        self.worker_socket.stop()
+    async def shut_down(self) -> None:
+        """Close the socket and the database immediately. No durable data is lost."""
+        self.app_socket.stop()
         await self._close()
 
     async def _serve_and_reopen(self) -> None:
-        stop, context = self._process.stop, self.context
-        await unless(stop, context.must_reopen.wait())
+        stop = self._process.stop
+        context = self.context
+        await cancel_on(stop, context.must_reopen.wait())
         try:
             if not self.serves_while_fetching:
                 await self._close()
             fetched = None
-            if context.need is not None:
-                fetched = await unless(stop, self._fetch(context.need))
+            if context.snapshot_needed is not None:
+                fetched = await cancel_on(stop, self._fetch(context.snapshot_needed))
             await self._close()
-            if stop.is_set():  # A thread may still use the database.
+            if stop.is_set():  # A thread may still be using the database.
                 return
             if fetched is not None:
-                with suppress(
-                    SnapshotNeeded
-                ):  # The log is damaged too, which the opening finds again.
+                # If the log is corrupt too, opening the database below detects that again.
+                with suppress(SnapshotNeeded):
                     await self._install_when_unlocked(fetched)
             self.start()
         except Stopped:
             raise
         except Exception as error:
             await self._close()
-            await unless(stop, self._on_failure(error))
-            context.need = None
+            await cancel_on(stop, self._on_failure(error))
+            context.snapshot_needed = None
         finally:
-            context.copied_bytes = None
+            context.download_progress = None
 
     async def _install_when_unlocked(self, fetched: Fetched) -> None:
         path = self.context.database
@@ -117,35 +127,42 @@ class LifeCycle(ABC, Generic[Fetched]):
                 try:
                     return await offload(self._install, fetched)
                 except Locked as error:
-                    self.context.copied_bytes = None  # `raftctl resync` must not wait for ever.
-                    reason = f"A copy cannot replace {path}: another program keeps its write lock"
+                    # `raftctl resync` extends its deadline for as long as progress is reported.
+                    self.context.download_progress = None
+                    reason = (
+                        f"Cannot replace {path} with a snapshot because another program holds "
+                        "its write lock."
+                    )
                     if self._process.stop.is_set():
-                        raise StartupError(f"{reason}.") from error
-                    logger.warning("%s. End that program's transaction.", reason)
+                        raise StartupError(reason) from error
+                    logger.warning("%s End that program's transaction.", reason)
         finally:
             await offload(remove_database, copy_path(self.context))
 
-    # -- the steps -----------------------------------------------------------------------------
+    # -- The steps -----------------------------------------------------------------------------
 
     @abstractmethod
     def open_session(self, connection: Answering) -> Session:
-        """Return the handler for a worker's connection, also while the database is closed."""
+        """Return the session for a new application connection, even if the database is closed."""
 
     @abstractmethod
     def status(self) -> Status:
-        """Return what `raftctl status --json` prints, also while the database is closed."""
+        """Return the status for `raftctl status --json`, even if the database is closed."""
 
     @abstractmethod
     def _open(self) -> None:
-        """Open the files and start the parts, with a context that does not ask to be reopened."""
+        """Open the files and start the parts. Afterwards, `context.must_reopen` must be clear."""
 
     @abstractmethod
-    def _await_copy(self, need: SnapshotNeeded) -> None:
-        """Note why the database stays closed, or raise `StartupError` if no node can help."""
+    def _await_snapshot(self, snapshot_needed: SnapshotNeeded) -> None:
+        """Record why the database stays closed until a snapshot is installed.
+
+        Raise `StartupError` if there is no node that could provide a snapshot.
+        """
 
     @abstractmethod
-    async def _fetch(self, need: SnapshotNeeded) -> Fetched | None:
-        """Download a snapshot, however long that takes. Return None to reopen without one."""
+    async def _fetch(self, snapshot_needed: SnapshotNeeded) -> Fetched | None:
+        """Download a snapshot, with no timeout. Return None to reopen without a snapshot."""
 
     @abstractmethod
     async def _close(self) -> None:
@@ -157,8 +174,11 @@ class LifeCycle(ABC, Generic[Fetched]):
 
     @abstractmethod
     def _on_failure(self, error: Exception) -> Awaitable[None]:
-        """Return what to wait for until the next opening, or raise the error if that is no use."""
+        """Return an awaitable that delays the next attempt to open the database.
+
+        Re-raise the error if another attempt would not help.
+        """
 
     @abstractmethod
     async def _drain(self) -> None:
-        """Before a clean stop, give the writes that are under way a moment to finish."""
+        """Before a clean stop, wait briefly for pending writes to finish."""

@@ -1,48 +1,52 @@
-"""The bounds of a raftnode. Work that would exceed one is refused as busy, never queued."""
+"""The limits of a raftnode. Work that would exceed a limit is rejected as busy, never queued."""
 
 from __future__ import annotations
 
 WAITING_PROPOSALS_MAX = 8192
-"""The most proposals of this node's own workers that may wait for their outcome."""
+"""Maximum number of pending proposals from this node's application processes."""
 WAITING_BYTES_MAX = 256 * 1024 * 1024
-"""The most bytes of waiting proposals. A single proposal always fits, however large it is."""
+"""Maximum total size of pending proposals. A single proposal may exceed this limit."""
 
 RECENT_IDS_MAX = 16384
-"""The most proposal ids that a leader remembers, so that it does not append a retry again."""
+"""Maximum number of proposal ids that a leader keeps to avoid appending a retry twice."""
 
 LOG_QUEUE_BYTES_MAX = 128 * 1024 * 1024
-"""The most bytes of entries that may wait for the log writer. Above it, a leader refuses proposals
-as busy and a follower drops the entries that it receives.
+"""Maximum total size of the entries queued for the log writer. Above this limit, a leader rejects
+proposals as busy and a follower drops the entries that it receives.
 """
 APPLY_QUEUE_BYTES_MAX = 128 * 1024 * 1024
-"""The same bound for committed entries that wait for the applier."""
+"""Maximum total size of the committed entries queued for the applier."""
 APPLY_BATCH_ENTRIES_MAX = 512
-"""The most entries in one call of the applier, which holds SQLite's write lock for that time."""
+"""Maximum number of entries per applier batch. The applier holds SQLite's write lock throughout."""
 APPLY_BATCH_BYTES_MAX = 4 * 1024 * 1024
 
-WORKER_CONNECTIONS_MAX = 2048
-"""The most connections to one group's worker socket."""
-WORKER_FRAME_OVERHEAD = 64 * 1024
-"""The bytes that a frame may have in addition to a command of the largest size."""
-WORKER_INPUT_BYTES_MAX = 256 * 1024 * 1024
-"""The most bytes of incomplete frames on all connections. One large frame always fits."""
-WORKER_REQUESTS_MAX = 256
-"""The most unanswered requests on one connection."""
+APP_CONNECTIONS_MAX = 2048
+"""Maximum number of connections to one group's application socket."""
+APP_FRAME_OVERHEAD = 64 * 1024
+"""Number of bytes by which a frame may exceed the maximum size of a command."""
+APP_INPUT_BYTES_MAX = 256 * 1024 * 1024
+"""Maximum total size of incomplete frames on all connections. A single frame may exceed it."""
+APP_REQUESTS_MAX = 256
+"""Maximum number of outstanding requests on one connection."""
 
-REFRESHES_MAX = 8192
-"""The most reads that may wait for a read index. They share rounds, so each is only a callback."""
+WAITING_READS_MAX = 8192
+"""Maximum number of reads waiting for a read index. Reads share their round trips to the leader, so
+each waiting read costs only a callback.
+"""
 HELD_FORWARDS_MAX = 4096
-"""The most forwarded proposals that a leader holds back for a lock. It refuses more as busy."""
+"""Maximum number of forwarded proposals that a leader holds back while they wait for a lock.
+Further proposals are rejected as busy.
+"""
 HELD_BYTES_MAX = 64 * 1024 * 1024
-"""The most bytes of forwarded proposals that are held back."""
+"""Maximum total size of the forwarded proposals that a leader holds back."""
 TRANSFER_S = 2.0
-"""How long a leader waits for another node to take over."""
+"""Timeout for transferring leadership to another node."""
 DRAIN_S = 2.0
-"""How long a clean stop or a handover waits for the holder of the write lock, and how long a clean
-stop waits for pending proposals.
+"""How long a clean stop or a leadership transfer waits for the holder of the write lock, and how
+long a clean stop waits for pending proposals.
 """
 READY_LAG_MAX = 10_000
-"""The most committed entries that a ready node may still have to apply."""
+"""Maximum number of committed but unapplied entries that a ready node may have."""
 
 DISK_STALL_S = 5.0
 """A node is not ready while a write to its log has been running for longer than this."""
@@ -50,39 +54,45 @@ DISK_STALL_S = 5.0
 LOG_COMPACT_BYTES = 32 * 1024 * 1024
 """The log is compacted when this many of its bytes are no longer needed."""
 LOG_HELD_UP_BYTES = 64 * 1024 * 1024
-"""When this many bytes are kept only for a lagging member, the status names that member."""
+"""When this many bytes of log are kept only for a lagging member, the status names that member."""
 LOG_KEPT_BYTES = 128 * 1024 * 1024
-"""The most log that is kept for a member that is away. If that member lacks more, it fetches a
-snapshot, which takes no longer than the log would.
+"""Maximum amount of log that is kept for an absent member. A member that is further behind
+downloads a snapshot, which takes no longer than catching up from the log would.
 """
 FEED_KEPT_BYTES = 1024 * 1024 * 1024
-"""The most log that is kept for a reader of the feed, such as an archive that cannot be reached."""
-AWAY_MS = 60_000
-"""A member is away if the leader has not heard from it for this long."""
-AWAY_DATABASE_BYTES = 256 * 1024 * 1024
-"""It gets `AWAY_MS` more for each so many bytes of the database. A member is silent while it joins
-or installs a copy, and would need the next one if the log were compacted meanwhile.
+"""Maximum amount of log that is kept for a consumer of the feed, such as an unreachable archive."""
+ABSENCE_MS = 60_000
+"""A member counts as absent if the leader has had no contact with it for this long."""
+ABSENCE_DATABASE_BYTES = 256 * 1024 * 1024
+"""The absence timeout grows by `ABSENCE_MS` each time the database grows by this many bytes.
+
+A member sends no messages while it joins or installs a snapshot. If the log were compacted during
+that time, the member would immediately need another snapshot.
 """
 
-COPY_IDLE_S = 60.0
-"""A snapshot or an unfinished upload is dropped after this long without a request."""
+SNAPSHOT_IDLE_S = 60.0
+"""A snapshot or an unfinished upload is discarded after this long without a request."""
 
 LOG_INLINE_ENTRIES_MAX = 64
-"""The most entries in a batch that the event loop writes itself. The log thread writes others."""
+"""Maximum number of entries in a batch that the event loop writes to the log itself. Larger batches
+are written by the log thread.
+"""
 LOG_INLINE_BYTES_MAX = 64 * 1024
 LOG_INLINE_S = 0.002
-"""The event loop writes batches itself only while they take less than this on average."""
+"""The event loop writes batches itself only while their average duration is below this limit."""
 APPLY_INLINE_ENTRIES_MAX = 64
-"""The most entries in a batch that the event loop applies itself."""
+"""Maximum number of entries in a batch that the event loop applies itself."""
 APPLY_INLINE_BYTES_MAX = 32 * 1024
-"""The most bytes in such a batch. The applier also declines batches with long rows or with more
-than a few dozen rows, so that the event loop is blocked for a few milliseconds at most.
+"""Maximum size of a batch that the event loop applies itself. Batches with long rows or with more
+than a few dozen rows also go to the applier thread, so the event loop is blocked for a few
+milliseconds at most.
 """
 APPLY_INLINE_S = 0.005
-"""The event loop applies batches itself only while they take less than this on average. It is above
-`LOG_INLINE_S` because applying is mostly CPU work, which a thread would not finish sooner.
+"""The event loop applies batches itself only while their average duration is below this limit. The
+limit is higher than `LOG_INLINE_S` because applying is mostly CPU work, which a thread would not
+finish any sooner.
 """
 APPLY_INLINE_IN_A_ROW = 64
-"""The applier thread gets a batch after this many, so that it can checkpoint SQLite's write-ahead
-log when that is due.
+"""Maximum number of consecutive batches that the event loop applies itself. The next batch goes to
+the applier thread, so that the thread can checkpoint SQLite's write-ahead log if necessary.
 """

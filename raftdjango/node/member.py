@@ -1,10 +1,11 @@
 """The raftnode of a member, and the steps in the life cycle of each of its databases.
 
-Each opening creates a new `Group`, which keeps voting and storing entries while a snapshot is being
-downloaded. `members/plans.py` describes how the snapshot is obtained and installed.
+Each opening creates a new `Group`, which continues to vote and store entries while a snapshot is
+being downloaded. `members/plans.py` describes how the snapshot is obtained and installed.
 
 While a database is closed, the node has no connection to the other members, so it neither votes nor
-acknowledges entries. It still reports its status, and application processes wait as for a restart.
+acknowledges entries. It still reports its status, and application processes wait as they do during
+a restart.
 """
 
 from __future__ import annotations
@@ -21,11 +22,10 @@ from raftdjango.node.database.healing_history import HealingHistory
 from raftdjango.node.database.installing import unfinished_copies
 from raftdjango.node.database.stored_state import survey
 from raftdjango.node.errors import DatabaseCorrupt, LogLost, MustJoin, SnapshotNeeded
-from raftdjango.node.group import Group, Lasting
+from raftdjango.node.group import Group, RetainedState
 from raftdjango.node.guards.cloned_disks import refuse_copy
 from raftdjango.node.life_cycle import LifeCycle
 from raftdjango.node.link.lanes import ConnectionTurns
-from raftdjango.node.members.healing import TAKES_A_COPY
 from raftdjango.node.members.plans import (
     FetchedSnapshot,
     JoinPlan,
@@ -36,6 +36,7 @@ from raftdjango.node.members.plans import (
     install_snapshot,
 )
 from raftdjango.node.members.successor import Successor
+from raftdjango.node.problems import describe_not_ready, join_sentences, with_reason
 from raftdjango.node.process import Node
 from raftdjango.node.raft import watermarks
 from raftdjango.node.raft.faults import describe_full_disk, wait_for_space
@@ -45,8 +46,8 @@ from raftdjango.node.raft.state import GroupState
 from raftdjango.node.startup_checks import check_before_writing
 from raftdjango.node.status.audit_trail.keeper import AuditTrailKeeper
 from raftdjango.node.status.machine import MachineInfo
-from raftdjango.node.status.summary import down
-from raftdjango.node.tasks import every
+from raftdjango.node.status.summary import down_health
+from raftdjango.node.tasks import run_periodically
 from raftdjango.wire.peer_pb2 import Join
 
 if TYPE_CHECKING:
@@ -61,11 +62,12 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 BALANCE_S = 5.0
-"""How often this node checks whether it leads more than its share of the groups."""
-JOINS_ANEW = (
-    "it does not vote, and joins as a new member, which a majority of the members has to allow "
-    "without it"
+"""Interval between checks of whether this node leads more than its share of the groups."""
+_REJOIN_NOTICE = (
+    "The node will not vote until it has rejoined the cluster as a new member, which requires a "
+    "majority of the members to be available without it."
 )
+_RESYNC_NOTICE = "The node will download a snapshot from another member."
 
 
 class RaftNode(Node["Member"]):
@@ -74,9 +76,11 @@ class RaftNode(Node["Member"]):
     def __init__(
         self, settings: Settings, databases: Mapping[str, Path], *, join: Join | None = None
     ) -> None:
-        """With `join`, the node never forms a cluster, and asks to join each group that has no data.
+        """Create the node.
 
-        Without `join`, it asks only after a peer has reported that a cluster exists.
+        With `join`, the node never forms a cluster, and it requests to join every group for which
+        it has no data. Without `join`, it requests to join only after a peer has reported that a
+        cluster exists.
         """
         super().__init__(settings, databases, settings)
         self.join = join
@@ -86,11 +90,12 @@ class RaftNode(Node["Member"]):
         self.turns = ConnectionTurns()
 
     async def run(self) -> None:
-        self.tasks.start(every(BALANCE_S, self._balance))
+        self.tasks.start(run_periodically(BALANCE_S, self._balance))
         await super().run()
 
     def _balance(self) -> None:
-        balance_leaders([each.group.raft.leadership for each in self.groups.values() if each.group])
+        open_groups = [member.group for member in self.groups.values() if member.group]
+        balance_leaders([group.raft.leadership for group in open_groups])
 
     def _check_files(self) -> None:
         check_before_writing(self.settings, self.databases)
@@ -104,7 +109,7 @@ class RaftNode(Node["Member"]):
 
 @dataclass(frozen=True, slots=True)
 class _ClosedStatus:
-    """What the status adds to `why_closed` while the database is closed."""
+    """The information that the status adds to `closed_reason` while the database is closed."""
 
     remedy: str = ""
     is_disk_full: bool = False
@@ -117,32 +122,32 @@ class Member(LifeCycle[FetchedSnapshot]):
         context = Context(node, name, database)
         super().__init__(context)
         self._healing_history = HealingHistory(name, context.machine)
-        self._lasting = Lasting(
-            node.machine,
-            node.turns,
-            AuditTrailKeeper(context.directory, context.machine),
-            self.first_ready,
-            self.worker_socket,
+        self._retained = RetainedState(
+            machine=node.machine,
+            turns=node.turns,
+            audit_trail=AuditTrailKeeper(context.directory, context.machine),
+            first_ready=self.first_ready,
+            app_socket=self.app_socket,
             wants_to_join=node.join is not None,
         )
-        self._lasting.audit_trail.note("start", f"The raftnode of {context.machine} was started.")
+        self._retained.audit_trail.note("start", f"The raftnode on {context.machine} started.")
         self.group: Group | None = None
-        """None while the database is closed."""
+        """The open group, or None while the database is closed."""
         self._closed = _ClosedStatus()
         self._join_request = _initial_join_request(node, context)
-        """The request to send if the group has no data. None once the machine need not join."""
+        """The join request to send if the group has no data, or None if no join is needed."""
         self._plan: Plan | None = None
-        """How the database is being replaced. None again once it has been reopened."""
+        """The plan for replacing the database. It is reset when the database is reopened."""
         self._visible_index = 0
-        """The last entry that application processes may have read before the database was closed."""
+        """The last log index that was visible to applications before the database was closed."""
         self._must_resync = False
-        """Whether a snapshot was downloaded but not installed, so the next opening needs another."""
+        """Whether to resync after reopening, because a downloaded snapshot was not installed."""
         self._retry_index = 0
-        """The index that the next snapshot must include, after a snapshot was too old."""
+        """The minimum log index of the next snapshot, if the previous snapshot was too old."""
 
     @property
     def served(self) -> Group | None:
-        """The group that answers other nodes, or None while the database is closed."""
+        """The group that handles requests from other nodes, or None if the database is closed."""
         return self.group
 
     def open_session(self, connection: Answering) -> Session:
@@ -154,9 +159,11 @@ class Member(LifeCycle[FetchedSnapshot]):
         if self.group is not None:
             return self.group.status()
         context = self.context
-        reason = f"{self.why_closed}{self._closed.remedy}{context.waits_for}"
-        # A full disk can prevent the plan for a lost log from being made.
-        is_damaged = isinstance(context.need, LogLost) or bool(self._plan and self._plan.damage)
+        reason = join_sentences(self.closed_reason, self._closed.remedy, context.wait_reason)
+        # If the disk is full, the log may be lost without a plan having been created yet.
+        is_corrupt = isinstance(context.snapshot_needed, LogLost) or bool(
+            self._plan and self._plan.damage
+        )
         return {
             "node": context.machine,
             "group": context.name,
@@ -172,25 +179,25 @@ class Member(LifeCycle[FetchedSnapshot]):
             "expected": {},
             "ready": False,
             "not_ready_reason": reason,
-            "copied_bytes": context.copied_bytes,
+            "copied_bytes": context.download_progress,
             "may_serve_reads": False,
             "read_only": True,
             "differs": "",
-            "damage": reason if is_damaged else "",
-            "disk_low": self.why_closed if self._closed.is_disk_full else "",
-            "health": down(f"{context.machine} is not ready: {reason}"),
+            "damage": reason if is_corrupt else "",
+            "disk_low": self.closed_reason if self._closed.is_disk_full else "",
+            "health": down_health(describe_not_ready(context.machine, reason)),
         }
 
-    # -- the steps -----------------------------------------------------------------------------
+    # -- The steps -----------------------------------------------------------------------------
 
     def _open(self) -> None:
         context = self.context
-        self._reconnect_workers()
+        self._reconnect_apps()
         opened = open_group(
             context.settings, context.name, context.database, join=self._join_request is not None
         )
         try:
-            self.group = Group(GroupState(self._process, opened), self._lasting)
+            self.group = Group(GroupState(self._process, opened), self._retained)
         except BaseException:
             opened.close()
             raise
@@ -201,46 +208,52 @@ class Member(LifeCycle[FetchedSnapshot]):
             self._must_resync = False
             self.group.comparer.resync()
 
-    def _await_copy(self, need: SnapshotNeeded) -> None:
+    def _await_snapshot(self, snapshot_needed: SnapshotNeeded) -> None:
         """Choose the plan for a database that cannot be opened."""
         context = self.context
         applied, members = survey(context.database)
         if len(members or context.settings.nodes) <= 1:
-            raise need  # There is no other member to ask.
+            raise snapshot_needed  # No other member could provide a snapshot.
         context.format_version = applied.format_version
         context.applied_index = applied.applied_index
         context.cluster_id = applied.cluster_id or context.cluster_id
-        context.waits_for = ""
+        context.wait_reason = ""
 
-        if isinstance(need, MustJoin):
+        if isinstance(snapshot_needed, MustJoin):
             assert self._join_request is not None
             self._plan = JoinPlan(members=members, request=self._join_request)
-            self._stay_closed(need.reason)
+            self._stay_closed(snapshot_needed.reason)
             return
-        if isinstance(need, LogLost):
+        if isinstance(snapshot_needed, LogLost):
             successor = Successor(context, applied, members)
-            self._plan = RejoinPlan(members=members, damage=need.reason, successor=successor)
-            self._visible_index = 0  # There is no log from which the snapshot could catch up.
-            remedy = JOINS_ANEW
+            self._plan = RejoinPlan(
+                members=members, damage=snapshot_needed.reason, successor=successor
+            )
+            self._visible_index = 0  # Without a log, the node cannot catch up after a snapshot.
+            remedy = _REJOIN_NOTICE
         else:
-            if isinstance(need, DatabaseCorrupt):
-                context.damage = need.reason
-            self._plan = self._resync_plan(need, members, damage=need.reason)
+            if isinstance(snapshot_needed, DatabaseCorrupt):
+                context.corruption = snapshot_needed.reason
+            self._plan = self._resync_plan(
+                snapshot_needed, members, corruption=snapshot_needed.reason
+            )
             self._visible_index = watermarks.read_marks(context.directory).applied_index
-            remedy = TAKES_A_COPY
-        self._stay_closed(need.reason, f"; {remedy}")
-        logger.critical(
-            "Group %s, node %s: %s; %s.", context.name, context.machine, need.reason, remedy
-        )
+            remedy = _RESYNC_NOTICE
+        self._stay_closed(snapshot_needed.reason, remedy)
+        self._log_closed(join_sentences(snapshot_needed.reason, remedy))
 
-    def _resync_plan(self, need: SnapshotNeeded, members: Iterable[MemberRow], damage: str) -> Plan:
-        index_min = max(need.index_min, self._retry_index, 1)
-        return ResyncPlan(members=tuple(members), damage=damage, index_min=index_min)
+    def _resync_plan(
+        self, snapshot_needed: SnapshotNeeded, members: Iterable[MemberRow], corruption: str
+    ) -> Plan:
+        index_min = max(snapshot_needed.index_min, self._retry_index, 1)
+        return ResyncPlan(members=tuple(members), damage=corruption, index_min=index_min)
 
-    async def _fetch(self, need: SnapshotNeeded) -> FetchedSnapshot | None:
+    async def _fetch(self, snapshot_needed: SnapshotNeeded) -> FetchedSnapshot | None:
         if self.group is not None:  # A part of the open group has requested the snapshot.
             members = self.group.state.roster.members.values()
-            self._plan = self._resync_plan(need, members, damage=self.context.damage)
+            self._plan = self._resync_plan(
+                snapshot_needed, members, corruption=self.context.corruption
+            )
         plan = self._plan
         assert plan is not None
         if plan.damage:
@@ -258,39 +271,39 @@ class Member(LifeCycle[FetchedSnapshot]):
             return
         self.group = None
         if self._process.stop.is_set():
-            self._stay_closed("it is stopping")
-        elif self.context.need is not None:
-            self._stay_closed(self.context.need.reason)
+            self._stay_closed("The raftnode is stopping.")
+        elif self.context.snapshot_needed is not None:
+            self._stay_closed(self.context.snapshot_needed.reason)
         else:
-            self._stay_closed("it is reopening its files")
+            self._stay_closed("The raftnode is reopening the database.")
         await group.close()
         self._visible_index = group.database.applier.state.applied_index
 
     def _install(self, fetched: FetchedSnapshot) -> None:
-        # Corruption may have been found during the download. Installing resets `context.damage`.
-        damage = fetched.plan.damage or self.context.damage
+        # Corruption may have been detected during the download. Read it before installing the
+        # snapshot, which resets `context.corruption`.
+        corruption = fetched.plan.damage or self.context.corruption
         result = install_snapshot(self.context, fetched, self._visible_index)
         if isinstance(result, TooOld):
             self._retry_index = result.index_min
             return
-        if damage or result.kept_database:
-            self._lasting.healed = self._healing_history.on_healed(
-                damage or "its database is damaged", result.kept_log, result.kept_database
+        if corruption or result.kept_database:
+            self._retained.healed = self._healing_history.on_healed(
+                corruption or "The database was corrupt.", result.kept_log, result.kept_database
             )
-        self._lasting.is_from_copy = not isinstance(fetched.plan, JoinPlan)
+        self._retained.is_from_snapshot = not isinstance(fetched.plan, JoinPlan)
         self._join_request = None
         self._must_resync = False
         self._retry_index = 0
 
     def _on_failure(self, error: Exception) -> Awaitable[None]:
         context = self.context
-        if not (
-            full := [directory for directory in context.directories if is_full(error, directory)]
-        ):
+        full_directories = [path for path in context.directories if is_full(error, path)]
+        if not full_directories:
             raise error
-        context.waits_for = ""
-        self._stay_closed(describe_full_disk(context, full[0]), is_disk_full=True)
-        logger.critical("Group %s, node %s: %s.", context.name, context.machine, self.why_closed)
+        context.wait_reason = ""
+        self._stay_closed(describe_full_disk(context, full_directories[0]), is_disk_full=True)
+        self._log_closed(self.closed_reason)
         return wait_for_space(context)
 
     async def _drain(self) -> None:
@@ -298,22 +311,27 @@ class Member(LifeCycle[FetchedSnapshot]):
             await self.group.drain()
 
     def _stay_closed(self, reason: str, remedy: str = "", *, is_disk_full: bool = False) -> None:
-        self.why_closed = reason
+        self.closed_reason = reason
         self._closed = _ClosedStatus(remedy, is_disk_full)
-        with suppress(OSError):  # Creating the socket needs space. The opening tries again.
-            self._reconnect_workers()
+        # Creating the socket fails if the disk is full. Opening the database tries again.
+        with suppress(OSError):
+            self._reconnect_apps()
 
-    def _reconnect_workers(self) -> None:
-        """Make application processes reconnect, since their sessions belong to the previous state."""
-        if not self.worker_socket.is_stopped:
-            self.worker_socket.stop()
-            self.worker_socket.start()
+    def _log_closed(self, reason: str) -> None:
+        statement = f"Group {self.context.name} is out of service on node {self.context.machine}."
+        logger.critical("%s", with_reason(statement, reason))
+
+    def _reconnect_apps(self) -> None:
+        """Force application processes to reconnect, because their sessions are now outdated."""
+        if not self.app_socket.is_stopped:
+            self.app_socket.stop()
+            self.app_socket.start()
 
 
 def _initial_join_request(node: RaftNode, context: Context) -> Join | None:
-    """Return the request with which a group that has no data asks to join before it is opened."""
+    """Return the join request to send instead of opening a group that has no data, or None."""
     if node.join is None and unfinished_copies(context):
-        # A machine that joined automatically may have restarted during its first download, which
-        # opening the empty database would discard. A node that has data ignores this request.
+        # A machine that joined automatically may have restarted during its first download. Opening
+        # the empty database would discard that download. A node that has data ignores this request.
         return Join(url=context.settings.url, process=node.id, is_empty=True)
     return node.join

@@ -1,8 +1,9 @@
-"""The raftnode that a worker starts for a project without `NODES`: see `client/starter.py`.
+"""The raftnode that an application process starts for a project without `NODES`.
 
-Its users are the connections to its worker sockets. A process that has written keeps one open, in
-use or in its pool, and the system closes it however that process ends. The node ends when it has
-had no user for `LINGER_S`, or when another process claims `DATA_DIR`.
+See `client/starter.py` for the application's side. The node is in use while any connection to its
+application sockets is open. A process that has written keeps a connection open, either active or
+pooled, and the operating system closes it however the process exits. The node exits when it has
+been unused for `LINGER_S`, or when another process claims `DATA_DIR`.
 """
 
 from __future__ import annotations
@@ -31,91 +32,107 @@ from raftdjango.node.errors import StartupError
 from raftdjango.node.interpreter import log_to, run_node
 from raftdjango.node.member import RaftNode
 from raftdjango.node.sole_member import check_databases, check_logs
-from raftdjango.node.tasks import until
+from raftdjango.node.tasks import wait_until
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
 LINGER_S = 3.0
-"""This bridges the pause between two commands of a script, and a reload of `runserver`."""
+"""How long an unused node keeps running. This covers the pause between two commands of a script and
+a reload of `runserver`.
+"""
 READY_S = 5.0
-"""After this long, workers stop waiting for a node that is not ready, and it tells them why."""
+"""Timeout for the node to become ready. After that, the waiting application processes connect
+anyway and receive the reason why the node is not ready.
+"""
 WATCH_S = 0.1
 LISTEN = "127.0.0.1:0"
-"""Any free port will do, since there are no peers. So the node is in no other project's way."""
+"""The node has no peers, so it listens on any free port to avoid conflicts with other projects."""
 
 logger = logging.getLogger("raftdjango.node")
 
 
 class OnDemandNode(RaftNode):
-    """The only member of a cluster, which runs for as long as it is used."""
+    """The raftnode of a single-member cluster, which runs only while it is in use."""
 
-    takes_over = False
+    stops_on_demand_node = False
 
     def __init__(
-        self, settings: Settings, databases: Mapping[str, Path], running: FileLock
+        self, settings: Settings, databases: Mapping[str, Path], running_lock: FileLock
     ) -> None:
-        # Without a secret, any user of this machine could ask for a copy of the database.
+        # Without a secret, any user of this machine could download a snapshot of the database.
         secret = secrets.token_urlsafe(32)
         super().__init__(replace(settings, listen=LISTEN, secret=secret), databases)
-        self._running = running
+        self._running_lock = running_lock
         self._phase = "starting"
 
     async def run(self) -> None:
         """Serve until the node is no longer needed."""
-        logger.info("It was started on demand, and listens on port %d.", self.http.address[1])
+        logger.info(
+            "The raftnode was started on demand and is listening on port %d.", self.http.address[1]
+        )
         self._report("starting")
         self.tasks.start(self._announce())
-        watching = asyncio.ensure_future(self._watch())
+        watcher = asyncio.ensure_future(self._watch())
         await self.stop.wait()
-        self._report("stopping")  # Workers that come now wait for the end, and start the next node.
+        # Processes that need a node from now on wait for this node to exit and then start another.
+        self._report("stopping")
         await super().run()
-        watching.cancel()
+        watcher.cancel()
 
     def _check_files(self) -> None:
         check_databases(self.settings, self.databases)
         super()._check_files()
 
     async def _check_identity(self) -> None:
-        """It has no address and no peers, so each copy of a project is a site of its own."""
+        """Skip the check. Without an address or peers, each copy of a project is its own site."""
 
-    def _take_files(self) -> None:
+    def _prepare_data_dir(self) -> None:
         check_logs(self.settings, self.databases)
 
     def _report(self, phase: str) -> None:
         self._phase = phase
-        port, groups = self.http.address[1], list(self.databases)
-        write_report(self._running, Report(phase, port, groups, secret=self.settings.secret))
+        port = self.http.address[1]
+        groups = list(self.databases)
+        write_report(self._running_lock, Report(phase, port, groups, secret=self.settings.secret))
 
     async def _announce(self) -> None:
-        """Let the waiting workers go on once the node has caught up and reached its level."""
+        """Release the waiting processes once the node is ready and at the latest format version."""
         with suppress(TimeoutError):
             async with asyncio.timeout(READY_S):
                 await self.ready()
-                await until(
-                    lambda: all(
-                        g.context.format_version >= FORMAT_VERSION for g in self.groups.values()
-                    )
-                )
+                await wait_until(self._has_latest_format)
         if self._phase == "starting":
             self._report("serving")
 
+    def _has_latest_format(self) -> bool:
+        return all(group.context.format_version >= FORMAT_VERSION for group in self.groups.values())
+
     async def _watch(self) -> None:
-        loop, directory = asyncio.get_running_loop(), self.settings.data_dir
-        files = {path: _inode(path) for path in (directory / layout.LOCK, *self.databases.values())}
+        """Stop the node when it is idle, when `DATA_DIR` is claimed, or when its files vanish."""
+        loop = asyncio.get_running_loop()
+        directory = self.settings.data_dir
+        paths = (directory / layout.LOCK, *self.databases.values())
+        inodes = {path: _inode(path) for path in paths}
         used_at = loop.time()
         while True:
             await asyncio.sleep(WATCH_S)
-            if gone := [path for path, inode in files.items() if _inode(path) != inode]:
-                # A clean stop would write to the files of the next node, which have the same names.
-                logger.warning("The raftnode ends, since %s was moved or deleted.", gone[0])
-                os._exit(1)
-            is_used = any(len(group.worker_socket) for group in self.groups.values())
+            _exit_if_replaced(inodes)
+            is_used = any(len(group.app_socket) for group in self.groups.values())
             if is_used or self._phase == "starting":
                 used_at = loop.time()
-            is_due = loop.time() - used_at > LINGER_S or is_locked(directory / layout.CLAIM)
-            if is_due and not self.stop.is_set():
+            should_stop = loop.time() - used_at > LINGER_S or is_locked(directory / layout.CLAIM)
+            if should_stop and not self.stop.is_set():
                 self.request_stop()
+
+
+def _exit_if_replaced(inodes: Mapping[Path, int | None]) -> None:
+    """Exit immediately if any of the paths no longer refers to its original inode."""
+    replaced = [path for path, inode in inodes.items() if _inode(path) != inode]
+    if replaced:
+        # A clean stop would write to the next node's files, which have the same names.
+        logger.warning("The raftnode is exiting because %s was moved or deleted.", replaced[0])
+        os._exit(1)
 
 
 def _inode(path: Path) -> int | None:
@@ -126,12 +143,12 @@ def _inode(path: Path) -> int | None:
 
 
 def main() -> None:
-    """Run the node that the environment describes, and leave in its report how it has ended."""
+    """Run the node that the environment describes, and record the outcome in its report file."""
     order = json.loads(os.environ.pop(ORDER_VARIABLE))
-    running = FileLock(order["descriptor"])
+    running_lock = FileLock(order["descriptor"])
     settings = Settings(**{**order["settings"], "data_dir": Path(order["settings"]["data_dir"])})
     databases = {group: Path(path) for group, path in order["databases"].items()}
-    # The HTTP server needs Django's settings. Nobody can log in there without the project's users.
+    # The HTTP server needs Django's settings. It has no user accounts, so nobody can log in.
     django_settings.configure(
         INSTALLED_APPS=["django.contrib.auth", "django.contrib.contenttypes"],
         AUTHENTICATION_BACKENDS=["django.contrib.auth.backends.BaseBackend"],
@@ -142,10 +159,11 @@ def main() -> None:
     failure = ""
     try:
         if not is_locked(settings.data_dir / layout.CLAIM):
-            failure = run_node(lambda: OnDemandNode(settings, databases, running))
-    except DataDirInUse as refusal:
-        logger.info("%s", refusal)  # Another raftnode has come first.
-    except StartupError as refusal:
-        logger.error("%s", failure := str(refusal))
-    write_report(running, Report("failed", failure=failure) if failure else Report())
-    running.release()
+            failure = run_node(lambda: OnDemandNode(settings, databases, running_lock))
+    except DataDirInUse as error:
+        logger.info("%s", error)  # Another raftnode acquired the lock first.
+    except StartupError as error:
+        failure = str(error)
+        logger.error("%s", failure)
+    write_report(running_lock, Report("failed", failure=failure) if failure else Report())
+    running_lock.release()

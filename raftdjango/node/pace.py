@@ -1,17 +1,17 @@
-"""Measures whether some recurring work is fast enough to run on the event loop."""
+"""Measures whether a recurring operation is fast enough to run on the event loop."""
 
 from __future__ import annotations
 
 WINDOW = 8
 """The moving average covers roughly this many measurements."""
 OUTLIER = 2 * WINDOW
-"""A measurement counts as at most this multiple of the limit. One such outlier lifts the average
-above the limit, and half a dozen fast measurements bring it back.
+"""Each measurement is capped at this multiple of the limit. A single outlier of that size raises
+the average above the limit, and about six fast measurements bring the average back below it.
 """
 
 
 class Pace:
-    """The moving average of a duration. Any thread may add to it, but only one at a time."""
+    """The moving average of a duration. Any thread may update it, but not concurrently."""
 
     def __init__(self, limit_s: float) -> None:
         self._limit_s = limit_s
@@ -22,7 +22,7 @@ class Pace:
         """Whether the average is within the limit."""
         return self._average_s <= self._limit_s
 
-    def took(self, seconds: float) -> None:
-        """Add a measurement."""
-        counted_s = min(seconds, OUTLIER * self._limit_s)
-        self._average_s += (counted_s - self._average_s) / WINDOW
+    def record(self, seconds: float) -> None:
+        """Add a measured duration to the average."""
+        capped_s = min(seconds, OUTLIER * self._limit_s)
+        self._average_s += (capped_s - self._average_s) / WINDOW

@@ -1,7 +1,7 @@
 """Runs all replicated databases of this machine in one process and one event loop.
 
-Either all databases start or none does. The node runs until it is asked to stop, or until a database
-fails in a way that its life cycle cannot mend.
+Either all databases start or none of them do. The node runs until it is asked to stop, or until a
+database fails in a way that its life cycle cannot recover from.
 """
 
 from __future__ import annotations
@@ -37,53 +37,49 @@ class Node(Process, ABC, Generic[Role]):
     """A raftnode: its databases, its HTTP server and the lock on its data directory."""
 
     kind = "raftnode"
-    takes_over = True
-    """Whether it has a node end that was started on demand in its data directory."""
+    stops_on_demand_node = True
+    """Whether this node stops an on-demand raftnode that is using the same data directory."""
 
     def __init__(self, settings: Settings, databases: Mapping[str, Path], http: Settings) -> None:
-        """`databases` maps the name of each group to its file. `http` has the server's address."""
+        """Create the node.
+
+        `databases` maps each group's name to its database file. `http` contains the settings for
+        the HTTP server, such as its address.
+        """
         super().__init__(settings)
         self.databases = dict(databases)
         self.groups: dict[str, Role] = {}
         self.http = HttpServer(http, self)
         self.tasks = Tasks()
-        self._lock = DataDirLock(settings.data_dir, takes_over=self.takes_over)
+        self._lock = DataDirLock(settings.data_dir, takes_over=self.stops_on_demand_node)
         self._life_cycles: list[asyncio.Task[None]] = []
 
     async def start(self, *, owns_process: bool = False) -> None:
-        """Open all databases and begin to serve, or raise `StartupError` and leave nothing open.
+        """Open all databases and start serving, or raise `StartupError` and leave nothing open.
 
-        A node that `owns_process` may change how SQLite works in all of it.
+        If `owns_process` is true, the node may change SQLite settings for the whole process.
         """
         settings = self.settings
         try:
-            for database in self.databases.values():
-                check_not_in_use(database, settings.data_dir)
-            self._check_files()
-            self._lock.acquire()
-            if reason := clone_reason(settings.data_dir, BEING_CLONED):
-                raise StartupError(reason)
-            self._lock.add_databases(settings.node_id, self.databases.values())
+            self._lock_data_dir()
             if owns_process:
                 keep_temporary_files_in(settings.data_dir)
             await self._check_identity()
             await self.http.start()
-            self._take_files()
-            for name, database in self.databases.items():
-                self.groups[name] = group = self._make_group(name, database)
-                group.start()
-                group.worker_socket.start()
+            self._prepare_data_dir()
+            self._start_groups()
         except BaseException as error:
             self.stop.set()
-            await self._close(
-                f"{error}", [asyncio.ensure_future(g.end()) for g in self.groups.values()]
-            )
+            shutdowns = [asyncio.ensure_future(group.shut_down()) for group in self.groups.values()]
+            await self._close(str(error), shutdowns)
             if isinstance(error, OSError | sqlite3.Error):
-                raise StartupError(f"{error}. DATA_DIR is {settings.data_dir}.") from error
+                raise StartupError(
+                    f"The raftnode could not start: {error}. DATA_DIR is {settings.data_dir}."
+                ) from error
             raise
         self._life_cycles = [asyncio.ensure_future(group.run()) for group in self.groups.values()]
         logger.info(
-            "%s %s started: %s, groups %s, data in %s",
+            "Started %s %s at %s (groups: %s; data directory: %s).",
             self.kind,
             settings.node_id,
             self.http.settings.url,
@@ -91,34 +87,52 @@ class Node(Process, ABC, Generic[Role]):
             settings.data_dir,
         )
 
+    def _lock_data_dir(self) -> None:
+        """Check that this node may use its files, and acquire the locks on them."""
+        settings = self.settings
+        for database in self.databases.values():
+            check_not_in_use(database, settings.data_dir)
+        self._check_files()
+        self._lock.acquire()
+        if reason := clone_reason(settings.data_dir, BEING_CLONED):
+            raise StartupError(reason)
+        self._lock.add_databases(settings.node_id, self.databases.values())
+
+    def _start_groups(self) -> None:
+        for name, database in self.databases.items():
+            group = self._make_group(name, database)
+            self.groups[name] = group
+            group.start()
+            group.app_socket.start()
+
     async def ready(self) -> None:
-        """Wait until every database has been ready."""
+        """Wait until every database has been ready at least once."""
         for group in self.groups.values():
             await group.first_ready.wait()
 
     async def run(self) -> None:
-        """Serve until asked to stop, and wait until all is closed."""
+        """Serve until a stop is requested, and then wait until everything is closed."""
         await self.stop.wait()
-        if not self.hurry.is_set():
-            logger.info("%s %s is stopping", self.kind, self.settings.node_id)
+        if not self.stop_now.is_set():
+            logger.info("Stopping %s %s.", self.kind, self.settings.node_id)
         await self._close("", self._life_cycles)
-        logger.info("%s %s has stopped", self.kind, self.settings.node_id)
+        logger.info("Stopped %s %s.", self.kind, self.settings.node_id)
 
-    async def _close(self, reason: str, ending: list[asyncio.Task[None]]) -> None:
+    async def _close(self, reason: str, shutdowns: list[asyncio.Task[None]]) -> None:
         await self.tasks.close()
-        await asyncio.gather(*ending)
+        await asyncio.gather(*shutdowns)
         await self.http.stop()
         self._lock.release(reason or self.failure)
 
     @abstractmethod
     def _check_files(self) -> None:
-        """Raise `StartupError` for settings and files that do not fit. This writes nothing."""
+        """Raise `StartupError` if the settings or files are unusable. Do not write anything."""
 
     async def _check_identity(self) -> None:
-        """Raise `StartupError` if another machine has this one's identity."""
+        """Raise `StartupError` if another machine has the same identity as this node."""
 
-    def _take_files(self) -> None:
-        """Prepare `DATA_DIR`, once this node has its lock."""
+    def _prepare_data_dir(self) -> None:
+        """Prepare `DATA_DIR`. This is called after the node has acquired the directory's lock."""
 
     @abstractmethod
     def _make_group(self, name: str, database: Path) -> Role: ...

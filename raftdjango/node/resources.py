@@ -1,6 +1,7 @@
-"""What a raftnode needs of its machine besides its two folders: temporary space and descriptors.
+"""Manages the raftnode's temporary disk space and file descriptors.
 
-Equal machines run out of these at the same entry, so replication would not help.
+Identically configured machines would run out of these resources at the same entry, so replication
+offers no protection against a shortage.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.fileio.unix import IS_UNIX
 
-if IS_UNIX:  # Windows has no such module, but imports this one for raftctl.
+if IS_UNIX:  # raftctl also imports this file on Windows, which has no `resource` module.
     import resource
 
 if TYPE_CHECKING:
@@ -20,39 +21,45 @@ if TYPE_CHECKING:
 
 OPEN_FILES_WANTED = 65_536
 OPEN_FILES_RESERVED = 128
-"""Workers' connections leave so many descriptors for the log, the database and the peers."""
+"""Number of file descriptors that are reserved for the log, the database and the peers, and that
+application connections must not use.
+"""
 OPEN_FILES_RESERVED_FROM_HTTP = 64
-"""HTTP connections leave fewer, since those of the peers are among them."""
+"""Number of file descriptors that HTTP connections must not use. This reserve is smaller because
+peers also connect over HTTP.
+"""
 
 
 def keep_temporary_files_in(directory: Path) -> None:
-    """Have SQLite create the temporary files of this process in a folder that the node watches.
+    """Make SQLite create its temporary files in a directory whose free space the node monitors.
 
-    An entry that changes more than 64 KiB needs such a file, and a container may have no writable
-    `/tmp`. An operator's `SQLITE_TMPDIR` is respected. Call this before other threads use SQLite.
+    An entry that changes more than 64 KiB needs a temporary file, and a container may not have a
+    writable `/tmp`. A usable `SQLITE_TMPDIR` takes precedence. Call this function before other
+    threads use SQLite.
     """
-    chosen = os.environ.get("SQLITE_TMPDIR")
-    if chosen and os.access(chosen, os.W_OK | os.X_OK):
+    configured = os.environ.get("SQLITE_TMPDIR")
+    if configured and os.access(configured, os.W_OK | os.X_OK):
         return
-    # SQLite has read the environment when Python imported it, so only the PRAGMA still works.
+    # Setting the variable now would have no effect, because SQLite read it when it was imported.
     literal = str(directory.absolute()).replace("'", "''")
     with closing(sqlite3.connect(":memory:")) as connection:
         connection.execute(f"PRAGMA temp_store_directory = '{literal}'")
 
 
 def raise_open_files_limit() -> None:
-    """Raise the soft limit of open files, which systemd sets to 1,024, as far as is allowed."""
+    """Raise the soft limit on open files, which is only 1,024 by default under systemd."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = OPEN_FILES_WANTED if hard == resource.RLIM_INFINITY else min(hard, OPEN_FILES_WANTED)
     if soft != resource.RLIM_INFINITY and soft < wanted:
-        with suppress(ValueError, OSError):  # macOS allows fewer than its hard limit says.
+        with suppress(ValueError, OSError):  # On macOS, the real maximum is below the hard limit.
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 def is_reserved(descriptor: int, reserved: int = OPEN_FILES_RESERVED) -> bool:
-    """Return whether a new connection has taken one of the descriptors that the node needs itself.
+    """Return whether a new connection uses a file descriptor that is reserved for the node.
 
-    The system hands out the lowest free number, so all below this one are in use.
+    The operating system always allocates the lowest free descriptor, so all lower descriptors are
+    in use.
     """
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return soft != resource.RLIM_INFINITY and descriptor >= soft - reserved

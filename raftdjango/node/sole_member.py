@@ -1,6 +1,6 @@
-"""Checks that this machine's files belong to a cluster of one, before a node starts without `NODES`.
+"""Checks that this machine's files belong to a single-member cluster when `NODES` is not set.
 
-A member of a larger cluster must not run with settings that have lost its peers and its secret.
+A member of a larger cluster must not run with settings that omit its peers and its secret.
 """
 
 from __future__ import annotations
@@ -29,39 +29,47 @@ if TYPE_CHECKING:
 
 
 def check_databases(settings: Settings, databases: Mapping[str, Path]) -> None:
-    """Raise `StartupError` if a database has other members, or another's log. This only reads."""
+    """Raise `StartupError` if a database has other members or would use another database's log.
+
+    This function does not write anything.
+    """
     for group, database in databases.items():
-        _refuse_neighbours_log(settings.group_dir(group), database.resolve())
-        # A file that is new or damaged names no members. Its log does, if it has one.
+        _check_log_owner(settings.group_dir(group), database.resolve())
+        # A new or corrupt file lists no members. In that case, `check_logs` finds them in the log.
         with suppress(sqlite3.Error, UnicodeDecodeError):
             if not is_lost(database):
                 with closing(connect_read_only(database)) as connection:
                     rows = read_members(connection)
                 ids = [row.node_id for row in rows if row.role is not MemberRole.EXPECTED]
-                _refuse_others(settings, database, ids)
+                _check_no_other_members(settings, database, ids)
 
 
 def check_logs(settings: Settings, groups: Iterable[str]) -> None:
-    """Raise `StartupError` if a group's folder knows other members. Hold `DATA_DIR`'s lock."""
+    """Raise `StartupError` if a group's log or peer list mentions other members.
+
+    The caller must hold the lock on `DATA_DIR`.
+    """
     for directory in map(settings.group_dir, groups):
-        _refuse_others(
-            settings, directory, _members_in_log(settings, directory) or _peers_met(directory)
+        _check_no_other_members(
+            settings, directory, _members_in_log(settings, directory) or _known_peers(directory)
         )
 
 
-def _refuse_neighbours_log(directory: Path, database: Path) -> None:
-    """Files in one folder share the default `DATA_DIR`. Each would get the other's writes.
+def _check_log_owner(directory: Path, database: Path) -> None:
+    """Raise `StartupError` if the log belongs to another database file in the same directory.
 
-    A file in another folder is no obstacle, since the project may have been copied from there.
+    Database files in one directory share the default `DATA_DIR`, so each would receive the other's
+    writes. A log that belongs to a file in a different directory is accepted, because the project
+    may have been copied from there.
     """
     owner = recorded_database(directory)
     if owner is None or owner.parent != database.parent or is_lost(owner):
         return
     if not (database.exists() and owner.samefile(database)):
         raise StartupError(
-            f"{directory} has the log of {owner}, and NAME in DATABASES is now {database}. Give each "
-            f"database a RAFTDJANGO['DATA_DIR'] of its own. If the new file is to take the place "
-            f"of {owner.name}, move that one away."
+            f"{directory} contains the log of {owner}, but NAME in DATABASES is now {database}. "
+            "Give each database its own RAFTDJANGO['DATA_DIR']. If the new file is meant to "
+            f"replace {owner.name}, move the old file elsewhere."
         )
 
 
@@ -71,22 +79,22 @@ def _members_in_log(settings: Settings, directory: Path) -> frozenset[str]:
     with closing(open_log(directory)) as log:
         if not log.last_index:
             return frozenset()
-        alone = Membership(voters=frozenset({settings.node_id}))
-        return MembershipHistory.of(log, alone).current.members
+        initial_membership = Membership(voters=frozenset({settings.node_id}))
+        return MembershipHistory.of(log, initial_membership).current.members
 
 
-def _peers_met(directory: Path) -> list[str]:
-    """Return the nodes with which this one was about to form a cluster."""
+def _known_peers(directory: Path) -> list[str]:
+    """Return the nodes with which this node was about to form a cluster."""
     try:
         return list(json.loads((directory / layout.PEERS).read_bytes())["seen"])
     except (FileNotFoundError, ValueError, KeyError, TypeError):
-        return []  # Opening the group refuses a damaged file.
+        return []  # A corrupt file is reported later, when the group is opened.
 
 
-def _refuse_others(settings: Settings, path: Path, ids: Iterable[str]) -> None:
-    if others := sorted({member_name(each) for each in ids} - {settings.node_id}):
+def _check_no_other_members(settings: Settings, path: Path, ids: Iterable[str]) -> None:
+    if others := sorted({member_name(member_id) for member_id in ids} - {settings.node_id}):
         raise StartupError(
-            f"{path} belongs to a cluster with {', '.join(others)}, but this process is node "
-            f"{settings.node_id} and has no RAFTDJANGO['NODES']. Give it the cluster's settings, "
-            "and start the node with them: manage.py raftnode"
+            f"{path} belongs to a cluster that includes {', '.join(others)}, but this process is "
+            f"node {settings.node_id} and RAFTDJANGO['NODES'] is not set. Use the cluster's "
+            "settings, and start the node with: manage.py raftnode"
         )

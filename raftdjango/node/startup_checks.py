@@ -1,9 +1,11 @@
-"""Checks at start that settings, database file, identity and log belong together.
+"""Checks at startup that the settings, the database file, the identity and the log belong together.
 
-A database that is behind the end of the log is fine: the node applies the rest. If the database is
-missing or ends before the log begins, another member's snapshot replaces it. A database that is
-ahead of the log shows that the log has lost entries. One that belongs to another cluster, or to a
-data directory that is new, is refused: only the operator knows which is misplaced.
+* If the database is behind the end of the log, the node applies the remaining entries.
+* If the database is missing or older than the start of the log, another member's snapshot
+  replaces it.
+* If the database is ahead of the log, the log has lost entries.
+* If the database belongs to another cluster, or has applied entries although the data directory is
+  new, the node refuses to start. Only the operator can tell which of the two is misplaced.
 """
 
 from __future__ import annotations
@@ -36,15 +38,15 @@ if TYPE_CHECKING:
 
 
 def check_before_writing(settings: Settings, databases: Mapping[str, Path]) -> None:
-    """Run the checks that write nothing, and raise `StartupError` if one fails."""
+    """Run the read-only startup checks, and raise `StartupError` if any of them fails."""
     check_not_replica(settings.data_dir)
     check_address(settings)
     if settings.speaks_tls:
-        # Refuse unusable files now, before a machine that joins has become a member.
+        # Detect unusable certificate files now, before a joining machine becomes a member.
         ServerCertificate(settings)
     for name, database in databases.items():
         check_socket_path(settings.socket_path(name))
-        check_rights(settings.group_dir(name), database)
+        check_permissions(settings.group_dir(name), database)
         check_file(database, has_identity=(settings.group_dir(name) / layout.IDENTITY).exists())
 
 
@@ -53,40 +55,42 @@ def check_socket_path(path: Path) -> None:
     size = len(os.fsencode(path))
     if size > layout.SOCKET_PATH_BYTES_MAX:
         raise StartupError(
-            f"The worker socket would be {path}, which is {size} bytes long; the system "
-            f"allows {layout.SOCKET_PATH_BYTES_MAX}. Set RAFTDJANGO['DATA_DIR'] to a shorter path."
+            f"The path of the application socket, {path}, is {size} bytes long, but the system "
+            f"limit is {layout.SOCKET_PATH_BYTES_MAX}. Set RAFTDJANGO['DATA_DIR'] to a shorter "
+            "path."
         )
 
 
-def check_rights(group_dir: Path, database: Path) -> None:
-    """Refuse files that this user cannot use, such as those left by a first start as root."""
+def check_permissions(group_dir: Path, database: Path) -> None:
+    """Raise `StartupError` if a file is inaccessible, for example because root created it."""
     log = group_dir / layout.LOG_DIR
     files = [group_dir.parent / layout.LOCK, group_dir, log, log / layout.LOG_LOCK]
-    files += [database.with_name(database.name + end) for end in ("", "-wal", "-shm")]
+    files += [database.with_name(database.name + suffix) for suffix in ("", "-wal", "-shm")]
     files.append(lock_path(database))
     for path in files:
-        if place := first_inaccessible(path, for_creation=True):
-            me = current_user_name()
+        if inaccessible := first_inaccessible(path, for_creation=True):
             raise StartupError(
-                f"{inaccessible_reason(place)} {me} has to own what the raftnode uses: all of "
-                f"{group_dir.parent}, and {database} with its folder. Hand them over with chown, "
-                "or start the raftnode as the user that has them."
+                f"{inaccessible_reason(inaccessible)} The raftnode runs as {current_user_name()}, "
+                f"who must own everything in {group_dir.parent} as well as {database} and its "
+                "directory. Change their owner with chown, or start the raftnode as the user who "
+                "owns them."
             )
 
 
 def check_file(path: Path, *, has_identity: bool = False) -> None:
-    """Refuse a database file that has tables but was never adopted by a cluster.
+    """Raise `StartupError` if the database file has tables but was never adopted by a cluster.
 
-    If this node `has_identity`, it may be a member, which can heal a damaged file.
+    A corrupt file is accepted if `has_identity` is true, because the node may then be a member that
+    can heal the file.
     """
     if not path.parent.is_dir():
         raise StartupError(
-            f"The folder of database file {path} does not exist. Make it, or correct "
+            f"The directory of database file {path} does not exist. Create it, or correct "
             "NAME in DATABASES."
         )
     try:
-        # SQLite would delete the `-wal` beside an empty file.
-        problem = "" if is_lost(path) else not_adopted(path)
+        # Do not open an empty file, because SQLite would delete its `-wal` file.
+        problem = None if is_lost(path) else not_adopted(path)
     except (sqlite3.Error, UnicodeDecodeError) as error:
         if has_identity and may_be_corruption(error):
             return
@@ -96,16 +100,16 @@ def check_file(path: Path, *, has_identity: bool = False) -> None:
 
 
 def check_owner(path: Path, state: AppliedState, identity: Identity, group_dir: Path) -> None:
-    """Refuse a database of another group or cluster."""
+    """Raise `StartupError` if the database belongs to another group or cluster."""
     if state.group_name and state.group_name != identity.group:
         raise StartupError(
-            f"Database file {path} belongs to group {state.group_name!r}, and {group_dir} to group "
-            f"{identity.group!r}. Correct NAME or OPTIONS['raft']['group'] in DATABASES."
+            f"Database file {path} belongs to group {state.group_name!r}, but {group_dir} belongs "
+            f"to group {identity.group!r}. Correct NAME or OPTIONS['raft']['group'] in DATABASES."
         )
     if identity.cluster_id and state.cluster_id and identity.cluster_id != state.cluster_id:
         raise StartupError(
-            f"Database file {path} belongs to cluster {state.cluster_id.hex()}, and {group_dir} to "
-            f"cluster {identity.cluster_id.hex()}. Correct NAME in DATABASES or "
+            f"Database file {path} belongs to cluster {state.cluster_id.hex()}, but {group_dir} "
+            f"belongs to cluster {identity.cluster_id.hex()}. Correct NAME in DATABASES or "
             "RAFTDJANGO['DATA_DIR']."
         )
 
@@ -113,67 +117,81 @@ def check_owner(path: Path, state: AppliedState, identity: Identity, group_dir: 
 def check_state(
     path: Path, state: AppliedState, identity: Identity, log: LogReader, group_dir: Path
 ) -> None:
-    """Refuse a database that does not fit the identity and the log in the data directory."""
+    """Raise `StartupError` if the database does not match the data directory's identity and log."""
     check_owner(path, state, identity, group_dir)
+    index = state.applied_index
     stop_index = _read_stop_index(group_dir)
-    if 0 < state.applied_index < stop_index:
+    if 0 < index < stop_index:
         raise StartupError(
-            f"Database file {path} shows entry {state.applied_index}, and showed entry "
-            f"{stop_index} when this node was stopped: an older copy was put in its place. To "
-            "make that copy the state of the cluster, move it away, start the raftnodes, and "
-            f"say: {raftctl('restore', identity.group)} FILE. If only this machine's database was lost, "
-            "remove the copy: the node makes another from the log or takes another node's. To "
-            f"have the log applied to the copy, remove {group_dir / layout.STOP_INDEX}."
+            f"Database file {path} has been replaced with an older copy: it is at log index "
+            f"{index}, but it was at index {stop_index} when this node stopped. To restore the "
+            "whole cluster to that copy, move the file elsewhere, start the raftnodes, and run: "
+            f"{raftctl('restore', identity.group)} FILE. If only this machine's database was lost, "
+            "remove the copy, and the node will rebuild the database from the log or download it "
+            "from another node. To apply the log to the copy instead, remove "
+            f"{group_dir / layout.STOP_INDEX}."
         )
-    if state.applied_index < (index_min := log.first_index - 1):
-        # The file has to be replaced now, so an older one in its place is no mistake.
+    index_min = log.first_index - 1
+    if index < index_min:
+        # The file must be replaced anyway, so the next start must not reject the replacement for
+        # being older than the stop index.
         forget_stop_index(group_dir)
         raise DatabaseIncomplete(
-            f"Database file {path} is applied up to index {state.applied_index}, and the log "
-            f"begins at {log.first_index}: what was between them is gone. Put a copy of this file "
-            f"there that was made at index {index_min} or later, and start again: the log has the "
-            f"rest. If there is only a file of raftctl backup, move this file and {group_dir} "
-            f"away, start again, and run: {raftctl('adopt', identity.group)} FILE. If the cluster has other "
-            "members, just add them to RAFTDJANGO['NODES']: this node then copies their database.",
+            f"Database file {path} is at log index {index}, but the log begins at index "
+            f"{log.first_index}, so the entries in between are missing. Replace the file with a "
+            f"copy made at index {index_min} or later and restart the raftnode, which will apply "
+            "the remaining entries. If you only have a backup made by raftctl backup, move the "
+            f"database file and {group_dir} elsewhere, restart the raftnode, and run: "
+            f"{raftctl('adopt', identity.group)} FILE. If the cluster has other members, add them "
+            "to RAFTDJANGO['NODES'] instead, and this node will download a snapshot from them.",
             index_min,
         )
-    index = state.applied_index
     if index > log.last_index and not identity.cluster_id:
         raise StartupError(
-            f"Database file {path} is applied up to index {index}, beyond the end of the log at "
-            f"{log.last_index}: {group_dir} is new, so the log was lost or DATA_DIR points "
-            "elsewhere. Bring the log back. If it is gone for good and no other machine has the "
-            "data, go on from this file: manage.py raftctl recover. If other members have it, "
-            f"move {path} and {group_dir} away and start with: manage.py raftnode --join. If "
-            "the file was only copied along from another machine, such as from development, move "
-            "both away and start again."
+            f"Database file {path} is at log index {index}, but the log ends at index "
+            f"{log.last_index}. {group_dir} is new, so either the log was lost or DATA_DIR points "
+            "to the wrong directory. Restore the log if you can. If it is permanently lost and no "
+            "other machine has the data, continue from this file by running: manage.py raftctl "
+            f"recover. If other members have the data, move {path} and {group_dir} elsewhere and "
+            "run: manage.py raftnode --join. If the file was merely copied from another machine, "
+            "such as a development machine, move both elsewhere and restart the raftnode."
         )
+    _check_log_covers_database(state, log, group_dir)
+
+
+def _check_log_covers_database(state: AppliedState, log: LogReader, group_dir: Path) -> None:
+    """Raise `LogLost` if the log does not match the last entry that the database has applied."""
+    index = state.applied_index
     if index > log.last_index:
         raise LogLost(
-            f"its log was restored from an older copy, or lost its end (it ends at entry "
-            f"{log.last_index}, and the database has applied entry {index})",
+            "The log was truncated or restored from an older copy: it ends at entry "
+            f"{log.last_index}, but the database has applied entry {index}.",
             group_dir,
         )
     if index >= log.first_index and log.term(index) != state.applied_term:
         raise LogLost(
-            f"its log was restored from an older copy (it has entry {index} in term "
-            f"{log.term(index)}, and the database has applied one of term {state.applied_term})",
+            f"The log was restored from an older copy: its entry {index} is from term "
+            f"{log.term(index)}, but the entry that the database applied is from term "
+            f"{state.applied_term}.",
             group_dir,
         )
-    # A database with lost writes may be just as far as the copy that was about to replace it.
+    # A database with lost writes may have the same applied index as the snapshot that was about to
+    # replace it, so compare the term and the time as well.
     base = log.snapshot if index == log.first_index - 1 == log.last_index else None
     if base and (base.term, base.time_ms) != (state.applied_term, state.time_ms):
-        raise LogLost(f"its log goes on from another entry {index} than its database", group_dir)
+        raise LogLost(
+            f"The log and the database have different entries at index {index}.", group_dir
+        )
 
 
 def save_stop_index(path: Path, group_dir: Path, index: int) -> None:
-    """Save the applied index at a clean stop, so that the next start notices an older database."""
+    """Save the applied index at a clean stop, so the next start can detect an older database."""
     sync_database(path)
     write_atomically(group_dir / layout.STOP_INDEX, f"{index}\n")
 
 
 def forget_stop_index(group_dir: Path) -> None:
-    """Remove the saved index, because another database is about to replace this one."""
+    """Remove the saved stop index. Call this before the database is replaced."""
     (group_dir / layout.STOP_INDEX).unlink(missing_ok=True)
 
 

@@ -1,6 +1,7 @@
-"""What the raftnode's coroutines are made of: threads for slow work, timers, waits and back-off.
+"""Helpers for the raftnode's coroutines: threads for blocking work, timers, waits and backoff.
 
-The write path uses callbacks instead, since a task costs a write more than its bookkeeping does.
+The write path uses callbacks instead, because creating a task would cost more than all the other
+bookkeeping for a write.
 """
 
 from __future__ import annotations
@@ -18,19 +19,23 @@ T = TypeVar("T")
 
 
 class Stopped(Exception):
-    """The work was given up, because the raftnode stops or its group is closed."""
+    """The work was abandoned because the raftnode is stopping or the group was closed."""
 
 
 class Tasks:
-    """Tasks that end together. The event loop itself keeps only weak references to tasks."""
+    """A set of tasks that are cancelled together.
+
+    The set also keeps the tasks alive, because the event loop holds only weak references to them.
+    """
 
     def __init__(self) -> None:
-        self._tasks: dict[asyncio.Task[Any], None] = {}  # Ordered, so a simulation repeats.
+        # A dict preserves insertion order, which keeps simulations deterministic.
+        self._tasks: dict[asyncio.Task[Any], None] = {}
         self.is_closed = False
-        """Threads look at this, to give up work whose result nobody awaits any more."""
+        """Threads check this flag so that they can abandon work whose result is not needed."""
 
     def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Run a coroutine until it ends or until `close`. The event loop logs its error."""
+        """Run a coroutine until it finishes or `close` is called. Exceptions are only logged."""
         task = asyncio.ensure_future(work)
         self._tasks[task] = None
         task.add_done_callback(self._on_done)
@@ -39,12 +44,12 @@ class Tasks:
         return task
 
     def check(self) -> None:
-        """Raise `Stopped` after `close`. Any thread may call this."""
+        """Raise `Stopped` if `close` has been called. This is safe to call from any thread."""
         if self.is_closed:
-            raise Stopped("this node is being stopped")
+            raise Stopped("This node is stopping.")
 
     async def close(self) -> None:
-        """Cancel all tasks, and wait until they have ended."""
+        """Cancel all tasks and wait for them to finish."""
         self.is_closed = True
         for task in self._tasks:
             task.cancel()
@@ -58,36 +63,41 @@ class Tasks:
 
 
 async def offload(work: Callable[..., T], *arguments: object) -> T:
-    """Run blocking work in a thread of its own. If this is cancelled, the thread is left behind.
+    """Run blocking work in a new thread. If the caller is cancelled, the thread keeps running.
 
-    The event loop's executor would not do: a silent name server or storage would fill it, and
-    SQLite's integrity check would delay the end of the process.
+    The event loop's default executor is unsuitable for two reasons: calls to an unresponsive DNS
+    server or storage backend could occupy all its threads, and a running SQLite integrity check
+    would delay the exit of the process.
     """
     loop = asyncio.get_running_loop()
     future: asyncio.Future[T] = loop.create_future()
 
-    def settle(how: Callable[[Any], None], outcome: object) -> None:
+    def settle(set_outcome: Callable[[Any], None], outcome: object) -> None:
         if not future.cancelled():
-            how(outcome)
+            set_outcome(outcome)
 
     def run() -> None:
         try:
-            post(loop, settle, future.set_result, work(*arguments))
+            post_to_loop(loop, settle, future.set_result, work(*arguments))
         except Exception as error:
-            post(loop, settle, future.set_exception, error)
+            post_to_loop(loop, settle, future.set_exception, error)
 
     threading.Thread(target=run, name="raft-offload", daemon=True).start()
     return await future
 
 
-def post(loop: asyncio.AbstractEventLoop, call: Callable[..., object], *arguments: object) -> None:
-    """From another thread, have the event loop call a function."""
-    with suppress(RuntimeError):  # The raftnode has ended without waiting for the thread.
+def post_to_loop(
+    loop: asyncio.AbstractEventLoop, call: Callable[..., object], *arguments: object
+) -> None:
+    """Schedule a call on the event loop from another thread."""
+    with suppress(
+        RuntimeError
+    ):  # The event loop may have been closed while the thread was running.
         loop.call_soon_threadsafe(call, *arguments)
 
 
-async def every(period_s: float, work: Callable[[], object]) -> None:
-    """Call `work` now and then once in each period, also after an error, until cancelled."""
+async def run_periodically(period_s: float, work: Callable[[], object]) -> None:
+    """Call `work` immediately and then once per period until cancelled, even if it raises."""
     loop = asyncio.get_running_loop()
     timer: asyncio.Handle
 
@@ -104,15 +114,18 @@ async def every(period_s: float, work: Callable[[], object]) -> None:
 
 
 def next_tick(loop: asyncio.AbstractEventLoop, period_s: float) -> float:
-    """Return the next multiple of a period. All timers use these, so an idle node wakes seldom."""
-    # The extra tenth allows for a timer that fired early by the clock's resolution.
+    """Return the next loop time that is a multiple of the period.
+
+    Aligning timers in this way makes them fire together, so an idle node wakes up less often.
+    """
+    # The extra tenth of a period allows for a timer that fired early due to clock resolution.
     return int(loop.time() / period_s + 1.1) * period_s
 
 
-async def until(
+async def wait_until(
     condition: Callable[[], object], timeout_s: float = math.inf, *, pause_s: float = 0.01
 ) -> bool:
-    """Wait until the condition is true, and return False if the timeout comes first."""
+    """Wait until the condition is true. Return False if the timeout expires first."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout_s
     while not condition():
@@ -123,22 +136,24 @@ async def until(
 
 
 async def wait_for(event: asyncio.Event, timeout_s: float) -> bool:
-    """Wait until the event is set, and return False if the timeout comes first."""
-    # Not `asyncio.wait_for`: in Python 3.11 it drops a cancellation that comes with the event.
+    """Wait until the event is set. Return False if the timeout expires first."""
+    # Avoid `asyncio.wait_for`, which in Python 3.11 loses a cancellation that arrives at the same
+    # time as the event.
     with suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
             await event.wait()
     return event.is_set()
 
 
-async def unless(event: asyncio.Event, work: Awaitable[T]) -> T:
-    """Return the result of `work`. If the event is set first, cancel it and raise `Stopped`."""
-    task, waiting = asyncio.ensure_future(work), asyncio.ensure_future(event.wait())
+async def cancel_on(event: asyncio.Event, work: Awaitable[T]) -> T:
+    """Return the result of `work`, or cancel it and raise `Stopped` if the event is set first."""
+    task = asyncio.ensure_future(work)
+    event_waiter = asyncio.ensure_future(event.wait())
     try:
         if not event.is_set():
-            await asyncio.wait([task, waiting], return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait([task, event_waiter], return_when=asyncio.FIRST_COMPLETED)
     finally:
-        waiting.cancel()
+        event_waiter.cancel()
         if task.cancel():
             await asyncio.wait([task])
     if task.cancelled():
@@ -147,7 +162,8 @@ async def unless(event: asyncio.Event, work: Awaitable[T]) -> T:
 
 
 def back_off(first_s: float, longest_s: float) -> Iterator[float]:
-    """Yield pauses between attempts, each twice as long as the one before, up to a limit."""
+    """Yield exponentially growing retry delays, from `first_s` up to a maximum of `longest_s`."""
+    delay_s = first_s
     while True:
-        yield min(first_s, longest_s)
-        first_s = min(2 * first_s, longest_s)
+        yield min(delay_s, longest_s)
+        delay_s = min(2 * delay_s, longest_s)

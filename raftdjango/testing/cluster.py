@@ -35,7 +35,7 @@ from raftdjango.entries import (
     encode_command,
 )
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.node.status.reports import unreported
+from raftdjango.node.status.reports import unreported_row
 from raftdjango.node.status.summary import summarize
 from raftdjango.sql.schema import has_table
 from raftdjango.system_tables.events import WATCHERS
@@ -360,7 +360,7 @@ class InProcessClient:
         """Return the status of a cluster whose only member is its leader."""
         index = self.refresh(timeout_s=timeout_s)
         member: MemberStatus = {
-            **unreported(MemberState.UP),
+            **unreported_row(MemberState.UP),
             "id": "test",
             "address": "",
             "role": "leader",

@@ -10,8 +10,8 @@ from unittest import mock
 from raftdjango.client.interface import not_reached
 from raftdjango.node.problems import Kind, Problems
 from raftdjango.node.status.condition import LAG_ENTRIES_MAX, condition_of
-from raftdjango.node.status.reports import unreported
-from raftdjango.node.status.summary import down, summarize
+from raftdjango.node.status.reports import unreported_row
+from raftdjango.node.status.summary import down_health, summarize
 from raftdjango.ops.health import status as status_module
 from raftdjango.wire.status import MemberState
 
@@ -75,7 +75,7 @@ CLOSED_STATUS: dict[str, Any] = {
     "expected": {},
     "ready": False,
     "not_ready_reason": "it reopens its database",
-    "health": down("n1 is not ready: it reopens its database"),
+    "health": down_health("n1 is not ready: it reopens its database"),
 }
 """What a member says while its database is closed."""
 WARNINGS = {"stuck_warning": Kind.STUCK_ENTRY, "disk_low": Kind.DISK_LOW}
@@ -95,7 +95,7 @@ def own_facts(status: dict[str, Any], *, is_behind: bool = False) -> dict[str, A
     warnings = [record(kind, status[key]) for key, kind in WARNINGS.items() if key in status]
     state, reported = condition_of(reason, warnings, is_behind=is_behind)
     problems = [problem.to_member_json() for problem in reported]
-    return unreported(state) | {"reason": text, "reason_code": code, "problems": problems}
+    return unreported_row(state) | {"reason": text, "reason_code": code, "problems": problems}
 
 
 def with_health(status: dict[str, Any]) -> dict[str, Any]:
@@ -108,12 +108,12 @@ def with_health(status: dict[str, Any]) -> dict[str, Any]:
         if row["id"] == status["node"]:
             facts = own_facts(status)
         elif heard_ms is None:
-            facts = unreported(MemberState.UNKNOWN)
+            facts = unreported_row(MemberState.UNKNOWN)
         elif heard_ms >= 3000:
-            facts = unreported(MemberState.DOWN)
+            facts = unreported_row(MemberState.DOWN)
         else:
             is_behind = (row["lag"] or 0) > LAG_ENTRIES_MAX
-            facts = unreported(MemberState.BEHIND if is_behind else MemberState.UP)
+            facts = unreported_row(MemberState.BEHIND if is_behind else MemberState.UP)
         return {**facts, "heard_ms": heard_ms, **row}
 
     members = [described(row) for row in status["members"]]

@@ -17,9 +17,9 @@ from google.protobuf.message import DecodeError
 
 from raftdjango.node.app_socket.frames import parse_frame, parse_large_frame
 from raftdjango.node.limits import (
-    WORKER_CONNECTIONS_MAX,
-    WORKER_FRAME_OVERHEAD,
-    WORKER_INPUT_BYTES_MAX,
+    APP_CONNECTIONS_MAX,
+    APP_FRAME_OVERHEAD,
+    APP_INPUT_BYTES_MAX,
 )
 from raftdjango.node.link.sockets import sending_at_once
 from raftdjango.node.resources import is_reserved
@@ -71,7 +71,7 @@ class AppSocketServer:
         self._connections: set[Connection] = set()
         self._input_bytes = 0
         self._paused: list[Connection] = []
-        self.frame_bytes_max = command_bytes_max + WORKER_FRAME_OVERHEAD
+        self.frame_bytes_max = command_bytes_max + APP_FRAME_OVERHEAD
 
     def __len__(self) -> int:
         return len(self._connections)
@@ -135,7 +135,7 @@ class AppSocketServer:
 
     def open_session(self, connection: Connection) -> Session | None:
         """Return a session for a new connection, or None if there are too many connections."""
-        if len(self._connections) >= WORKER_CONNECTIONS_MAX:
+        if len(self._connections) >= APP_CONNECTIONS_MAX:
             return None
         self._connections.add(connection)
         return self._session(connection)
@@ -151,7 +151,7 @@ class AppSocketServer:
 
         If not, the connection must pause until its `retry_reservation` is called.
         """
-        if self._input_bytes and self._input_bytes + size > WORKER_INPUT_BYTES_MAX:
+        if self._input_bytes and self._input_bytes + size > APP_INPUT_BYTES_MAX:
             self._paused.append(connection)
             return False
         self._input_bytes += size

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Protocol
 from raftdjango import __version__
 from raftdjango.entries import ApplyResultKind, encode_apply_result
 from raftdjango.entries.locked_rows import is_write
-from raftdjango.node.limits import WORKER_REQUESTS_MAX
-from raftdjango.node.problems import Blocks, Kind
+from raftdjango.node.limits import APP_REQUESTS_MAX
+from raftdjango.node.problems import Blocks, Kind, describe_not_ready
 from raftdjango.node.raft.proposals.pending import NodeRefusal, Reason
 from raftdjango.wire import application_pb2
 from raftdjango.wire.releases import app_too_old, is_supported
@@ -87,7 +87,7 @@ class AppSession:
         handler = self._HANDLERS.get(body or "")
         if handler is None or not self._is_greeted:
             connection.malformed(request.sequence, "expected a hello first, then requests")
-        elif self._unanswered >= WORKER_REQUESTS_MAX:
+        elif self._unanswered >= APP_REQUESTS_MAX:
             connection.refuse(
                 request.sequence, application_pb2.ErrorResponse.BUSY, "too many unanswered requests"
             )
@@ -333,7 +333,9 @@ class ClosedSession:
             case "get_status":
                 answer.status.json = json.dumps(self._member.status())
             case _:
-                reason = f"on node {context.machine} {self._member.status()['not_ready_reason']}."
+                reason = describe_not_ready(
+                    f"Node {context.machine}", self._member.status()["not_ready_reason"]
+                )
                 answer.error.reason, answer.error.message = (
                     (
                         application_pb2.ErrorResponse.STOPPED_APPLYING,

@@ -35,8 +35,8 @@ from raftdjango.node.archiving.segments import SegmentWriter
 from raftdjango.node.archiving.site_mark import mark_site
 from raftdjango.node.context import Part
 from raftdjango.node.limits import LOG_KEPT_BYTES
-from raftdjango.node.problems import DIFFERING, Blocks, Kind, sentence
-from raftdjango.node.tasks import Stopped, every, offload, post
+from raftdjango.node.problems import DIVERGED_KINDS, Blocks, Kind, sentence
+from raftdjango.node.tasks import Stopped, offload, post_to_loop, run_periodically
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -105,8 +105,10 @@ class Archiver(Part):
         self._comparer = comparer
         self._proposals = raft.proposals
         loop = asyncio.get_running_loop()
-        propose_comparison = partial(post, loop, comparer.propose)
-        self._propose_barrier_threadsafe = partial(post, loop, raft.proposals.submit_own, Barrier())
+        propose_comparison = partial(post_to_loop, loop, comparer.propose)
+        self._propose_barrier_threadsafe = partial(
+            post_to_loop, loop, raft.proposals.submit_own, Barrier()
+        )
         self._staging = BaseBackupStaging(
             state.database, state.directory, propose_comparison=propose_comparison
         )
@@ -149,7 +151,7 @@ class Archiver(Part):
     async def run(self) -> None:
         self._segment_thread.start()
         self._maintenance_thread.start()
-        await every(1.0, self._tick)
+        await run_periodically(1.0, self._tick)
 
     def status(self) -> Status:
         return {"archive": self._archive_status()}
@@ -338,7 +340,7 @@ class Archiver(Part):
     def _update_feed(self) -> None:
         """Bring the feed up to date, first discarding unreliable data if this node has diverged."""
         feed = self._feed
-        if any(self._state.problems[kind] for kind in DIFFERING):
+        if any(self._state.problems[kind] for kind in DIVERGED_KINDS):
             feed.forget()
             for index in self._staging.restore_indexes():
                 self._staging.delete_restore(index)

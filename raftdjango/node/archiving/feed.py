@@ -31,7 +31,7 @@ from raftdjango.node.context import Part
 from raftdjango.node.limits import APPLY_BATCH_BYTES_MAX, FEED_KEPT_BYTES, LOG_COMPACT_BYTES
 from raftdjango.node.problems import Kind
 from raftdjango.node.raft.loop import monotonic_ms
-from raftdjango.node.tasks import every, offload
+from raftdjango.node.tasks import offload, run_periodically
 from raftdjango.system_tables.schema import OUTCOME_GRACE_MS, stored_outcome
 
 if TYPE_CHECKING:
@@ -108,7 +108,7 @@ class Feed(Part):
     # -- Event loop ----------------------------------------------------------------------------
 
     async def run(self) -> None:
-        await every(1.0, self._tick)
+        await run_periodically(1.0, self._tick)
 
     async def close(self) -> None:
         """Save the metadata of any queued batches and close the metadata store."""

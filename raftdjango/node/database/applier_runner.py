@@ -33,7 +33,7 @@ from raftdjango.node.limits import (
     APPLY_INLINE_S,
 )
 from raftdjango.node.pace import Pace
-from raftdjango.node.tasks import post
+from raftdjango.node.tasks import post_to_loop
 
 if TYPE_CHECKING:
     import asyncio
@@ -205,7 +205,7 @@ class ApplierRunner:
         except BaseException as error:
             self._fail(error)
             return True
-        self._pace.took(time.monotonic() - started_at)
+        self._pace.record(time.monotonic() - started_at)
         self._report(done)
         return True
 
@@ -242,7 +242,7 @@ class ApplierRunner:
                     return
                 self._apply(batch)
         except BaseException as error:
-            post(self._loop, self._fail, error)
+            post_to_loop(self._loop, self._fail, error)
 
     def _do_chore(self, chore: Callable[[], object]) -> bool:
         """Repeat a chore until it gets SQLite's write lock. Return False if the runner ends first."""
@@ -300,7 +300,7 @@ class ApplierRunner:
                 batch = batch[count:]
                 continue
             # Time spent waiting for SQLite's lock counts, because the next batch may wait as long.
-            self._pace.took(time.monotonic() - started_at)
+            self._pace.record(time.monotonic() - started_at)
             self._post_batch(batch, applied)
             return
 
@@ -309,7 +309,7 @@ class ApplierRunner:
         self._done.append(self._summarize(batch, applied))
         if not self._is_delivery_posted:
             self._is_delivery_posted = True
-            post(self._loop, self._deliver)
+            post_to_loop(self._loop, self._deliver)
 
     # -- on whichever has entries --------------------------------------------------------------
 

@@ -25,7 +25,7 @@ from raftdjango.node.context import Part
 from raftdjango.node.database.integrity_check import Damaged, Examination
 from raftdjango.node.link.calls import Declined, GetDigests
 from raftdjango.node.problems import Blocks, Kind
-from raftdjango.node.tasks import back_off, every, offload, post
+from raftdjango.node.tasks import back_off, offload, post_to_loop, run_periodically
 from raftdjango.wire.peer_pb2 import CallEnvelope
 from raftdjango.wire.releases import too_old
 
@@ -123,7 +123,7 @@ class Comparer(Part, ABC):
         return {GetDigests: self.give_digests}
 
     async def run(self) -> None:
-        await every(1.0, self._propose_if_suspect)
+        await run_periodically(1.0, self._propose_if_suspect)
 
     def status(self) -> Status:
         return {"suspect": self._marker.is_suspect, "compared_index": self.equal_at or None}
@@ -159,7 +159,7 @@ class Comparer(Part, ABC):
             self._examinations[index] = Examination(self._context.database)
             is_equal: Future[bool] = Future()
             self.on_comparison(index, is_equal)
-            post(self._loop, self._start, index, is_equal)
+            post_to_loop(self._loop, self._start, index, is_equal)
 
     def _start(self, index: int, is_equal: Future[bool]) -> None:
         examination = self._examinations[index]
@@ -239,7 +239,7 @@ class Comparer(Part, ABC):
         self._context.stale_indexes |= names
 
     def _suspect_from_applier(self, warning: str) -> None:
-        post(self._loop, self._suspect, self._applier.state.applied_index, warning)
+        post_to_loop(self._loop, self._suspect, self._applier.state.applied_index, warning)
 
     def _suspect(self, applied_index: int, warning: str) -> None:
         context = self._context

@@ -26,7 +26,7 @@ from raftdjango.node.context import Part
 from raftdjango.node.database.quarantine import is_lost
 from raftdjango.node.errors import SnapshotNeeded
 from raftdjango.node.problems import Kind
-from raftdjango.node.tasks import every, offload
+from raftdjango.node.tasks import offload, run_periodically
 from raftdjango.sql.estimates import ProgressEstimator
 from raftdjango.sql.integrity import (
     describe_corruption,
@@ -69,7 +69,7 @@ class CorruptionMonitor(Part):
             self._begin_check()
 
     async def run(self) -> None:
-        await every(1.0, self._look)
+        await run_periodically(1.0, self._look)
 
     def on_damage(self, finding: str) -> None:
         """Have the database replaced, because a check has found this damage in it."""
@@ -100,8 +100,8 @@ class CorruptionMonitor(Part):
 
     def _on_found(self, reason: str) -> None:
         context = self._context
-        if not context.damage and not self._tasks.is_closed:
-            context.damage = reason
+        if not context.corruption and not self._tasks.is_closed:
+            context.corruption = reason
             report_corruption(context.directory)  # After a restart the file is checked again.
             self._heal(reason)
 
@@ -116,7 +116,7 @@ class CorruptionMonitor(Part):
 
     def _look(self) -> None:
         context = self._context
-        if context.damage or self.notice_loss() or context.now() < self._check_at:
+        if context.corruption or self.notice_loss() or context.now() < self._check_at:
             return
         if is_corruption_reported(context.directory):
             self._begin_check()
@@ -135,7 +135,7 @@ class CorruptionMonitor(Part):
             logger.warning("%s could not be checked for damage: %s", self._path, error)
             finding = ""
         self._check_at = context.now() + max(CHECK_AGAIN_S, 10 * (context.now() - began))
-        if context.damage or self.notice_loss():
+        if context.corruption or self.notice_loss():
             return
         if finding and finding != self.shared_finding:
             self._on_finding(finding)

@@ -7,6 +7,8 @@ import logging
 import time
 from typing import TYPE_CHECKING
 
+from raftdjango.node.problems import sentence, with_reason
+
 if TYPE_CHECKING:
     from pathlib import Path
 
@@ -44,8 +46,8 @@ class HealingHistory:
 
     def on_healed(self, reason: str, *kept: Path | None) -> str:
         """Log and return the line that a copy has replaced damaged files, and where those are."""
-        line = f"healed with a copy after it found that {reason}"
+        line = with_reason("healed with a copy.", reason)
         if paths := [str(path) for path in kept if path is not None]:
-            line += f"; the damaged files are kept as {' and '.join(paths)}"
-        logger.warning("Group %s, node %s: %s.", self._group, self._machine, line)
+            line += f" The damaged files are kept as {' and '.join(paths)}"
+        logger.warning("Group %s, node %s: %s", self._group, self._machine, sentence(line))
         return line

@@ -90,7 +90,7 @@ class Download:
         """Have a node make a copy as of `index_min` or later, and return its description."""
         pauses = back_off(*ASK_AGAIN_S)
         while not (head := await node.call(GetSnapshot(index_min))).digest:
-            self._context.copied_bytes = 0, 0
+            self._context.download_progress = 0, 0
             await asyncio.sleep(next(pauses))
         if self._file is None or self._file.digest != head.digest:
             await self._drop(but=head.digest)
@@ -111,7 +111,7 @@ class Download:
         """Say if the copy does not fit: as a file, and on its way into the database."""
         context, database = self._context, self._context.database.resolve()
         # A file that is replaced need not grow, unless it is on a disk without the copy.
-        stays = not context.damage and (context.applied_index or _is_open(database))
+        stays = not context.corruption and (context.applied_index or _is_open(database))
         needed = head.size + (bytes_needed_to_replace(database, head.size) if stays else head.size)
         reason = describe_shortage(context.directories, needed - self.received, 1)
         return reason and f"copy of {head.size >> 20} MiB has to wait for room: {reason}"
@@ -153,15 +153,15 @@ class Download:
                     raise CallFailed("malformed", "it ends too early")
                 chunk_bytes = min(chunk_bytes, len(data))
                 await offload(file.add, data)
-                context.copied_bytes = file.received, file.size
+                context.download_progress = file.received, file.size
                 if time.monotonic() - logged_at > PROGRESS_S:
                     here = (
                         f"{file.received >> 20} of {file.size >> 20} MiB of the database are here"
                     )
-                    logged_at, context.waits_for = time.monotonic(), f" ({here})"
+                    logged_at, context.wait_reason = time.monotonic(), f" ({here})"
                     logger.info("%s", here)
         finally:
-            context.waits_for = ""
+            context.wait_reason = ""
             for task in coming:
                 task.cancel()
             await asyncio.gather(*coming, return_exceptions=True)
@@ -184,8 +184,8 @@ def install(context: Context) -> Path | None:
     # A file that is only empty stays too: nothing shows whether workers have it open.
     stays = context.applied_index or (database.exists() and is_lost(database))
     has_leftovers = is_lost(database) and any([*file_identities(database).values()][1:])
-    if is_set_aside := bool(context.damage) or has_leftovers:
-        kept, context.damage = quarantine_database(database), ""
+    if is_set_aside := bool(context.corruption) or has_leftovers:
+        kept, context.corruption = quarantine_database(database), ""
     try:
         if (stays and not is_set_aside) or not _move_in(copy_path(context), database):
             _copy_in(context)

@@ -15,7 +15,7 @@ from raftdjango.node.database.long_entry import LongEntry
 from raftdjango.node.database.sqlite_lock_holder import process_with_lock
 from raftdjango.node.database.stale_indexes import StaleIndexes
 from raftdjango.node.problems import Kind
-from raftdjango.node.tasks import every, next_tick, offload
+from raftdjango.node.tasks import next_tick, offload, run_periodically
 from raftdjango.system_tables.members import read_members
 
 if TYPE_CHECKING:
@@ -74,7 +74,7 @@ class LocalDatabase(Part):
     async def run(self) -> None:
         self.runner.start()
         self._context.tasks.start(self._keep_wal_small())
-        await every(1.0, self._look_at_applier)
+        await run_periodically(1.0, self._look_at_applier)
 
     def status(self) -> Status:
         return {"long_entry": self.long_entry.facts(), "write_lock_holder": self.held_up() or None}

@@ -23,10 +23,10 @@ from raftdjango.fileio.space import describe_shortage
 from raftdjango.fileio.transfer import CHUNK_BYTES, digest_of
 from raftdjango.node.context import Part
 from raftdjango.node.database.corruption import check_file
-from raftdjango.node.limits import COPY_IDLE_S, LOG_KEPT_BYTES
+from raftdjango.node.limits import LOG_KEPT_BYTES, SNAPSHOT_IDLE_S
 from raftdjango.node.link.calls import Declined, GetChunk, GetSnapshot
 from raftdjango.node.problems import Blocks
-from raftdjango.node.tasks import every, offload
+from raftdjango.node.tasks import offload, run_periodically
 from raftdjango.sql.integrity import may_be_corruption
 from raftdjango.system_tables.schema import AppliedState, read_state
 from raftdjango.wire.peer_pb2 import CallEnvelope
@@ -67,7 +67,7 @@ class SnapshotServer(Part):
         return {} if self._core is None else {GetSnapshot: self.describe, GetChunk: self.read}
 
     async def run(self) -> None:
-        await every(1.0, self._drop_if_idle)
+        await run_periodically(1.0, self._drop_if_idle)
 
     async def close(self) -> None:
         if self._copy is not None:
@@ -103,14 +103,14 @@ class SnapshotServer(Part):
         return CallEnvelope(name=call.name, offset=call.offset, data=data)
 
     def _on_request(self) -> None:
-        if reason := self._context.problems.blocking(Blocks.COPIES):
+        if reason := self._context.problems.blocking(Blocks.SNAPSHOTS):
             raise Declined(reason)
         if self._tasks.is_closed:
             raise Declined("its database is being closed")
         self._asked_at = time.monotonic()
 
     def _drop_if_idle(self) -> None:
-        if time.monotonic() - self._asked_at > COPY_IDLE_S:
+        if time.monotonic() - self._asked_at > SNAPSHOT_IDLE_S:
             self._replace(None)
 
     def _replace(self, copy: _OpenCopy | None) -> None:

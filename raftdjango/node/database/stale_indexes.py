@@ -35,7 +35,7 @@ from raftdjango.data_dir import layout
 from raftdjango.data_dir.corruption_report import report_corruption
 from raftdjango.fileio.durable import sync_database, sync_directory, write_atomically
 from raftdjango.node.problems import Kind
-from raftdjango.node.tasks import post
+from raftdjango.node.tasks import post_to_loop
 from raftdjango.sql.computed_indexes import computed_indexes
 from raftdjango.sql.schema import names as schema_names
 
@@ -155,7 +155,7 @@ class StaleIndexes:
         report_corruption(
             context.directory
         )  # The mismatch may have hidden other findings of the check.
-        post(self._loop, context.problems.__setitem__, Kind.REBUILDING_INDEXES, "")
+        post_to_loop(self._loop, context.problems.__setitem__, Kind.REBUILDING_INDEXES, "")
 
     def _rebuild_after_upgrade(self) -> None:
         context = self._context
@@ -169,7 +169,7 @@ class StaleIndexes:
                 write_atomically(
                     context.directory / layout.INDEX_VERSIONS, json.dumps(self._software)
                 )
-        post(self._loop, context.problems.__setitem__, Kind.REBUILDING_INDEXES, "")
+        post_to_loop(self._loop, context.problems.__setitem__, Kind.REBUILDING_INDEXES, "")
 
     def _rebuild(self, names: Collection[str] | None) -> list[str]:
         rebuilt = self._applier.rebuild_indexes(names)

@@ -19,7 +19,7 @@ from raftdjango.fileio.durable import sync_directory
 from raftdjango.fileio.space import bytes_needed_to_replace, describe_shortage
 from raftdjango.fileio.transfer import IncomingFile
 from raftdjango.node.context import Part
-from raftdjango.node.limits import COPY_IDLE_S, LOG_KEPT_BYTES
+from raftdjango.node.limits import LOG_KEPT_BYTES, SNAPSHOT_IDLE_S
 from raftdjango.node.link.calls import Declined, Upload
 from raftdjango.node.tasks import next_tick, offload
 from raftdjango.wire.peer_pb2 import CallEnvelope
@@ -72,7 +72,7 @@ class UploadedFiles:
         for path in self._directory.glob(layout.UPLOAD.format("*", "*")):
             if int(path.name.split(".")[1]) < time_ms:
                 remove_database(path)
-        if self._incoming is not None and time.monotonic() - self._heard_at > COPY_IDLE_S:
+        if self._incoming is not None and time.monotonic() - self._heard_at > SNAPSHOT_IDLE_S:
             self.close()
 
     def close(self) -> None:

@@ -28,7 +28,7 @@ from raftdjango.node.errors import LogLost, StartupError
 from raftdjango.node.link.calls import CompareClusters
 from raftdjango.node.link.client import HEALING, CallFailed
 from raftdjango.node.link.remote import Caller
-from raftdjango.node.problems import CLONE
+from raftdjango.node.problems import CLONE_ADVICE
 from raftdjango.wire.peer_pb2 import ClusterInfo
 
 if TYPE_CHECKING:
@@ -158,7 +158,7 @@ async def _ask_for_original(caller: Caller, urls: Sequence[str]) -> None:
         if found is not None and found.incarnation == me.incarnation:
             message = (
                 f"This machine is a copy of {me.node_id}, which runs at {url}, so its raftnode "
-                f"does not start. {CLONE} To have it take the place of {me.node_id}, stop that "
+                f"does not start. {CLONE_ADVICE} To have it take the place of {me.node_id}, stop that "
                 f"raftnode for good, run manage.py raftctl replace {me.node_id} on another member, "
                 f"move {settings.data_dir} and the database files away here, and start again."
             )
@@ -186,7 +186,7 @@ async def _leave(caller: Caller, known: dict[str, list[str]], *, is_in_place: bo
             raise StartupError(
                 f"This machine seems to be a copy of {caller.identity.node_id}, so its raftnode "
                 f"does not start: {name} of its cluster runs at {url}, and RAFTDJANGO['NODES'] has "
-                f"no other member's address. {CLONE} If it is the member itself, keep the address "
+                f"no other member's address. {CLONE_ADVICE} If it is the member itself, keep the address "
                 f"of {name} in NODES until that has moved too."
             )
     return [url for _, url in addresses]
@@ -199,5 +199,5 @@ async def _ask(caller: Caller, name: str, url: str, timeout_s: float) -> Found |
         raise StartupError(
             f"This machine may be a copy of {caller.identity.node_id}: a raftnode runs at {url}, "
             f"where {name} was, and cannot say who it is while it is being healed. Start again "
-            f"when it is healed or stopped. {CLONE}"
+            f"when it is healed or stopped. {CLONE_ADVICE}"
         ) from failure

@@ -29,7 +29,7 @@ from raftdjango.node.guards.precedence import (
 )
 from raftdjango.node.link.calls import CompareClusters
 from raftdjango.node.problems import Kind
-from raftdjango.node.tasks import every, offload
+from raftdjango.node.tasks import offload, run_periodically
 from raftdjango.wire.peer_pb2 import ClusterInfo
 
 if TYPE_CHECKING:
@@ -99,7 +99,7 @@ class SplitBrainGuard(Part):
         return {CompareClusters: self._answer}
 
     async def run(self) -> None:
-        await every(1.0, self._tick)
+        await run_periodically(1.0, self._tick)
 
     def _tick(self) -> None:
         """Forget expired conflicts, and start the exchanges that are due."""

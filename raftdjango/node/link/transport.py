@@ -33,7 +33,7 @@ from raftdjango.node.link.old_peers import OldPeers
 from raftdjango.node.link.remote import Caller
 from raftdjango.node.link.roster import NO_MEMBER, PeerRejected, is_routine
 from raftdjango.node.link.signing import Signer
-from raftdjango.node.problems import CLONE
+from raftdjango.node.problems import CLONE_ADVICE
 from raftdjango.system_tables.members import MemberRow
 from raftdjango.wire.peer_pb2 import Batch, Fragment, MemberReport
 
@@ -238,7 +238,7 @@ class Transport:
         if (link := self._links[sender.node_id]).reaches_another(boot):
             raise PeerRejected(
                 "copy",
-                f"This machine is a copy of {sender.node_id}, which runs at {link.peer.url}. {CLONE}",
+                f"This machine is a copy of {sender.node_id}, which runs at {link.peer.url}. {CLONE_ADVICE}",
             )
 
     def open(self, request: Envelope, lane: str, writer: StreamWriter) -> None:

@@ -56,7 +56,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.entries import MEMBERS_FORMAT_VERSION, MemberRole, member_id, member_name
 from raftdjango.node.link.roster import JOIN_AGAIN
-from raftdjango.node.problems import CLONE
+from raftdjango.node.problems import CLONE_ADVICE
 from raftdjango.wire.releases import is_supported, too_old
 
 if TYPE_CHECKING:
@@ -399,7 +399,7 @@ RULES = (
         "rejoin_by_clone",
         lambda case: case.has_failed_probe and case.applicant.is_rejoining,
         Outcome.REJECT,
-        "this machine is a copy of {name}, which runs at {probe.member.url}. " + CLONE,
+        "this machine is a copy of {name}, which runs at {probe.member.url}. " + CLONE_ADVICE,
     ),
     Rule(
         "not_at_address",

@@ -27,7 +27,7 @@ from raftdjango.node.context import Part
 from raftdjango.node.errors import StartupError
 from raftdjango.node.members.fetching import Admitted, Fetcher
 from raftdjango.node.problems import Blocks, Kind
-from raftdjango.node.tasks import every
+from raftdjango.node.tasks import run_periodically
 from raftdjango.wire.peer_pb2 import Join
 
 if TYPE_CHECKING:
@@ -68,7 +68,9 @@ class Bootstrap(Part):
         watch(Kind.NOT_FORMED, lambda: "" if state.cluster_id else "the cluster has not formed yet")
 
     async def run(self) -> None:
-        await asyncio.gather(self._form(), self._join_if_left_out(), every(1.0, self._check_place))
+        await asyncio.gather(
+            self._form(), self._join_if_left_out(), run_periodically(1.0, self._check_place)
+        )
 
     def status(self) -> Status:
         """A node that cannot serve a new database lacks no data, unless it has a graver problem."""
@@ -156,12 +158,12 @@ class Bootstrap(Part):
                 fetcher = fetcher or Fetcher(state, roster.members.values())
                 result = await fetcher.ask_to_join(request)
                 if isinstance(result, Admitted):
-                    state.take_copy("it has joined the cluster", result.index)
+                    state.request_snapshot("it has joined the cluster", result.index)
                     return
             except (OSError, StartupError) as error:
                 logger.warning("Group %s cannot ask to join the cluster: %s", state.name, error)
                 state.reopen()  # The next opening reports what is wrong with the files.
-        state.waits_for = ""
+        state.wait_reason = ""
 
     def _check_place(self) -> None:
         state, roster = self._state, self._roster
@@ -170,9 +172,9 @@ class Bootstrap(Part):
         if not roster.is_left_out:
             if state.core.removed:
                 state.process.fail(roster.removed)
-        elif state.waits_for != self._logged_refusal:
-            self._logged_refusal = state.waits_for
-            logger.warning("Group %s: %s%s.", state.name, roster.left_out, state.waits_for)
+        elif state.wait_reason != self._logged_refusal:
+            self._logged_refusal = state.wait_reason
+            logger.warning("Group %s: %s%s.", state.name, roster.left_out, state.wait_reason)
 
 
 def _cluster_id_in(data: bytes) -> bytes:

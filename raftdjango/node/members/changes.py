@@ -18,7 +18,7 @@ from raftcore.types import Role
 from raftdjango.entries import MEMBERS_FORMAT_VERSION, ChangeMember, MemberRole, member_name
 from raftdjango.node.context import Part
 from raftdjango.node.raft.loop import monotonic_ms
-from raftdjango.node.tasks import every
+from raftdjango.node.tasks import run_periodically
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -50,7 +50,7 @@ class MembershipChanges(Part):
         """The member whose promotion this leader has begun, and not yet reported as done."""
 
     async def run(self) -> None:
-        await every(1.0, self._lead)
+        await run_periodically(1.0, self._lead)
 
     def _lead(self) -> None:
         """As the leader, make the next change that the table of members asks for, if any."""

@@ -31,7 +31,7 @@ from raftdjango.node.link.client import CallFailed
 from raftdjango.node.link.remote import Caller
 from raftdjango.node.link.roster import NO_MEMBER, removed
 from raftdjango.node.members.versions import differences, versions
-from raftdjango.node.tasks import offload, until
+from raftdjango.node.tasks import offload, wait_until
 from raftdjango.wire.peer_pb2 import ClusterInfo, Join
 from raftdjango.wire.releases import too_old
 
@@ -68,11 +68,11 @@ class AlreadyMember:
 
 @dataclass(frozen=True, slots=True)
 class NotAdmitted:
-    """Every member has rejected the request or is unreachable. `context.waits_for` has the reasons."""
+    """Every member has rejected the request or is unreachable. `context.wait_reason` has the reasons."""
 
 
 class Fetcher:
-    """Calls the members in turn, and reports their errors in `context.waits_for`."""
+    """Calls the members in turn, and reports their errors in `context.wait_reason`."""
 
     def __init__(
         self, context: Context, members: Iterable[MemberRow], identity_dir: Path | None = None
@@ -169,12 +169,12 @@ class Fetcher:
         summary = "; ".join(
             f"{', '.join(names)}: {error}" for error, names in names_by_error.items()
         )
-        self._context.waits_for = f", and waits ({summary})"
-        self._context.copied_bytes = None
+        self._context.wait_reason = f", and waits ({summary})"
+        self._context.download_progress = None
 
     def _clear_errors(self) -> None:
         self._errors = {}
-        self._context.waits_for = ""
+        self._context.wait_reason = ""
 
     async def _join_through(
         self, request: Join, name: str, member: Remote
@@ -237,9 +237,9 @@ class Fetcher:
         if member.identity is None or member.identity.cluster != cluster_id:
             raise CallFailed("wrong_cluster", "it belongs to another cluster")
         if shortage := self._download.lack_of_room(head):
-            context.copied_bytes = None
+            context.download_progress = None
             logger.warning("A %s", shortage)
-            await until(lambda: not self._download.lack_of_room(head), pause_s=ASK_AGAIN_S)
+            await wait_until(lambda: not self._download.lack_of_room(head), pause_s=ASK_AGAIN_S)
         self._clear_errors()
 
         meta = decode_snapshot_meta(head.meta)

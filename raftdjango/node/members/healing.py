@@ -60,7 +60,7 @@ class Healer(CorruptionMonitor):
 
     def on_applier_fault(self, error: BaseException) -> None:
         """Handle the error that has stopped the applier."""
-        if self._state.damage or self.notice_loss():
+        if self._state.corruption or self.notice_loss():
             return
         if may_be_corruption(error):
             self._applier_error = error
@@ -91,11 +91,11 @@ class Healer(CorruptionMonitor):
             state.problems[Kind.DAMAGED] = f"{reason}. {DatabaseCorrupt.remedy(self._path)}"
         else:
             state.problems[Kind.DAMAGED] = f"{reason}; {TAKES_A_COPY}"
-            state.take_copy(reason)
+            state.request_snapshot(reason)
 
     def _look(self) -> None:
-        if self._state.damage and not self._state.is_alone:  # It may have had no peer at first.
-            self._heal(self._state.damage)
+        if self._state.corruption and not self._state.is_alone:  # It may have had no peer at first.
+            self._heal(self._state.corruption)
         super()._look()
 
     def _on_finding(self, finding: str) -> None:
@@ -125,7 +125,7 @@ class Healer(CorruptionMonitor):
         if not await self.is_shared(damage):
             self.on_damage(damage.finding)
             return
-        if state.damage or state.must_reopen.is_set():
+        if state.corruption or state.must_reopen.is_set():
             return
         try:
             mark_all_stale(state.directory)

@@ -22,7 +22,7 @@ from raftdjango.entries import (
 from raftdjango.node.context import Part
 from raftdjango.node.raft.leader_info import facts_of, leader_facts
 from raftdjango.node.raft.loop import monotonic_ms
-from raftdjango.node.tasks import every
+from raftdjango.node.tasks import run_periodically
 from raftdjango.wire.peer_pb2 import MemberInfo, MemberReport
 
 if TYPE_CHECKING:
@@ -50,7 +50,7 @@ class Facts(Part):
         return {MemberInfo: self._receive}
 
     async def run(self) -> None:
-        await every(FACTS_S, self._send)
+        await run_periodically(FACTS_S, self._send)
 
     def _send(self) -> None:
         state, status = self._state, self._state.core.status(monotonic_ms())
@@ -81,7 +81,7 @@ class Facts(Part):
             )
             is_told = facts.term == state.term and not state.roster.is_left_out
             if is_behind and is_told and self._has_compared(sender):
-                state.take_copy(
+                state.request_snapshot(
                     "it lacks entries that the leader has no more", member.snapshot_index_min
                 )
         if facts.url and (known := state.roster.rows.get(sender)) and known.url != facts.url:

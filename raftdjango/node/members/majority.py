@@ -20,7 +20,7 @@ from raftdjango.node.database.comparing import Comparer, digests_at, diverging_t
 from raftdjango.node.link.calls import Declined
 from raftdjango.node.link.remote import TIMEOUT_S
 from raftdjango.node.problems import Kind
-from raftdjango.node.tasks import every
+from raftdjango.node.tasks import run_periodically
 from raftdjango.sql.integrity import index_named_in
 
 if TYPE_CHECKING:
@@ -57,7 +57,7 @@ class MemberComparer(Comparer):
             self._leave_service()
 
     async def run(self) -> None:
-        await asyncio.gather(super().run(), every(1.0, self._propose_if_due))
+        await asyncio.gather(super().run(), run_periodically(1.0, self._propose_if_due))
 
     def propose(self) -> bool:
         if is_possible := self._state.format_version >= RESTORE_FORMAT_VERSION:
@@ -76,7 +76,7 @@ class MemberComparer(Comparer):
     def resync(self, reason: str = "it takes a copy of another node's database") -> None:
         """Take another member's copy. The group is not ready until that is installed."""
         self._state.problems[Kind.RESYNCING] = reason
-        self._state.take_copy(reason)
+        self._state.request_snapshot(reason)
 
     async def _judge(self, index: int, mine: Digests) -> list[str] | None:
         state = self._state

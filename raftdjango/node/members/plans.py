@@ -164,7 +164,7 @@ def install_snapshot(
     """
     plan = snapshot.plan
     # A corrupt file is kept in any case, and may be impossible to copy.
-    if not context.damage:
+    if not context.corruption:
         keep_if_lost(context.database, snapshot.history, has_joined=isinstance(plan, RejoinPlan))
     save_history(context.directory, snapshot.history)
     kept_log = plan.successor.take_over() if isinstance(plan, RejoinPlan) else None

@@ -24,6 +24,7 @@ from raftdjango.data_dir.identity import open_identity, with_cluster, write_iden
 from raftdjango.entries import MemberRole, member_name
 from raftdjango.fileio.durable import sync_directory
 from raftdjango.node.errors import LogLost, StartupError
+from raftdjango.node.problems import with_reason
 from raftdjango.node.raft.watermarks import note_lost_entries, remove_marks
 from raftdjango.node.startup_checks import check_owner
 from raftdjango.system_tables.schema import AppliedState
@@ -59,7 +60,8 @@ class Successor:
         except LogLost as lost:
             if row is None or not row.incarnation or applied.group_name != context.name:
                 raise StartupError(
-                    f"This node cannot start: {lost.reason}, and {context.database} does not say "
+                    f"{with_reason('This node cannot start.', lost.reason)} "
+                    f"{context.database} does not say "
                     f"which member it was. Move that file and {context.directory} away, and let this "
                     "machine join anew: manage.py raftnode --join."
                 ) from lost

@@ -1,7 +1,7 @@
 """The problems that one database currently has on this node.
 
 A part of the raftnode that detects a problem only describes it. Code that wants to use the database
-asks `Problems.blocking`, so neither side has to know about the other.
+calls `Problems.blocking`, so the two sides do not depend on each other.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ _WARNINGS = tuple(
 
 
 class Problems:
-    """Maps each kind of problem to its detail, which is "" while the node does not have it.
+    """Maps each kind of problem to its detail, or to "" if the node does not have the problem.
 
-    Only the event loop may change the problems. Other threads may ask what blocks `COPIES` or
-    `ARCHIVE`.
+    A detail consists of one or more complete sentences. Only the event loop may change the
+    problems. Other threads may check whether `SNAPSHOTS` or `ARCHIVE` is blocked.
     """
 
     def __init__(self, machine: str, database: str) -> None:
@@ -35,7 +35,7 @@ class Problems:
         self._details: dict[Kind, str] = {}
         self._watches: dict[Kind, Callable[[], str]] = {}
         self.on_leaving_service: Callable[[Problem], None] = lambda problem: None
-        """Called when a problem that blocks `SERVICE` is set, or its detail changes."""
+        """Called when a problem that blocks `SERVICE` is set or its detail changes."""
 
     def __getitem__(self, kind: Kind) -> str:
         """Return the detail of a problem, or "" if the node does not have the problem."""
@@ -44,26 +44,26 @@ class Problems:
         return self._details.get(kind, "")
 
     def __setitem__(self, kind: Kind, detail: str) -> None:
-        """Raise a problem or change its detail. An empty detail clears the problem."""
+        """Set a problem or change its detail. An empty detail clears the problem."""
         is_new = detail and detail != self._details.get(kind)
         self._details[kind] = detail
         if is_new and Blocks.SERVICE in kind.row.blocks:
             self.on_leaving_service(self.record(kind, detail))
 
     def watch(self, kind: Kind, describe: Callable[[], str]) -> None:
-        """Call `describe` for the detail whenever it is needed, instead of storing the detail.
+        """Register a function that computes the detail of a problem on demand.
 
-        Use this for a problem that no event announces, such as a timeout. A problem that blocks
-        `SERVICE` has to be set instead, because a watch never calls `on_leaving_service`.
+        Use this for a problem that is not triggered by an event, such as a timeout. A problem that
+        blocks `SERVICE` must be set instead, because a watch never calls `on_leaving_service`.
         """
         self._watches[kind] = describe
 
     def record(self, kind: Kind, detail: str) -> Problem:
-        """Return the record of a problem with this database on this machine."""
+        """Return a `Problem` for this database and this machine."""
         return Problem.create(kind, detail, machine=self._machine, database=self._database)
 
     def first(self, activity: Blocks) -> Problem | None:
-        """Return the first problem in the table that blocks this activity."""
+        """Return the first active problem, in table order, that blocks the activity, or None."""
         for kind in _kinds_that_block(activity):
             if detail := self[kind]:
                 return self.record(kind, detail)
@@ -77,7 +77,7 @@ class Problems:
         return ""
 
     def warnings(self) -> list[Problem]:
-        """Return the problems that the node reports although they do not block readiness."""
+        """Return the active problems that are shown to the operator but do not block readiness."""
         return [self.record(kind, detail) for kind in _WARNINGS if (detail := self[kind])]
 
 

@@ -1,24 +1,26 @@
 """The table of all kinds of problem: their severity, their effects, their wording and their order.
 
 To add a kind of problem, add one `Row` to `Kind`. The part of the raftnode that detects the problem
-then sets `context.problems[Kind.NAME]` to a description, and to "" when the problem is over (see
-`active.py`). No other code has to change, because everything below is derived from the row:
+then sets `context.problems[Kind.NAME]` to the detail, which is one or more complete sentences, and
+to "" when the problem is resolved (see `active.py`). No other code has to change, because the
+following behavior is derived from the row:
 
-* the node stops doing whatever the row `blocks`;
+* the node suspends the activities in the row's `blocks`;
 * every member lists the problem under `health` in its status, and `raftctl status` prints it;
 * the metric `raftdjango_problems` has a sample with the problem's code and severity;
 * the admin page shows the problem with its next step.
 
-Every problem in `health`, even a `NOTICE`, makes the cluster degraded. A node that has several
-problems which block readiness reports only the one whose row comes first, and a member with lost
-writes shows only that problem. A replica or a closed database reports only why it is not ready,
-under the code `no_status`, and a replica has no `raftdjango_problems` metric.
+Every problem in `health`, even a `NOTICE`, makes the cluster degraded. If several problems block a
+node's readiness, the node reports only the first in table order. For a member with lost writes, no
+other problem is shown. A replica or a closed database reports only why it is not ready, under the
+code `no_status`, and a replica has no `raftdjango_problems` metric.
 
-Two groups of rows are detected elsewhere. Problems that no member can report about itself, such as
-a member that is down, are derived in `node/status/summary.py`. Rows with `Severity.NOTE` are derived
-in `notes_of()` in `ops/health/status.py`, and appear neither in `health` nor in the metric.
+Two groups of rows are detected elsewhere. Problems that a member cannot report about itself, such
+as being down, are derived in `node/status/summary.py`. Rows with `Severity.NOTE` are derived by
+`notes_of()` in `ops/health/status.py`, and appear neither in `health` nor in the metric.
 
-The tests also require an entry in docs/troubleshooting.md, and a case that follows the advice.
+The test suite requires each kind to have an entry in docs/troubleshooting.md and a test case that
+follows its advice.
 """
 
 # ruff: noqa: PIE796 - `Kind` numbers its members itself, so equal rows are not aliases
@@ -31,32 +33,32 @@ from raftdjango.wire.status import MemberState
 
 
 class Severity(IntEnum):
-    """How urgent a problem is. A lower value is more urgent, and is shown first."""
+    """How urgent a problem is. A lower value is more urgent and is shown first."""
 
     DATA_AT_RISK = auto()
     """A machine may have the last copy of a write, which the advice for other problems could
     destroy. The admin page offers no remedy button for such a problem."""
     OUTAGE = auto()
-    """The cluster accepts no writes."""
+    """The cluster cannot accept writes."""
     DIVERGED = auto()
     """A member's rows differ from those of the other members."""
     UNAVAILABLE = auto()
-    """A member or the leader is missing."""
+    """A member is down, or the cluster is electing a leader."""
     NOT_READY = auto()
-    """A node is running, but is out of service."""
+    """A node is running but is out of service."""
     WARNING = auto()
-    """The node is still in service, but needs attention."""
+    """The node is still in service but needs attention."""
     NOTICE = auto()
     """The cluster is waiting for something routine, such as a membership change."""
     NOTE = auto()
-    """Information that does not affect the cluster's health. No raftnode reports notes:
+    """Information that does not affect the cluster's health. Raftnodes do not report notes;
     `ops/health/status.py` derives them from the status."""
     HIDDEN = auto()
-    """The problem only restricts what the node does. The operator is not told about it."""
+    """The problem restricts the node's activities but is not shown to the operator."""
 
     @classmethod
     def of_state(cls, state: str) -> Severity:
-        """Return the severity of a member's state, so that members sort as their problems do."""
+        """Return the severity of a member's state, for sorting members by urgency."""
         return _SEVERITY_OF_STATE.get(state, cls.NOTICE)
 
 
@@ -71,69 +73,73 @@ _SEVERITY_OF_STATE: dict[str, Severity] = {
 
 
 class Blocks(Flag):
-    """What a node stops doing while it has a problem."""
+    """The activities that a node suspends while it has a problem."""
 
     NOTHING = 0
     READINESS = auto()
-    """The node is not ready. While the cluster has a leader, the machine then serves no pages."""
+    """The node is not ready. Its machine stops serving pages, provided the cluster has a leader."""
     READS = auto()
-    """The machine serves no pages, even while the cluster has no leader."""
+    """The machine stops serving pages, even if the cluster has no leader."""
     WRITES = auto()
     """The node rejects new writes."""
     SERVICE = auto()
     """The node rejects all writes and consistent reads until its group is reopened."""
     APPLYING = auto()
-    """The node applies no entries. All nodes may share the cause, so pages are still served."""
-    COPIES = auto()
-    """The node sends no snapshot of the database to other nodes."""
+    """The node stops applying entries. It still serves pages, since all nodes may be affected."""
+    SNAPSHOTS = auto()
+    """The node does not send snapshots of the database to other nodes."""
     ARCHIVE = auto()
-    """The node writes nothing to the archive."""
+    """The node does not write to the archive."""
     FEEDING = auto()
-    """The node feeds no replicas."""
+    """The node does not send entries to replicas."""
 
 
 @dataclass(frozen=True, eq=False)
 class Row:
     """The definition of one kind of problem.
 
-    `text` and `next_step` are templates. `{machine}` is the affected machine, and `{detail}` is the
-    description from the code that detected the problem. Any other name is a subcommand of
-    `raftctl`: for example, `{verify}` becomes the command that verifies the affected database.
+    `text` and `next_step` are templates with these placeholders:
+
+    * `{machine}` is the affected machine, and `{peer}` is another machine that is involved.
+    * `{detail}` is the description from the code that detected the problem. It consists of complete
+      sentences, so a template must not use it in the middle of a sentence.
+    * Any other name is a subcommand of `raftctl`. For example, `{verify}` expands to the command
+      that verifies the affected database.
     """
 
     severity: Severity
     blocks: Blocks = Blocks.NOTHING
     text: str = ""
-    """The sentence that the operator reads. The default is "{machine} is not ready: {detail}" if
+    """The description that the operator reads. The default is "{machine} is not ready. {detail}" if
     the problem blocks readiness, and "{machine}: {detail}" otherwise."""
     next_step: str = ""
-    """What the operator should do. Leave it empty if the detail already says so."""
+    """The action that the operator should take. Leave it empty if the detail includes advice."""
     is_cluster_wide: bool = False
-    """Whether the site's view merges the reports of all databases, whichever machines they name."""
+    """Whether the site view merges the reports of all databases, even from different machines."""
     superseded_by: str = ""
-    """The code of a problem that says the same. While that problem is the reason why the node is
-    not ready, this one is not reported."""
+    """The code of a problem that makes this problem redundant. This problem is not reported while
+    the other problem is the reason why the node is not ready."""
 
 
 _ALL_TRAFFIC = Blocks.READINESS | Blocks.READS
-_ALL_USE_OF_DATA = _ALL_TRAFFIC | Blocks.COPIES | Blocks.ARCHIVE | Blocks.FEEDING
+_ALL_USE_OF_DATA = _ALL_TRAFFIC | Blocks.SNAPSHOTS | Blocks.ARCHIVE | Blocks.FEEDING
 _ALL_PROGRESS = Blocks.READINESS | Blocks.APPLYING | Blocks.FEEDING
 
 _DETAIL_ONLY = "{detail}"
-"""The `text` of a kind whose detail is already a complete sentence."""
-_READ_THE_LOG = "If this lasts, read the log of its raftnode."
-_FREE_SPACE = "Free some space there."
-CLONE = (
-    "To make it a site of its own, give it its own SECRET and ARCHIVE, and run manage.py raftctl "
-    "clone on each of its machines."
+"""The `text` of a kind whose detail needs no introduction."""
+_READ_THE_LOG = "If the problem persists, check the raftnode's log on that machine."
+_FREE_SPACE = "Free up disk space on that machine."
+CLONE_ADVICE = (
+    "To turn the clone into an independent site, give it its own SECRET and ARCHIVE settings and "
+    "run manage.py raftctl clone on each of its machines."
 )
 
 
 class Kind(Enum):
     """All kinds of problem. A kind's value is the position of its row.
 
-    The name in lower case is the problem's code. Codes are sent to other nodes and appear in the
-    JSON status, so a released kind must never be renamed.
+    A problem's code is the lowercase name of its kind. Codes are sent to other nodes and appear in
+    the JSON status, so a released kind must never be renamed.
     """
 
     # -- Reasons why a node is not ready. If several apply, the node reports the first. ---------
@@ -146,12 +152,13 @@ class Kind(Enum):
     STOPPED_APPLYING = Row(
         Severity.NOT_READY,
         _ALL_PROGRESS | Blocks.SERVICE,
-        next_step="Mend the cause and restart its raftnode, or run: {resync} {machine}.",
+        next_step="Fix the cause and restart the raftnode, or resync the node with: "
+        "{resync} {machine}.",
     )
     LACKS_RESTORED_FILE = Row(
         Severity.NOT_READY,
         _ALL_PROGRESS,
-        next_step="It takes a copy from a member that has applied the restore.",
+        next_step="The node will download a snapshot from a member that has applied the restore.",
     )
     EVICTED = Row(Severity.NOT_READY, _ALL_TRAFFIC)
     YIELDS = Row(Severity.NOT_READY, _ALL_TRAFFIC | Blocks.WRITES | Blocks.ARCHIVE)
@@ -164,12 +171,13 @@ class Kind(Enum):
     SLOW_DISK = Row(
         Severity.NOT_READY,
         Blocks.READINESS,
-        next_step="Check its disk and processor. If it stays slow and the others are a majority, "
-        "stop its raftnode, and run on another machine: manage.py raftctl replace {machine}.",
+        next_step="Check the machine's disk and CPU. If it remains slow and the other members form "
+        "a majority, stop its raftnode and run this command on another machine: "
+        "manage.py raftctl replace {machine}.",
     )
     SQLITE_LOCKED = Row(Severity.NOT_READY, Blocks.READINESS, next_step=_READ_THE_LOG)
     REBUILDING_INDEXES = Row(
-        Severity.NOT_READY, Blocks.READINESS, next_step="Wait until it has finished."
+        Severity.NOT_READY, Blocks.READINESS, next_step="Wait for the rebuild to finish."
     )
     LEFT_OUT = Row(Severity.NOT_READY, _ALL_TRAFFIC, next_step=_READ_THE_LOG)
     BEING_ADDED = Row(Severity.NOT_READY, _ALL_TRAFFIC, next_step=_READ_THE_LOG)
@@ -181,7 +189,7 @@ class Kind(Enum):
     # -- Restrictions that a node does not report. ----------------------------------------------
 
     LEFT_BEHIND = Row(Severity.HIDDEN, Blocks.READS)
-    SUSPECT = Row(Severity.HIDDEN, Blocks.COPIES | Blocks.ARCHIVE)
+    SUSPECT = Row(Severity.HIDDEN, Blocks.SNAPSHOTS | Blocks.ARCHIVE)
 
     # -- Problems of a node that stays ready. The node reports all that apply. ------------------
 
@@ -189,7 +197,8 @@ class Kind(Enum):
     STUCK_ENTRY = Row(
         Severity.WARNING,
         text=_DETAIL_ONLY,
-        next_step="If it is a large migration, wait. If none ever will: {reject}.",
+        next_step="If the entry is a large migration, wait for it to finish. If no member will "
+        "ever be able to apply it, run: {reject}.",
         is_cluster_wide=True,
     )
     SHARED_DAMAGE = Row(
@@ -198,64 +207,76 @@ class Kind(Enum):
     )
     STALE_INDEX = Row(
         Severity.WARNING,
-        next_step="Drop the index or constraint with a migration, correct the rows, and add it "
-        "again.",
+        next_step="Drop the index or constraint in a migration, correct the rows, and then "
+        "recreate the index or constraint.",
     )
     DISK_LOW = Row(Severity.WARNING, next_step=_FREE_SPACE)
     OTHER_CLUSTER = Row(Severity.WARNING, superseded_by="yields")
-    COPIED = Row(Severity.WARNING, text=_DETAIL_ONLY, next_step=CLONE)
+    COPIED = Row(Severity.WARNING, text=_DETAIL_ONLY, next_step=CLONE_ADVICE)
     CLOCK = Row(
-        Severity.WARNING, text=_DETAIL_ONLY, next_step="Have all machines take their time from NTP."
+        Severity.WARNING,
+        text=_DETAIL_ONLY,
+        next_step="Synchronize the clocks of all machines with NTP.",
     )
     OLD_WORKER = Row(Severity.WARNING)
     CERTIFICATE = Row(Severity.WARNING)
     ARCHIVE = Row(
         Severity.WARNING,
         text=_DETAIL_ONLY,
-        next_step="Writes go on. Check the archive's folder or storage.",
+        next_step="Writes are not affected. Check the archive's directory or storage backend.",
         is_cluster_wide=True,
     )
     ARCHIVE_IS_SHARED = Row(Severity.WARNING, text=_DETAIL_ONLY, is_cluster_wide=True)
     ARCHIVE_HAS_THE_SITE = Row(Severity.WARNING, text=_DETAIL_ONLY, is_cluster_wide=True)
-    PEER_FAULT = Row(Severity.WARNING, text="{machine} calls {detail}")
+    PEER_FAULT = Row(Severity.WARNING, text=_DETAIL_ONLY)
     UNREACHED = Row(
         Severity.WARNING,
-        text="{detail} do not hear each other, although the leader hears both.",
-        next_step="Check the network between them.",
+        text=_DETAIL_ONLY,
+        next_step="Check the network between the two machines.",
     )
 
     # -- Problems that no member can report about itself. `status/summary.py` detects them. -----
 
     OTHER_HISTORY = Row(
         Severity.DATA_AT_RISK,
-        text="{machine} and {detail} each have writes that the other lacks.",
-        next_step="Wipe neither. Start all raftnodes: the status then says how to save them.",
+        text="{machine} and {peer} each have writes that are missing on the other machine.",
+        next_step="Do not wipe either machine. Start all raftnodes, and the status will then show "
+        "how to save the writes.",
     )
     NO_STATUS = Row(Severity.OUTAGE, text=_DETAIL_ONLY)
     NO_MAJORITY = Row(
         Severity.OUTAGE,
         text=_DETAIL_ONLY,
-        next_step="Start the missing raftnodes, or mend the network. If those machines are gone "
-        "for good: manage.py raftctl recover.",
+        next_step="Start the missing raftnodes or repair the network. If those machines are "
+        "permanently lost, run: manage.py raftctl recover.",
     )
-    DISKS_HANG = Row(Severity.OUTAGE, text=_DETAIL_ONLY, next_step="Check the disks.")
+    DISKS_HANG = Row(
+        Severity.OUTAGE, text=_DETAIL_ONLY, next_step="Check the disks of the affected machines."
+    )
     NOT_ELECTED = Row(
-        Severity.OUTAGE, text="No leader has been elected.", next_step="Read the raftnodes' logs."
+        Severity.OUTAGE,
+        text="No leader has been elected.",
+        next_step="Check the logs of the raftnodes.",
     )
     DOWN = Row(Severity.UNAVAILABLE, text="{machine} is down.", next_step="Start its raftnode.")
-    ELECTING = Row(Severity.UNAVAILABLE, text="The members are electing a leader, and writes wait.")
+    ELECTING = Row(Severity.UNAVAILABLE, text="Writes are paused while the members elect a leader.")
     UNHEARD = Row(
-        Severity.NOTICE, text="{machine} has not been heard yet.", next_step="Wait a few seconds."
+        Severity.NOTICE,
+        text="{machine} has not reported its status yet.",
+        next_step="Wait a few seconds.",
     )
     LEAVING = Row(Severity.NOTICE, text="{machine} is being removed.")
-    AWAITS_VOTE = Row(Severity.NOTICE, text="{machine} gets its vote as soon as it has caught up.")
+    AWAITS_VOTE = Row(
+        Severity.NOTICE, text="{machine} will become a voter as soon as it has caught up."
+    )
     AWAITED = Row(
         Severity.NOTICE,
-        text="{detail} has yet to join.",
-        next_step="Start its raftnode. If it is not to come: manage.py raftctl remove {detail}.",
+        text="{peer} has not joined the cluster yet.",
+        next_step="Start its raftnode. If the machine is no longer needed, run: "
+        "manage.py raftctl remove {peer}.",
     )
 
-    # -- Notes. `ops/health/status.py` derives them from the status. -----------------------------------
+    # -- Notes. `ops/health/status.py` derives them from the status. ----------------------------
 
     LOCAL = Row(Severity.NOTE, text=_DETAIL_ONLY)
     REPLICA = Row(Severity.NOTE, text=_DETAIL_ONLY)
@@ -265,7 +286,7 @@ class Kind(Enum):
     HEALED = Row(Severity.NOTE, text=_DETAIL_ONLY)
 
     UNKNOWN = Row(Severity.NOTICE)
-    """Stands for any code that is not in this table, such as a code from a newer release."""
+    """The fallback for any code that is not in this table, such as a code from a newer release."""
 
     row: Row
 
@@ -275,7 +296,8 @@ class Kind(Enum):
         kind.row = row
         return kind
 
-    __hash__ = object.__hash__  # Enum's hash is written in Python, and every write looks up kinds.
+    # Every write looks up kinds, and `Enum.__hash__` is slow because it is written in Python.
+    __hash__ = object.__hash__
 
     @classmethod
     def from_code(cls, code: str) -> Kind:
@@ -284,7 +306,7 @@ class Kind(Enum):
 
     @property
     def code(self) -> str:
-        """The name of this kind in JSON, in metrics, between nodes and in the manual."""
+        """The identifier of this kind in JSON, in metrics, in peer reports and in the manual."""
         return self.name.lower()
 
     @property
@@ -298,5 +320,5 @@ class Kind(Enum):
         return self.row.severity, self.value
 
 
-DIFFERING = tuple(kind for kind in Kind if kind.row.severity is Severity.DIVERGED)
-"""The kinds which mean that a member's rows cannot be trusted."""
+DIVERGED_KINDS = tuple(kind for kind in Kind if kind.row.severity is Severity.DIVERGED)
+"""The kinds of problem that indicate that a member's rows cannot be trusted."""

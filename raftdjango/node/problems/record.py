@@ -1,8 +1,8 @@
 """`Problem`, the record that describes a problem from its detection to the admin page.
 
-Reports between members and the JSON status carry a view of the record, and the receiver rebuilds
-the record from that view. The sentences travel with the code, so a node can display a problem that
-only a newer release knows. Decisions depend on the code and the severity, never on the wording.
+Reports between members and the JSON status contain a serialized form of the record, from which the
+receiver rebuilds it. The text is sent along with the code, so a node can display a problem that is
+defined only in a newer release. Decisions depend on the code and the severity, not on the wording.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.conf import raftctl
 from raftdjango.node.problems.kinds import Blocks, Kind
+from raftdjango.node.problems.wording import describe_not_ready, sentence
 
 if TYPE_CHECKING:
     from raftdjango.node.problems.kinds import Severity
@@ -20,21 +21,21 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class Problem:
-    """Something that is wrong, where it is wrong, and what the operator should do about it."""
+    """A description of a problem, the machine and databases that it affects, and the next step."""
 
     code: str
-    """The code of a `Kind` or of a newer release. It is empty in a status from release 0.3."""
+    """The problem's code. A newer release may send an unknown code, and release 0.3 sends none."""
     text: str
-    """What is wrong, as one or more complete sentences."""
+    """The description for the operator, as one or more complete sentences."""
     next_step: str = ""
     machine: str | None = None
-    """The member that has the problem, or None if the problem belongs to no single member."""
+    """The member that has the problem, or None if the problem is not specific to one member."""
     databases: tuple[str, ...] = ()
     """The affected databases: the group's name on a raftnode, and aliases everywhere else."""
     detail: str = ""
-    """The detector's description, which errors and log messages quote. JSON does not carry it."""
+    """The sentences from the code that detected the problem. They are not included in JSON."""
 
-    # `ops/health/site_view.py` sets these two fields when it combines the problems of all databases.
+    # `ops/health/site_view.py` sets these two fields when it merges the problems of all databases.
     machine_state: str = ""
     """The machine's state, if this problem explains it and the remedy for that state is safe."""
     scope: str = ""
@@ -42,13 +43,22 @@ class Problem:
 
     @classmethod
     def create(
-        cls, kind: Kind, detail: str = "", *, machine: str | None = None, database: str = ""
+        cls,
+        kind: Kind,
+        detail: str = "",
+        *,
+        machine: str | None = None,
+        peer: str = "",
+        database: str = "",
     ) -> Problem:
-        """Return the record of a newly detected problem, worded as the row of its kind says."""
-        values = _TemplateValues(database, machine=machine or "", detail=detail)
+        """Return a newly detected problem, with its text and next step taken from its kind.
+
+        `peer` is the name of another machine that the templates of the kind refer to.
+        """
+        values = _TemplateValues(database, machine=machine or "", peer=peer, detail=detail)
         return cls(
             code=kind.code,
-            text=sentence(_text_template(kind).format_map(values)),
+            text=sentence(_format_text(kind, values)),
             next_step=kind.row.next_step.format_map(values),
             machine=machine,
             databases=(database,) if database else (),
@@ -71,16 +81,16 @@ class Problem:
     # -- The released JSON ----------------------------------------------------------------------
 
     def to_member_json(self) -> MemberProblem:
-        """Return the view in a member's row of the status. Members report the same three fields."""
+        """Serialize the problem for a member's row of the status or for a report to a peer."""
         return {"code": self.code, "text": self.text, "next_step": self.next_step}
 
     def to_health_json(self) -> ClusterProblem:
-        """Return the view that is listed under `health` in the status."""
+        """Serialize the problem for the `health` section of the status."""
         return {"member": self.machine, **self.to_member_json(), "manual": self.manual}
 
     @classmethod
     def from_member_json(cls, data: MemberProblem, machine: str | None, database: str) -> Problem:
-        """Rebuild the record from the view in a member's row."""
+        """Rebuild a problem from its JSON form in a member's row of the status."""
         return cls(
             code=data.get("code", ""),
             text=data["text"],
@@ -91,12 +101,12 @@ class Problem:
 
     @classmethod
     def from_health_json(cls, data: ClusterProblem, database: str = "") -> Problem:
-        """Rebuild the record from the view under `health`."""
+        """Rebuild a problem from its JSON form in the `health` section of the status."""
         return cls.from_member_json(data, data["member"], database)
 
 
 class _TemplateValues(dict[str, str]):
-    """The values for a row's templates. Any other name stands for a subcommand of `raftctl`."""
+    """The values for a row's templates. An unknown name expands to a `raftctl` command."""
 
     def __init__(self, database: str, **values: str) -> None:
         super().__init__(values)
@@ -106,19 +116,14 @@ class _TemplateValues(dict[str, str]):
         return raftctl(subcommand, self._database or "default")
 
 
-def _text_template(kind: Kind) -> str:
+def _format_text(kind: Kind, values: _TemplateValues) -> str:
     if kind.row.text:
-        return kind.row.text
+        return kind.row.text.format_map(values)
     if Blocks.READINESS in kind.row.blocks:
-        return "{machine} is not ready: {detail}"
-    return "{machine}: {detail}"
+        return describe_not_ready(values["machine"], values["detail"])
+    return "{machine}: {detail}".format_map(values)
 
 
 def manual_entry(code: str) -> str:
-    """Return the place in the manual that explains the problem with this code."""
+    """Return the path and anchor of the manual entry that explains the problem with this code."""
     return f"docs/troubleshooting.md#{code}".removesuffix("#")
-
-
-def sentence(text: object) -> str:
-    """Return the text with exactly one period at its end."""
-    return f"{text}".rstrip(".") + "."

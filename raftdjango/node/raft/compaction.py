@@ -27,14 +27,14 @@ from raftdjango.fileio.durable import sync_database
 from raftdjango.node.context import Part
 from raftdjango.node.guards.history import save_history
 from raftdjango.node.limits import (
-    AWAY_DATABASE_BYTES,
-    AWAY_MS,
+    ABSENCE_DATABASE_BYTES,
+    ABSENCE_MS,
     LOG_COMPACT_BYTES,
     LOG_HELD_UP_BYTES,
     LOG_KEPT_BYTES,
 )
 from raftdjango.node.raft.loop import monotonic_ms
-from raftdjango.node.tasks import every, offload
+from raftdjango.node.tasks import offload, run_periodically
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -74,9 +74,9 @@ class LogCompactor(Part):
 
         `led_ms` is how long this node has been the leader.
         """
-        state, needed, away_ms = self._state, status.commit_index, AWAY_MS
+        state, needed, away_ms = self._state, status.commit_index, ABSENCE_MS
         with suppress(OSError):
-            away_ms += AWAY_MS * state.database.stat().st_size // AWAY_DATABASE_BYTES
+            away_ms += ABSENCE_MS * state.database.stat().st_size // ABSENCE_DATABASE_BYTES
         for member in status.members:
             if (silent_ms := member.last_contact_ms) is None:
                 known_s = state.now() - state.peers[member.id].known_since
@@ -116,7 +116,7 @@ class LogCompactor(Part):
         return [member.id for member in facts.members if member.match_index <= self._unneeded_index]
 
     async def run(self) -> None:
-        await every(1.0, self._look)
+        await run_periodically(1.0, self._look)
 
     async def close(self) -> None:
         """Wait for the compaction that is running."""
@@ -134,7 +134,7 @@ class LogCompactor(Part):
         # later entries then.
         state = self._state
         return state.format_version >= COMPACTION_LEVEL and not (
-            state.need or state.tasks.is_closed
+            state.snapshot_needed or state.tasks.is_closed
         )
 
     def _look(self) -> None:

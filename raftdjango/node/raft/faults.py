@@ -45,7 +45,7 @@ def on_applier_fault(state: GroupState, error: BaseException) -> None:
     elif isinstance(error, FileMissing) and not state.is_alone:
         logger.warning("Group %s: %s It takes another's copy.", state.name, error)
         state.problems[Kind.LACKS_RESTORED_FILE] = f"stopped applying: {fault}"
-        state.take_copy("the cluster's database was restored", error.index)
+        state.request_snapshot("the cluster's database was restored", error.index)
     elif isinstance(error, FileMissing):
         # The database was lost, and the log does not have the file that was restored or adopted.
         state.problems[Kind.DAMAGED] = (

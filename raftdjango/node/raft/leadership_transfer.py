@@ -15,7 +15,7 @@ from raftcore.types import Role
 from raftdjango.entries import member_name
 from raftdjango.node.limits import DRAIN_S, TRANSFER_S
 from raftdjango.node.raft.loop import monotonic_ms
-from raftdjango.node.tasks import until
+from raftdjango.node.tasks import wait_until
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -54,7 +54,7 @@ class LeadershipTransfer:
         if state.role is not Role.LEADER:
             return
         keeper.pause(DRAIN_S + TRANSFER_S)
-        await until(lambda: keeper.holder is None, DRAIN_S)
+        await wait_until(lambda: keeper.holder is None, DRAIN_S)
         try:
             state.core.transfer_leadership(to, monotonic_ms())
         except (NotLeader, TransferRefused) as refusal:
@@ -65,7 +65,7 @@ class LeadershipTransfer:
                 )
             return
         self._raft_loop.touch()
-        if await until(lambda: state.role is not Role.LEADER, TRANSFER_S):
+        if await wait_until(lambda: state.role is not Role.LEADER, TRANSFER_S):
             how = "handed over" if state.term > term else "given up: too few others are left"
             logger.info("Group %s: leadership was %s", state.name, how)
         else:

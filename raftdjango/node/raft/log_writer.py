@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 from raftcore.types import data_bytes
 from raftdjango.node.limits import LOG_INLINE_BYTES_MAX, LOG_INLINE_ENTRIES_MAX, LOG_INLINE_S
 from raftdjango.node.pace import Pace
-from raftdjango.node.tasks import post
+from raftdjango.node.tasks import post_to_loop
 
 if TYPE_CHECKING:
     import asyncio
@@ -143,9 +143,9 @@ class LogWriter:
                 self._persisted = batch[-1].ticket
                 if not self._is_delivery_posted:
                     self._is_delivery_posted = True
-                    post(self._loop, self._deliver)
+                    post_to_loop(self._loop, self._deliver)
         except BaseException as error:
-            post(self._loop, self._fail, error)
+            post_to_loop(self._loop, self._fail, error)
 
     def _next_batch(self) -> list[Persist] | None:
         """Wait for a write, and return all that are queued. Return None after `stop`."""
@@ -176,4 +176,4 @@ class LogWriter:
         self._done_bytes += size
         # A large batch is slow on any disk, so it says nothing about this one.
         if size <= LOG_INLINE_BYTES_MAX:
-            self._pace.took(time.monotonic() - started_at)
+            self._pace.record(time.monotonic() - started_at)

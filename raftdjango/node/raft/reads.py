@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from raftcore.effects import ReadReady
 from raftdjango.client import proposal_ids
 from raftdjango.entries import Barrier, Command, encode_command
-from raftdjango.node.limits import REFRESHES_MAX
+from raftdjango.node.limits import WAITING_READS_MAX
 from raftdjango.node.raft.proposals.pending import NodeRefusal, Reason
 
 if TYPE_CHECKING:
@@ -89,7 +89,7 @@ class IndexReads:
             refreshed(self._closed)
         elif by_entry:
             self._barriers.refresh(deadline=deadline, refreshed=refreshed)
-        elif len(self) >= REFRESHES_MAX:
+        elif len(self) >= WAITING_READS_MAX:
             refreshed(TOO_MANY)
         else:
             self._ask(PendingRead(deadline, refreshed))
@@ -177,7 +177,7 @@ class BarrierReads:
         A round lasts until the latest deadline of its reads, so a refusal can come after
         `deadline`.
         """
-        if len(self._queued) >= REFRESHES_MAX:
+        if len(self._queued) >= WAITING_READS_MAX:
             refreshed(TOO_MANY)
             return
         # The round in flight may precede a write that the caller knows of, so join the next one.

@@ -27,7 +27,7 @@ from raftdjango.node.limits import (
 )
 from raftdjango.node.link.interface import Forward
 from raftdjango.node.link.transport import Transport
-from raftdjango.node.problems import Kind
+from raftdjango.node.problems import Kind, sentence
 from raftdjango.node.raft import faults
 from raftdjango.node.raft.compaction import LogCompactor
 from raftdjango.node.raft.leader_info import told_by
@@ -37,7 +37,7 @@ from raftdjango.node.raft.loop import RaftLoop, monotonic_ms
 from raftdjango.node.raft.proposals.pending import SWEEP_S, NodeRefusal, Reason
 from raftdjango.node.raft.proposals.write_path import WritePath
 from raftdjango.node.raft.reads import BarrierReads, IndexReads
-from raftdjango.node.tasks import every, next_tick, offload, until
+from raftdjango.node.tasks import next_tick, offload, run_periodically, wait_until
 from raftdjango.wire.peer_pb2 import ForwardResponse, LockMessage, MemberReport
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from raftdjango.node.database.local import LocalDatabase
     from raftdjango.node.link.interface import PeerItem
     from raftdjango.node.link.lanes import ConnectionTurns
-    from raftdjango.node.problems import Problem
+    from raftdjango.node.problems import Problem, sentence
     from raftdjango.node.raft.state import GroupState
 
 logger = logging.getLogger("raftdjango.node")
@@ -131,19 +131,19 @@ class Replication(Part):
         self._state.transport.start()
         self.loop.start()
         self._sweep()
-        await every(FREE_SPACE_S, partial(faults.warn_of_low_space, self._state))
+        await run_periodically(FREE_SPACE_S, partial(faults.warn_of_low_space, self._state))
 
     async def drain(self) -> None:
         """Let pending writes finish, and hand leadership over. Each wait has a timeout."""
         self.locks.drain()
-        await until(lambda: not self.locks.is_held_here, DRAIN_S)
+        await wait_until(lambda: not self.locks.is_held_here, DRAIN_S)
         self._state.stopping = True
         reason = f"Node {self._state.machine} is being stopped; nothing was taken."
         self.proposals.close(NodeRefusal(Reason.STOPPING, reason))
         self.reads.close(NodeRefusal(Reason.STOPPING, reason))
         self.loop.group_commit.release()
         await self.leadership.hand_over()
-        await until(lambda: not len(self.proposals), DRAIN_S)
+        await wait_until(lambda: not len(self.proposals), DRAIN_S)
 
     def stop(self) -> None:
         """Neither send nor take anything more. Nothing that is durable is lost."""
@@ -220,8 +220,10 @@ class Replication(Part):
         state = self._state
         reason = f"Node {state.machine} has {problem.detail}"
         if problem.kind is not Kind.STOPPED_APPLYING:
-            logger.critical("Group %s, node %s: %s.", state.name, state.machine, problem.detail)
-            reason = f"Nothing was written: on node {state.machine} {problem.detail}."
+            logger.critical(
+                "Group %s, node %s: %s", state.name, state.machine, sentence(problem.detail)
+            )
+            reason = f"Nothing was written: on node {state.machine} {sentence(problem.detail)}"
             # A leader learns much of what it has to do for the others from its own database.
             self.leadership.begin_handover()
         self.proposals.fail_all(NodeRefusal(Reason.STOPPED_APPLYING, reason))

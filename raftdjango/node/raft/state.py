@@ -53,7 +53,7 @@ class GroupState(MemberContext):
         """Whether the database shows all that was committed when this node first heard of a leader."""
         self.applied_elsewhere = 0
         """The last entry on which this node was stuck although another member has applied it."""
-        self.process.serving[self.name] = self._serving
+        self.process.serving_machines[self.name] = self._serving
 
     @property
     def applied_state(self) -> AppliedState:
@@ -71,8 +71,12 @@ class GroupState(MemberContext):
         return not self.roster.members.keys() - {self.machine}
 
     @property
-    def another_serves(self) -> bool:
-        serving = [found for each in self.process.serving.values() if (found := each()) is not None]
+    def another_machine_serves(self) -> bool:
+        serving = [
+            found
+            for each in self.process.serving_machines.values()
+            if (found := each()) is not None
+        ]
         return bool(serving and set.intersection(*serving))
 
     def _serving(self) -> set[str] | None:
@@ -118,10 +122,10 @@ class GroupState(MemberContext):
             if member.node_id != self.node_id:
                 self.transport.send(member.node_id, item)
 
-    def take_copy(self, reason: str, index_min: int = 1) -> None:
+    def request_snapshot(self, reason: str, index_min: int = 1) -> None:
         """Have the database replaced with another member's copy as of `index_min` or later."""
         # A damaged file is kept. Another would be overwritten, and the lost writes with it.
-        if self.damage or not self.problems[Kind.LOST_WRITES]:
+        if self.corruption or not self.problems[Kind.LOST_WRITES]:
             self.reopen(
                 SnapshotNeeded(reason, max(self.applied_index, index_min, self.applied_elsewhere))
             )

@@ -54,7 +54,7 @@ class ReplicaComparer(Comparer):
         raise OSError("the source gives no digests")
 
     def _suspect(self, applied_index: int, warning: str) -> None:
-        if not self._state.need:  # Otherwise the marker may say why, and must stay.
+        if not self._state.snapshot_needed:  # Otherwise the marker may say why, and must stay.
             super()._suspect(applied_index, warning)
 
     def _on_different(self, tables: str) -> None:

@@ -62,8 +62,8 @@ class ReplicaDatabase(LocalDatabase):
                 if not may_be_corruption(error):
                     reason = f"Database file {state.database} cannot be used: {error}"
                     raise StartupError(reason) from error
-                state.damage = f"its database is damaged ({describe_corruption(error)})"
-                raise SnapshotNeeded(state.damage) from error
+                state.corruption = f"its database is damaged ({describe_corruption(error)})"
+                raise SnapshotNeeded(state.corruption) from error
             state.cluster_id = applied.cluster_id or b""
             self.received = Position(
                 index=index, term=applied.applied_term, cluster_ms=applied.time_ms
@@ -126,7 +126,7 @@ class ReplicaDatabase(LocalDatabase):
             state.reopen()
         elif not self.watch.notice_loss():
             reason = f"its applier has stopped: {str(error).rstrip('.')}"
-            state.damage = reason if may_be_corruption(error) else ""
+            state.corruption = reason if may_be_corruption(error) else ""
             state.reopen(SnapshotNeeded(reason))
 
 

@@ -88,7 +88,7 @@ class Follower(Part):
         """Download a copy. The stream stays, and `run` goes on with what has come meanwhile."""
         download = partial(self._download, Download(self._state))
         while not await self._with_source(download):
-            self._state.copied_bytes = None
+            self._state.download_progress = None
             self.reset()
         self._copied_at.append(time.monotonic())
 
@@ -143,7 +143,7 @@ class Follower(Part):
 
     def _pause_s(self) -> float:
         del self._copied_at[:-COPIES_MAX]
-        if self._state.need and len(self._copied_at) == COPIES_MAX:
+        if self._state.snapshot_needed and len(self._copied_at) == COPIES_MAX:
             return max(FAULT_PAUSE_S, self._copied_at[0] + COPIES_S - time.monotonic())
         return FAULT_PAUSE_S if self._state.fault else 0.0
 
@@ -207,7 +207,7 @@ class Follower(Part):
         begun = next(iter(unfinished_copies(state)), b"")
         link.send(Frame(follow=Follow(name=state.machine, visible_index=visible_index, mark=begun)))
         await link.wait_for(self._admitted)
-        reason = state.need.reason if state.need else ""
+        reason = state.snapshot_needed.reason if state.snapshot_needed else ""
         logger.info("Group %s: %s. Copying that of %s.", state.name, reason, link.url)
         state.fault, state.failures = "", {}
         while True:

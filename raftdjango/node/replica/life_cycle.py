@@ -25,9 +25,9 @@ from raftdjango.node.replica.state import ReplicaState
 from raftdjango.node.replica.tree.choice import Facts
 from raftdjango.node.replica.tree.exchange import TreeExchange
 from raftdjango.node.status.readiness import Readiness, not_ready_reason
-from raftdjango.node.status.slowness import Slowness
-from raftdjango.node.status.summary import of_replica
-from raftdjango.node.tasks import Tasks, every, until
+from raftdjango.node.status.slowness import SlownessMonitor
+from raftdjango.node.status.summary import replica_health
+from raftdjango.node.tasks import Tasks, run_periodically, wait_until
 from raftdjango.wire.replica_pb2 import SourceInfo
 
 if TYPE_CHECKING:
@@ -66,16 +66,16 @@ class Replica(LifeCycle[ReplicaState]):
         return self
 
     async def run(self) -> None:
-        self._tasks.start(self._state.depend_on(partial(self.tree.run, self._tasks)))
-        self._tasks.start(every(1.0, self.on_change))
-        self._tasks.start(every(1.0, self._relay.measure_lateness))
+        self._tasks.start(self._state.run_essential(partial(self.tree.run, self._tasks)))
+        self._tasks.start(run_periodically(1.0, self.on_change))
+        self._tasks.start(run_periodically(1.0, self._relay.measure_lateness))
         await super().run()
 
-    async def end(self) -> None:
+    async def shut_down(self) -> None:
         self._state.stopping = True
         self.source.close()
         await self._tasks.close()
-        await super().end()
+        await super().shut_down()
         self._follower.reset()
 
     def open_session(self, connection: Answering) -> Session:
@@ -94,13 +94,13 @@ class Replica(LifeCycle[ReplicaState]):
         comparer = ReplicaComparer(state, database, database.watch, self._relay)
         self.copies = copies = SnapshotServer(state, None)
         self.calls = calls_of_replicas(copies, comparer)
-        slowness = Slowness(state, database, self._relay.turns)
+        slowness = SlownessMonitor(state, database, self._relay.turns)
         self._parts = Parts(
             state, self._follower, database.watch, comparer, copies, database, slowness
         )
         self._parts.start()
 
-    def _await_copy(self, need: SnapshotNeeded) -> None:
+    def _await_snapshot(self, need: SnapshotNeeded) -> None:
         self._follower.reset()  # The copy that has come through this stream may be the cause.
 
     async def _fetch(self, need: SnapshotNeeded) -> ReplicaState:
@@ -124,7 +124,7 @@ class Replica(LifeCycle[ReplicaState]):
 
     async def _drain(self) -> None:
         self._state.stopping = True
-        await until(lambda: self._relay.is_idle, DRAIN_S)
+        await wait_until(lambda: self._relay.is_idle, DRAIN_S)
 
     # -- events --------------------------------------------------------------------------------
 
@@ -166,9 +166,9 @@ class Replica(LifeCycle[ReplicaState]):
             "members": [],
             "expected": {},
             "read_only": state.is_read_only or bool(state.fault),
-            "differs": state.need.reason if state.need else "",
+            "differs": state.snapshot_needed.reason if state.snapshot_needed else "",
             "replica": self.tree.status(),
-            "health": of_replica(state.machine, status["not_ready_reason"], state.facts.name),
+            "health": replica_health(state.machine, status["not_ready_reason"], state.facts.name),
         }
 
     def facts(self) -> SourceInfo:
@@ -189,7 +189,7 @@ class Replica(LifeCycle[ReplicaState]):
         state = self._state
         problem = "has stopped applying" if state.fault else "needs a copy of the database"
         return Facts(
-            applied_index=0 if state.need else state.applied_index,
+            applied_index=0 if state.snapshot_needed else state.applied_index,
             first_index=self._tail.first_index,
             problem=problem if state.fault or state.must_reopen.is_set() else "",
             members=self._members_to_ask(),

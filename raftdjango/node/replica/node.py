@@ -20,7 +20,7 @@ from raftdjango.node.link.http.address import is_loopback
 from raftdjango.node.process import Node
 from raftdjango.node.replica.life_cycle import Replica
 from raftdjango.node.replica.state import ReplicaState
-from raftdjango.node.startup_checks import check_file, check_rights, check_socket_path
+from raftdjango.node.startup_checks import check_file, check_permissions, check_socket_path
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -36,7 +36,7 @@ class ReplicaNode(Node[Replica]):
     """The raftnode of a replica."""
 
     kind = "replica"
-    takes_over = False
+    stops_on_demand_node = False
 
     def __init__(
         self,
@@ -63,7 +63,7 @@ class ReplicaNode(Node[Replica]):
     def _check_files(self) -> None:
         _check_files(self.settings, self.databases)
 
-    def _take_files(self) -> None:
+    def _prepare_data_dir(self) -> None:
         """Mark the data directory and the database files as a replica's."""
         mark_as_replica(self.settings.data_dir)
         for name, database in self.databases.items():
@@ -114,7 +114,7 @@ def _check_files(settings: Settings, databases: Mapping[str, Path]) -> None:
     for name, database in databases.items():
         group_dir = settings.group_dir(name)
         check_socket_path(settings.socket_path(name))
-        check_rights(group_dir, database)
+        check_permissions(group_dir, database)
         is_own = recorded_database(group_dir) == database.resolve()
         check_file(database, has_identity=is_own)
         state = None if is_own or is_lost(database) else local_state(database)

@@ -57,7 +57,7 @@ class ReplicaState(Context):
 
     def begin_anew(self) -> None:
         """Forget what ended the last opening."""
-        self.tasks, self.need, self.damage = Tasks(), None, ""
+        self.tasks, self.snapshot_needed, self.corruption = Tasks(), None, ""
         self.must_reopen.clear()
 
     def differs(self, reason: str, *, has_forked: bool = False) -> None:
@@ -114,7 +114,11 @@ class ReplicaState(Context):
         if self.fault:
             return self.fault
         failures = "; ".join(f"{url}: {reason}" for url, reason in self.failures.items())
-        what = f"{self.need.reason}, so it takes a copy" if self.need else "it has no source"
+        what = (
+            f"{self.snapshot_needed.reason}, so it takes a copy"
+            if self.snapshot_needed
+            else "it has no source"
+        )
         return f"{what} ({failures})" if failures else what
 
     def _describe_source(self) -> str:

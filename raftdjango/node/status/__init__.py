@@ -1,1 +1,1 @@
-"""What a node tells operators: readiness, the members' reports, health, activity and audit trail."""
+"""Status information for operators: readiness, member reports, health, activity, audit trail."""

@@ -1,6 +1,7 @@
-"""Compares this machine's clock with those of the other members.
+"""Compares this machine's clock with the clocks of the other members.
 
-Consensus needs no wall clock, but the project's timestamps and the archive's moments do.
+Consensus does not depend on the wall clock, but the project's timestamps and the archive's restore
+points do.
 """
 
 from __future__ import annotations
@@ -18,12 +19,12 @@ if TYPE_CHECKING:
 
 DIFFERENCE_S_MAX = 5.0
 ROUND_TRIP_S_MAX = 2.0
-"""A report that has been on its way for longer says nothing of its sender's clock."""
+"""A report with a longer round-trip time is too imprecise for comparing clocks."""
 REPORT_VALID_S = 3.0
 
 
 def member_clocks(peers: Peers) -> list[int]:
-    """Return the present Unix time in milliseconds by each member that has just reported."""
+    """Return the current Unix time in milliseconds according to each recently reporting member."""
     return [
         round(1000 * (report.wall_s + peers[member].age_s(MemberReport)))
         for member, report in peers.recent(MemberReport, REPORT_VALID_S).items()
@@ -32,16 +33,23 @@ def member_clocks(peers: Peers) -> list[int]:
 
 
 def describe_wrong_clock(node: str, ahead_s: Mapping[str, float]) -> str:
-    """Return a warning if most of the others disagree with this node's clock, or else "".
+    """Return a warning if this node's clock disagrees with most other members' clocks, or "".
 
-    `ahead_s` says by how much this node's clock is ahead of each other member's.
+    `ahead_s` maps each other member to the number of seconds by which this node's clock is ahead.
     """
-    differing = {member: s for member, s in ahead_s.items() if abs(s) > DIFFERENCE_S_MAX}
-    if 2 * len(differing) <= len(ahead_s):
+    offsets_s = {
+        member: offset_s for member, offset_s in ahead_s.items() if abs(offset_s) > DIFFERENCE_S_MAX
+    }
+    if 2 * len(offsets_s) <= len(ahead_s):
         return ""
-    by_s = median_low(differing.values())
-    unit, size = ("min", 60) if abs(by_s) >= 120 else ("s", 1)
-    return (
-        f"The clock of {node} is {abs(by_s) / size:.0f} {unit} {'ahead of' if by_s > 0 else 'behind'}"
-        f" that of {' and '.join(sorted(map(member_name, differing)))}."
-    )
+    median_s = median_low(offsets_s.values())
+    amount = _format_duration(abs(median_s))
+    direction = "ahead of" if median_s > 0 else "behind"
+    names = " and ".join(sorted(map(member_name, offsets_s)))
+    return f"The clock of {node} is {amount} {direction} that of {names}."
+
+
+def _format_duration(seconds: float) -> str:
+    if seconds >= 120:
+        return f"{seconds / 60:.0f} min"
+    return f"{seconds:.0f} s"

@@ -1,4 +1,4 @@
-"""Measures what a member's reports say of its machine: uptime, versions, sizes, certificate."""
+"""Collects machine information for member reports: uptime, versions, sizes and certificate."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ if TYPE_CHECKING:
     from raftdjango.wire.peer_pb2 import MemberReport
 
 MEASURE_S = 5.0
-"""How long the figures from the file system, and the certificate's validity, are used again."""
+"""How long file system measurements and the result of the certificate check are cached."""
 
 
 class MachineInfo:
-    """The facts about this machine, for all of its databases."""
+    """Information about this machine, shared by all of its databases."""
 
     def __init__(self, server: HttpServer) -> None:
         self._server = server
@@ -30,7 +30,7 @@ class MachineInfo:
         self._versions = versions()
         self._measured_at = -math.inf
         self._sizes: dict[Path, int] = {}
-        """The free bytes by folder, and the size by database."""
+        """A cache of the free bytes of each directory and the size of each database file."""
         self._certificate_warning = ""
 
     def describe(self, context: Context, report: MemberReport) -> None:
@@ -39,23 +39,24 @@ class MachineInfo:
         report.uptime_s = time.monotonic() - self._started_at
         report.versions.update(self._versions)
         sizes = self._sizes
-        with suppress(OSError):  # The database is being replaced, or its disk has failed.
+        with suppress(OSError):  # This fails during a database replacement or a disk failure.
             for directory in {*context.directories} - sizes.keys():
                 sizes[directory] = shutil.disk_usage(directory).free
             report.free_bytes = min(sizes[directory] for directory in context.directories)
             if context.database not in sizes:
-                # The size of the -wal file says only how long it has once been.
+                # Ignore the -wal file, because its size reflects only its peak usage.
                 sizes[context.database] = context.database.stat().st_size
             report.database_bytes = sizes[context.database]
 
     def certificate_warning(self) -> str:
-        """Return why peers refuse this node's certificate or soon will, or ""."""
+        """Return a warning if peers reject this node's certificate or soon will, or ""."""
         self._measure()
         return self._certificate_warning
 
     def _measure(self) -> None:
         if time.monotonic() - self._measured_at >= MEASURE_S:
-            self._measured_at, self._sizes = time.monotonic(), {}
+            self._measured_at = time.monotonic()
+            self._sizes = {}
             if (certificate := self._server.certificate) is not None:
-                certificate.context()  # This reads a renewed certificate.
+                certificate.context()  # Reload the certificate in case it has been renewed.
                 self._certificate_warning = certificate.validity().warning()

@@ -1,7 +1,7 @@
-"""A member's piece of the status: its role, its log, the other members, and its problems by key.
+"""A member's section of the status: its role, its log, the other members and selected problems.
 
-A follower knows how far the other members are only from the leader's facts, and `members_told_ms`
-is their age.
+A follower learns the progress of the other members only from the leader's reports. The key
+`members_told_ms` is the age of the latest report.
 """
 
 from __future__ import annotations
@@ -11,13 +11,14 @@ from typing import TYPE_CHECKING
 
 from raftdjango.entries import MemberRole, member_name
 from raftdjango.node.context import Part
-from raftdjango.node.problems import Kind
+from raftdjango.node.problems import Kind, join_sentences
 from raftdjango.node.raft.leader_info import leader_facts
 from raftdjango.node.raft.loop import monotonic_ms
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from raftcore import MemberStatus as CoreMemberStatus
     from raftcore import Status as CoreStatus
     from raftdjango.node.database.local import LocalDatabase
     from raftdjango.node.raft.replication import Replication
@@ -29,23 +30,20 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class RaftStatus(Part):
-    """Reads the status off the write path, which has no time to keep one."""
+    """Builds the status on demand, so that the write path does not spend time maintaining it."""
 
     state: GroupState
     raft: Replication
     database: LocalDatabase
 
     def status(self) -> Status:
-        state, raft, store, problems = (
-            self.state,
-            self.raft,
-            self.state.opened.store,
-            self.state.problems,
-        )
+        state = self.state
+        raft = self.raft
+        store = state.opened.store
+        problems = state.problems
         # A core that was stopped by a full disk still reports its old role and leader.
         status = replace(state.core.status(monotonic_ms()), role=state.role, leader=state.leader)
-        facts, age_ms = leader_facts(state.peers, status) or (None, None)
-        damage = problems[Kind.DAMAGED]
+        report, age_ms = leader_facts(state.peers, status) or (None, None)
         return {
             "role": status.role.name.lower(),
             "term": status.term,
@@ -56,21 +54,18 @@ class RaftStatus(Part):
             "log_disk_bytes": store.size_bytes,
             "log_first_index": store.first_index,
             "log_compacted": store.first_index > 1,
-            "log_held_up_by": raft.compaction.held_up_by(facts) if facts is not None else [],
+            "log_held_up_by": raft.compaction.held_up_by(report) if report is not None else [],
             "log_syncs": raft.log.syncs,
-            "members": member_facts(status, state.roster.rows, facts, age_ms or 0),
-            "expected": {
-                member_name(row.node_id): row.url
-                for row in state.roster.rows.values()
-                if row.role is MemberRole.EXPECTED
-            },
+            "members": member_rows(status, state.roster.rows, report, age_ms or 0),
+            "expected": self._expected_members(),
             "peer_faults": state.transport.faults(),
             "members_told_ms": age_ms,
             "read_only": state.is_read_only,
-            # Released keys that repeat some problems. New kinds appear only under `health`.
+            # These keys duplicate some problems for backward compatibility. New kinds of problem
+            # appear only under `health`.
             "disk_low": problems[Kind.DISK_LOW] or problems[Kind.DISK_FULL],
             "differs": problems[Kind.RESYNCING] or problems[Kind.DIFFERS],
-            "damage": damage + state.waits_for if damage else problems[Kind.MAY_BE_DAMAGED],
+            "damage": self._describe_corruption(),
             "other_cluster": problems[Kind.OTHER_CLUSTER],
             "old_worker": problems[Kind.OLD_WORKER],
             "certificate_warning": problems[Kind.CERTIFICATE],
@@ -84,51 +79,95 @@ class RaftStatus(Part):
             "turns": raft.locks.keeper.status(),
         }
 
+    def _expected_members(self) -> dict[str, str]:
+        """Return the name and address of each machine that is expected to join."""
+        return {
+            member_name(row.node_id): row.url
+            for row in self.state.roster.rows.values()
+            if row.role is MemberRole.EXPECTED
+        }
 
-def member_facts(
+    def _describe_corruption(self) -> str:
+        problems = self.state.problems
+        if detail := problems[Kind.DAMAGED]:
+            return join_sentences(detail, self.state.wait_reason)
+        return problems[Kind.MAY_BE_DAMAGED]
+
+
+def member_rows(
     status: CoreStatus, rows: Mapping[str, MemberRow], report: MemberInfo | None, age_ms: int
 ) -> list[MemberStatus]:
-    """Return one dictionary per member. `report` is the leader's last one, `age_ms` old."""
-    reported = {fact.id: fact for fact in report.members} if report is not None else {}
+    """Return the status row of each member.
+
+    `report` is the leader's latest report, and `age_ms` is the age of that report.
+    """
+    progress_by_member = _known_progress(status, report)
     last_index = report.last_index if report is not None else 0
-    facts: list[MemberStatus] = []
+    status_rows: list[MemberStatus] = []
     for member in status.members:
-        me = member.id == status.node_id
-        leads = member.id == status.leader
-        fact = reported.get(member.id)
-        if fact is not None and not leads and not fact.HasField("last_contact_ms"):
-            # This leader has never heard from the member, so its figures are only initial values.
-            fact = None
-        contact = member.last_contact_ms  # This node's own contact is the better source.
-        if contact is None and fact is not None and fact.HasField("last_contact_ms"):
-            contact = fact.last_contact_ms + age_ms
-        role: str | None = None
-        if me:
-            role = status.role.name.lower()
-        elif leads:
-            role = "leader"
-        elif fact is not None:
-            role = "follower"
-        if role == "follower" and not member.voter:
-            role = "observer"
+        progress = progress_by_member.get(member.id)
         row = rows.get(member.id)
-        facts.append(
+        status_rows.append(
             {
                 "id": member_name(member.id),
                 "address": row.url if row is not None else "",
-                "role": role,
+                "role": _role(status, member, progress),
                 "voter": member.voter,
                 "member": member.id,
                 "wanted": row.role.name.lower() if row is not None else None,
-                "match_index": _match_index(status, fact, me=me),
-                "lag": max(0, last_index - fact.match_index) if fact is not None else None,
-                "last_contact_ms": contact,
+                "match_index": _match_index(status, member, progress),
+                "lag": max(0, last_index - progress.match_index) if progress is not None else None,
+                "last_contact_ms": _last_contact_ms(member, progress, age_ms),
             }
         )
-    return facts
+    return status_rows
 
 
-def _match_index(status: CoreStatus, fact: MemberProgress | None, *, me: bool) -> int | None:
-    if fact is not None:
-        return fact.match_index
-    return status.last_index if me else None
+def _known_progress(status: CoreStatus, report: MemberInfo | None) -> dict[str, MemberProgress]:
+    """Return the progress of each member according to the leader's report.
+
+    Followers that the leader has never had contact with are omitted, because their figures are
+    only initial values.
+    """
+    if report is None:
+        return {}
+    return {
+        progress.id: progress
+        for progress in report.members
+        if progress.id == status.leader or progress.HasField("last_contact_ms")
+    }
+
+
+def _role(
+    status: CoreStatus, member: CoreMemberStatus, progress: MemberProgress | None
+) -> str | None:
+    if member.id == status.node_id:
+        role = status.role.name.lower()
+    elif member.id == status.leader:
+        role = "leader"
+    elif progress is not None:
+        role = "follower"
+    else:
+        return None
+    if role == "follower" and not member.voter:
+        return "observer"
+    return role
+
+
+def _match_index(
+    status: CoreStatus, member: CoreMemberStatus, progress: MemberProgress | None
+) -> int | None:
+    if progress is not None:
+        return progress.match_index
+    return status.last_index if member.id == status.node_id else None
+
+
+def _last_contact_ms(
+    member: CoreMemberStatus, progress: MemberProgress | None, age_ms: int
+) -> int | None:
+    """Return the time since the last contact, preferring this node's own data to the leader's."""
+    if member.last_contact_ms is not None:
+        return member.last_contact_ms
+    if progress is not None and progress.HasField("last_contact_ms"):
+        return progress.last_contact_ms + age_ms
+    return None

@@ -1,7 +1,7 @@
-"""The reports in which each member tells every other how it is, about once a second.
+"""The status reports that each member sends to every other member about once a second.
 
-They do not pass through the leader, so they survive elections and a lost majority. They also
-carry the audit trail to members that have another one.
+Reports do not pass through the leader, so they keep flowing during elections and after the majority
+is lost. A report also includes the sender's audit trail if the recipient's audit trail differs.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from raftdjango.node.members.versions import differences
 from raftdjango.node.problems import Kind, Problem
 from raftdjango.node.status.audit_trail.files import storable, wall_time
 from raftdjango.node.status.clocks import ROUND_TRIP_S_MAX, describe_wrong_clock
-from raftdjango.node.status.condition import LAG_ENTRIES_MAX, Lateness, condition_of
-from raftdjango.node.status.readiness import why_not_ready
-from raftdjango.node.status.summary import SERVING, summarize
+from raftdjango.node.status.condition import LAG_ENTRIES_MAX, ApplyDelay, condition_of
+from raftdjango.node.status.readiness import readiness_problem
+from raftdjango.node.status.summary import SERVING_STATES, summarize
 from raftdjango.wire.peer_pb2 import MemberReport
 from raftdjango.wire.status import MemberState
 
@@ -37,17 +37,17 @@ logger = logging.getLogger("raftdjango.node")
 
 REPORT_S = 1.0
 TEXT_MAX = 2000
-"""Longer texts are cut, so that a report never delays a heartbeat."""
+"""Longer texts are truncated so that a report never delays a heartbeat."""
 
 
 def silence_s(election_timeout_s: float) -> float:
-    """Return for how long nobody must have heard a member until it is down."""
-    # However short the election timeout is, one late report must not count.
+    """Return how long a member must be out of contact with all nodes to be considered down."""
+    # Tolerate one late report, even if the election timeout is very short.
     return REPORT_S + max(2 * election_timeout_s, REPORT_S)
 
 
 class MemberReports(Part):
-    """Sends this node's reports, and tells from the others' how each member is."""
+    """Sends this node's reports, and derives the state of the other members from their reports."""
 
     def __init__(
         self,
@@ -55,16 +55,20 @@ class MemberReports(Part):
         machine: MachineInfo,
         audit_trail: AuditTrailKeeper,
         lost_writes: LostWrites,
-        turns: LockFairness,
+        fairness: LockFairness,
     ) -> None:
-        self._state, self._peers = state, state.peers
-        self._machine, self._lost_writes, self._turns = machine, lost_writes, turns
+        self._state = state
+        self._peers = state.peers
+        self._machine = machine
+        self._lost_writes = lost_writes
+        self._fairness = fairness
         self._audit_trail = audit_trail
         self._silent_s = silence_s(state.settings.election_timeout_ms / 1000)
-        self._lateness = Lateness()
-        self._began = self._own_since = state.now()
-        self._own = MemberReport()
-        self._committed = 0
+        self._apply_delay = ApplyDelay()
+        self._started_at = state.now()
+        self._state_since = self._started_at
+        self._own_report = MemberReport()
+        self._reported_commit_index = 0
         """The highest commit index that any member has reported."""
         state.problems.watch(Kind.CERTIFICATE, machine.certificate_warning)
         state.problems.watch(Kind.CLOCK, self._describe_clock)
@@ -72,97 +76,127 @@ class MemberReports(Part):
     def handlers(self) -> Handlers:
         return {MemberReport: self._receive}
 
-    # -- sending and receiving -----------------------------------------------------------------
+    # -- Sending and receiving -----------------------------------------------------------------
 
     def send(self, status: Status, replicas: bytes) -> None:
-        """Send all other members a report, given this node's status after `describe`."""
-        self._own.replicas = replicas
+        """Send a report to every other member. `status` must have been passed to `describe`."""
+        self._own_report.replicas = replicas
         others = {row["member"]: row for row in status["members"]}
         others.pop(self._state.node_id, None)
         for member in self._peers.keys() - others.keys() - self._state.roster.rows.keys():
             del self._peers[member]
         for member, row in others.items():
             if row["state"] == MemberState.DOWN and row["heard_ms"] is not None:
-                self._own.silent_ms[member] = row["heard_ms"]
+                self._own_report.silent_ms[member] = row["heard_ms"]
         for member in others:
             self._send_to(member)
 
     def _send_to(self, member: str) -> None:
-        peer, report = self._peers[member], MemberReport()
-        report.CopyFrom(self._own)
-        report.sent_s, report.audit_trail_digest = self._state.now(), self._audit_trail.digest
+        peer = self._peers[member]
+        report = MemberReport()
+        report.CopyFrom(self._own_report)
+        report.sent_s = self._state.now()
+        report.audit_trail_digest = self._audit_trail.digest
         report.wall_s = wall_time()
         self._lost_writes.describe(member, report)
-        if (theirs := peer.last(MemberReport)) is not None:
-            report.echo_s = theirs.sent_s + (age_s := peer.age_s(MemberReport))
-            if age_s < self._silent_s and theirs.audit_trail_digest != report.audit_trail_digest:
+        peer_report = peer.last(MemberReport)
+        if peer_report is not None:
+            age_s = peer.age_s(MemberReport)
+            report.echo_s = peer_report.sent_s + age_s
+            trail_differs = peer_report.audit_trail_digest != report.audit_trail_digest
+            if age_s < self._silent_s and trail_differs:
                 report.audit_trail.events.extend(self._audit_trail.events)
         self._state.transport.send(member, report)
 
     def _receive(self, sender: str, report: MemberReport) -> None:
-        """Answer at once if that member has not heard this node yet."""
-        peer, now = self._peers[sender], self._state.now()
+        """Process a report, and reply immediately if the sender has none from this node yet."""
+        peer = self._peers[sender]
+        now = self._state.now()
         is_new = peer.versions is None or peer.gone_at is not None
-        if peer.versions != (versions := dict(sorted(report.versions.items()))):
+        versions = dict(sorted(report.versions.items()))
+        if peer.versions != versions:
             for difference in differences(member_name(sender), versions):
                 logger.warning("%s", difference)
         self._lost_writes.on_report(sender, report)
-        # The indexes of another history say nothing of this node's lag.
-        self._committed = 0 if peer.diverged_at else max(self._committed, report.commit_index)
-        peer.versions, peer.heard_at, peer.gone_at = versions, now, None
+        peer.versions = versions
+        peer.heard_at = now
+        peer.gone_at = None
+        self._record_progress(sender, report, now)
+        self._record_timing(sender, report, now)
+        self._record_silent_members(report, now)
+        if report.HasField("audit_trail"):
+            self._audit_trail.add(report.audit_trail.events)
+        if self._own_report.state and (is_new or not report.HasField("echo_s")):
+            self._send_to(sender)
+
+    def _record_progress(self, sender: str, report: MemberReport, now: float) -> None:
+        """Update the sender's lag, and compare this node's progress with the sender's."""
+        peer = self._peers[sender]
+        # Log indexes from a diverged history cannot be used to measure this node's lag.
+        self._reported_commit_index = (
+            0 if peer.diverged_at else max(self._reported_commit_index, report.commit_index)
+        )
         peer.lag = max(0, self._commit_index - report.applied_index)
-        if report.state in SERVING and not peer.diverged_at:
-            self._turns.compare(report.applied_index, self._state.applied_index, now)
-        # After a reboot, an echo may be of the clock that this machine had before.
-        if report.HasField("echo_s") and self._began <= report.echo_s <= now:
+        if report.state in SERVING_STATES and not peer.diverged_at:
+            self._fairness.compare(report.applied_index, self._state.applied_index, now)
+
+    def _record_timing(self, sender: str, report: MemberReport, now: float) -> None:
+        """Update the round-trip time to the sender and the offset between the two wall clocks."""
+        peer = self._peers[sender]
+        # The echoed time may come from this machine's monotonic clock before a reboot.
+        if report.HasField("echo_s") and self._started_at <= report.echo_s <= now:
             peer.round_trip_s = now - report.echo_s
             if report.HasField("wall_s") and peer.round_trip_s < ROUND_TRIP_S_MAX:
                 peer.clock_ahead_s = wall_time() - report.wall_s
+
+    def _record_silent_members(self, report: MemberReport, now: float) -> None:
+        """Use the sender's last contact time for members that this node has had no contact with."""
         for member, silent_ms in report.silent_ms.items():
             if member in self._peers and self._peers[member].heard_at is None:
                 self._peers[member].heard_at = now - silent_ms / 1000
-        if report.HasField("audit_trail"):
-            self._audit_trail.add(report.audit_trail.events)
-        if self._own.state and (is_new or not report.HasField("echo_s")):
-            self._send_to(sender)
 
-    # -- the status ----------------------------------------------------------------------------
+    # -- The status ----------------------------------------------------------------------------
 
     def describe(self, status: Status) -> None:
-        """Add to this node's status how each member is, and the health of the cluster."""
-        now, me = self._state.now(), self._state.node_id
-        others = [row for row in status["members"] if row["member"] != me]
+        """Add the state of each member and the health of the cluster to this node's status."""
+        now = self._state.now()
+        node_id = self._state.node_id
+        others = [row for row in status["members"] if row["member"] != node_id]
         for row in others:
             self._describe_peer(row, now)
         status["unreached"] = [row["id"] for row in others if row["is_unreached"]]
         lag = max(0, self._commit_index - self._state.applied_index)
-        self._own = self._make_own(status, lag, now)
+        self._own_report = self._build_own_report(status, lag, now)
         for row in status["members"]:
-            if row["member"] == me:
-                row.update(_facts_of(self._own, 0.0))
-                row["lag"], row["heard_ms"] = lag, 0
+            if row["member"] == node_id:
+                row.update(_reported_row(self._own_report, 0.0))
+                row["lag"] = lag
+                row["heard_ms"] = 0
         self._drop_former_leaders(status, others)
         status["last_backup"] = self._audit_trail.latest("backup")
         status["last_comparison"] = self._audit_trail.latest("comparison")
         status["health"] = summarize(status)
 
     def _describe_clock(self) -> str:
-        heard = self._peers.recent(MemberReport, self._silent_s)
-        ahead_s = {m: s for m in heard if (s := self._peers[m].clock_ahead_s) is not None}
+        ahead_s = {}
+        for member in self._peers.recent(MemberReport, self._silent_s):
+            offset_s = self._peers[member].clock_ahead_s
+            if offset_s is not None:
+                ahead_s[member] = offset_s
         return describe_wrong_clock(self._state.machine, ahead_s)
 
-    def _make_own(self, status: Status, lag: int, now: float) -> MemberReport:
+    def _build_own_report(self, status: Status, lag: int, now: float) -> MemberReport:
         state = self._state
-        reason = why_not_ready(state)
-        is_late = self._lateness.is_late(now, self._commit_index, state.applied_index)
-        is_catching_up = self._own.state != MemberState.UP and lag > LAG_ENTRIES_MAX
+        reason = readiness_problem(state)
+        is_late = self._apply_delay.is_late(now, self._commit_index, state.applied_index)
+        is_catching_up = self._own_report.state != MemberState.UP and lag > LAG_ENTRIES_MAX
         warnings = [*state.problems.warnings(), *self._network_problems(status)]
         condition = condition_of(reason, warnings, is_behind=is_late or is_catching_up)
-        if condition.state != self._own.state:
-            self._own_since = now
+        if condition.state != self._own_report.state:
+            self._state_since = now
         report = MemberReport(
             state=condition.state,
-            state_s=now - self._own_since,
+            state_s=now - self._state_since,
             role=status["role"],
             term=status["term"],
             commit_index=status["commit_index"],
@@ -179,73 +213,102 @@ class MemberReports(Part):
         return report
 
     def _network_problems(self, status: Status) -> Iterator[Problem]:
-        """Yield the problems between this node and other members. Each peer may have its own."""
+        """Yield a problem for each member that this node cannot communicate with."""
         problems = self._state.problems
         faults = status["peer_faults"]
         for peer, fault in faults.items():
-            yield problems.record(Kind.PEER_FAULT, f"{peer} {fault}")
+            # Each fault has the form "at URL: error".
+            detail = f"{self._state.machine} cannot communicate with {peer} {fault}"
+            yield problems.record(Kind.PEER_FAULT, detail)
         for peer in status["unreached"]:
             if peer not in faults:
-                yield problems.record(Kind.UNREACHED, " and ".join(sorted([status["node"], peer])))
+                # Sort the names so that both members report the same text, which is shown once.
+                first, second = sorted([status["node"], peer])
+                detail = (
+                    f"{first} and {second} cannot reach each other, although the leader can reach "
+                    "both."
+                )
+                yield problems.record(Kind.UNREACHED, detail)
 
     def _describe_peer(self, row: MemberStatus, now: float) -> None:
+        """Complete another member's status row from its latest report and its last contact."""
         peer = self._peers[row["member"]]
         if (contact_ms := row["last_contact_ms"]) is not None:
             contact_at = now - contact_ms / 1000
             peer.heard_at = contact_at if peer.heard_at is None else max(peer.heard_at, contact_at)
-        heard_at, report, age_s = peer.heard_at, peer.last(MemberReport), peer.age_s(MemberReport)
-        row.update(_facts_of(report, age_s))
-        row["heard_ms"] = None if heard_at is None else round(1000 * (now - heard_at))
+        report = peer.last(MemberReport)
+        age_s = peer.age_s(MemberReport)
+        row.update(_reported_row(report, age_s))
+        row["heard_ms"] = None if peer.heard_at is None else round(1000 * (now - peer.heard_at))
         if report is not None and peer.gone_at is None and age_s < self._silent_s:
-            round_trip_s = peer.round_trip_s
-            row["round_trip_ms"] = None if round_trip_s is None else round(1000 * round_trip_s, 1)
-            # A node whose disk is full knows no leader, although the others have one.
-            row["role"] = row["role"] or (report.role if row["voter"] else "observer")
-            row["lag"] = peer.lag
-            return
+            self._describe_reporting_peer(row, report)
+        else:
+            self._describe_silent_peer(row, report, age_s, now)
+
+    def _describe_reporting_peer(self, row: MemberStatus, report: MemberReport) -> None:
+        peer = self._peers[row["member"]]
+        round_trip_s = peer.round_trip_s
+        row["round_trip_ms"] = None if round_trip_s is None else round(1000 * round_trip_s, 1)
+        # If this node's disk is full, it knows of no leader even though the other members have one.
+        if not row["role"]:
+            row["role"] = report.role if row["voter"] else "observer"
+        row["lag"] = peer.lag
+
+    def _describe_silent_peer(
+        self, row: MemberStatus, report: MemberReport | None, age_s: float, now: float
+    ) -> None:
+        """Complete the row of a member whose latest report is missing or outdated."""
+        peer = self._peers[row["member"]]
+        heard_at = peer.heard_at
         row.update(
             {"reason": "", "reason_code": "", "problems": [], "since": None, "uptime_s": None}
         )
         if report is not None:
             row["lag"] = max(0, self._commit_index - report.applied_index)
-        last = self._began if heard_at is None else heard_at
-        # The leader's facts arrive with a delay, which makes its last contact look more recent.
-        is_gone = peer.gone_at is not None and last <= peer.gone_at + REPORT_S
-        if is_gone or now - last >= self._silent_s:
+        silent_since = self._started_at if heard_at is None else heard_at
+        # The leader's report arrives with a delay, so the contact time in it appears too recent.
+        is_disconnected = peer.gone_at is not None and silent_since <= peer.gone_at + REPORT_S
+        if is_disconnected or now - silent_since >= self._silent_s:
             row["state"] = MemberState.DOWN.value
             row["is_unresponsive"] = self._state.transport.may_be_running(row["id"])
             row["since"] = None if heard_at is None else round(wall_time() - (now - heard_at))
         else:
-            # Only the leader hears it. Just after its connections have ended, that is old news.
-            row["state"], row["is_unreached"] = MemberState.UNKNOWN.value, age_s >= self._silent_s
+            # Only the leader has had recent contact with the member. That contact may predate a
+            # disconnect, so do not report a network problem until the member's report is outdated.
+            row["state"] = MemberState.UNKNOWN.value
+            row["is_unreached"] = age_s >= self._silent_s
 
     def _drop_former_leaders(self, status: Status, rows: list[MemberStatus]) -> None:
         """Correct the role of a leader that has been deposed since its last report."""
-        terms = {member: each.term for member, each in self._peers.recent(MemberReport).items()}
+        reports = self._peers.recent(MemberReport)
+        terms = {member: report.term for member, report in reports.items()}
         term = max([status["term"] or 0, *terms.values()])
         for row in rows:
-            is_reported = row["role"] == "leader" and row["id"] != status["leader"]
-            if is_reported and (status["leader"] or terms.get(row["member"], 0) < term):
+            claims_leadership = row["role"] == "leader" and row["id"] != status["leader"]
+            if claims_leadership and (status["leader"] or terms.get(row["member"], 0) < term):
                 row["role"] = None
 
     @property
     def _commit_index(self) -> int:
-        """The last entry that any member knows to be committed. A full disk stops the core."""
-        return max(self._state.commit_index, self._committed)
+        """The highest commit index that is known to any member.
+
+        This node's own commit index is not enough, because a full disk stops its Raft core.
+        """
+        return max(self._state.commit_index, self._reported_commit_index)
 
 
-def _facts_of(report: MemberReport | None, age_s: float) -> MemberStatus:
-    """Return the keys of a member's row that its last report gives."""
-    facts = unreported(MemberState.UNKNOWN)
+def _reported_row(report: MemberReport | None, age_s: float) -> MemberStatus:
+    """Return the fields of a member's status row that come from its latest report."""
+    row = unreported_row(MemberState.UNKNOWN)
     if report is None:
-        return facts
-    return facts | {
+        return row
+    return row | {
         "state": report.state,
         "reason": report.reason,
         "reason_code": report.reason_code,
         "problems": [
-            {"code": each.code, "text": each.text, "next_step": each.next_step}
-            for each in report.problems
+            {"code": problem.code, "text": problem.text, "next_step": problem.next_step}
+            for problem in report.problems
         ],
         "since": round(wall_time() - report.state_s - age_s),
         "uptime_s": round(report.uptime_s + age_s),
@@ -256,8 +319,8 @@ def _facts_of(report: MemberReport | None, age_s: float) -> MemberStatus:
     }
 
 
-def unreported(state: MemberState) -> MemberStatus:
-    """Return the keys of a member's row for a member that has sent no report."""
+def unreported_row(state: MemberState) -> MemberStatus:
+    """Return the default status fields for a member that has not sent a report."""
     return {
         "state": state.value,
         "reason": "",

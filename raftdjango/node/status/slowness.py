@@ -1,4 +1,4 @@
-"""Takes a node out of service while it is too slow to give its transactions their turns."""
+"""Takes a node out of service while it applies entries so slowly that its transactions stall."""
 
 from __future__ import annotations
 
@@ -6,39 +6,45 @@ from typing import TYPE_CHECKING
 
 from raftdjango.node.context import Part
 from raftdjango.node.problems import Kind
-from raftdjango.node.tasks import every
+from raftdjango.node.tasks import run_periodically
 
 if TYPE_CHECKING:
     from raftdjango.node.context import Context
     from raftdjango.node.database.local import LocalDatabase
     from raftdjango.write_lock.fairness import LockFairness
 
-JUDGE_S = 1.0
+CHECK_INTERVAL_S = 1.0
 
 
-class Slowness(Part):
-    """Sets and ends the problem `SLOW_DISK`, on a member or a replica."""
+class SlownessMonitor(Part):
+    """Sets and clears the problem `SLOW_DISK` on a member or a replica."""
 
-    def __init__(self, context: Context, database: LocalDatabase, turns: LockFairness) -> None:
-        self._context, self._database, self._turns = context, database, turns
+    def __init__(self, context: Context, database: LocalDatabase, fairness: LockFairness) -> None:
+        self._context = context
+        self._database = database
+        self._fairness = fairness
 
     async def run(self) -> None:
-        await every(JUDGE_S, self._judge)
+        await run_periodically(CHECK_INTERVAL_S, self._check)
 
     async def close(self) -> None:
-        self._turns.forget()
+        self._fairness.forget()
         self._context.problems[Kind.SLOW_DISK] = ""
 
-    def _judge(self) -> None:
-        context, database, turns = self._context, self._database, self._turns
-        if database.long_entry.index or database.is_locked:
-            turns.excuse()
-        turns.judge(now := context.now())
-        if turns.is_slow and not context.another_serves:  # A slow node is better than none.
-            turns.forget()
-        if not turns.is_slow:
+    def _check(self) -> None:
+        context = self._context
+        fairness = self._fairness
+        if self._database.long_entry.index or self._database.is_locked:
+            fairness.excuse()
+        now = context.now()
+        fairness.judge(now)
+        # Stay in service if no other machine can serve, because slowness is better than an outage.
+        if fairness.is_slow and not context.another_machine_serves:
+            fairness.forget()
+        if not fairness.is_slow:
             context.problems[Kind.SLOW_DISK] = ""
-        elif turns.is_late or not context.problems[Kind.SLOW_DISK]:
+        elif fairness.is_late or not context.problems[Kind.SLOW_DISK]:
             context.problems[Kind.SLOW_DISK] = (
-                f"it is slow: it {turns.describe(now)}, which keeps its transactions waiting"
+                f"The node is slow: it applies writes {fairness.lateness_s(now):.1f} s later than "
+                "the other nodes, which delays its transactions."
             )

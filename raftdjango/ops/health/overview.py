@@ -22,8 +22,8 @@ from raftdjango.fileio.unix import IS_UNIX, may_be_alive
 from raftdjango.models import Member
 from raftdjango.node.link.calls import GetStatus
 from raftdjango.node.link.remote import Caller
-from raftdjango.node.status.reports import unreported
-from raftdjango.node.status.summary import down
+from raftdjango.node.status.reports import unreported_row
+from raftdjango.node.status.summary import down_health
 from raftdjango.ops.health.status import Unreachable, get_status
 from raftdjango.ops.local_node import node_client
 from raftdjango.ops.parallel import map_in_threads, start_threads
@@ -119,7 +119,7 @@ def look_at(alias: str, *, timeout_s: float, asks_others: bool) -> Overview:
     may_ask = asks_others and not starter_for(alias) and _is_member(alias)
     if may_ask and (answer := ask_other_members(alias, GetStatus())) is not None:
         return Overview(alias, answer, answer["node"], problem)
-    return Overview(alias, {"members": [], "health": down(problem)}, None, problem)
+    return Overview(alias, {"members": [], "health": down_health(problem)}, None, problem)
 
 
 def side_by_side(questions: Iterable[tuple[Callable[[str], T], str]]) -> list[T]:
@@ -221,14 +221,14 @@ def _without_node(alias: str, reason: str, state: MemberState) -> Status:
     """Return the status of a cluster of which no member has answered, with all in this state."""
     unknown = dict.fromkeys(("role", "match_index", "lag", "last_contact_ms", "wanted", "voter"))
     members = [
-        cast("MemberStatus", {"id": name, "address": url, **unknown, **unreported(state)})
+        cast("MemberStatus", {"id": name, "address": url, **unknown, **unreported_row(state)})
         for name, url in sorted(_known_members(alias).items())
     ]
     return {
         "node": get_settings().node_id,
         "members": members,
         "expected": {},
-        "health": down(reason),
+        "health": down_health(reason),
         "leader": None,
         "last_backup": None,
         "last_comparison": None,

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, cast
 
 from django.utils.translation import gettext, ngettext
 
-from raftdjango.node.problems import sentence
+from raftdjango.node.problems import describe_not_ready
 
 if TYPE_CHECKING:
     from raftdjango.wire.status import ReplicasStatus, Status
@@ -28,7 +28,7 @@ def replica_problem(status: Status) -> str:
     """Return why the replica that gave this status is not ready, unless `health` says that."""
     if "reported_by" not in status or status["ready"]:
         return ""
-    return sentence(f"{status['node']} is not ready: {status['not_ready_reason']}")
+    return describe_not_ready(status["node"], status["not_ready_reason"])
 
 
 def describe_replicas(replicas: ReplicasStatus) -> str:

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from django.utils.translation import gettext
 
 from raftdjango.node.problems import Kind, Problem, Severity
-from raftdjango.node.status.summary import listed
+from raftdjango.node.status.summary import join_names
 from raftdjango.ops.health.status import notes_of
 from raftdjango.wire.status import Health
 
@@ -109,7 +109,7 @@ def scope_of(aliases: Sequence[str]) -> str:
     first, *others = aliases
     if not others:
         return gettext("In database %s.") % first
-    names = listed(others)
+    names = join_names(others)
     if len(others) > ALIASES_NAMED:
         names = gettext("%d others") % len(others)
     return gettext("In database %(first)s, and likewise in %(others)s.") % {

@@ -125,7 +125,7 @@ def wait_for_leader(alias: str, *, timeout_s: float, level: int) -> Status:
     if status["cluster_id"] and not is_open(status):
         raise OperationAborted(
             gettext("Nothing was changed, since this machine is not ready: %(reason)s.")
-            % {"reason": status["not_ready_reason"]}
+            % {"reason": status["not_ready_reason"].rstrip(".")}
         )
     if status["leader"] is None and status["cluster_id"]:
         raise OperationAborted(
@@ -138,7 +138,7 @@ def wait_for_leader(alias: str, *, timeout_s: float, level: int) -> Status:
     if not status["cluster_id"]:
         raise OperationAborted(
             gettext("Nothing was changed, since this machine is in no cluster yet: %(reason)s.")
-            % {"reason": status["not_ready_reason"]}
+            % {"reason": status["not_ready_reason"].rstrip(".")}
         )
     raise OperationAborted(
         gettext(

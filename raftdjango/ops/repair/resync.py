@@ -69,7 +69,7 @@ def resync(
             "Node %(node)s is still copying the database: %(reason)s. See how it goes on: "
             "manage.py raftctl status."
         )
-        % {"node": node, "reason": reason}
+        % {"node": node, "reason": reason.rstrip(".")}
     )
 
 

@@ -14,7 +14,7 @@ from raftdjango.checks.validators import NAME_PATTERN, NAME_RULE, url_problem
 from raftdjango.conf import get_settings
 from raftdjango.entries import MEMBERS_FORMAT_VERSION, ChangeMember, HandOver, MemberRole, member_id
 from raftdjango.node.status.reports import silence_s
-from raftdjango.node.status.summary import SERVING, SILENT
+from raftdjango.node.status.summary import SERVING_STATES, SILENT_STATES
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.health.audit_trail import note
 from raftdjango.ops.health.status import Unreachable, get_status, is_open, polling, wait_for_leader
@@ -271,7 +271,7 @@ class Promote(MemberChange):
 
     @classmethod
     def suits(cls, row: MemberStatus, status: Status) -> bool:
-        return row["state"] in SERVING and row["wanted"] == "observer"
+        return row["state"] in SERVING_STATES and row["wanted"] == "observer"
 
     def plan(self, alias: str, status: Status, name: str) -> PlannedChange:
         row = _member_row(status, name)
@@ -375,7 +375,8 @@ def _why_no_majority_without(status: Status, name: str) -> str:
     silent = [
         other
         for other in others
-        if rows[other]["state"] in {*SILENT, MemberState.BEHIND} and not rows[other]["is_unreached"]
+        if rows[other]["state"] in {*SILENT_STATES, MemberState.BEHIND}
+        and not rows[other]["is_unreached"]
     ]
     if 2 * (len(others) - len(silent)) > len(others):
         return ""

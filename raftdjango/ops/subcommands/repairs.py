@@ -9,7 +9,7 @@ from django.utils.translation import gettext_lazy as _
 
 from raftdjango.conf import get_settings, raftctl
 from raftdjango.entries import RESTORE_FORMAT_VERSION
-from raftdjango.node.status.summary import SERVING, SILENT
+from raftdjango.node.status.summary import SERVING_STATES, SILENT_STATES
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import note
 from raftdjango.ops.repair.recover import (
@@ -62,7 +62,7 @@ class Verify(Operation):
 
     @classmethod
     def offers(cls, overview: Overview) -> Iterator[Offer]:
-        heard = sum(row["state"] not in SILENT for row in overview.members)
+        heard = sum(row["state"] not in SILENT_STATES for row in overview.members)
         if overview.can_commit(RESTORE_FORMAT_VERSION) and heard > 1:
             yield cls.offer()
 
@@ -123,8 +123,8 @@ class Resync(Operation):
     def offers(cls, overview: Overview) -> Iterator[Offer]:
         members = overview.members
         for member in members:
-            has_source = any(row["state"] in SERVING for row in members if row is not member)
-            if has_source and member["state"] not in SILENT:
+            has_source = any(row["state"] in SERVING_STATES for row in members if row is not member)
+            if has_source and member["state"] not in SILENT_STATES:
                 yield cls.offer(member["id"])
 
     @property

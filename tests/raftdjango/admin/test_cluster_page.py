@@ -29,7 +29,7 @@ from raftdjango.conf import get_settings
 from raftdjango.consistency.cluster_page import is_for_cluster_page
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.node.status.audit_trail.files import new_event
-from raftdjango.node.status.reports import unreported
+from raftdjango.node.status.reports import unreported_row
 from raftdjango.node.status.summary import summarize
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.overview import Overview
@@ -44,7 +44,7 @@ VERSIONS = {"raftdjango": "0.1.0", "Django": "5.2.1", "Python": "3.11.2", "SQLit
 
 
 def member(name: str, **facts: Any) -> dict[str, Any]:
-    return unreported(MemberState.UP) | {
+    return unreported_row(MemberState.UP) | {
         "id": name,
         "member": name,
         "address": f"http://{name}:7001",
@@ -111,7 +111,12 @@ class OperatorTestCase(TestCase):
 class PageTests(OperatorTestCase):
     def test_the_health_comes_first(self) -> None:
         text = text_of(self.page(status(member("n2", state="down"), member("n3", state="unknown"))))
-        order = ["Degraded: n2 is down.", "n3 has not been heard", "Round trip", "Last backup"]
+        order = [
+            "Degraded: n2 is down.",
+            "n3 has not reported its status",
+            "Round trip",
+            "Last backup",
+        ]
         assert sorted(order, key=text.index) == order
         assert text.count("n2 is down.") == 1
 

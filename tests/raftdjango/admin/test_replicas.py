@@ -12,7 +12,7 @@ from django.core.management import CommandError
 from raftdjango.api.metrics import exposition
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.node.replica.tree.branches import LISTED_MAX, add_branches, describe_tree
-from raftdjango.node.status.summary import of_replica
+from raftdjango.node.status.summary import replica_health
 from raftdjango.ops.health.replicas import with_cluster
 from raftdjango.wire.tree_pb2 import Branch
 from tests.raftdjango.admin.test_cluster_page import OperatorTestCase, status, text_of
@@ -91,7 +91,7 @@ def test_a_replica_without_a_source_says_why_it_knows_no_members(capsys: Any) ->
 def test_the_check_fails_on_a_replica_that_is_not_ready(member: Any) -> None:
     reason = "it takes a copy"
     own = on_replica(source=None, path=[], lag=None, last_failure="http://r1: refused")
-    own |= {"ready": False, "not_ready_reason": reason, "health": of_replica("r2", reason, "")}
+    own |= {"ready": False, "not_ready_reason": reason, "health": replica_health("r2", reason, "")}
     with replica_says(own, member):
         text = raftctl("status")
         assert "r2 is not ready" in raftctl("status", "--all")

@@ -65,7 +65,7 @@ NOT_SHOWN = {
     Kind.EVICTED: "the raftnode ends at once: see test_removal.py",
     Kind.UNKNOWN: "it only stands for the codes of newer releases",
 }
-READ_THE_LOG = "If this lasts, read the log of its raftnode."
+READ_THE_LOG = "If the problem persists, check the raftnode's log on that machine."
 
 
 def case(*kinds):
@@ -105,14 +105,14 @@ def a_member_with_lost_writes_is_resynced(cluster, patch):
 def the_disk_is_full(cluster, patch):
     free, cluster["n2"].free_bytes = cluster["n2"].free_bytes, 0
     write(cluster, cluster.client("n1"), 1)
-    yield "n2", "Free some space there."
+    yield "n2", "Free up disk space on that machine."
     cluster["n2"].free_bytes = free
 
 
 @case(Kind.DISK_LOW)
 def the_disk_is_nearly_full(cluster, patch):
     free, cluster["n2"].free_bytes = cluster["n2"].free_bytes, 1 << 20
-    yield "n2", "Free some space there."
+    yield "n2", "Free up disk space on that machine."
     cluster["n2"].free_bytes = free
 
 
@@ -155,7 +155,7 @@ def stop_applying(cluster):
 @case(Kind.STOPPED_APPLYING)
 def the_applier_fails_and_is_restarted(cluster, patch):
     stop_applying(cluster)
-    yield "n2", "Mend the cause and restart its raftnode"
+    yield "n2", "Fix the cause and restart the raftnode"
     cluster["n2"].before_applying = None
     cluster.stop("n2")
     cluster.start("n2")
@@ -177,7 +177,7 @@ def a_member_was_away_when_a_file_was_restored(cluster, patch):
     comes = Event()
     cluster.network.carry_answer = lambda sender, to, answer: comes.wait() and answer
     change(cluster, "n1", Restore(b"n2 ".ljust(files.DIGEST_BYTES)))
-    yield "n2", "It takes a copy from a member that has applied the restore."
+    yield "n2", "download a snapshot from a member that has applied the restore."
     comes.set()
 
 
@@ -311,7 +311,7 @@ def a_restarted_member_applies_slowly(cluster, patch):
 @case(Kind.STUCK_ENTRY)
 def an_entry_never_ends(cluster, patch):
     endless = stuck.begin_statement(cluster, "n1", stuck.ENDLESS)
-    yield "n2", "If none ever will: manage.py raftctl reject."
+    yield "n2", "to apply it, run: manage.py raftctl reject."
     stuck.stuck_entry(cluster, "n2", n1="applying", n3="applying")
     stuck.raftctl_reject(cluster, "n2")
     endless.result()
@@ -338,14 +338,14 @@ def a_worker_of_an_old_release_asks_for_the_lock(cluster, patch):
 @case(Kind.CLOCK)
 def a_clock_is_wrong(cluster, patch):
     cluster["n2"].clock_ahead_s = 600
-    yield "n2", "take their time from NTP"
+    yield "n2", "clocks of all machines with NTP"
     cluster["n2"].clock_ahead_s = 0
 
 
 @case(Kind.UNREACHED)
 def two_followers_do_not_hear_each_other(cluster, patch):
     cluster.network.cut_between("n2", "n3")
-    yield "n2", "Check the network between them."
+    yield "n2", "Check the network between the two machines."
     cluster.network.mend()
 
 

@@ -40,7 +40,7 @@ def test_a_missing_or_empty_file_is_fine_and_a_missing_folder_is_not(tmp_path):
     check_file(tmp_path / "new.db")
     (tmp_path / "empty.db").touch()
     check_file(tmp_path / "empty.db")
-    with pytest.raises(StartupError, match="folder"):
+    with pytest.raises(StartupError, match="directory"):
         check_file(tmp_path / "nowhere" / "new.db")
 
 
@@ -69,11 +69,11 @@ IDENTITY = Identity("g", "n1", b"i" * 16, CLUSTER)
 @pytest.mark.parametrize(
     ("found", "log", "words"),
     [
-        (state(3, 1, CLUSTER, "g"), log_of(1, 1), "restored from an older copy, or lost its end"),
+        (state(3, 1, CLUSTER, "g"), log_of(1, 1), "truncated or restored from an older copy"),
         (
             state(2, 1, CLUSTER, "g"),
             log_of(1, 2),
-            "entry 2 in term 2, and the database has applied one",
+            "entry 2 is from term 2, but the entry that the database applied",
         ),
         (state(1, 1, b"d" * 16, "g"), log_of(1), "belongs to cluster 6464"),
         (state(1, 1, CLUSTER, "h"), log_of(1), "belongs to group 'h'"),

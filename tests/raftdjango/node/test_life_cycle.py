@@ -20,8 +20,8 @@ from tests.support.node.members import ask, await_log, change, formed, join
 from tests.support.node.nodes import write
 from tests.support.node.notes import log_folder
 from tests.support.node.replicas import add_chain, copies
+from tests.support.simulated_nodes.app_socket import SimulatedAppSocket
 from tests.support.simulated_nodes.clockwork import Event
-from tests.support.simulated_nodes.worker_socket import SimulatedAppSocket
 from tests.support.waiting import wait_until
 
 
@@ -119,7 +119,7 @@ def test_a_log_that_is_found_damaged_while_a_copy_is_installed_is_healed_too():
         arrives = hold_copy(cluster)
         damage.flip_a_bit_in_the_header(log_folder(cluster, "n2"))
         arrives.set()
-        await_log(cluster, "n2", "joins as a new member")
+        await_log(cluster, "n2", "rejoined the cluster as a new member")
         await_copy(cluster)
         await_three_voters(cluster)
         write(cluster, cluster.client("n2"), 1)
@@ -147,7 +147,7 @@ def test_a_part_that_fails_ends_the_raftnode(monkeypatch):
     with formed(3) as cluster:
         monkeypatch.setattr(LocalDatabase, "run", fail)
         resync(cluster, "n2")
-        assert "cannot go on: can't start new thread" in cluster.await_end("n2")
+        assert "cannot continue: can't start new thread" in cluster.await_end("n2")
 
 
 def test_a_member_that_is_always_started_with_join_knows_that_it_has_a_copy():

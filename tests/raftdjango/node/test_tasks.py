@@ -13,13 +13,13 @@ from raftdjango.node.tasks import (
     Stopped,
     Tasks,
     back_off,
-    every,
+    cancel_on,
     next_tick,
     offload,
-    post,
-    unless,
-    until,
+    post_to_loop,
+    run_periodically,
     wait_for,
+    wait_until,
 )
 from tests.support.node.loops import finish
 from tests.support.simulated_nodes.clockwork import sleep
@@ -61,7 +61,7 @@ def test_a_task_that_is_started_after_closing_never_runs(loop):
 
 
 def test_the_error_of_a_task_reaches_the_event_loop(loop):
-    Tasks().start(until(lambda: 1 / 0))
+    Tasks().start(wait_until(lambda: 1 / 0))
     with pytest.raises(ZeroDivisionError):  # The simulator raises what a real loop would log.
         sleep(1)
 
@@ -93,13 +93,13 @@ def test_cancelling_leaves_the_thread_behind_and_drops_its_outcome(loop, divisor
 def test_a_thread_may_outlast_the_event_loop():
     loop, called = asyncio.new_event_loop(), []
     loop.close()
-    post(loop, called.append, True)
+    post_to_loop(loop, called.append, True)
     assert not called
 
 
 def test_every_calls_at_once_and_then_at_multiples_of_the_period_until_cancelled(loop):
     loop.now_s, times = 100.5, []
-    task = loop.create_task(every(2.0, lambda: times.append(loop.time())))
+    task = loop.create_task(run_periodically(2.0, lambda: times.append(loop.time())))
     sleep(6)
     cancel(task)
     sleep(6)
@@ -107,7 +107,7 @@ def test_every_calls_at_once_and_then_at_multiples_of_the_period_until_cancelled
 
 
 def test_every_goes_on_after_an_error(loop):
-    loop.create_task(every(1.0, lambda: 1 / 0))
+    loop.create_task(run_periodically(1.0, lambda: 1 / 0))
     for _ in range(3):
         with pytest.raises(ZeroDivisionError):
             loop.run(lambda: False, 2)
@@ -120,12 +120,12 @@ def test_a_timer_that_fires_a_little_early_does_not_fire_twice(loop):
 
 def test_until_returns_whether_the_condition_came_in_time(loop):
     loop.now_s = 100.0
-    assert finish(until(lambda: True, 0))
-    assert finish(until(lambda: loop.time() >= 102, 5, pause_s=1))
+    assert finish(wait_until(lambda: True, 0))
+    assert finish(wait_until(lambda: loop.time() >= 102, 5, pause_s=1))
     assert loop.time() == 102
-    assert not finish(until(lambda: False, 5, pause_s=1))
+    assert not finish(wait_until(lambda: False, 5, pause_s=1))
     assert loop.time() == 107
-    waiting = loop.create_task(until(lambda: False, pause_s=60))
+    waiting = loop.create_task(wait_until(lambda: False, pause_s=60))
     sleep(3600)
     cancel(waiting)
 
@@ -148,9 +148,9 @@ def test_wait_for_keeps_a_cancellation_that_comes_with_the_event(loop):
 
 def test_unless_gives_the_result_or_error_of_work_that_ends_first(loop):
     event = asyncio.Event()
-    assert finish(unless(event, asyncio.sleep(1, "result"))) == "result"
+    assert finish(cancel_on(event, asyncio.sleep(1, "result"))) == "result"
     with pytest.raises(ZeroDivisionError):
-        finish(unless(event, until(lambda: 1 / 0)))
+        finish(cancel_on(event, wait_until(lambda: 1 / 0)))
     sleep(0)
     assert not asyncio.all_tasks()
 
@@ -159,7 +159,7 @@ def test_unless_cancels_the_work_and_waits_for_its_end(loop):
     event, notes = asyncio.Event(), []
     loop.call_later(5, event.set)
     with pytest.raises(Stopped):
-        finish(unless(event, endless(notes)))
+        finish(cancel_on(event, endless(notes)))
     assert notes == ["begun", "tidied"]
 
 
@@ -167,13 +167,13 @@ def test_unless_begins_nothing_after_the_event(loop):
     event, notes = asyncio.Event(), []
     event.set()
     with pytest.raises(Stopped):
-        finish(unless(event, endless(notes)))
+        finish(cancel_on(event, endless(notes)))
     assert not notes
 
 
 def test_cancelling_unless_cancels_its_work(loop):
     notes = []
-    task = loop.create_task(unless(asyncio.Event(), endless(notes)))
+    task = loop.create_task(cancel_on(asyncio.Event(), endless(notes)))
     sleep(1)
     cancel(task)
     sleep(2)

@@ -51,7 +51,7 @@ def await_slowness(cluster, name: str) -> str:
     def reason() -> str:
         return cluster.status(name)["not_ready_reason"]
 
-    return wait_until(lambda: "it is slow" in reason() and reason(), f"{name} to be slow")
+    return wait_until(lambda: "The node is slow" in reason() and reason(), f"{name} to be slow")
 
 
 def throughout(cluster, seconds: int, holds) -> None:
@@ -110,7 +110,7 @@ def test_the_state_outlasts_the_transactions_and_ends_with_its_cause(cluster):
     throughout(cluster, int(RECOVERY_S) + 5, lambda: not cluster.status("n3")["ready"])
     slow_log(cluster, "n3", 0)
     cluster.await_ready("n3")
-    assert cluster.log_of("n3").count("is not ready: it is slow") == 1
+    assert cluster.log_of("n3").count("is not ready. The node is slow") == 1
 
 
 @carries_out(Kind.SLOW_DISK)
@@ -121,7 +121,9 @@ def test_a_machine_that_is_too_slow_for_a_turn_says_so_and_can_be_replaced(clust
     own = Traffic(cluster, "n3", interval_s=60)
     cluster.pass_time(KEPT_S + 3)
     health = cluster.status("n1")["health"]
-    assert health["summary"].startswith("Degraded: n3 is not ready: it is slow: it applies writes")
+    assert health["summary"].startswith(
+        "Degraded: n3 is not ready. The node is slow: it applies writes"
+    )
     assert "check its disk" in wait_until(lambda: own.failures, "the end of the wait")[0]
     assert all(max(each.waits) < 4 and not each.failures for each in others)
 

@@ -42,12 +42,12 @@ class Group:
     leader: str | None = None
     applied_index: int = 0
     history = History()
-    why_closed: str = ""
-    context = SimpleNamespace(need=None, process=SimpleNamespace(stop=asyncio.Event()))
+    closed_reason: str = ""
+    context = SimpleNamespace(snapshot_needed=None, process=SimpleNamespace(stop=asyncio.Event()))
 
     @property
     def served(self) -> Group | None:
-        return None if self.why_closed else self
+        return None if self.closed_reason else self
 
     @property
     def state(self) -> Group:

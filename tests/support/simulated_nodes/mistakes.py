@@ -106,7 +106,7 @@ MISTAKES = (
     Mistake(
         "a node that differs takes no copy",
         NODE + "members/majority.py",
-        "        self._state.take_copy(reason)\n",
+        "        self._state.request_snapshot(reason)\n",
         "",
     ),
     Mistake(

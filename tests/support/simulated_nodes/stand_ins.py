@@ -29,10 +29,10 @@ from raftdjango.node.raft import opening, watermarks
 from raftdjango.node.replica import uplink
 from tests.support import waiting
 from tests.support.simulated_nodes import clockwork
+from tests.support.simulated_nodes.app_socket import SimulatedAppSocket, SimulatedStream
 from tests.support.simulated_nodes.clockwork import PROCESS, the_loop
 from tests.support.simulated_nodes.network import BlockingCalls, SimulatedLink, why_not_at
 from tests.support.simulated_nodes.streams import open_stream
-from tests.support.simulated_nodes.worker_socket import SimulatedAppSocket, SimulatedStream
 
 EPOCH_S = 1_700_000_000.0
 SEGMENT_BYTES = 64 * 1024

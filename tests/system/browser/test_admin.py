@@ -20,7 +20,7 @@ from tests.system.browser.site.full_disk import MARKER
 
 pytestmark = [pytest.mark.cluster, pytest.mark.needs("chromium")]
 
-HEALTHY = "Healthy: survives the loss of 1 more machine."
+HEALTHY = "Healthy: The cluster can survive the loss of 1 more machine."
 PHONE, DESK = {"width": 390, "height": 844}, {"width": 1280, "height": 1000}
 IMPATIENT = """
 const later = setTimeout;
@@ -245,7 +245,7 @@ def test_a_partition(sites: Sites, open_page: Open, look: Look) -> None:
     try:
         member(inside, alone, "down")
         await_summary(inside, "degraded", alone)
-        await_summary(outside, "read-only", "out of reach")
+        await_summary(outside, "read-only", "down or unreachable")
         look(outside, "partition")
     finally:
         sites.links.heal()

@@ -152,7 +152,9 @@ def test_cluster_page(demo: Demo, new_page: NewPage) -> None:
     log_in(page, demo)
     page.click("nav >> text=Admin")
     page.click("#content-main tbody a[href$='/raftdjango/cluster/']")
-    page.wait_for_selector("[data-state=live] >> text=Healthy: survives the loss of 1 more")
+    page.wait_for_selector(
+        "[data-state=live] >> text=Healthy: The cluster can survive the loss of 1 more"
+    )
     assert (page.locator(".raft-health").count(), page.locator(".raft-member").count()) == (1, 3)
     page.click(".raft-databases >> text=files")
     page.wait_for_selector("h1 >> text=Database files")

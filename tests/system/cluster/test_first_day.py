@@ -14,7 +14,7 @@ from unittest import mock
 import pytest
 
 from raftdjango.node.errors import StartupError
-from raftdjango.node.startup_checks import check_rights
+from raftdjango.node.startup_checks import check_permissions
 from tests.support.harness import Cluster
 from tests.support.waiting import TIMEOUT_S, wait_until, wait_while
 
@@ -78,7 +78,7 @@ def as_nobody(database: Path) -> str:
             os.setgroups([])
             os.setgid(NOBODY)
             os.setuid(NOBODY)
-            check_rights(database.parent / "raft" / "default", database)
+            check_permissions(database.parent / "raft" / "default", database)
         except BaseException as error:
             said = f"{'' if isinstance(error, StartupError) else repr(error)}{error}"
         finally:
@@ -115,7 +115,7 @@ def test_what_a_first_start_as_root_left_is_named(directory: Path, left: str) ->
     assert said.startswith(
         f"{files / left} is owned by root, but this process is running as nobody."
     )
-    assert f"nobody has to own what the raftnode uses: all of {files / 'raft'}" in said
+    assert f"nobody, who must own everything in {files / 'raft'}" in said
 
 
 @as_root

@@ -165,7 +165,7 @@ def test_a_node_comes_with_the_first_user_and_goes_after_the_last(
     users[2].kill()
     wait_until(lambda: not project.is_running(), "the end of the node")
     assert project.log().count("started on demand") == 1
-    assert project.log().endswith("raftnode n1 has stopped\n")
+    assert project.log().endswith("Stopped raftnode n1.\n")
 
 
 def test_no_write_fails_while_nodes_end_and_take_over(project: Project) -> None:
@@ -265,21 +265,23 @@ def test_a_member_of_a_larger_cluster_is_not_started(new_project: Callable[..., 
     member = new_project(directory / "n1")
     user, create = member.user(), "sql('CREATE TABLE t (id integer PRIMARY KEY)')"
     log = {path: path.read_bytes() for path in member.data_dir.glob("default/log/*.wal")}
-    assert f"{member.database} belongs to a cluster with n2, but" in user.call(create)
+    assert f"{member.database} belongs to a cluster that includes n2, but" in user.call(create)
     user.call("connection.close()")
     for file in member.directory.glob("db.sqlite3*"):
         file.unlink()
-    assert f"{member.data_dir / 'default'} belongs to a cluster with n2, but" in user.call(create)
+    assert f"{member.data_dir / 'default'} belongs to a cluster that includes n2, but" in user.call(
+        create
+    )
     assert read_report(member.data_dir).phase == "failed"
 
     user.call("connection.close()")
     member.make_ordinary()
-    assert "belongs to a cluster with n2" in user.call("manage('raftctl', 'adopt')")
+    assert "belongs to a cluster that includes n2" in user.call("manage('raftctl', 'adopt')")
     assert log == {path: path.read_bytes() for path in log} != {}
 
     # A node that has only met the others may have voted.
     shutil.rmtree(member.data_dir / "default" / "log")
-    with pytest.raises(StartupError, match="belongs to a cluster with n2"):
+    with pytest.raises(StartupError, match="belongs to a cluster that includes n2"):
         check_logs(Settings(data_dir=member.data_dir), ["default"])
 
 
@@ -345,7 +347,7 @@ def test_a_database_and_its_log_stay_together(project: Project) -> None:
     # Writes to a scratch copy would reach the real database through the log.
     project.files["default"] = "scratch.sqlite3"
     shutil.copy(project.database, project.directory / "scratch.sqlite3")
-    assert f"has the log of {project.database.resolve()}" in project.user().call("write()")
+    assert f"contains the log of {project.database.resolve()}" in project.user().call("write()")
 
     shutil.rmtree(project.data_dir)
     assert "raftctl recover" in user.call("write()")

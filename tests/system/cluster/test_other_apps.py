@@ -149,7 +149,7 @@ def test_the_cluster_and_its_commands_work_among_misbehaving_apps(tmp_path):
 
         log = cluster.log_of("n1")
         assert "AppConfig.ready() of early_raising_ready failed" in log
-        assert "raftnode n1 started" in log
+        assert "Started raftnode n1" in log
         assert json.loads(cluster.raftctl("n1", "status", "--json"))["leader"]
         assert "noise" not in cluster.raftctl("n1", "status")
 

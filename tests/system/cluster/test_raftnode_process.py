@@ -176,7 +176,7 @@ def test_a_polite_signal_stops_in_good_order(machine, number):
     machine.start()
     write(machine.client(), make_table(machine.client()), 1)
     assert machine.end(number) == 0
-    assert "n1 has stopped" in machine.log()
+    assert "Stopped raftnode n1" in machine.log()
     assert "Traceback" not in machine.log()
     assert not (machine.data_dir / "default" / "node.sock").exists()
 

@@ -26,7 +26,8 @@ def test_a_slow_node_gets_its_turn_and_leaves_service_when_it_needs_more(tmp_pat
             for worker in (own, second):
                 worker.begin("count_until", stop, 0)
             wait_until(
-                lambda: "it is slow" in cluster.await_status(slow)["not_ready_reason"], "slowness"
+                lambda: "The node is slow" in cluster.await_status(slow)["not_ready_reason"],
+                "slowness",
             )
             Path(stop).touch()
         counted = 1 + sum(worker.result() for worker in [own, second, *others])

@@ -63,7 +63,7 @@ def test_all_machines_at_once_and_with_mistakes(bare_cluster: Cluster) -> None:
     lines = cluster.raftctl("n1", "status").splitlines()
     assert lines[0].startswith(("Read-only:", "Down:"))
     (line,) = [each for each in lines if "calls n2" in each]
-    assert line.startswith("n1 calls n2 at ")
+    assert line.startswith("n1 cannot communicate with n2 at ")
     assert "its certificate is refused (unable to get local issuer certificate)" in line
 
     # One machine has another secret.

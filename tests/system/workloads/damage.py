@@ -51,4 +51,4 @@ def _healed(cluster: WorkloadCluster, name: str, act: Callable[[str], None]) -> 
 
     healed = cluster.await_ready(name)["healed"]
     wait_until(has_all_voters, f"a vote for {name}")
-    return f"{name} has {healed.partition(';')[0]}"
+    return f"{name} has {healed.partition(' The damaged files')[0]}"

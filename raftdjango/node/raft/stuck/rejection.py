@@ -37,7 +37,7 @@ from raftdjango.node.raft.proposals.pending import NodeRefusal, Reason
 from raftdjango.node.raft.stuck.crashes import PAUSE_S, CrashCounter, KeepsDying
 from raftdjango.node.raft.stuck.decision import Decision
 from raftdjango.node.raft.stuck.record import Promise
-from raftdjango.node.tasks import every
+from raftdjango.node.tasks import run_periodically
 from raftdjango.wire.peer_pb2 import StuckEntry
 
 if TYPE_CHECKING:
@@ -105,7 +105,7 @@ class Rejection(Part):
         return {StuckEntry: self.on_report, RejectEntry: self._on_request}
 
     async def run(self) -> None:
-        await every(TICK_S, self._tick)
+        await run_periodically(TICK_S, self._tick)
 
     async def close(self) -> None:
         self._crashes.close()

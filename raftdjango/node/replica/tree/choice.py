@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.node.replica.tree.branches import add_branches
 from raftdjango.node.replica.tree.slots import PLACES, REPORT_S, Places, read_report
-from raftdjango.node.status.condition import LAG_ENTRIES_MAX, Lateness
+from raftdjango.node.status.condition import LAG_ENTRIES_MAX, ApplyDelay
 from raftdjango.wire.tree_pb2 import Report, ReportResponse
 
 if TYPE_CHECKING:
@@ -129,7 +129,7 @@ class Choice:
         self._leader = ""
         self._members: Mapping[str, str] = {}
         self._commit_index = self._lag = 0
-        self._lateness = Lateness()
+        self._lateness = ApplyDelay()
         self._is_behind = True
         self._failed_at: dict[str, float] = {}
         self._unanswered: set[str] = set()

@@ -14,7 +14,7 @@ from raftdjango.node.context import Part
 from raftdjango.node.link.calls import GetActivity
 from raftdjango.node.status.activity.last_hour import LastHour
 from raftdjango.node.status.activity.meter import Meter
-from raftdjango.node.tasks import every
+from raftdjango.node.tasks import run_periodically
 from raftdjango.wire.peer_pb2 import Activity
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ class ActivityExchange(Part):
         return {Activity: self.receive, GetActivity: self._give_facts}
 
     async def run(self) -> None:
-        await every(TICK_S, self.tick)
+        await run_periodically(TICK_S, self.tick)
 
     def status(self) -> Status:
         return {"counts": self.meter.totals.facts()}

@@ -58,7 +58,7 @@ def test_check_fails_unless_all_databases_are_healthy() -> None:
     healthy = {**LEADER_STATUS, "members": rows}
     with raftnode_says(healthy), raftnode_says(healthy, "other"):
         first = raftctl("status", "--check").splitlines()[0]
-    assert first == "Healthy: survives the loss of 1 more machine."
+    assert first == "Healthy: The cluster can survive the loss of 1 more machine."
     with raftnode_says(healthy), raftnode_says(LEADER_STATUS, "other"):
         raftctl("status", "--check", "--database", "default")
         raftctl("status", "--database", "other")
@@ -73,7 +73,7 @@ def test_table_shows_all_facts() -> None:
     with raftnode_says(LEADER_STATUS):
         down, behind, manual, _, *lines = raftctl("status", "--database=default").splitlines()
     assert down == (
-        "Degraded: n3 is down. Start its raftnode. If the machine is gone for good: manage.py "
+        "Degraded: n3 is down. Start its raftnode. If the machine is permanently lost, run: manage.py "
         "raftctl replace n3."
     )
     assert behind.startswith("n2 is behind.")

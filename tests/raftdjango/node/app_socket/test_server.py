@@ -74,7 +74,7 @@ def refused(answer: application_pb2.Response, reason: int) -> str:
 
 def assert_all_room_is_free(node, monkeypatch) -> None:
     """A frame beyond the bound is read only while no other has room reserved."""
-    monkeypatch.setattr(server, "WORKER_INPUT_BYTES_MAX", 1)
+    monkeypatch.setattr(server, "APP_INPUT_BYTES_MAX", 1)
     with Raw(node) as raw:
         raw.socket.sendall((1_000_000).to_bytes(4, "big") + b"\xff" * 1_000_000)
         assert "no request" in refused(raw.receive(), NodeRefusal.MALFORMED)
@@ -244,7 +244,7 @@ def test_a_large_command_goes_through(node):
 
 
 def test_large_frames_beyond_the_bound_wait_for_each_other(node, monkeypatch):
-    monkeypatch.setattr(server, "WORKER_INPUT_BYTES_MAX", 1_000_000)
+    monkeypatch.setattr(server, "APP_INPUT_BYTES_MAX", 1_000_000)
     client = node.client()
     version = make_table(client)
 
@@ -260,7 +260,7 @@ def test_large_frames_beyond_the_bound_wait_for_each_other(node, monkeypatch):
 
 
 def test_a_large_frame_broken_off_gives_its_room_back(node, monkeypatch):
-    monkeypatch.setattr(server, "WORKER_INPUT_BYTES_MAX", 10_000_000)
+    monkeypatch.setattr(server, "APP_INPUT_BYTES_MAX", 10_000_000)
     client = node.client()
     proposal = command(insert(make_table(client), 1, "x" * 300_000), client=client)
     with ThreadPoolExecutor(1) as thread:
@@ -279,7 +279,7 @@ def test_a_large_frame_broken_off_gives_its_room_back(node, monkeypatch):
 def test_too_many_connections_are_refused_as_busy(node, monkeypatch):
     with Raw(node) as first:
         first.hello()
-        monkeypatch.setattr(server, "WORKER_CONNECTIONS_MAX", 1)
+        monkeypatch.setattr(server, "APP_CONNECTIONS_MAX", 1)
         with Raw(node) as second:
             refused(second.receive(), NodeRefusal.BUSY)
 
@@ -369,8 +369,8 @@ def test_a_worker_that_connects_during_a_stop_does_not_stay(tmp_path_factory, tu
     path = tmp_path_factory.mktemp("c") / "s"
 
     async def connections_left():
-        worker_socket = server.AppSocketServer(path, command_bytes_max=100, session=Mock())
-        worker_socket.start()
+        app_socket = server.AppSocketServer(path, command_bytes_max=100, session=Mock())
+        app_socket.start()
         with socket.socket(socket.AF_UNIX) as worker:
             worker.connect(str(path))
             stopped = asyncio.Event()
@@ -379,14 +379,14 @@ def test_a_worker_that_connects_during_a_stop_does_not_stay(tmp_path_factory, tu
                 if left:
                     asyncio.get_running_loop().call_soon(stop_after, left - 1)
                 else:
-                    worker_socket.stop()
+                    app_socket.stop()
                     stopped.set()
 
             stop_after(turns)
             await stopped.wait()
             for _ in range(20):
                 await asyncio.sleep(0.001)
-            return len(worker_socket)
+            return len(app_socket)
 
     assert uvloop.run(connections_left()) == 0
 
@@ -397,13 +397,13 @@ def test_a_burst_of_refused_workers_takes_few_descriptors(tmp_path_factory, monk
     monkeypatch.setattr(server, "is_reserved", lambda each: not descriptors.append(each))
 
     async def burst():
-        worker_socket = server.AppSocketServer(path, command_bytes_max=100, session=Mock())
-        worker_socket.start()
+        app_socket = server.AppSocketServer(path, command_bytes_max=100, session=Mock())
+        app_socket.start()
         with ExitStack() as workers:
             for _ in range(100):
                 workers.enter_context(socket.socket(socket.AF_UNIX)).connect(str(path))
             await await_until(lambda: len(descriptors) == 100, "the refusals")
-            worker_socket.stop()
+            app_socket.stop()
             await asyncio.sleep(0.01)
 
     run(burst())

@@ -125,11 +125,11 @@ class Compared:
 
     def refusal(self) -> str:
         """Return why another node gets no copy of this one's database."""
-        return self.state.problems.blocking(Blocks.COPIES)
+        return self.state.problems.blocking(Blocks.SNAPSHOTS)
 
     @property
     def takes_copy(self) -> bool:
-        return self.state.need is not None
+        return self.state.snapshot_needed is not None
 
 
 @pytest.fixture

@@ -195,7 +195,9 @@ def test_the_only_node_keeps_a_damaged_file_and_says_what_to_do():
         notes.write(2)
         damage.overwrite_root(database, "note")
         report_corruption(cluster.settings("n1").group_dir(GROUP))
-        assert "move that file away" in await_reason(cluster, "n1", "its database is damaged")
+        assert "move that file and its -wal" in await_reason(
+            cluster, "n1", "its database is damaged"
+        )
         assert not list(cluster.directory.rglob("*.damaged*"))
         cluster.stop("n1")
         database.rename(cluster.directory / "away")

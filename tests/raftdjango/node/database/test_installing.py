@@ -34,7 +34,7 @@ def context(tmp_path):
         directory=tmp_path,
         directories=[tmp_path],
         database=tmp_path / "db",
-        damage="",
+        corruption="",
         applied_index=0,
         settings=SimpleNamespace(lock_yield_ms=0),
     )
@@ -54,7 +54,7 @@ def is_moved_in(context) -> bool:
 
 @pytest.mark.parametrize("damage", ["", "its database is damaged"])
 def test_it_gets_the_name_and_the_mode_of_a_file_that_nobody_uses(context, damage):
-    context.damage = damage
+    context.corruption = damage
     context.database.chmod(0o660)
     assert is_moved_in(context)
     assert context.database.stat().st_mode & 0o777 == 0o660

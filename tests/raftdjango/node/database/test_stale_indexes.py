@@ -217,7 +217,7 @@ def test_a_unique_index_that_cannot_be_rebuilt_is_a_warning(cluster, software):
     with pytest.raises((AssertionError, OperationalError), match="malformed"):
         run_sql(client, "DELETE FROM place WHERE id = 2")
     await_problem(Kind.STALE_INDEX, partial(cluster.status, "n1"))
-    assert "Drop the index or constraint with a migration, correct the rows" in advice
+    assert "Drop the index or constraint in a migration, correct the rows" in advice
     run_sql(
         client,
         "DROP INDEX by_code",

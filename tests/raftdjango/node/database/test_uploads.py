@@ -66,7 +66,7 @@ def test_one_at_a_time(files: UploadedFiles, monkeypatch: pytest.MonkeyPatch) ->
         files.receive(other)
     # That refusal ended neither.
     assert files.receive(part(10, DATA[10:20])) == 20
-    monkeypatch.setattr(uploaded, "COPY_IDLE_S", 0)
+    monkeypatch.setattr(uploaded, "SNAPSHOT_IDLE_S", 0)
     files.sweep(0)
     with pytest.raises(Declined, match="damaged"):  # Its turn has come, but its digest is made up.
         files.receive(other)

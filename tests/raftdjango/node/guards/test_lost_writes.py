@@ -75,7 +75,7 @@ def test_all_say_who_has_the_writes_and_a_resync_keeps_them(
         assert not cluster.status("n1")["may_serve_reads"]
         assert set(LOST) <= set(cluster.rows("n1"))
         cluster.kill("n1")
-        await_advice(cluster, "Wipe neither", "n2", "n3")
+        await_advice(cluster, "Do not wipe either", "n2", "n3")
         assert "replace" not in str(cluster.status("n2")["health"])
 
     await_reason(cluster.start("n1"), "n1", "manage.py raftctl resync n1")
@@ -238,7 +238,7 @@ def test_without_a_majority_to_judge_neither_is_resynced(cluster):
     Notes(cluster, "n2").write(3)
     cluster.kill("n1", "n3")
     cluster.start("n1")
-    await_advice(cluster, "Wipe neither. Start all raftnodes", "n1", "n2")
+    await_advice(cluster, "Do not wipe either machine. Start all raftnodes", "n1", "n2")
     for name in ("n1", "n2"):
         with pytest.raises(CallFailed, match="may be the only one with them"):
             ask(cluster, name, Resync())

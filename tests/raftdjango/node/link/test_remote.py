@@ -210,12 +210,12 @@ class TestWithARealServer:
             with self.to_n2(n2, n1) as node:
                 n2.kind = "replica"
                 assert "n2 is a replica" in str(failure_of(node, GetStatus()))
-                n2.group.why_closed = "its log is lost"
-                assert "closed for now, because its log is lost" in str(
-                    failure_of(node, GetStatus())
-                )
+                n2.group.closed_reason = "its log is lost"
+                assert "temporarily closed: its log is lost" in str(failure_of(node, GetStatus()))
                 stop = SimpleNamespace(is_set=lambda: True)
-                n2.group.context = SimpleNamespace(need=None, process=SimpleNamespace(stop=stop))
+                n2.group.context = SimpleNamespace(
+                    snapshot_needed=None, process=SimpleNamespace(stop=stop)
+                )
                 assert str(failure_of(node, GetStatus())) == "its raftnode is stopping"
 
         with_node(scenario)

@@ -151,7 +151,7 @@ def test_a_database_file_is_not_joined_over():
     with formed(1) as cluster:
         cluster.stop("n1")
         shutil.rmtree(cluster.data_dir("n1"))
-        with pytest.raises(StartupError, match=r"move .* away and start with: .* --join"):
+        with pytest.raises(StartupError, match=r"move .* elsewhere and run: .* --join"):
             join(cluster, "n1")
 
 

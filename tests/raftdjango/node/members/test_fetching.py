@@ -8,7 +8,7 @@ import pytest
 
 from raftdjango.node.database import snapshots
 from raftdjango.node.errors import StartupError
-from raftdjango.node.limits import COPY_IDLE_S
+from raftdjango.node.limits import SNAPSHOT_IDLE_S
 from raftdjango.node.link.calls import GetChunk, GetSnapshot
 from raftdjango.node.link.remote import Caller
 from raftdjango.wire.peer_pb2 import CallEnvelope
@@ -137,7 +137,7 @@ def test_a_copy_travels_during_its_check_and_is_not_installed_unless_it_passes(
         return 0 < received == size
 
     wait_until(has_all, "the last chunk")
-    cluster.pass_time(COPY_IDLE_S + 5)
+    cluster.pass_time(SNAPSHOT_IDLE_S + 5)
     assert not ask(cluster).name, "a node of 0.3 installs what has a name"
     assert "Took a copy" not in cluster.log_of("n3")
     checked.set()
@@ -206,7 +206,7 @@ def test_a_node_alone_says_what_helps():
         notes.write(2)
         cluster.kill()
         cluster.lose_database("n1")
-        with pytest.raises(StartupError, match="Put a copy of this file there"):
+        with pytest.raises(StartupError, match="Replace the file with a copy"):
             cluster.start()
         cluster.lose_database("n1")
         shutil.call(backup, cluster.database("n1"))
@@ -235,7 +235,7 @@ def test_a_copy_that_is_not_asked_for_any_more_is_dropped(cluster):
     assert ask(cluster, name=head.name).data
     with pytest.raises(OSError, match="another copy"):
         ask(cluster, name=b"another")
-    cluster.pass_time(COPY_IDLE_S + 5)
+    cluster.pass_time(SNAPSHOT_IDLE_S + 5)
     with pytest.raises(OSError, match="another copy"):
         ask(cluster, name=head.name)
 

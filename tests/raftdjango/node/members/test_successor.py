@@ -78,7 +78,7 @@ def test_a_node_that_lost_an_entry_does_not_vote_for_one_that_lacks_it(cluster, 
     reason = await_reason(cluster, victim, f"{behind}: it has not heard from a leader")
     assert f"{leader}: " in reason
     assert "its log has lost its end" in reason
-    assert "it does not vote" in reason
+    assert "will not vote" in reason
     assert cluster.status(behind)["leader"] is None
     assert path.read_bytes() == damaged
 
@@ -161,7 +161,7 @@ def test_two_damaged_logs_wait_until_the_operator_decides(cluster, notes):
     cluster.start("n2", "n3")
     cluster.pass_time(10)
     for name in ("n2", "n3"):
-        assert "a majority" in await_reason(cluster, name, "Its database is closed for now")
+        assert "a majority" in await_reason(cluster, name, "The database is temporarily closed")
     for name in cluster.names:
         cluster.stop(name)
     assert not list(cluster.directory.rglob("*.damaged*"))

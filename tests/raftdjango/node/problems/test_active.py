@@ -26,15 +26,15 @@ def test_the_gravest_problem_is_reported_whichever_came_first():
 
 def test_a_graver_problem_hides_only_what_it_blocks_itself():
     problems = having(Kind.DISK_FULL, Kind.SUSPECT)
-    assert problems.blocking(Blocks.COPIES) == "SUSPECT"
-    assert problems.blocking(Blocks.COPIES | Blocks.APPLYING) == "DISK_FULL"
+    assert problems.blocking(Blocks.SNAPSHOTS) == "SUSPECT"
+    assert problems.blocking(Blocks.SNAPSHOTS | Blocks.APPLYING) == "DISK_FULL"
 
 
 @pytest.mark.parametrize(
     "kind", [Kind.DAMAGED, Kind.MAY_BE_DAMAGED, Kind.DIFFERS, Kind.RESYNCING, Kind.CANNOT_FOLLOW]
 )
 def test_rows_that_may_be_wrong_reach_nobody(kind):
-    for use in (Blocks.READINESS, Blocks.READS, Blocks.COPIES, Blocks.ARCHIVE, Blocks.FEEDING):
+    for use in (Blocks.READINESS, Blocks.READS, Blocks.SNAPSHOTS, Blocks.ARCHIVE, Blocks.FEEDING):
         assert having(kind).blocking(use)
 
 
@@ -43,7 +43,7 @@ def test_rows_that_may_be_wrong_reach_nobody(kind):
     [
         (Kind.NO_LEADER, "READINESS"),
         (Kind.BEHIND, "READINESS"),
-        (Kind.SUSPECT, "COPIES ARCHIVE"),
+        (Kind.SUSPECT, "SNAPSHOTS ARCHIVE"),
         (Kind.YIELDS, "READINESS READS WRITES ARCHIVE"),
         # All nodes may have these at once, and the site then still has to serve pages.
         (Kind.DISK_FULL, "READINESS SERVICE APPLYING FEEDING"),
@@ -72,7 +72,7 @@ def test_a_thread_that_asks_about_copies_runs_no_watch_of_the_write_path():
     problems = Problems("n1", "default")
     for kind in (Kind.NO_LEADER, Kind.BEHIND, Kind.DISK_HANGS, Kind.STUCK_ENTRY):
         problems.watch(kind, lambda: pytest.fail("only the event loop may ask this"))
-    assert problems.blocking(Blocks.COPIES | Blocks.ARCHIVE) == ""
+    assert problems.blocking(Blocks.SNAPSHOTS | Blocks.ARCHIVE) == ""
 
 
 def test_a_node_leaves_service_once_for_each_new_reason():

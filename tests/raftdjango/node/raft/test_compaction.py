@@ -13,7 +13,7 @@ import pytest
 from raftcore.status import MemberStatus
 from raftdjango.entries import ApplyResultKind, MemberRole
 from raftdjango.node.database import installing
-from raftdjango.node.limits import AWAY_MS
+from raftdjango.node.limits import ABSENCE_MS
 from raftdjango.node.link.peers import Peers
 from raftdjango.node.members import info_exchange
 from raftdjango.node.raft import compaction
@@ -100,7 +100,7 @@ def test_a_member_that_was_away_for_long_takes_a_copy(cluster):
     notes = Notes(cluster, "n1")
     cluster.kill("n3")
     notes.write(2 * ENOUGH)
-    cluster.pass_time(AWAY_MS / 1000 + 3)
+    cluster.pass_time(ABSENCE_MS / 1000 + 3)
     await_held_up(cluster, ["n3"])
     assert [first_index(cluster, name) for name in cluster.running] == [1, 1]
     shown = {note.code: note.text for note in notes_of(cluster.status("n1"), "default")}
@@ -130,9 +130,9 @@ def test_a_machine_that_joins_a_large_and_busy_database_needs_one_copy(cluster, 
         return installing.install(context)
 
     notes, notes_are_written = Notes(cluster, "n1"), Event()
-    monkeypatch.setattr(compaction, "AWAY_MS", 2000)
+    monkeypatch.setattr(compaction, "ABSENCE_MS", 2000)
     cluster.pass_time(3)
-    monkeypatch.setattr(compaction, "AWAY_DATABASE_BYTES", 1)
+    monkeypatch.setattr(compaction, "ABSENCE_DATABASE_BYTES", 1)
     monkeypatch.setattr("raftdjango.node.members.plans.install", install)
     leader = cluster.leader()
     cluster.add("n4", joins=True)

@@ -76,7 +76,7 @@ def test_a_stop_waits_for_what_is_under_way(cluster):
     wait_until(lambda: cluster.status("n1")["queues"]["proposals"], "the proposal")
     cluster["n1"].stop()
     cluster.pass_time(1)
-    assert cluster.status("n1")["not_ready_reason"] == "stopping"
+    assert cluster.status("n1")["not_ready_reason"] == "The raftnode is stopping."
     may_apply.set()
     assert writing.result().apply_result.kind is ApplyResultKind.APPLIED
     assert cluster.await_end("n1") == ""

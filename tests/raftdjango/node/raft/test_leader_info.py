@@ -13,7 +13,7 @@ from raftdjango.entries import FORMAT_VERSION
 from raftdjango.node.link.peers import Peers
 from raftdjango.node.members.info_exchange import Facts
 from raftdjango.node.raft.leader_info import facts_of, leader_facts
-from raftdjango.node.status.member import member_facts
+from raftdjango.node.status.member import member_rows
 from tests.support.node.states import member_state
 from tests.support.simulated_nodes.clockwork import sleep
 
@@ -91,7 +91,7 @@ def test_late_word_of_a_deposed_leader_replaces_nothing(peers) -> None:
 
 
 def test_rows_of_a_follower() -> None:
-    rows = {row["id"]: row for row in member_facts(FOLLOWER, {}, facts_of(LEADER), 300)}
+    rows = {row["id"]: row for row in member_rows(FOLLOWER, {}, facts_of(LEADER), 300)}
     found = {name: (row["match_index"], row["lag"], row["role"]) for name, row in rows.items()}
     assert found == {
         "n1": (100, 0, "leader"),
@@ -102,22 +102,22 @@ def test_rows_of_a_follower() -> None:
     assert contacts == {"n1": 7, "n2": 0, "n3": None}
     told = facts_of(LEADER)
     told.members[2].last_contact_ms = 50
-    rows = {row["id"]: row for row in member_facts(FOLLOWER, {}, told, 300)}
+    rows = {row["id"]: row for row in member_rows(FOLLOWER, {}, told, 300)}
     n3 = rows["n3"]
     assert (n3["last_contact_ms"], n3["lag"], n3["role"]) == (350, 100, "observer")
-    rows = {row["id"]: row for row in member_facts(replace(FOLLOWER, node_id="n3"), {}, told, 300)}
+    rows = {row["id"]: row for row in member_rows(replace(FOLLOWER, node_id="n3"), {}, told, 300)}
     assert rows["n3"]["role"] == "observer", "as it sees itself"
 
 
 def test_a_new_leader_knows_nothing_of_a_member_that_it_has_not_heard() -> None:
-    rows = {row["id"]: row for row in member_facts(LEADER, {}, facts_of(LEADER), 0)}
+    rows = {row["id"]: row for row in member_rows(LEADER, {}, facts_of(LEADER), 0)}
     n3 = rows["n3"]
     assert (n3["role"], n3["match_index"], n3["lag"], n3["last_contact_ms"]) == (None,) * 4
     assert (rows["n2"]["role"], rows["n2"]["lag"]) == ("follower", 10)
 
 
 def test_rows_of_a_follower_that_was_told_nothing() -> None:
-    rows = {row["id"]: row for row in member_facts(FOLLOWER, {}, None, 0)}
+    rows = {row["id"]: row for row in member_rows(FOLLOWER, {}, None, 0)}
     assert (rows["n1"]["role"], rows["n1"]["match_index"], rows["n1"]["lag"]) == (
         "leader",
         None,

@@ -9,7 +9,7 @@ import pytest
 from raftcore.effects import ReadReady, ReadRefused
 from raftcore.messages import ReadIndex, ReadIndexResponse
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.node.limits import REFRESHES_MAX
+from raftdjango.node.limits import WAITING_READS_MAX
 from raftdjango.node.link.batches import Assembly, cut, decode_batch, encode_batch
 from raftdjango.node.link.lanes import CONTROL
 from raftdjango.node.raft.proposals.pending import NodeRefusal, Reason
@@ -163,7 +163,7 @@ def test_a_node_that_stops_refuses_all(view):
 
 
 def test_too_many_are_busy(view):
-    for _ in range(REFRESHES_MAX):
+    for _ in range(WAITING_READS_MAX):
         view.ask()
     assert view.ask()[0].reason is Reason.BUSY
     view.ready(1)

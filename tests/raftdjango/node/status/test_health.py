@@ -20,7 +20,7 @@ from tests.support.waiting import wait_until
 
 @pytest.fixture
 def cluster(cluster):
-    all_say(cluster, "Healthy: survives the loss of 1 more machine.")
+    all_say(cluster, "Healthy: The cluster can survive the loss of 1 more machine.")
     return cluster
 
 
@@ -85,7 +85,7 @@ def test_a_dead_leader_is_down_since_it_died_for_all_also_after_restarts(cluster
     audit_trail = texts(cluster, leader)
     assert audit_trail.count(outage) == 1
     assert audit_trail.count(f"{third} joined the cluster.") == 1
-    assert audit_trail.count(f"The raftnode of {leader} was started.") == 2
+    assert audit_trail.count(f"The raftnode on {leader} started.") == 2
     assert sum("became leader" in text for text in audit_trail) >= 2
 
 
@@ -125,7 +125,7 @@ def test_a_member_whose_applier_hangs_is_behind_although_little_is_written(clust
 def test_two_followers_that_do_not_hear_each_other_are_no_secret_to_the_leader(cluster):
     _, second, third = roles(cluster)
     cluster.network.cut_between(second, third)
-    all_say(cluster, f"Degraded: {second} and {third} do not hear each other")
+    all_say(cluster, f"Degraded: {second} and {third} cannot reach each other")
     cluster.network.mend()
     all_say(cluster, "Healthy")
 

@@ -6,7 +6,7 @@ import pytest
 
 from raftdjango.admin.actions import offered
 from raftdjango.node.problems import Kind
-from raftdjango.node.status.condition import LATE_S, Lateness
+from raftdjango.node.status.condition import LATE_S, ApplyDelay
 from raftdjango.node.status.summary import summarize
 from raftdjango.ops.health.overview import Overview
 from raftdjango.wire.status import MemberState
@@ -40,27 +40,35 @@ def cluster(size=3, *, leader="n1", read_only=False, **changes):
 @pytest.mark.parametrize(
     ("status", "survives", "beginning"),
     [
-        (cluster(1), 0, "Healthy: runs on one machine. It takes three"),
-        (cluster(3, n3=OBSERVER), 0, "Healthy: writes stop if n1 or n2 is lost."),
-        (cluster(4), 1, "Healthy: survives the loss of 1 more machine."),
-        (cluster(5), 2, "Healthy: survives the loss of 2 more machines."),
+        (cluster(1), 0, "Healthy: The cluster runs on one machine. At least three"),
+        (cluster(3, n3=OBSERVER), 0, "Healthy: Writes will stop if n1 or n2 fails."),
+        (cluster(4), 1, "Healthy: The cluster can survive the loss of 1 more machine."),
+        (cluster(5), 2, "Healthy: The cluster can survive the loss of 2 more machines."),
         (cluster(5, n4=OBSERVER, n5=OBSERVER), 1, "Healthy"),
         (cluster(5, n4=DOWN), 1, "Degraded: n4 is down."),
         (cluster(4, n4=OBSERVER | DOWN), 1, "Degraded: n4 is down."),
         (cluster(n2=LATE), 0, "Degraded: n2 is behind."),
         (cluster(n2=LATE, n3=DIFFERS), 0, "Degraded: n3 is not ready: its database"),
-        (cluster(n3={"disk_low": "nearly full"}), 1, "Degraded: n3: nearly full. Free some space"),
-        (cluster(4, n4={"voter": False}), 1, "Degraded: n4 gets its vote"),
-        (cluster(n2=NO_LEADER), 0, "Degraded: n2 does not hear the leader."),
-        (cluster(leader=None, n1=NO_LEADER), 0, "Degraded: The members are electing"),
+        (
+            cluster(n3={"disk_low": "nearly full"}),
+            1,
+            "Degraded: n3: nearly full. Free up disk space",
+        ),
+        (cluster(4, n4={"voter": False}), 1, "Degraded: n4 will become a voter"),
+        (cluster(n2=NO_LEADER), 0, "Degraded: n2 has no contact with the leader."),
+        (cluster(leader=None, n1=NO_LEADER), 0, "Degraded: Writes are paused while"),
         (cluster(leader=None, read_only=True), 0, "Read-only: No leader has been elected."),
-        (cluster(n2=DOWN, n3=DOWN), 0, "Read-only: n2 and n3 are down or out of reach"),
+        (cluster(n2=DOWN, n3=DOWN), 0, "Read-only: n2 and n3 are down or unreachable"),
         (cluster(n2=HUNG), 0, "Degraded: n2 is not ready: the disk has not answered"),
         (cluster(n2=HUNG, n3=HUNG), 0, "Read-only: n2 and n3 cannot write to disk"),
         (cluster(n2=HUNG, n3=DOWN), 0, "Read-only: n2 cannot write to disk"),
         (cluster(n1=FULL, n2=FULL, n3=FULL), 0, "Read-only: n1 is not ready: the disk is full"),
         (cluster(n2=LATE | STUCK), 1, "Degraded: No member has applied entry 9"),
-        (cluster(2, n1={"expected": {"n3": "http://n3"}}), 0, "Degraded: n3 has yet to join."),
+        (
+            cluster(2, n1={"expected": {"n3": "http://n3"}}),
+            0,
+            "Degraded: n3 has not joined the cluster yet.",
+        ),
         (cluster(1, n1={"cluster_id": ""}), 0, "Down: n1 is not ready"),
         (cluster(1, n1={"cluster_id": None}), 0, "Healthy"),  # As in a project's tests.
     ],
@@ -81,7 +89,7 @@ def test_no_replacement_is_advised_that_could_not_be_committed():
 @pytest.mark.parametrize(("delay_s", "is_late"), [(0, False), (2, False), (2 * LATE_S, True)])
 @pytest.mark.parametrize("writes_a_second", [1, 10_000])
 def test_a_steady_delay_gives_a_steady_state_at_any_load(writes_a_second, delay_s, is_late):
-    lateness, lag = Lateness(), delay_s * writes_a_second
+    lateness, lag = ApplyDelay(), delay_s * writes_a_second
     found = [
         lateness.is_late(now, now * writes_a_second, now * writes_a_second - lag)
         for now in range(100, 160)

@@ -16,7 +16,7 @@ from django.core.management import CommandError
 
 from raftdjango.admin.activity import context_of
 from raftdjango.node.problems import Kind, Problems
-from raftdjango.node.status.summary import down
+from raftdjango.node.status.summary import down_health
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health import overview
 from raftdjango.ops.health.overview import Overview
@@ -141,11 +141,13 @@ def test_an_advice_names_the_database() -> None:
 
 def test_a_site_is_as_safe_as_its_weakest_database() -> None:
     shown = view(site(files=status(member("n3", voter=False, wanted="observer"))))
-    assert shown.headline.startswith("Healthy: writes stop if n1 or n2 is lost.")
+    assert shown.headline.startswith("Healthy: Writes will stop if n1 or n2 fails.")
 
 
 def test_a_late_answer_of_other_members_is_no_outage() -> None:
-    late = Overview("files", {"members": [], "health": down("No answer")}, None, "No raftnode.")
+    late = Overview(
+        "files", {"members": [], "health": down_health("No answer")}, None, "No raftnode."
+    )
     shown = view_of([late, Overview("default", status(DOWN), "n1", "No raftnode.")])
     assert shown.headline == "Degraded: n3 is down."
     assert shown.databases[1].status["health"]["state"] == "unknown"
@@ -321,4 +323,7 @@ class PageTests(OperatorTestCase):
 
     def test_a_confirmation_shows_the_first_problem_with_its_next_step(self) -> None:
         form = text_of(self.get(site(files=status(low("n1", 9))), "?verb=resync&node=n2"))
-        assert "Degraded: n1: 9 MiB are free. Free some space there. In database files." in form
+        assert (
+            "Degraded: n1: 9 MiB are free. Free up disk space on that machine. In database files."
+            in form
+        )

@@ -71,7 +71,7 @@ def test_a_copy_from_before_a_rejected_entry_catches_up_without_it(node):
     node.kill()
 
     context = Context(Process(node.settings), GROUP, database)
-    context.damage = "its database is damaged"
+    context.corruption = "its database is damaged"
     path.rename(copy_path(context))
     assert continue_log(context, meta, last)
     install(context)

@@ -14,24 +14,25 @@ USE_SQLITE_FEATURES := backends events testing transaction test_exceptions.py te
 	$(addprefix ops/restore/test_,as_of.py rehearsal.py undo.py) \
 	$(addprefix management/commands/test_,dumpdata.py migrate.py migrate_entries.py) \
 	$(addprefix applier/test_,change_recorder.py change_where.py digests.py foreign_keys.py operations.py)
-# PORT counts on the command line only, since many environments have one that means something else.
+# Only accept PORT from the command line, because many environments set it for other purposes.
 PORT_OPTION = $(if $(filter command,$(origin PORT)),--base-port $(PORT))
 
-# The tests start hundreds of interpreters, and each would compile all sources anew.
+# Allow bytecode caching. Otherwise, each of the hundreds of interpreters that the tests start would
+# recompile all source files.
 unexport PYTHONDONTWRITEBYTECODE
-# Each environment imports only a small part of what it installs.
+# Don't precompile installed packages, because only a small fraction of their modules is imported.
 export PIP_COMPILE = 0
 
-# The named targets are commands, even where a folder has the same name.
+# Declare all named targets as phony, so that they run even if a directory has the same name.
 .PHONY: $(shell sed -n 's/^\([a-z-]*\):.*/\1/p' Makefile)
 
 # `make help` lists the targets whose description follows ##, and `make help-all` adds those with ###.
 help: ## Show this list
 	@awk -F ':.* ## ' '/^[a-z-]+:.* ## / {printf "  make %-12s %s\n", $$1, $$2}' Makefile
-help-all: ## Also show the single suites, the simulators and the maintainers' tools
+help-all: ## Also list the individual test suites, simulators and maintainer tools
 	@awk -F ':.* ###? ' '/^[a-z-]+:.* ###? / {printf "  make %-17s %s\n", $$1, $$2}' Makefile
 
-# Each of these files records that the extra of its name is installed.
+# Each stamp file records that the corresponding extra from pyproject.toml has been installed.
 $(VENV)/.demo $(VENV)/.dev $(VENV)/.dist $(VENV)/.docs: $(VENV)/.%: pyproject.toml
 	@echo "Installing raftdjango[$*] into $(VENV) ..."
 	@test -x $(PY) || $(PYTHON) -m venv $(VENV)
@@ -60,64 +61,64 @@ demo-clean: ## Stop the demo and delete its data
 	@test ! -e .demo || ! test -x $(PY) || $(PY) manage.py demo --stop
 	rm -rf .demo
 
-test: $(DEV) ## Run lint, types and the quick tests, in about three minutes (SEED=1)
+test: $(DEV) ## Run the linter, type checker and quick tests in about three minutes (SEED=1)
 	$(PY) -m tests.support.runner basic --seed $(SEED)
-test-all: $(DEV) ## Run what CI runs; it needs services and a browser, and says what to install
+test-all: $(DEV) ## Run the CI test suite; reports any services or browser that you need to install
 	$(PY) -m tests.support.runner basic further --seed $(SEED)
-test-rest: $(DEV) ### Run only what test-all adds to test
+test-rest: $(DEV) ### Run only the tests that test-all runs in addition to test
 	$(PY) -m tests.support.runner further --seed $(SEED)
-test-slow: $(DEV) ## Run the tests that take minutes each, which test-all leaves out
+test-slow: $(DEV) ## Run the slow tests, which take minutes each and are excluded from test-all
 	$(PY) -m pytest -m slow $(ARGS)
-test-lowest: $(LOWEST)/.lowest ### Run Celery's tests and a short suite with the lowest allowed versions
+test-lowest: $(LOWEST)/.lowest ### Run the Celery tests and a short suite with the oldest supported dependencies
 	$(LOWEST)/bin/python -m pytest -n 3 --dist loadfile --durations=5 -m 'not slow' \
 		tests/raftdjango/celery tests/raftdjango/api/test_views.py \
 		tests/raftdjango/management/commands/test_raftcerts.py \
 		tests/raftdjango/node/link/http/test_server.py tests/raftdjango/node/link/http/test_tls.py \
 		tests/system/celery --ignore=tests/system/celery/test_changes_with_faults.py \
 		tests/system/cluster/green_threads.py $(EVERY_KIND_OF_WRITE) $(ARGS)
-test-old-sqlite: $(DEV) $(OLD_SQLITE) ### Run the backend's tests on the lowest allowed SQLite
+test-old-sqlite: $(DEV) $(OLD_SQLITE) ### Run the backend tests on the oldest supported SQLite version
 	$(PY) -m tests.support.old_sqlite $(OLD_SQLITE)/lib/libsqlite3.so.0 -n 2 --dist loadfile \
 		-m 'not (needs or slow)' $(addprefix tests/raftdjango/,$(USE_SQLITE_FEATURES)) \
 		--ignore-glob='*/test_consistent_reads*' --ignore-glob='*/test_client.py' \
 		--ignore-glob='*/test_users_tests.py' $(EVERY_KIND_OF_WRITE) $(ARGS)
-test-django: $(DEV) ### Run those of Django's own tests that write (LABELS=...)
+test-django: $(DEV) ### Run the tests from Django's test suite that write to the database (LABELS=...)
 	$(PY) -m tests.system.django_suite $(LABELS)
-test-django-live: $(DEV) ### Run Django's own tests on three nodes (LABELS=...)
+test-django-live: $(DEV) ### Run Django's test suite on three nodes (LABELS=...)
 	$(PY) -m tests.system.django_suite --live $(LABELS)
-test-celery: $(DEV) ### Run Celery's own tests with Redis and with three nodes as the broker (LABELS=brief)
+test-celery: $(DEV) ### Run Celery's test suite with Redis and with three nodes as the broker (LABELS=brief)
 	$(PY) -m tests.system.celery_suite $(LABELS)
-test-third-party: $(DEV) ### Run applications' own tests on three nodes (APPS=django-treebeard)
+test-third-party: $(DEV) ### Run the test suites of third-party applications on three nodes (APPS=django-treebeard)
 	$(PY) -m tests.system.third_party $(APPS)
-coverage: $(DEV) ### Measure the branch coverage of raftcore by its own tests
+coverage: $(DEV) ### Measure the branch coverage of raftcore's test suite
 	$(PY) -m pytest -n auto --cov=raftcore --cov-branch --cov-report=term-missing:skip-covered \
 		tests/raftcore --ignore=tests/raftcore/mutants --ignore=tests/raftcore/test_simulation.py
 
 soak: $(DEV) ### Simulate the consensus core (SEEDS=10000)
 	$(PY) -m tests.support.simulated_core $(SEEDS)
-soak-nodes: $(DEV) ### Simulate whole raftnodes (SEEDS=10000)
+soak-nodes: $(DEV) ### Simulate complete raftnodes (SEEDS=10000)
 	$(PY) -m tests.support.simulated_nodes $(SEEDS)
 soak-replicas: $(DEV) ### Simulate a thousand replicas (ARGS="--seconds 120")
 	$(PY) -m tests.support.simulated_nodes.with_replicas 40 $(ARGS)
-workloads: $(DEV) ### Judge clients' histories on a real cluster with faults (ARGS="--seconds 600")
+workloads: $(DEV) ### Check client histories for consistency on a real cluster with injected faults (ARGS="--seconds 600")
 	$(PY) -m tests.system.workloads $(ARGS)
-archive: $(DEV) ### Compare 100 moments from an S3 archive with the database, under faults (needs weed)
+archive: $(DEV) ### Compare 100 restore points from an S3 archive with the database, with injected faults (requires weed)
 	$(PY) -m tests.system.archive.proof $(ARGS)
-oracle: $(DEV) ### Compare a real cluster with stock SQLite on random programs (ARGS="--seconds 600")
+oracle: $(DEV) ### Compare a real cluster with plain SQLite on random programs (ARGS="--seconds 600")
 	$(PY) -m tests.system.oracle $(ARGS)
-sites: $(DEV) ### Use Wagtail, django-mptt, Oscar and pretix on one file and on three nodes (ARGS=brief)
+sites: $(DEV) ### Run Wagtail, django-mptt, Oscar and pretix on plain SQLite and on three nodes (ARGS=brief)
 	$(PY) -m tests.system.sites $(ARGS)
-two-hours: $(DEV) ### Run two hours of periodic tasks in two minutes, with kills (ARGS="--seed 7")
+two-hours: $(DEV) ### Run two hours of periodic tasks in two minutes while killing processes (ARGS="--seed 7")
 	$(PY) -m tests.system.celery.two_hours $(ARGS)
-mutants: $(DEV) ### Put known mistakes into the code, and show which tests notice each
+mutants: $(DEV) ### Inject known bugs into the code and report which tests detect each bug
 	$(PY) -m tests.raftcore.mutants $(ARGS)
-bench: $(DEV) ## Measure whole pages on three machines beside PostgreSQL and stock SQLite
+bench: $(DEV) ## Benchmark full page requests on three machines against PostgreSQL and plain SQLite
 	$(PY) -m benchmarks.pages $(ARGS)
-bench-rows: $(DEV) ### Measure single writes beside them, without HTTP and without a delay
+bench-rows: $(DEV) ### Benchmark single writes against PostgreSQL and SQLite, without HTTP or added latency
 	$(PY) -m benchmarks $(ARGS)
-bench-core: $(DEV) ### Measure the consensus core and its log beside PySyncObj
+bench-core: $(DEV) ### Benchmark the consensus core and its log against PySyncObj
 	$(PY) -m benchmarks.core $(ARGS)
 
-check: $(DEV) ## Check lint, format, types, generated code and migrations
+check: $(DEV) ## Run the linter and check formatting, types, generated code and migrations
 	$(PY) -m ruff check .
 	$(PY) -m ruff format --check .
 	$(PY) -m mypy
@@ -131,5 +132,5 @@ dist: $(VENV)/.dist ### Build the sdist and the wheel in dist/, and check them
 	rm -rf dist
 	$(PY) -m build --quiet
 	$(PY) -m twine check --strict dist/*
-clean: ## Delete what the tools have left behind
+clean: ## Delete caches, build output and test artifacts
 	rm -rf .pytest_cache .mypy_cache .ruff_cache .hypothesis build dist ./*.egg-info artifacts docs/_build

@@ -1,5 +1,5 @@
 #!/usr/bin/env python
-"""The demo site's command line."""
+"""Django's command-line utility for the demo site."""
 
 from __future__ import annotations
 
@@ -9,11 +9,12 @@ import warnings
 
 
 def main() -> None:
-    """Run one management command."""
+    """Run the management command given on the command line."""
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "demo_site.settings")
     from django.core.management import execute_from_command_line
 
-    # Models and migrations can be compared before the demo has ever run and has a database.
+    # `makemigrations` warns if the database does not exist, which is normal until the demo has been
+    # started. The command does not need a database to compare the models with the migrations.
     warnings.filterwarnings(
         "ignore", r"Got an error checking a consistent migration history.*does not exist"
     )

@@ -1,4 +1,8 @@
-"""Builds what is here now: setuptools would add deleted files that an earlier build has left."""
+"""Build the package from a clean `build/lib` directory.
+
+Otherwise, setuptools would include files that remain from an earlier build even though they have
+since been deleted from the source tree.
+"""
 
 import shutil
 

@@ -1,4 +1,4 @@
-"""An example project: a booking site that runs on every node and never sells a seat twice."""
+"""An example project: a replicated booking site that never sells the same seat twice."""
 
 from demo_site.celery import app as celery_app
 

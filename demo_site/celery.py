@@ -1,4 +1,4 @@
-"""The project's Celery app, as Celery's manual has it."""
+"""The project's Celery application, set up as described in Celery's documentation."""
 
 from __future__ import annotations
 

@@ -1,8 +1,11 @@
-"""Finds and stops the processes of a demo, which `.demo/processes.json` lists.
+"""Helpers for finding and stopping the demo's processes.
 
-A process is identified by its PID and its start time, so that a PID which the system has reused for
-another process is never signalled. Processes that the user has restarted by hand are found through
-their files and locks in the demo's folders.
+The supervisor lists its processes in `.demo/processes.json`. Processes that the user has restarted
+manually are not in that list, so they are found through the files and locks in the nodes'
+directories instead.
+
+A process is identified by its start time as well as its PID. This prevents a signal from being sent
+to an unrelated process after the operating system has reused the PID.
 """
 
 from __future__ import annotations
@@ -23,42 +26,50 @@ if TYPE_CHECKING:
 POLL_S = 0.1
 KILL_TIMEOUT_S = 5.0
 SITE_FILE = "site.json"
-"""The file in a node's folder that identifies the process of the node's web server."""
+"""Name of the file in a node's directory that identifies the node's web server process."""
 WORKER_FILE = "worker.json"
-"""The file in a node's folder that identifies the process of the node's Celery worker."""
+"""Name of the file in a node's directory that identifies the node's Celery worker process."""
 
 
 def started_at(pid: int) -> str:
-    """Return a process's start time as an opaque string, or an empty string if it is
-    not running."""
+    """Return the start time of a process as an opaque string, or "" if it is not running."""
     try:
-        # The command's name may hold spaces and brackets: count fields after the last one.
+        # The command name may contain spaces and parentheses, so split after the last ")".
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+        boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     except OSError:
         if Path("/proc/self/stat").exists():
             return ""
-        asked = ["ps", "-o", "lstart=,state=", "-p", str(pid)]
-        answer = subprocess.run(asked, capture_output=True, text=True, check=False).stdout.split()  # noqa: S603
-        return "" if not answer or answer[-1].startswith("Z") else " ".join(answer[:-1])
-    state, ticks = fields[0], fields[19]
-    return "" if state in "ZX" else f"{boot} {ticks}"
+        fields = _run_ps(pid, "lstart=,state=")
+        if not fields or fields[-1].startswith("Z"):
+            return ""
+        return " ".join(fields[:-1])
+    state = fields[0]
+    start_ticks = fields[19]
+    # A zombie (Z) or dead (X) process has already exited.
+    return "" if state in "ZX" else f"{boot_id} {start_ticks}"
 
 
-def command_of(pid: int) -> list[str]:
-    """Return a process's command line, or an empty list if there is no such process."""
+def command_line(pid: int) -> list[str]:
+    """Return the command line of a process, or an empty list if the process does not exist."""
     try:
         return Path(f"/proc/{pid}/cmdline").read_bytes().decode("utf-8", "replace").split("\0")
     except OSError:
         if Path("/proc/self/stat").exists():
             return []
-        asked = ["ps", "-o", "command=", "-p", str(pid)]
-        return subprocess.run(asked, capture_output=True, text=True, check=False).stdout.split()  # noqa: S603
+        return _run_ps(pid, "command=")
+
+
+def _run_ps(pid: int, columns: str) -> list[str]:
+    """Return the words that `ps` prints for a process. This is used on systems without /proc."""
+    command = ["ps", "-o", columns, "-p", str(pid)]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603
+    return result.stdout.split()
 
 
 @dataclass(frozen=True)
 class DemoProcess:
-    """One process of a demo, identified by its PID and start time."""
+    """A process that belongs to the demo, identified by its PID and start time."""
 
     name: str
     pid: int
@@ -66,11 +77,11 @@ class DemoProcess:
 
     @classmethod
     def of(cls, name: str, pid: int) -> DemoProcess:
-        """Identify the running process with this PID."""
+        """Return a `DemoProcess` for the process that currently has the given PID."""
         return cls(name, pid, started_at(pid))
 
     def alive(self) -> bool:
-        """Return whether this process is still running, and not just another one with its PID."""
+        """Return whether the process is still running, taking PID reuse into account."""
         return bool(self.started) and started_at(self.pid) == self.started
 
     def signal(self, number: signal.Signals) -> None:
@@ -89,11 +100,11 @@ class ProcessList:
         self._path = directory / "processes.json"
 
     def save(self, processes: Iterable[DemoProcess]) -> None:
-        """Replace the file atomically with a list of these processes."""
-        text = json.dumps([[p.name, p.pid, p.started] for p in processes])
-        partial = self._path.with_suffix(".partial")
-        partial.write_text(text)
-        partial.replace(self._path)
+        """Atomically replace the file with a list of the given processes."""
+        text = json.dumps([[process.name, process.pid, process.started] for process in processes])
+        temporary_path = self._path.with_suffix(".partial")
+        temporary_path.write_text(text)
+        temporary_path.replace(self._path)
 
     def load(self) -> list[DemoProcess]:
         """Return the listed processes that are still running."""
@@ -101,43 +112,51 @@ class ProcessList:
             saved = json.loads(self._path.read_text())
         except FileNotFoundError:
             return []
-        return [process for process in (DemoProcess(*row) for row in saved) if process.alive()]
+        processes = [DemoProcess(*row) for row in saved]
+        return [process for process in processes if process.alive()]
 
-    def forget(self) -> None:
-        """Delete the file, because the demo has ended."""
+    def delete(self) -> None:
+        """Delete the file if it exists."""
         self._path.unlink(missing_ok=True)
 
 
-def register_site(node_folder: Path, file: str = SITE_FILE) -> None:
-    """Note this process in a node's folder, so that `started_by_hand` can find it."""
-    node_folder.mkdir(parents=True, exist_ok=True)
-    kind = file.removesuffix(".json")
-    process = DemoProcess.of(f"{node_folder.name} {kind}", os.getpid())
+def register_process(node_directory: Path, filename: str = SITE_FILE) -> None:
+    """Record the current process in a node's directory for `find_manually_started()`."""
+    node_directory.mkdir(parents=True, exist_ok=True)
+    kind = filename.removesuffix(".json")
+    process = DemoProcess.of(f"{node_directory.name} {kind}", os.getpid())
     text = json.dumps([process.name, process.pid, process.started])
-    (node_folder / file).write_text(text)
+    (node_directory / filename).write_text(text)
 
 
-def started_by_hand(directory: Path, others: Iterable[DemoProcess] = ()) -> list[DemoProcess]:
-    """Return the running processes that use the demo's folders and are not among `others`.
+def find_manually_started(
+    directory: Path, exclude: Iterable[DemoProcess] = ()
+) -> list[DemoProcess]:
+    """Return the running processes that use the demo's directory, except those in `exclude`.
 
-    Sites and workers come before raftnodes, which is the order in which to stop them.
+    The result is in shutdown order: web servers and Celery workers first, followed by raftnodes.
     """
-    known = {process.pid for process in others}
-    registered = [*directory.glob(f"n*/{SITE_FILE}"), *directory.glob(f"n*/{WORKER_FILE}")]
-    sites = [_site(path) for path in sorted(registered)]
-    nodes = [_raftnode(path) for path in sorted(directory.glob("n*/raft/lock"))]
-    return [p for p in (*sites, *nodes) if p is not None and p.alive() and p.pid not in known]
+    excluded_pids = {process.pid for process in exclude}
+    paths = [*directory.glob(f"n*/{SITE_FILE}"), *directory.glob(f"n*/{WORKER_FILE}")]
+    candidates = [_read_registered_process(path) for path in sorted(paths)]
+    candidates += [_find_raftnode(path) for path in sorted(directory.glob("n*/raft/lock"))]
+    return [
+        process
+        for process in candidates
+        if process is not None and process.alive() and process.pid not in excluded_pids
+    ]
 
 
-def _site(path: Path) -> DemoProcess | None:
+def _read_registered_process(path: Path) -> DemoProcess | None:
     try:
         return DemoProcess(*json.loads(path.read_text()))
-    except (OSError, ValueError, TypeError):  # The process ended, or was killed while writing.
+    except (OSError, ValueError, TypeError):
+        # The process deleted the file when it exited, or was killed while writing it.
         return None
 
 
-def _raftnode(lock: Path) -> DemoProcess | None:
-    """Return the raftnode process that holds this data directory lock, or None if none does."""
+def _find_raftnode(lock: Path) -> DemoProcess | None:
+    """Return the raftnode that holds the given data directory lock, or None if there is none."""
     try:
         with lock.open() as file:
             holder = file.read().strip()
@@ -149,30 +168,32 @@ def _raftnode(lock: Path) -> DemoProcess | None:
                 return None
     except OSError:
         return None
-    if not holder.isdigit() or "raftnode" not in command_of(int(holder)):
+    if not holder.isdigit() or "raftnode" not in command_line(int(holder)):
         return None
     return DemoProcess.of(f"{lock.parent.parent.name} node", int(holder))
 
 
-def end(processes: Iterable[DemoProcess], timeout_s: float) -> list[DemoProcess]:
-    """Send SIGTERM to the processes, kill those still running after `timeout_s`, and return the
-    killed ones.
+def terminate(processes: Iterable[DemoProcess], timeout_s: float) -> list[DemoProcess]:
+    """Stop the processes with SIGTERM, and kill any that are still running after `timeout_s`.
+
+    Return the processes that had to be killed.
     """
-    ending = list(processes)
-    for process in ending:
+    targets = list(processes)
+    for process in targets:
         process.signal(signal.SIGTERM)
-    for process in (left := wait_for_end(ending, timeout_s)):
+    survivors = wait_for_exit(targets, timeout_s)
+    for process in survivors:
         process.signal(signal.SIGKILL)
-    wait_for_end(left, KILL_TIMEOUT_S)
-    return left
+    wait_for_exit(survivors, KILL_TIMEOUT_S)
+    return survivors
 
 
-def wait_for_end(processes: Iterable[DemoProcess], timeout_s: float) -> list[DemoProcess]:
-    """Wait up to `timeout_s` for the processes to end, and return those that are still running."""
+def wait_for_exit(processes: Iterable[DemoProcess], timeout_s: float) -> list[DemoProcess]:
+    """Wait up to `timeout_s` for the processes to exit. Return any that are still running."""
     deadline = time.monotonic() + timeout_s
-    left = list(processes)
-    while left := [process for process in left if process.alive()]:
+    running = list(processes)
+    while running := [process for process in running if process.alive()]:
         if time.monotonic() >= deadline:
             break
         time.sleep(POLL_S)
-    return left
+    return running

@@ -1,6 +1,7 @@
-"""The settings of all nodes of the demo. `RAFTDJANGO_NODE_ID` in the environment selects the node.
+"""Django settings shared by all nodes of the demo.
 
-The settings and applications marked "replicated" are all that this project needs for replication.
+The `RAFTDJANGO_NODE_ID` environment variable determines which node a process belongs to. The lines
+marked "for replication" are the only settings that this project needs to replicate its database.
 """
 
 from __future__ import annotations
@@ -10,15 +11,16 @@ import os
 import django
 from celery.schedules import crontab
 
-from demo_site.layout import current_layout, demo_folder
+from demo_site.layout import current_layout, demo_directory
 from raftdjango.celery.maintenance import maintenance
 from raftdjango.shards import shard_databases
 
 _layout = current_layout()
 _node_id = os.environ.get("RAFTDJANGO_NODE_ID") or "n1"
-_directory = demo_folder() / _node_id
+_directory = demo_directory() / _node_id
 
-# A demo on loopback has no secrets. All nodes share the key, so that a login is valid on each.
+# A hard-coded key is acceptable only because the demo listens on the loopback interface. All nodes
+# must use the same key so that a session created on one node is valid on the others.
 SECRET_KEY = "demo-only-never-use-this-key-for-anything-real"  # noqa: S105
 DEBUG = bool(os.environ.get("DEMO_DEBUG"))
 ALLOWED_HOSTS = ["127.0.0.1", "localhost", "[::1]", "testserver"]
@@ -31,21 +33,22 @@ INSTALLED_APPS = [
     "django.contrib.messages",
     "django.contrib.sessions",
     "django.contrib.staticfiles",
-    "rest_framework",  # replicated
-    "raftdjango",  # replicated
+    "rest_framework",  # for replication
+    "raftdjango",  # for replication
     "raftdjango.celery",
     "django_celery_beat",
     "demo_site.booking",
     "demo_site.discovery",
 ]
 
-# DEMO_ENGINE=django.db.backends.sqlite3 runs the booking site on stock SQLite, to compare.
-_replicated = "raftdjango.backends.sqlite3"
-_engine = os.environ.get("DEMO_ENGINE") or _replicated
+# Set DEMO_ENGINE=django.db.backends.sqlite3 to run the booking site on plain SQLite for comparison.
+_replicated_engine = "raftdjango.backends.sqlite3"
+_engine = os.environ.get("DEMO_ENGINE") or _replicated_engine
 
-DATABASES = {"default": {"ENGINE": _engine, "NAME": _directory / "db.sqlite3"}}  # replicated
-SILENCED_SYSTEM_CHECKS = ["raftdjango.W021"]  # `manage.py demo` makes the folder
-RAFTDJANGO = {  # replicated
+DATABASES = {"default": {"ENGINE": _engine, "NAME": _directory / "db.sqlite3"}}  # for replication
+# The database's directory may not exist yet, because `manage.py demo` creates it.
+SILENCED_SYSTEM_CHECKS = ["raftdjango.W021"]
+RAFTDJANGO = {  # for replication
     "NODE_ID": _node_id,
     "NODES": {node_id: _layout.raft_url(node_id) for node_id in _layout.node_ids},
     "SECRET": "demo-only-what-nodes-sign-their-messages-with",
@@ -86,14 +89,16 @@ LOGIN_URL = "login"
 LOGIN_REDIRECT_URL = "booking:events"
 LOGOUT_REDIRECT_URL = "booking:events"
 
-# Each node runs a Celery scheduler and a worker, and the cluster is their broker.
-CELERY_BROKER_URL = "raftdjango://" if _engine == _replicated else "memory://"
-CELERY_TASK_ACKS_LATE = CELERY_TASK_REJECT_ON_WORKER_LOST = True
+# Each node runs a Celery scheduler and a Celery worker. The cluster itself is the message broker.
+CELERY_BROKER_URL = "raftdjango://" if _engine == _replicated_engine else "memory://"
+CELERY_TASK_ACKS_LATE = True
+CELERY_TASK_REJECT_ON_WORKER_LOST = True
 CELERY_BEAT_SCHEDULER = "raftdjango.celery.Scheduler"
 CELERY_BEAT_SCHEDULE = {
+    # This name is stored in the database, so changing it would create a second periodic task.
     "give unpaid seats back": {
         "task": "demo_site.booking.tasks.expire_unpaid",
-        "schedule": crontab(),  # each minute
+        "schedule": crontab(),  # Every minute.
     },
     **maintenance(),
 }
@@ -101,19 +106,19 @@ CELERY_TASK_IGNORE_RESULT = True
 CELERY_WORKER_HIJACK_ROOT_LOGGER = False
 CELERY_WORKER_REDIRECT_STDOUTS = False
 
-if _engine == _replicated:
-    # The example of measurements is sharded.
+if _engine == _replicated_engine:
+    # The measurements example distributes its data across two shards.
     INSTALLED_APPS += ["raftdjango.shards", "demo_site.measurements"]
     DATABASES |= shard_databases(2, _directory, apps=["measurements"])
     DATABASE_ROUTERS = ["raftdjango.shards.ShardRouter"]
     CELERY_BEAT_SCHEDULE["delete old points"] = {
         "task": "demo_site.measurements.tasks.delete_old_points",
-        "schedule": crontab(minute="0"),  # each hour
+        "schedule": crontab(minute="0"),  # Every hour.
     }
 
-    # The example of uploads keeps its files in a database of their own.
+    # The uploads example stores its files in a separate database.
     INSTALLED_APPS += ["demo_site.uploads"]
-    DATABASES["files"] = {"ENGINE": _replicated, "NAME": _directory / "files.sqlite3"}
+    DATABASES["files"] = {"ENGINE": _replicated_engine, "NAME": _directory / "files.sqlite3"}
     STORAGES = {
         "default": {
             "BACKEND": "raftdjango.storage.ReplicatedStorage",
@@ -123,11 +128,12 @@ if _engine == _replicated:
     }
     MEDIA_URL = "/files/"
 
-# Mail goes to the worker's log. Django 6.1 replaces `EMAIL_BACKEND` with `MAILERS`.
-_printed = "django.core.mail.backends.console.EmailBackend"
-MAILERS = {"default": {"BACKEND": _printed}}
+# Emails are printed to the Celery worker's log instead of being sent. Django 6.1 replaces
+# `EMAIL_BACKEND` with `MAILERS`.
+_email_backend = "django.core.mail.backends.console.EmailBackend"
+MAILERS = {"default": {"BACKEND": _email_backend}}
 if django.VERSION < (6, 1):
-    EMAIL_BACKEND = _printed
+    EMAIL_BACKEND = _email_backend
 
 LOGGING = {
     "version": 1,

@@ -1,4 +1,4 @@
-"""Starts the processes of a demo, forwards their output, and stops them in order."""
+"""The supervisor that starts the demo's processes, forwards their output and stops them."""
 
 from __future__ import annotations
 
@@ -14,38 +14,38 @@ from typing import TYPE_CHECKING
 from demo_site.layout import (
     BASE_DIR,
     BASE_PORT_VARIABLE,
-    FOLDER_VARIABLE,
+    DIRECTORY_VARIABLE,
     NODES_VARIABLE,
     Layout,
 )
-from demo_site.processes import DemoProcess, ProcessList, end, started_by_hand
+from demo_site.processes import DemoProcess, ProcessList, find_manually_started, terminate
 from raftdjango.conf import NODE_ID_VARIABLE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from pathlib import Path
 
-LAST_LINES = 12
+LAST_LINES_MAX = 12
 SITE_STOP_TIMEOUT_S = 10.0
 NODE_STOP_TIMEOUT_S = 20.0
 POLL_S = 0.1
 
 
 def child_environment(directory: Path, layout: Layout, node_id: str) -> dict[str, str]:
-    """Return the environment in which the shared settings module configures the node `node_id`."""
+    """Return the environment variables for a child process of the given node."""
     return {
         **os.environ,
         "DJANGO_SETTINGS_MODULE": "demo_site.settings",
         "PYTHONUNBUFFERED": "1",
         NODE_ID_VARIABLE: node_id,
-        FOLDER_VARIABLE: str(directory),
+        DIRECTORY_VARIABLE: str(directory),
         NODES_VARIABLE: str(layout.nodes),
         BASE_PORT_VARIABLE: str(layout.base_port),
     }
 
 
 class Child:
-    """One `manage.py` process whose output is passed on line by line."""
+    """A `manage.py` subprocess. Each line of its output is passed to `print_line`."""
 
     def __init__(
         self,
@@ -56,9 +56,10 @@ class Child:
     ) -> None:
         self.name = name
         self.reported = False
-        self.last_lines: deque[str] = deque(maxlen=LAST_LINES)
+        self.last_lines: deque[str] = deque(maxlen=LAST_LINES_MAX)
         self._print_line = print_line
-        # In a new session the child gets no Ctrl-C, so the supervisor can stop children in order.
+        # Start a new session so that Ctrl-C in the terminal does not reach the child. This lets the
+        # supervisor control the order in which its children stop.
         self.process = subprocess.Popen(  # noqa: S603
             [sys.executable, str(BASE_DIR / "manage.py"), *arguments],
             env=environment,
@@ -70,11 +71,13 @@ class Child:
             errors="replace",
             start_new_session=True,
         )
-        self.recorded = DemoProcess.of(name, self.process.pid)
-        self._reader = threading.Thread(target=self._read, name=f"log of {name}", daemon=True)
+        self.identity = DemoProcess.of(name, self.process.pid)
+        self._reader = threading.Thread(
+            target=self._forward_output, name=f"log of {name}", daemon=True
+        )
         self._reader.start()
 
-    def _read(self) -> None:
+    def _forward_output(self) -> None:
         assert self.process.stdout is not None
         with self.process.stdout as lines:
             for line in lines:
@@ -87,7 +90,7 @@ class Child:
         return self.process.poll()
 
     def wait(self, timeout_s: float) -> bool:
-        """Wait up to `timeout_s` for the process to end, and return whether it did."""
+        """Wait up to `timeout_s` for the process to exit. Return whether it has exited."""
         try:
             self.process.wait(timeout_s)
         except subprocess.TimeoutExpired:
@@ -102,7 +105,7 @@ class Child:
 
 
 class Supervisor:
-    """Starts, watches and stops the child processes of one demo."""
+    """Starts, monitors and stops the demo's child processes."""
 
     def __init__(
         self, directory: Path, layout: Layout, print_line: Callable[[str, str], None]
@@ -111,75 +114,84 @@ class Supervisor:
         self.layout = layout
         self.print_line = print_line
         self.children: list[Child] = []
-        self.record = ProcessList(directory)
+        self.process_list = ProcessList(directory)
         self.stopping = threading.Event()
-        self._signals = 0
+        self._signal_count = 0
 
     def handle_signals(self) -> None:
-        """Install handlers so that Ctrl-C, SIGTERM or SIGHUP stops the demo cleanly, and a second
-        signal kills it.
-        """
-        signal.signal(signal.SIGINT, self._signalled)
-        signal.signal(signal.SIGTERM, self._signalled)
-        signal.signal(signal.SIGHUP, self._signalled)
+        """Install handlers for SIGINT (Ctrl-C), SIGTERM and SIGHUP.
 
-    def _signalled(self, number: int, frame: object) -> None:
-        self._signals += 1
+        The first signal requests a graceful shutdown. A second signal causes the children to be
+        killed immediately.
+        """
+        signal.signal(signal.SIGINT, self._handle_signal)
+        signal.signal(signal.SIGTERM, self._handle_signal)
+        signal.signal(signal.SIGHUP, self._handle_signal)
+
+    def _handle_signal(self, number: int, frame: object) -> None:
+        self._signal_count += 1
         self.stopping.set()
 
     @property
-    def hurried(self) -> bool:
-        """Whether a second stop signal has arrived, so that children are killed without waiting."""
-        return self._signals > 1
+    def force_stop(self) -> bool:
+        """Whether a second signal has requested that the children be killed immediately."""
+        return self._signal_count > 1
 
     def start(self, node_id: str, kind: str, *arguments: str) -> Child:
-        """Start a `manage.py` child process for a node, and record it in `processes.json`."""
+        """Start a `manage.py` child process for a node and record it in `processes.json`."""
         environment = child_environment(self.directory, self.layout, node_id)
         child = Child(f"{node_id} {kind}", list(arguments), environment, self.print_line)
         self.children.append(child)
-        self.record.save(
-            [DemoProcess.of("demo", os.getpid()), *(c.recorded for c in self.children)]
-        )
+        identities = [process.identity for process in self.children]
+        self.process_list.save([DemoProcess.of("demo", os.getpid()), *identities])
         return child
 
-    def ended(self) -> list[Child]:
-        """Return the children that have ended and have not been reported yet, and mark them as
-        reported.
+    def collect_exited(self) -> list[Child]:
+        """Return the children that have exited but have not been reported yet.
+
+        Each returned child is marked as reported, so it is returned only once.
         """
-        found = [c for c in self.children if not c.reported and c.exit_code is not None]
-        for child in found:
+        exited = [
+            child for child in self.children if not child.reported and child.exit_code is not None
+        ]
+        for child in exited:
             child.reported = True
-            child.wait(0)  # Its last lines, which say why, may still be in the pipe.
-        return found
+            # The output that explains why the child exited may still be in the pipe.
+            child.wait(0)
+        return exited
 
     def stop(self) -> list[str]:
-        """Stop all processes, including those restarted by hand, and return the names of any
-        killed.
+        """Stop all of the demo's processes, including any that were restarted manually.
 
-        Sites and workers stop before the raftnodes through which they write.
+        Web servers and Celery workers are stopped first because they need their raftnodes to
+        finish writing. Return the names of the processes that had to be killed.
         """
         nodes = [child for child in self.children if child.name.endswith(" node")]
         others = [child for child in self.children if child not in nodes]
-        killed = self._stop(others, SITE_STOP_TIMEOUT_S)
-        for process in started_by_hand(self.directory, [child.recorded for child in nodes]):
-            timeout_s = 0.0 if self.hurried else NODE_STOP_TIMEOUT_S
-            killed += [p.name for p in end([process], timeout_s)]
-        killed += self._stop(nodes, NODE_STOP_TIMEOUT_S)
-        self.record.forget()
+        killed = self._stop_children(others, SITE_STOP_TIMEOUT_S)
+        for process in find_manually_started(self.directory, [child.identity for child in nodes]):
+            timeout_s = 0.0 if self.force_stop else NODE_STOP_TIMEOUT_S
+            killed += [victim.name for victim in terminate([process], timeout_s)]
+        killed += self._stop_children(nodes, NODE_STOP_TIMEOUT_S)
+        self.process_list.delete()
         return killed
 
-    def _stop(self, children: Iterable[Child], timeout_s: float) -> list[str]:
+    def _stop_children(self, children: Iterable[Child], timeout_s: float) -> list[str]:
         running = [child for child in children if child.exit_code is None]
         for child in running:
             child.send(signal.SIGTERM)
         deadline = time.monotonic() + timeout_s
-        while any(child.exit_code is None for child in running):
-            if self.hurried or time.monotonic() >= deadline:
-                break
-            time.sleep(POLL_S)
+        self._wait_for_children(running, deadline)
         killed = [child for child in running if child.exit_code is None]
         for child in killed:
             child.send(signal.SIGKILL)
         for child in running:
             child.wait(5)
         return [child.name for child in killed]
+
+    def _wait_for_children(self, children: list[Child], deadline: float) -> None:
+        """Wait until the children exit, the deadline passes or a second signal arrives."""
+        while any(child.exit_code is None for child in children):
+            if self.force_stop or time.monotonic() >= deadline:
+                break
+            time.sleep(POLL_S)

@@ -1,4 +1,4 @@
-"""URLs of the demo site."""
+"""The root URL configuration for the demo site."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ urlpatterns = [
     path("login/", auth_views.LoginView.as_view(), name="login"),
     path("logout/", auth_views.LogoutView.as_view(), name="logout"),
     path("admin/", admin.site.urls),
-    # Browsers request favicon.ico for pages that name no icon, such as the admin's.
+    # Browsers request favicon.ico for pages that don't specify an icon, such as the admin pages.
     path(
         "favicon.ico",
         RedirectView.as_view(url=f"/{settings.STATIC_URL.strip('/')}/booking/icon.svg"),

@@ -1,4 +1,4 @@
-"""The demo site as a WSGI application."""
+"""The WSGI entry point for the demo site."""
 
 from __future__ import annotations
 

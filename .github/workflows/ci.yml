@@ -30,15 +30,15 @@ jobs:
           path: artifacts/logs
 
   everything:
-    name: .ci/run, with services and the whole history
+    name: .ci/run, with services and the full Git history
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     container:
-      # The script installs Debian's packages as root, and some tests make Linux namespaces.
+      # The script installs Debian packages as root, and some tests create Linux namespaces.
       image: debian:12
       options: --init --privileged
     steps:
-      - name: Install git, without which the checkout has no history
+      - name: Install Git so that the checkout includes the history
         run: apt-get update -qq && apt-get install -y -qq --no-install-recommends ca-certificates git
       - uses: actions/checkout@v5
         with:

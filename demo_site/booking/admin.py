@@ -1,4 +1,4 @@
-"""Registers the booking site's models with Django's admin."""
+"""Admin configuration for the booking site's models."""
 
 from __future__ import annotations
 
@@ -37,8 +37,9 @@ class EventAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
 
 @admin.register(Booking)
 class BookingAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
-    """A read-only admin, since only `seats.py` keeps `Event.seats_taken` correct when bookings
-    change.
+    """A read-only admin for bookings.
+
+    Bookings must be changed through `seats.py`, which keeps `Event.seats_taken` up to date.
     """
 
     list_display = ("event", "seat", "user", "booked_at")

@@ -1,4 +1,4 @@
-"""Django's configuration of the booking application."""
+"""Application configuration for the booking site."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Supplies each page's footer with the serving node, the leader and the node's applied index."""
+"""A context processor that provides the cluster status shown in the footer of each page."""
 
 from __future__ import annotations
 
@@ -20,49 +20,47 @@ if TYPE_CHECKING:
     from raftdjango.wire.status import Status
 
 STATUS_TIMEOUT_S = 0.5
-STATUS_FRESH_S = 0.5
+STATUS_CACHE_TTL_S = 0.5
 
 
 @dataclass(frozen=True)
 class Footer:
-    """The state of the cluster that a page's footer shows."""
+    """The cluster status displayed in the page footer."""
 
     node: str
-    leader: str = ""
-    role: str = ""
+    leader: str | None = None
+    role: str | None = None
     applied_index: int | None = None
     nodes: tuple[str, ...] = ()
     replicated: bool = True
-    problem: str = ""
+    problem: str | None = None
 
 
-class _Status:
-    """A per-process cache of the local raftnode's status, which is refreshed at most twice a
-    second.
-    """
+class _StatusCache:
+    """A per-process cache of the local raftnode's status, refreshed at most twice per second."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._fetched_at = -STATUS_FRESH_S
+        self._fetched_at = -STATUS_CACHE_TTL_S
         self._status: Status = {}
-        self._problem = ""
+        self._problem: str | None = None
 
-    def get(self) -> tuple[Status, str]:
-        """Return the raftnode's status and an error message, either of which may be empty."""
+    def get(self) -> tuple[Status, str | None]:
+        """Return `(status, None)`, or `({}, error_message)` if the raftnode is unreachable."""
         with self._lock:
-            if time.monotonic() - self._fetched_at >= STATUS_FRESH_S:
+            if time.monotonic() - self._fetched_at >= STATUS_CACHE_TTL_S:
                 self._status, self._problem = self._fetch()
                 self._fetched_at = time.monotonic()
             return self._status, self._problem
 
-    def _fetch(self) -> tuple[Status, str]:
+    def _fetch(self) -> tuple[Status, str | None]:
         try:
-            return get_status(DEFAULT_DB_ALIAS, timeout_s=STATUS_TIMEOUT_S), ""
+            return get_status(DEFAULT_DB_ALIAS, timeout_s=STATUS_TIMEOUT_S), None
         except Unreachable as error:
             return {}, str(error)
 
 
-_status = _Status()
+_status = _StatusCache()
 
 
 def _applied_index() -> int | None:
@@ -72,7 +70,7 @@ def _applied_index() -> int | None:
         return None
 
 
-def footer() -> Footer:
+def build_footer() -> Footer:
     """Build the footer from the local raftnode's status and the local database's applied index."""
     settings = get_settings()
     if DEFAULT_DB_ALIAS not in replicated_aliases():
@@ -80,8 +78,8 @@ def footer() -> Footer:
     status, problem = _status.get()
     return Footer(
         node=settings.node_id,
-        leader=status.get("leader") or "",
-        role=status.get("role") or "",
+        leader=status.get("leader"),
+        role=status.get("role"),
         applied_index=_applied_index(),
         nodes=tuple(sorted(settings.nodes)),
         problem=problem,
@@ -89,5 +87,8 @@ def footer() -> Footer:
 
 
 def cluster(request: HttpRequest) -> dict[str, Any]:
-    """Add the footer to a template's context as `cluster`, computed only if the page uses it."""
-    return {"cluster": SimpleLazyObject(footer)}
+    """Add the footer to the template context as `cluster`.
+
+    The value is lazy, so pages without a footer don't query the raftnode.
+    """
+    return {"cluster": SimpleLazyObject(build_footer)}

@@ -1,4 +1,4 @@
-"""Forms of the booking site."""
+"""Forms for the booking site."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from demo_site.booking.seats import SEATS_PER_BOOKING_MAX
 
 
 class SeatsForm(forms.Form):
-    """A request for either specific seats from the seating plan, or a number of any free seats."""
+    """A form for booking either specific seats or a given number of any available seats."""
 
     how = forms.ChoiceField(choices=[("picked", "picked"), ("any", "any")])
     seat = forms.TypedMultipleChoiceField(coerce=int, required=False)
@@ -24,23 +24,26 @@ class SeatsForm(forms.Form):
         field.choices = [(seat, str(seat)) for seat in range(1, seats + 1)]
 
     def clean(self) -> dict[str, Any]:
-        """Require a count or a list of seats, depending on `how`, and limit the number of seats."""
+        """Require a count or a list of seats, depending on `how`, and enforce the seat limit."""
         cleaned = super().clean() or {}
         chosen = cleaned.get("seat") or []
         if self.errors:
             return cleaned
         if cleaned["how"] == "any":
             if not cleaned.get("count"):
-                raise forms.ValidationError("Choose how many seats.")
+                raise forms.ValidationError("Choose how many seats you want to book.")
         elif not chosen:
-            raise forms.ValidationError("Pick a seat on the plan.")
+            raise forms.ValidationError("Select at least one seat on the seating plan.")
         elif len(chosen) > SEATS_PER_BOOKING_MAX:
-            raise forms.ValidationError(f"At most {SEATS_PER_BOOKING_MAX} seats at a time.")
+            raise forms.ValidationError(
+                f"You can book at most {SEATS_PER_BOOKING_MAX} seats at a time."
+            )
         return cleaned
 
-    def problem(self) -> str:
-        """Return the form's first error message, or an empty string if it has none."""
-        return next((str(text) for errors in self.errors.values() for text in errors), "")
+    def first_error(self) -> str:
+        """Return the first error message. Call this only if the form is invalid."""
+        messages = [str(message) for errors in self.errors.values() for message in errors]
+        return messages[0]
 
 
 class PairForm(forms.ModelForm):  # type: ignore[type-arg]

@@ -1,9 +1,10 @@
-"""A key-value store like raftd and etcd, with versions, compare-and-set, expiry and watch.
+"""A key-value store like raftd or etcd, with versions, compare-and-set, expiration and watches.
 
     curl -d hello http://127.0.0.1:8001/kv/greeting
     curl http://127.0.0.1:8002/kv/greeting
 
-A key's version is its ETag, so compare-and-set is HTTP's own `If-Match`.
+A key's version is returned as its ETag, so clients can use the standard `If-Match` header for
+compare-and-set.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from django.utils.http import parse_etags
 from rest_framework import exceptions, renderers, serializers
 from rest_framework.response import Response
 
-from demo_site.api import Endpoint, JSONRenderer, read_body, validated
+from demo_site.api import Endpoint, JSONRenderer, read_body, validate_data
 from demo_site.booking.models import KEY_LENGTH_MAX, Pair
 from raftdjango.consistency import at_least, linearizable, local
 from raftdjango.events import watch
@@ -32,8 +33,8 @@ if TYPE_CHECKING:
 VALUE_BYTES_MAX = 64 * 1024
 
 
-class Options(serializers.Serializer[Any]):
-    """The key and the query string of a request."""
+class OptionsSerializer(serializers.Serializer[Any]):
+    """Validates the key and the query parameters of a request."""
 
     key = serializers.CharField(max_length=KEY_LENGTH_MAX, allow_blank=True, trim_whitespace=False)
     consistent = serializers.BooleanField(default=False)
@@ -47,7 +48,7 @@ class PreconditionFailed(exceptions.APIException):
 
 
 class TextRenderer(renderers.BaseRenderer):
-    """Renders a pair as its bare value, and an error as one line."""
+    """Renders a key-value pair as just its value, and errors as one line each."""
 
     media_type = "text/plain"
 
@@ -60,79 +61,106 @@ class TextRenderer(renderers.BaseRenderer):
         return "".join(f"{name}: {errors[0]}\n" for name, errors in (data or {}).items())
 
 
-class Key(Endpoint):
-    """Reads, writes or deletes one key."""
+class KeyView(Endpoint):
+    """Reads, writes or deletes a single key."""
 
     renderer_classes = (TextRenderer, JSONRenderer)
     http_method_names = ["get", "head", "post", "put", "delete"]
     parameters = {"GET": ["consistent"], "PUT": ["ttl"], "POST": ["ttl"]}
 
     def get(self, request: Request, key: str) -> Response:
-        with linearizable() if _options(request, key)["consistent"] else local():
-            return _respond(Pair.objects.live().filter(key=key).first())
+        consistent = _parse_options(request, key)["consistent"]
+        consistency = linearizable() if consistent else local()
+        with consistency:
+            return _pair_response(Pair.objects.live().filter(key=key).first())
 
     def put(self, request: Request, key: str) -> Response:
-        ttl = _options(request, key)["ttl"]
+        ttl = _parse_options(request, key)["ttl"]
         try:
             value = read_body(request, VALUE_BYTES_MAX).decode()
         except UnicodeDecodeError:
-            raise exceptions.ParseError("A value is UTF-8 text.") from None
+            raise exceptions.ParseError("The value must be valid UTF-8 text.") from None
         if "\0" in value:
-            raise exceptions.ParseError("A value has no NUL characters.")
-        pair = Pair(key, value, expires_at=ttl and timezone.now() + timedelta(seconds=ttl))
-        return _respond(_compare_and_set(request, key, pair))
+            raise exceptions.ParseError("The value must not contain NUL characters.")
+        expires_at = None if ttl is None else timezone.now() + timedelta(seconds=ttl)
+        pair = Pair(key=key, value=value, expires_at=expires_at)
+        return _pair_response(_compare_and_set(request, key, pair))
 
     post = put
 
     def delete(self, request: Request, key: str) -> Response:
-        _options(request, key)
+        _parse_options(request, key)
         _compare_and_set(request, key, None)
         return Response(status=204)
 
 
 @atomic_retry
 def _compare_and_set(request: Request, key: str, new: Pair | None) -> Pair | None:
-    """Replace or delete a pair. In a transaction, no other write can come after the comparison."""
-    Pair.objects.expired().delete()  # As a write, this also waits for a leader and all it has.
+    """Save `new`, or delete the key if `new` is None, provided that the preconditions hold.
+
+    The transaction ensures that no other write can occur between the check and the update.
+    """
+    # Because this is a write, it also waits until a leader is available and this node has caught
+    # up with it. The version that is read next is therefore current.
+    Pair.objects.expired().delete()
     old = Pair.objects.filter(key=key).first()
-    for header in ("If-Match", "If-None-Match"):
-        # Django ignores a condition that it cannot read, and the write would be unconditional.
-        if header in request.headers and not parse_etags(request.headers[header]):
-            raise exceptions.ParseError(f'{header} is * or a version in quotes, such as "7".')
-    if get_conditional_response(request, etag=old.etag if old else None):
-        raise PreconditionFailed(f"The key has version {old.version}." if old else "No such key.")
+    _check_preconditions(request, old)
     if new:
         new.save()
     elif old:
         old.delete()
     else:
-        raise exceptions.NotFound("No such key.")
+        raise exceptions.NotFound("The key does not exist.")
     return new
 
 
-class Watch(Endpoint):
-    """Lists the keys with a prefix. With `after`, it first waits until one of them changes."""
+def _check_preconditions(request: Request, pair: Pair | None) -> None:
+    """Raise an API error if an `If-Match` or `If-None-Match` header is invalid or not satisfied."""
+    for header in ("If-Match", "If-None-Match"):
+        # Django ignores a header that it cannot parse, which would make the write unconditional.
+        if header in request.headers and not parse_etags(request.headers[header]):
+            raise exceptions.ParseError(
+                f'The {header} header must be * or a quoted version, such as "7".'
+            )
+    etag = pair.etag if pair else None
+    if get_conditional_response(request, etag=etag):
+        if pair is None:
+            raise PreconditionFailed("The key does not exist.")
+        raise PreconditionFailed(f"The key is currently at version {pair.version}.")
+
+
+class WatchView(Endpoint):
+    """Lists the keys that have a given prefix, first waiting for a change if `after` is given."""
 
     parameters = {"GET": ["after", "wait"]}
 
     def get(self, request: Request, prefix: str = "") -> Response:
-        options, seen = _options(request, prefix), 0
+        options = _parse_options(request, prefix)
+        watched_index = 0
         if options["after"] is not None:
-            with suppress(ChangesLost):  # Anything may have changed, and the list will show it.
-                seen = _wait(prefix, options["after"], time.monotonic() + options["wait"])
-        # Taken before the rows are read, the index lets the next request miss nothing.
-        index = max(seen, watch(Pair).index)
+            # If the changes since `after` are no longer available, any key may have changed, so
+            # return the current list immediately.
+            with suppress(ChangesLost):
+                deadline = time.monotonic() + options["wait"]
+                watched_index = _wait_for_change(prefix, options["after"], deadline)
+        # Get the index before reading the rows, so that the client misses no changes when it passes
+        # the index as `after` in its next request.
+        index = max(watched_index, watch(Pair).index)
         with at_least(index, "default"):
-            pairs = Pair.objects.live().below(prefix).values("key", "value", "version")
+            pairs = Pair.objects.live().with_prefix(prefix).values("key", "value", "version")
             return Response({"index": index, "pairs": list(pairs)})
 
 
-def _wait(prefix: str, after: int, deadline: float) -> int:
-    """Wait for a change or the deadline. Return an index that the client must not fall behind."""
+def _wait_for_change(prefix: str, after: int, deadline: float) -> int:
+    """Wait until a key with the given prefix changes or the deadline passes.
+
+    Return the log index that the watch has reached. The response must reflect at least this index.
+    """
     changes = watch(Pair, after=after, timeout=0.5)
     while time.monotonic() < deadline:
-        # Time alone makes no change, so whoever waits deletes the expired keys.
-        if Pair.objects.expired().below(prefix).exists():
+        # A key's expiration is not a write, so it produces no change event. Delete expired keys
+        # here so that watchers are notified.
+        if Pair.objects.expired().with_prefix(prefix).exists():
             Pair.objects.expired().delete()
         change = next(changes, None)
         if change and (change.action == "reset" or change.pk.startswith(prefix)):
@@ -140,11 +168,11 @@ def _wait(prefix: str, after: int, deadline: float) -> int:
     return changes.index
 
 
-def _options(request: Request, key: str) -> Any:
-    return validated(Options, {**request.query_params.dict(), "key": key})
+def _parse_options(request: Request, key: str) -> Any:
+    return validate_data(OptionsSerializer, {**request.query_params.dict(), "key": key})
 
 
-def _respond(pair: Pair | None) -> Response:
+def _pair_response(pair: Pair | None) -> Response:
     if pair is None:
-        raise exceptions.NotFound("No such key.")
+        raise exceptions.NotFound("The key does not exist.")
     return Response({"key": pair.key, "value": pair.value}, headers={"ETag": pair.etag})

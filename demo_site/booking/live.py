@@ -1,7 +1,8 @@
-"""Tells the open browsers of an event's page when its seats change, by server-sent events.
+"""Server-sent events that notify browsers when the seats of an event change.
 
-A stream waits in a thread of its own, without a transaction or a lock. `live.js` closes it while
-the page is hidden. A site with very many visitors would serve `awatch()` by ASGI instead.
+Each stream occupies a thread while it waits, but it holds no transaction or lock. `live.js` closes
+the stream while the page is hidden. A site with many concurrent visitors should use `awatch()` with
+an ASGI server instead.
 """
 
 from __future__ import annotations
@@ -23,28 +24,30 @@ if TYPE_CHECKING:
     from django.http import HttpRequest
     from django.http.response import HttpResponseBase
 
-QUIET_S = 5.0
-"""A stream writes this often, since only a write shows that the browser has gone."""
-STREAM_S = 60.0
-"""A stream ends after this long, and the browser opens the next one."""
+HEARTBEAT_INTERVAL_S = 5.0
+"""Maximum interval between writes to a stream. Only a write can detect a disconnected browser."""
+STREAM_DURATION_S = 60.0
+"""How long a stream stays open. The browser reconnects automatically when the stream closes."""
 
 
-def index_now() -> int | None:
-    """Return the log index that this node shows, or None if changes cannot be watched."""
+def current_index() -> int | None:
+    """Return this node's current log index, or None if changes cannot be watched."""
     if not hasattr(connection, "replication"):
         return None
     try:
         return watch(Event).index
     except OperationalError:
-        return None  # The first watch() needs a majority, but the page does not.
+        # The first call to watch() requires a majority of the nodes. If no majority is available,
+        # serve the page without live updates.
+        return None
 
 
 @require_GET
 def changes(request: HttpRequest, event_id: int) -> HttpResponseBase:
-    """Stream a message for each change of the event after the log index `after`."""
+    """Stream a message for each change made to the event after the log index `after`."""
     after = request.headers.get("Last-Event-ID") or request.GET.get("after", "")
     if not (after.isascii() and after.isdigit() and len(after) < 18):
-        return HttpResponseBadRequest("Give a log index as ?after=.")
+        return HttpResponseBadRequest("The 'after' query parameter must be a log index.")
     return StreamingHttpResponse(
         _messages(event_id, int(after)),
         content_type="text/event-stream",
@@ -54,13 +57,16 @@ def changes(request: HttpRequest, event_id: int) -> HttpResponseBase:
 
 def _messages(event_id: int, after: int) -> Iterator[str]:
     yield "retry: 500\n\n"
-    ends_at = time.monotonic() + STREAM_S
+    deadline = time.monotonic() + STREAM_DURATION_S
     try:
-        # Each booking and cancellation also changes its event's `seats_taken`.
-        events = watch(Event, after=after, timeout=QUIET_S)
-        while time.monotonic() < ends_at:
+        # Watching Event is sufficient because every booking and cancellation updates `seats_taken`.
+        events = watch(Event, after=after, timeout=HEARTBEAT_INTERVAL_S)
+        while time.monotonic() < deadline:
             change = next(events, None)
-            is_ours = change is not None and (change.pk == event_id or change.action == "reset")
-            yield f"id: {events.index}\n" + ("data: changed\n\n" if is_ours else "\n")
+            if change is not None and (change.pk == event_id or change.action == "reset"):
+                yield f"id: {events.index}\ndata: changed\n\n"
+            else:
+                # A message without data only updates the index from which the browser resumes.
+                yield f"id: {events.index}\n\n"
     except ChangesLost:
         yield f"id: {watch(Event).index}\ndata: changed\n\n"

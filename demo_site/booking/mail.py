@@ -1,4 +1,4 @@
-"""Celery tasks that send mail to visitors. A worker on any node may run them."""
+"""Celery tasks that send email to visitors. They can run on a Celery worker on any node."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from demo_site.booking.models import Booking
 
 @shared_task
 def mail_ticket(booking_id: int) -> None:
-    """Mail the ticket for a paid booking to its owner."""
+    """Email the ticket for a paid booking to the user who made the booking."""
     booking = Booking.objects.select_related("event", "user").get(pk=booking_id)
     send_mail(
         f"Your ticket: {booking.event}",

@@ -1,5 +1,4 @@
-"""Middleware that names the serving node in a header, and explains failed writes with a
-503 page."""
+"""Middleware that identifies the serving node and turns failed writes into 503 responses."""
 
 from __future__ import annotations
 
@@ -23,20 +22,21 @@ NODE_HEADER = "X-Raft-Node"
 ADVICE: dict[type[Exception], tuple[str, str]] = {
     ClusterUnavailable: (
         "Nothing was written",
-        "Pages can still be read. Try again in a moment, or on another node.",
+        "You can still browse the site. Try again in a moment, or use another node.",
     ),
     CommitUncertain: (
-        "It may have been written",
-        "Look whether the change is there before you try again.",
+        "Your change may have been saved",
+        "Check whether the change was saved before you try again.",
     ),
     TransactionConflict: (
         "Nothing was written",
-        "Others changed the same thing at the same moment, several times over. Try again.",
+        "Your change repeatedly conflicted with changes made by other users. Please try again.",
     ),
 }
-"""The error page's title and its advice to the visitor, by exception type. The page takes the cause
-and the remedy from the exception's message, which says whether this machine's raftnode or the
-majority is unreachable.
+"""The title of the error page and the advice for the visitor, by exception type.
+
+The page also displays the exception's message, which explains the cause and how to fix it. For
+example, the message reports whether the local raftnode or a majority of the nodes is unreachable.
 """
 
 
@@ -45,13 +45,17 @@ REDUNDANT_PHRASES = (
     "The write may or may not have been made: ",
     " Nothing was written; run it again.",
 )
-"""The phrases to remove from an exception's message, because the page's title already says them."""
+"""Phrases to remove from an exception's message because they duplicate the page title.
+
+They must match the wording of raftdjango's exceptions exactly.
+"""
 
 
 class ClusterMiddleware:
-    """Adds the node's id to each response, and turns replication errors into 503 responses.
+    """Adds the node's id to each response and turns replication errors into 503 responses.
 
-    List it early in `MIDDLEWARE`, so that the responses of other middleware get the header too.
+    Place this class near the top of `MIDDLEWARE` so that the header is also added to responses
+    that other middleware returns.
     """
 
     def __init__(self, get_response: Callable[[HttpRequest], HttpResponseBase]) -> None:
@@ -64,29 +68,36 @@ class ClusterMiddleware:
 
     def process_exception(self, request: HttpRequest, error: Exception) -> HttpResponse | None:
         """Return a 503 response if the view raised one of the errors in `ADVICE`."""
-        return unavailable(request, error)
+        return unavailable_response(request, error)
 
 
-def unavailable(request: HttpRequest, error: BaseException | None) -> HttpResponse | None:
+def unavailable_response(request: HttpRequest, error: BaseException | None) -> HttpResponse | None:
     """Return a 503 response that explains the error, or None if the error is not in `ADVICE`."""
-    for kind, (title, advice) in ADVICE.items():
-        if not isinstance(error, kind):
+    for error_class, (title, advice) in ADVICE.items():
+        if not isinstance(error, error_class):
             continue
         headers = {"Retry-After": "1"}
-        view = request.resolver_match and request.resolver_match.func
-        if issubclass(getattr(view, "view_class", object), Endpoint):
-            answer = {"error": kind.__name__, "detail": str(error)}
-            return JsonResponse(answer, status=503, headers=headers)
+        if _is_api_request(request):
+            body = {"error": error_class.__name__, "detail": str(error)}
+            return JsonResponse(body, status=503, headers=headers)
         context = {"title": title, "advice": advice, "reason": _reason(error)}
-        # Render without the request, since loading its user is a query that may fail too.
+        # Don't pass the request to the template. Loading its user requires a database query, which
+        # could also fail.
         page = render_to_string("booking/unavailable.html", context)
         return HttpResponse(page, status=503, headers=headers)
     return None
 
 
+def _is_api_request(request: HttpRequest) -> bool:
+    if request.resolver_match is None:
+        return False
+    view_class = getattr(request.resolver_match.func, "view_class", object)
+    return issubclass(view_class, Endpoint)
+
+
 def _reason(error: BaseException) -> str:
-    """Return the error's message without the phrases that the page's title repeats."""
+    """Return the error's message without the phrases that duplicate the page title."""
     text = str(error)
-    for words in REDUNDANT_PHRASES:
-        text = text.replace(words, "", 1)
+    for phrase in REDUNDANT_PHRASES:
+        text = text.replace(phrase, "", 1)
     return text[:1].upper() + text[1:]

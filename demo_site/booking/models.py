@@ -1,6 +1,6 @@
-"""Cities, the events in them, and the seats that people book.
+"""Models for cities, events, seat bookings and the key-value store.
 
-Plain Django models: nothing here knows that the database is replicated.
+These are ordinary Django models. They need no changes to work with a replicated database.
 """
 
 from __future__ import annotations
@@ -23,8 +23,9 @@ KEY_LENGTH_MAX = 200
 
 
 def fold(text: str) -> str:
-    """Return the text in lower case without accents, so that a search for `sao paulo` finds São
-    Paulo.
+    """Normalize text for searching by converting it to lowercase and removing accents.
+
+    For example, this allows a search for "sao paulo" to find São Paulo.
     """
     decomposed = unicodedata.normalize("NFKD", text.casefold())
     return "".join(letter for letter in decomposed if not unicodedata.combining(letter)).strip()
@@ -49,7 +50,7 @@ class Country(models.Model):
 
 
 class City(models.Model):
-    """A city of more than 15,000 people; its key is its number at geonames.org."""
+    """A city with more than 15,000 inhabitants. The primary key is its geonames.org id."""
 
     geoname_id = models.PositiveIntegerField(primary_key=True)
     name = models.CharField(max_length=200)
@@ -68,7 +69,7 @@ class City(models.Model):
         return f"{self.name}, {self.country.name}"
 
     def save(self, *, update_fields: Iterable[str] | None = None, **kwargs: Any) -> None:
-        """Update `folded_name`, which searches use, from `name` before saving."""
+        """Save the city, keeping the `folded_name` search field in sync with `name`."""
         self.folded_name = fold(self.name)
         if update_fields is not None:
             update_fields = {*update_fields, "folded_name"}
@@ -82,7 +83,7 @@ class Event(models.Model):
     """An event in a city, with a limited number of seats."""
 
     class Kind(models.TextChoices):
-        """The category of an event, by which visitors can filter."""
+        """The event categories that visitors can filter by."""
 
         CONCERT = "concert", "Concert"
         THEATRE = "theatre", "Theatre"
@@ -106,6 +107,7 @@ class Event(models.Model):
             models.CheckConstraint(
                 name="event_not_oversold",
                 condition=models.Q(seats_taken__lte=models.F("seats")),
+                # Changing this message requires a new migration.
                 violation_error_message="More seats are booked than that.",
             ),
             models.UniqueConstraint(fields=["city", "title", "starts_at"], name="event_once"),
@@ -124,7 +126,7 @@ class Event(models.Model):
 
 
 class Booking(models.Model):
-    """One seat of one event, taken by one user."""
+    """A user's reservation of a single seat at an event."""
 
     event = models.ForeignKey(Event, on_delete=models.CASCADE, related_name="bookings")
     seat = models.PositiveIntegerField()
@@ -137,8 +139,8 @@ class Booking(models.Model):
     class Meta:
         ordering: ClassVar = ["event__starts_at", "event", "seat"]
         constraints: ClassVar = [
-            # Each node checks this when it applies the booking's log entry. So even if two nodes
-            # both saw the seat as free, only one booking succeeds.
+            # Every node checks this constraint when it applies the booking's log entry, so only one
+            # booking succeeds even if two nodes both saw the seat as available.
             models.UniqueConstraint(fields=["event", "seat"], name="seat_sold_once"),
         ]
 
@@ -153,13 +155,16 @@ class PairQuerySet(models.QuerySet["Pair"]):
     def expired(self) -> Self:
         return self.filter(expires_at__lte=timezone.now())
 
-    def below(self, prefix: str) -> Self:
-        """Keep the keys with this prefix. On SQLite, `startswith` would ignore the case."""
+    def with_prefix(self, prefix: str) -> Self:
+        """Return the pairs whose key starts with `prefix`.
+
+        This uses a range lookup because `startswith` is case-insensitive on SQLite.
+        """
         return self.filter(key__range=(prefix, prefix + chr(sys.maxunicode) * KEY_LENGTH_MAX))
 
 
 class Pair(models.Model):
-    """One key and its value in the key-value store."""
+    """A key and its value in the key-value store."""
 
     key = models.CharField(max_length=KEY_LENGTH_MAX, primary_key=True)
     value = models.TextField(blank=True)
@@ -178,10 +183,14 @@ class Pair(models.Model):
 
     @transaction.atomic
     def save(self, *, update_fields: Iterable[str] | None = None, **kwargs: Any) -> None:
-        """Give the pair the store's next version, also when the admin changes it."""
-        last = LastVersion.objects.first() or LastVersion()
-        self.version = last.number = last.number + 1
-        last.save()
+        """Assign the store's next version number to the pair and save it.
+
+        The version is assigned here so that edits made in the admin also change it.
+        """
+        counter = LastVersion.objects.first() or LastVersion()
+        counter.number += 1
+        self.version = counter.number
+        counter.save()
         if update_fields is not None:
             update_fields = {*update_fields, "version"}
         super().save(update_fields=update_fields, **kwargs)
@@ -192,7 +201,10 @@ class Pair(models.Model):
 
 
 class LastVersion(models.Model):
-    """One row that counts the store's writes, so a key that comes back repeats no version."""
+    """A single-row table that holds the last version number assigned in the key-value store.
+
+    All keys share this counter, so a key that is deleted and recreated never reuses a version.
+    """
 
     number = models.PositiveBigIntegerField(default=0)
 

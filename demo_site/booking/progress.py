@@ -1,5 +1,8 @@
-"""A progress bar for commands. It updates one line on a terminal, and otherwise prints every
-10 %."""
+"""A progress bar for management commands.
+
+On a terminal, the bar is redrawn in place. Otherwise, a new line is printed for every 10% of
+progress.
+"""
 
 from __future__ import annotations
 
@@ -13,38 +16,38 @@ BAR_WIDTH = 30
 
 
 class ProgressBar:
-    """Shows progress towards `total` items, of which `start` were already done in an
-    earlier run."""
+    """Displays progress toward `total` items, of which an earlier run completed `start`."""
 
     def __init__(self, out: OutputWrapper, label: str, *, total: int, start: int = 0) -> None:
         self._out = out
         self._label = label
         self._total = total
-        self._start = self._done = start
-        self._began = time.monotonic()
-        self._tenth = -1
+        self._start = start
+        self._done = start
+        self._started_at = time.monotonic()
+        self._last_tenth = -1
 
     def advance(self, count: int) -> None:
-        """Count `count` more items as done, and update the display."""
+        """Mark `count` more items as completed and update the display."""
         self._done += count
         tenth = 10 * self._done // max(self._total, 1)
         if self._out.isatty():
-            self._out.write(f"\r{self._line()}", ending="")
+            self._out.write(f"\r{self._format_line()}", ending="")
             self._out.flush()
-        elif tenth != self._tenth:
-            self._out.write(self._line())
-        self._tenth = tenth
+        elif tenth != self._last_tenth:
+            self._out.write(self._format_line())
+        self._last_tenth = tenth
 
     def finish(self) -> None:
-        """End the bar's line on a terminal, so that later output does not overwrite it."""
+        """Print a newline on a terminal so that later output starts below the bar."""
         if self._out.isatty():
             self._out.write("")
 
-    def _line(self) -> str:
-        share = self._done / max(self._total, 1)
-        filled = round(BAR_WIDTH * share)
-        seconds = max(time.monotonic() - self._began, 1e-3)
+    def _format_line(self) -> str:
+        fraction = self._done / max(self._total, 1)
+        filled = round(BAR_WIDTH * fraction)
+        seconds = max(time.monotonic() - self._started_at, 1e-3)
         rate = (self._done - self._start) / seconds
         bar = "█" * filled + "░" * (BAR_WIDTH - filled)
-        counted = f"{self._done:>7,} of {self._total:,}"
-        return f"{self._label} {bar} {share:4.0%} {counted}  {rate:,.0f}/s "
+        counts = f"{self._done:>7,} of {self._total:,}"
+        return f"{self._label} {bar} {fraction:4.0%} {counts}  {rate:,.0f}/s "

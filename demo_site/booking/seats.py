@@ -1,9 +1,9 @@
-"""Books, cancels and expires seats, so that no seat is ever sold twice.
+"""Transactions that book, pay for and release seats without ever selling a seat twice.
 
-Two people may book one seat on two nodes at the same moment. The write lock runs their transactions
-one after the other, so the second sees the first one's booking. A transaction that loses the write
-lock, for example when the leader changes, may raise `TransactionConflict`, and `atomic_retry` then
-runs it again.
+Two visitors may try to book the same seat on different nodes at the same time. The cluster-wide
+write lock serializes their transactions, so the second transaction sees the booking made by the
+first. A transaction that loses the write lock, for example because the leader changes, may raise
+`TransactionConflict`. In that case, `atomic_retry` runs the function again.
 """
 
 from __future__ import annotations
@@ -24,39 +24,49 @@ if TYPE_CHECKING:
     from django.contrib.auth.models import User
 
 SEATS_PER_BOOKING_MAX = 6
-PAY_WITHIN = timedelta(minutes=10)
+PAYMENT_TIMEOUT = timedelta(minutes=10)
 
 
-class SeatsGone(Exception):
-    """The requested seats are not available. The message is meant for the visitor."""
+class SeatsUnavailable(Exception):
+    """The requested seats are not available. The message is displayed to the visitor."""
 
 
 @atomic_retry
 def book_seats(event_id: int, user: User, seats: Collection[int]) -> list[Booking]:
-    """Book all of these seats, or raise `SeatsGone` and book none."""
+    """Book all of the given seats, or raise `SeatsUnavailable` without booking any."""
     event = Event.objects.select_for_update().get(pk=event_id)
     if not seats or not all(1 <= seat <= event.seats for seat in seats):
-        raise SeatsGone(f"Choose seats from 1 to {event.seats}.")
-    if taken := sorted(event.bookings.filter(seat__in=seats).values_list("seat", flat=True)):
-        names = ", ".join(map(str, taken))
-        raise SeatsGone(f"Another visitor was faster: seat {names} is taken. Choose another.")
+        raise SeatsUnavailable(f"Choose seat numbers from 1 to {event.seats}.")
+    taken = sorted(event.bookings.filter(seat__in=seats).values_list("seat", flat=True))
+    if len(taken) == 1:
+        raise SeatsUnavailable(f"Sorry, seat {taken[0]} is taken. Please choose another seat.")
+    if taken:
+        numbers = ", ".join(map(str, taken))
+        raise SeatsUnavailable(f"Sorry, seats {numbers} are taken. Please choose other seats.")
     return _create_bookings(event, user, seats)
 
 
 @atomic_retry
 def book_any_seats(event_id: int, user: User, count: int) -> list[Booking]:
-    """Book the first `count` free seats, or raise `SeatsGone` if too few are left."""
+    """Book the first `count` free seats, or raise `SeatsUnavailable` if too few are left."""
     event = Event.objects.select_for_update().get(pk=event_id)
     taken = set(event.bookings.values_list("seat", flat=True))
     free = [seat for seat in range(1, event.seats + 1) if seat not in taken]
-    if count < 1 or len(free) < count:
-        raise SeatsGone(f"Only {len(free)} seats are left." if free else "Sold out.")
+    if not free:
+        raise SeatsUnavailable("This event is sold out.")
+    if not 1 <= count <= len(free):
+        if len(free) == 1:
+            raise SeatsUnavailable("Only 1 seat is left.")
+        raise SeatsUnavailable(f"Only {len(free)} seats are left.")
     return _create_bookings(event, user, free[:count])
 
 
 @atomic_retry
 def cancel(booking_id: int, user: User) -> Event:
-    """Cancel one of the user's bookings. Raise `Booking.DoesNotExist` if it is not the user's."""
+    """Cancel a booking and return its event.
+
+    Raise `Booking.DoesNotExist` if the booking does not exist or belongs to another user.
+    """
     booking = Booking.objects.get(pk=booking_id, user=user)
     event = Event.objects.select_for_update().get(pk=booking.event_id)
     _delete_bookings(event, [booking.pk])
@@ -65,7 +75,10 @@ def cancel(booking_id: int, user: User) -> Event:
 
 @atomic_retry
 def pay(booking_id: int, user: User) -> Booking:
-    """Mark one of the user's bookings as paid, and mail the ticket if and only if that commits."""
+    """Mark one of the user's bookings as paid and queue the task that emails the ticket.
+
+    The task is queued as part of the transaction, so it is sent if and only if the payment commits.
+    """
     booking = Booking.objects.select_for_update().get(pk=booking_id, user=user)
     if booking.paid_at is None:
         booking.paid_at = timezone.now()
@@ -76,22 +89,22 @@ def pay(booking_id: int, user: User) -> Booking:
 
 @atomic_retry
 def expire(event_id: int) -> int:
-    """Cancel an event's bookings that were not paid in time, and return their number."""
+    """Cancel an event's overdue unpaid bookings and return how many were canceled."""
     event = Event.objects.select_for_update().get(pk=event_id)
-    unpaid = event.bookings.filter(paid_at=None, booked_at__lt=timezone.now() - PAY_WITHIN)
+    unpaid = event.bookings.filter(paid_at=None, booked_at__lt=timezone.now() - PAYMENT_TIMEOUT)
     return _delete_bookings(event, list(unpaid.values_list("pk", flat=True)))
 
 
-def _delete_bookings(event: Event, bookings: Collection[int]) -> int:
-    """Delete bookings and update the event's count. The caller must have locked the event's row."""
-    Booking.objects.filter(pk__in=bookings).delete()
-    event.seats_taken -= len(bookings)
+def _delete_bookings(event: Event, booking_ids: Collection[int]) -> int:
+    """Delete bookings and update `seats_taken`. The caller must have locked the event's row."""
+    Booking.objects.filter(pk__in=booking_ids).delete()
+    event.seats_taken -= len(booking_ids)
     event.save(update_fields=["seats_taken"])
-    return len(bookings)
+    return len(booking_ids)
 
 
 def _create_bookings(event: Event, user: User, seats: Collection[int]) -> list[Booking]:
-    """Create bookings and update the event's count. The caller must have locked the event's row."""
+    """Create bookings and update `seats_taken`. The caller must have locked the event's row."""
     event.seats_taken += len(seats)
     event.save(update_fields=["seats_taken"])
     return Booking.objects.bulk_create(

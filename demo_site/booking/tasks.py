@@ -1,4 +1,4 @@
-"""The booking site's periodic tasks, which the setting `CELERY_BEAT_SCHEDULE` schedules."""
+"""Periodic tasks for the booking site. Their schedule is set in `CELERY_BEAT_SCHEDULE`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from django.utils import timezone
 
 from demo_site.booking.mail import mail_ticket
 from demo_site.booking.models import Event
-from demo_site.booking.seats import PAY_WITHIN, expire
+from demo_site.booking.seats import PAYMENT_TIMEOUT, expire
 
 logger = logging.getLogger("demo_site.booking")
 
@@ -18,11 +18,11 @@ __all__ = ["expire_unpaid", "mail_ticket"]
 
 @shared_task
 def expire_unpaid() -> int:
-    """Cancel all bookings that were not paid in time, and return their number."""
-    late = Event.objects.filter(
-        bookings__paid_at=None, bookings__booked_at__lt=timezone.now() - PAY_WITHIN
+    """Cancel all overdue unpaid bookings and return how many were canceled."""
+    overdue_events = Event.objects.filter(
+        bookings__paid_at=None, bookings__booked_at__lt=timezone.now() - PAYMENT_TIMEOUT
     )
-    freed = sum(map(expire, late.values_list("pk", flat=True).distinct()))
-    if freed:
-        logger.info("%d unpaid seats are free again.", freed)
-    return freed
+    released_count = sum(map(expire, overdue_events.values_list("pk", flat=True).distinct()))
+    if released_count:
+        logger.info("Released %d unpaid seat(s).", released_count)
+    return released_count

@@ -1,4 +1,7 @@
-"""Pages of the booking site. They read this node's own database and write through the log."""
+"""Views for the booking site.
+
+Reads are served from this node's local database. Writes are replicated through the Raft log.
+"""
 
 from __future__ import annotations
 
@@ -17,16 +20,16 @@ from django.http import Http404, HttpResponse
 from django.shortcuts import get_object_or_404, redirect, render
 from django.utils import timezone
 from django.views.decorators.http import require_GET, require_http_methods, require_POST
-from django.views.defaults import server_error as plain_server_error
+from django.views.defaults import server_error as default_server_error
 
 from demo_site.booking import live
 from demo_site.booking.forms import PairForm, SeatsForm
-from demo_site.booking.middleware import unavailable
+from demo_site.booking.middleware import unavailable_response
 from demo_site.booking.models import Booking, City, Event, Pair, fold
 from demo_site.booking.seats import (
-    PAY_WITHIN,
+    PAYMENT_TIMEOUT,
     SEATS_PER_BOOKING_MAX,
-    SeatsGone,
+    SeatsUnavailable,
     book_any_seats,
     book_seats,
     cancel,
@@ -42,64 +45,65 @@ EVENTS_PER_PAGE = 24
 CITIES_PER_PAGE = 30
 
 
-def _upcoming() -> QuerySet[Event]:
+def _upcoming_events() -> QuerySet[Event]:
     return Event.objects.filter(starts_at__gte=timezone.now()).select_related("city__country")
 
 
 @require_GET
-def events(request: HttpRequest) -> HttpResponse:
-    """Show the home page, which lists upcoming events and can search and filter them."""
+def event_list(request: HttpRequest) -> HttpResponse:
+    """Show the home page, a list of upcoming events that visitors can search and filter."""
     query = request.GET.get("q", "").strip()
     kind = request.GET.get("kind", "")
-    found = _upcoming()
+    matches = _upcoming_events()
     if query:
-        in_cities = City.objects.filter(folded_name__contains=fold(query))
-        found = found.filter(title__icontains=query) | found.filter(city__in=in_cities)
+        matching_cities = City.objects.filter(folded_name__contains=fold(query))
+        matches = matches.filter(title__icontains=query) | matches.filter(city__in=matching_cities)
     if kind in Event.Kind:
-        found = found.filter(kind=kind)
-    page = Paginator(found, EVENTS_PER_PAGE).get_page(request.GET.get("page"))
+        matches = matches.filter(kind=kind)
+    page = Paginator(matches, EVENTS_PER_PAGE).get_page(request.GET.get("page"))
     context = {"page": page, "query": query, "kind": kind, "kinds": Event.Kind.choices}
     return render(request, "booking/events.html", context)
 
 
 @require_GET
-def cities(request: HttpRequest) -> HttpResponse:
+def city_list(request: HttpRequest) -> HttpResponse:
     """List the cities that match a search, largest first."""
     query = request.GET.get("q", "").strip()
-    found = City.objects.select_related("country")
+    matches = City.objects.select_related("country")
     if query:
-        found = found.filter(folded_name__contains=fold(query)) | found.filter(
-            country__name__icontains=query
-        )
-    page = Paginator(found, CITIES_PER_PAGE).get_page(request.GET.get("page"))
+        by_name = matches.filter(folded_name__contains=fold(query))
+        by_country = matches.filter(country__name__icontains=query)
+        matches = by_name | by_country
+    page = Paginator(matches, CITIES_PER_PAGE).get_page(request.GET.get("page"))
     return render(request, "booking/cities.html", {"page": page, "query": query})
 
 
 @require_GET
-def city(request: HttpRequest, geoname_id: int) -> HttpResponse:
-    """Show one city and its upcoming events."""
-    shown = get_object_or_404(City.objects.select_related("country"), pk=geoname_id)
-    context = {"city": shown, "events": _upcoming().filter(city=shown)}
+def city_detail(request: HttpRequest, geoname_id: int) -> HttpResponse:
+    """Show a city and its upcoming events."""
+    city = get_object_or_404(City.objects.select_related("country"), pk=geoname_id)
+    context = {"city": city, "events": _upcoming_events().filter(city=city)}
     return render(request, "booking/city.html", context)
 
 
 @require_GET
-def event(request: HttpRequest, event_id: int) -> HttpResponse:
-    """Show one event with its seating plan, which `live.py` keeps up to date."""
-    shown_index = live.index_now()  # Taken before the rows are read, so no change falls between.
-    shown = get_object_or_404(Event.objects.select_related("city__country"), pk=event_id)
-    owners = dict(shown.bookings.values_list("seat", "user_id"))
-    mine = request.user.pk
+def event_detail(request: HttpRequest, event_id: int) -> HttpResponse:
+    """Show an event with its seating plan, which `live.py` keeps up to date."""
+    # Get the log index before reading the rows, so that the live updates miss no changes.
+    log_index = live.current_index()
+    event = get_object_or_404(Event.objects.select_related("city__country"), pk=event_id)
+    owners = dict(event.bookings.values_list("seat", "user_id"))
+    user_id = request.user.pk
     seats = [
-        {"number": number, "state": _seat_state(owners.get(number), mine)}
-        for number in range(1, shown.seats + 1)
+        {"number": number, "state": _seat_state(owners.get(number), user_id)}
+        for number in range(1, event.seats + 1)
     ]
     context = {
-        "event": shown,
+        "event": event,
         "seats": seats,
-        "index": shown_index,
-        "over": shown.starts_at < timezone.now(),
-        "counts": range(1, min(SEATS_PER_BOOKING_MAX, shown.seats_left) + 1),
+        "index": log_index,
+        "over": event.starts_at < timezone.now(),
+        "counts": range(1, min(SEATS_PER_BOOKING_MAX, event.seats_left) + 1),
         "seats_max": SEATS_PER_BOOKING_MAX,
     }
     return render(request, "booking/event.html", context)
@@ -113,50 +117,54 @@ def _seat_state(owner: int | None, user_id: int | None) -> str:
 
 @require_POST
 def book(request: HttpRequest, event_id: int) -> HttpResponse:
-    """Book the seats that the visitor picked, or the requested number of any free seats."""
-    shown = get_object_or_404(Event, pk=event_id)
+    """Book the seats that the visitor selected, or the requested number of available seats."""
+    event = get_object_or_404(Event, pk=event_id)
     if not isinstance(request.user, User):
-        return redirect_to_login(shown.get_absolute_url())
-    form = SeatsForm(request.POST, seats=shown.seats)
-    if shown.starts_at < timezone.now():
+        return redirect_to_login(event.get_absolute_url())
+    form = SeatsForm(request.POST, seats=event.seats)
+    if event.starts_at < timezone.now():
         messages.error(request, "This event is over.")
-        return redirect(shown)
+        return redirect(event)
     if not form.is_valid():
-        messages.error(request, form.problem())
-        return redirect(shown)
+        messages.error(request, form.first_error())
+        return redirect(event)
     try:
         if form.cleaned_data["how"] == "any":
-            booked = book_any_seats(shown.pk, request.user, form.cleaned_data["count"])
+            booked = book_any_seats(event.pk, request.user, form.cleaned_data["count"])
         else:
-            booked = book_seats(shown.pk, request.user, form.cleaned_data["seat"])
-    except SeatsGone as gone:
-        messages.error(request, str(gone))
-        return redirect(shown)
+            booked = book_seats(event.pk, request.user, form.cleaned_data["seat"])
+    except SeatsUnavailable as error:
+        messages.error(request, str(error))
+        return redirect(event)
     numbers = ", ".join(str(booking.seat) for booking in booked)
-    word = "seat" if len(booked) == 1 else "seats"
-    messages.success(request, f"Yours: {word} {numbers} of {shown.title}.")
+    noun = "seat" if len(booked) == 1 else "seats"
+    messages.success(request, f"You booked {noun} {numbers} for {event.title}.")
     return redirect("booking:bookings")
 
 
 @require_GET
 @login_required
-def bookings(request: HttpRequest) -> HttpResponse:
+def booking_list(request: HttpRequest) -> HttpResponse:
     """List the user's bookings."""
-    mine = Booking.objects.filter(user=request.user.pk).select_related("event__city__country")
-    minutes = PAY_WITHIN.seconds // 60
-    return render(request, "booking/bookings.html", {"bookings": mine, "minutes": minutes})
+    user_bookings = Booking.objects.filter(user=request.user.pk).select_related(
+        "event__city__country"
+    )
+    minutes = PAYMENT_TIMEOUT.seconds // 60
+    return render(request, "booking/bookings.html", {"bookings": user_bookings, "minutes": minutes})
 
 
 @require_POST
 @login_required
 def pay_booking(request: HttpRequest, booking_id: int) -> HttpResponse:
-    """Mark a booking as paid. The demo takes no real payment."""
+    """Mark a booking as paid. The demo does not process real payments."""
     assert isinstance(request.user, User)
     try:
-        paid = pay(booking_id, request.user)
+        booking = pay(booking_id, request.user)
     except Booking.DoesNotExist:
-        raise Http404("You have no such booking. It may have expired.") from None
-    messages.success(request, f"Seat {paid.seat} is paid. The ticket comes by mail.")
+        raise Http404("The booking was not found. It may have expired.") from None
+    messages.success(
+        request, f"You have paid for seat {booking.seat}. Your ticket will be sent by email."
+    )
     return redirect("booking:bookings")
 
 
@@ -166,10 +174,10 @@ def cancel_booking(request: HttpRequest, booking_id: int) -> HttpResponse:
     """Cancel one of the user's bookings."""
     assert isinstance(request.user, User)
     try:
-        freed = cancel(booking_id, request.user)
+        event = cancel(booking_id, request.user)
     except Booking.DoesNotExist:
-        raise Http404("You have no such booking.") from None
-    messages.success(request, f"Your seat at {freed.title} is free again.")
+        raise Http404("The booking was not found.") from None
+    messages.success(request, f"Your booking for {event.title} has been canceled.")
     return redirect("booking:bookings")
 
 
@@ -184,20 +192,26 @@ def sign_up(request: HttpRequest) -> HttpResponse:
 
 
 @require_http_methods(["GET", "HEAD", "POST"])
-def pairs(request: HttpRequest) -> HttpResponse:
-    """Show and search the keys of the key-value store, with a form for setting one."""
+def pair_list(request: HttpRequest) -> HttpResponse:
+    """Show a searchable list of key-value pairs and a form for setting a key."""
     form = PairForm(request.POST or None)
     if request.method == "POST" and form.is_valid():
         Pair(**form.cleaned_data).save()
-        messages.success(request, f"{form.cleaned_data['key']} is written.")
+        messages.success(request, f"The key {form.cleaned_data['key']} was saved.")
         return redirect("booking:kv")
     query = request.GET.get("q", "").strip()
-    found = Pair.objects.live().filter(Q(key__icontains=query) | Q(value__icontains=query))
-    context = {"form": form, "pairs": found[:PAIRS_MAX], "query": query, "shown_max": PAIRS_MAX}
+    matches = Pair.objects.live().filter(Q(key__icontains=query) | Q(value__icontains=query))
+    context = {"form": form, "pairs": matches[:PAIRS_MAX], "query": query, "shown_max": PAIRS_MAX}
     return render(request, "booking/kv.html", context)
 
 
 def server_error(request: HttpRequest) -> HttpResponse:
-    """Handle errors raised outside a view, and explain a failed write such as saving
-    the session."""
-    return unavailable(request, sys.exception()) or plain_server_error(request)
+    """Return a 503 response for a replication error, or Django's default 500 page otherwise.
+
+    This handler catches failed writes that `ClusterMiddleware` cannot see because they happen
+    outside the view, such as when the session is saved.
+    """
+    response = unavailable_response(request, sys.exception())
+    if response is not None:
+        return response
+    return default_server_error(request)

@@ -1,1 +1,1 @@
-"""Service discovery like SkyDNS: services register over HTTP, and clients find them by DNS."""
+"""Service discovery like SkyDNS: services register over HTTP, and clients look them up in DNS."""

@@ -1,7 +1,7 @@
-"""URLs of service discovery."""
+"""URL configuration for the service discovery example."""
 
 from django.urls import path
 
-from demo_site.discovery.views import Registration
+from demo_site.discovery.views import RegistrationView
 
-urlpatterns = [path("services/<service>/<name>", Registration.as_view())]
+urlpatterns = [path("services/<service>/<name>", RegistrationView.as_view())]

@@ -1,4 +1,4 @@
-"""The HTTP API by which an instance of a service registers, renews and leaves."""
+"""The HTTP API for registering, renewing and deregistering service instances."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from django.utils import timezone
 from rest_framework import exceptions, serializers
 from rest_framework.response import Response
 
-from demo_site.api import Endpoint, Strict, validated
+from demo_site.api import Endpoint, StrictSerializer, validate_data
 from demo_site.discovery.models import Instance
 from raftdjango.transaction import atomic_retry
 
@@ -17,14 +17,15 @@ if TYPE_CHECKING:
     from rest_framework.request import Request
 
 
-class Names(serializers.ModelSerializer[Instance]):
+class NamesSerializer(serializers.ModelSerializer[Instance]):
     class Meta:
         model = Instance
         fields = ("service", "name")
-        validators = ()  # A name that is registered already is renewed.
+        # Skip the uniqueness check, because registering an existing name renews its lease.
+        validators = ()
 
 
-class Lease(Strict, serializers.ModelSerializer[Instance]):
+class LeaseSerializer(StrictSerializer, serializers.ModelSerializer[Instance]):
     ttl = serializers.IntegerField(min_value=1, max_value=86400, default=30, write_only=True)
 
     class Meta:
@@ -32,11 +33,12 @@ class Lease(Strict, serializers.ModelSerializer[Instance]):
         fields = ("address", "port", "ttl", "expires_at")
 
 
-class Registration(Endpoint):
-    """Registers an instance for `ttl` seconds from now, or removes it."""
+class RegistrationView(Endpoint):
+    """Registers a service instance for the next `ttl` seconds, or deregisters it."""
 
     def put(self, request: Request, **names: str) -> Response:
-        names, lease = validated(Names, names), validated(Lease, request.data)
+        names = validate_data(NamesSerializer, names)
+        lease = validate_data(LeaseSerializer, request.data)
         lease["expires_at"] = timezone.now() + timedelta(seconds=lease.pop("ttl"))
 
         @atomic_retry
@@ -44,11 +46,11 @@ class Registration(Endpoint):
             Instance.objects.filter(expires_at__lte=timezone.now()).delete()
             return Instance.objects.update_or_create(lease, **names)
 
-        instance, is_new = register()
-        return Response(Lease(instance).data, status=201 if is_new else 200)
+        instance, created = register()
+        return Response(LeaseSerializer(instance).data, status=201 if created else 200)
 
     def delete(self, request: Request, **names: str) -> Response:
-        deleted, _ = Instance.objects.filter(**validated(Names, names)).delete()
+        deleted, _ = Instance.objects.filter(**validate_data(NamesSerializer, names)).delete()
         if not deleted:
-            raise exceptions.NotFound("No such instance.")
+            raise exceptions.NotFound("The service instance is not registered.")
         return Response(status=204)

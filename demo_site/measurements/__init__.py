@@ -1,1 +1,1 @@
-"""Events and measurements like InfluxDB and Sky: batches go in, and counts and means come out."""
+"""A time series store like InfluxDB or Sky that accepts batches and reports counts and means."""

@@ -1,4 +1,7 @@
-"""Series and their points. The settings shard this app, and a series' name is its shard's key."""
+"""Models for time series and their data points.
+
+This application is sharded (see the settings). The name of a series is its shard key.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,10 @@ from django.utils import timezone
 
 
 class Series(models.Model):
-    """Points of one kind, such as temperatures. Without `keep_days` they stay for ever."""
+    """A named series of data points, such as temperature readings.
+
+    Points are retained for `keep_days` days, or indefinitely if `keep_days` is None.
+    """
 
     name = models.SlugField(max_length=100, unique=True)
     keep_days = models.IntegerField(
@@ -21,15 +27,15 @@ class Series(models.Model):
     def __str__(self) -> str:
         return self.name
 
-    def too_old(self) -> models.Q:
-        """Return the condition for the points that this series keeps no longer."""
+    def expiry_condition(self) -> models.Q:
+        """Return a filter that matches the points older than the series' retention period."""
         if self.keep_days is None:
             return models.Q(pk__in=[])
         return models.Q(time__lt=timezone.now() - timedelta(days=self.keep_days))
 
 
 class Point(models.Model):
-    """A measurement, or without a value an event."""
+    """A data point. It represents a measurement if it has a value, and an event otherwise."""
 
     series = models.ForeignKey(Series, models.CASCADE, related_name="points", db_index=False)
     batch = models.SlugField(max_length=100, db_index=False)

@@ -1,4 +1,4 @@
-"""URLs of events and measurements."""
+"""URL configuration for the measurements example."""
 
 from django.urls import path
 

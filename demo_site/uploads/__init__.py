@@ -1,1 +1,1 @@
-"""A file store like Weed-FS: an upload gets an id, by which any machine serves it."""
+"""A file store like Weed-FS: each upload is assigned an id and can be fetched from any node."""

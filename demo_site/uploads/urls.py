@@ -1,7 +1,7 @@
-"""URLs of the file store."""
+"""URL configuration for the file store."""
 
 from django.urls import path
 
-from demo_site.uploads.views import File, Files
+from demo_site.uploads.views import FileView, UploadView
 
-urlpatterns = [path("files/", Files.as_view()), path("files/<file_id>", File.as_view())]
+urlpatterns = [path("files/", UploadView.as_view()), path("files/<file_id>", FileView.as_view())]

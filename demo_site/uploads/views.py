@@ -1,7 +1,8 @@
-"""The HTTP API of files.
+"""The HTTP API for uploading, downloading and deleting files.
 
-A file's id is its name in the storage. So there is no model, whose row would be in another
-database, and could be committed without the file or reach a machine after it.
+A file's id is its name in the storage, so this application needs no model. A model's rows would be
+in a different database from the files. A row could then be committed without its file, or be
+replicated to a node later than the file.
 """
 
 from __future__ import annotations
@@ -15,32 +16,34 @@ from django.core.files.storage import default_storage
 from rest_framework import exceptions, parsers, serializers
 from rest_framework.response import Response
 
-from demo_site.api import Endpoint, Strict, TooLarge, fields_of, validated
+from demo_site.api import Endpoint, StrictSerializer, TooLarge, form_to_dict, validate_data
 from raftdjango.storage import serve
 
 if TYPE_CHECKING:
     from django.http.response import HttpResponseBase
     from rest_framework.request import Request
 
-SUFFIX = r"(\.[a-z0-9]{1,10})?"
-"""An id ends as the file's name did, since that tells `serve` the content type."""
+EXTENSION_PATTERN = r"(\.[a-z0-9]{1,10})?"
+"""Matches the optional file extension in an id. `serve()` uses it to choose the content type."""
 
 
-class Upload(Strict):
+class UploadSerializer(StrictSerializer):
     file = serializers.FileField(allow_empty_file=True)
 
 
-class Files(Endpoint):
-    """Stores a file, and answers once a majority of the machines has it."""
+class UploadView(Endpoint):
+    """Stores an uploaded file and responds once a majority of the nodes have saved it."""
 
     parser_classes = (parsers.MultiPartParser,)
 
     def post(self, request: Request) -> Response:
         form: Any = request.data
-        file = validated(Upload, form and fields_of(form))["file"]  # No body gives a plain dict.
-        suffix = "".join(re.findall(rf"{SUFFIX}\Z", file.name.lower()))
+        # If the request has no body, `request.data` is an empty dict instead of a QueryDict.
+        fields = form_to_dict(form) if form else form
+        file = validate_data(UploadSerializer, fields)["file"]
+        extension = "".join(re.findall(rf"{EXTENSION_PATTERN}\Z", file.name.lower()))
         try:
-            file_id = default_storage.save(uuid4().hex + suffix, file)
+            file_id = default_storage.save(uuid4().hex + extension, file)
         except OSError as error:
             if error.errno == errno.EFBIG:
                 raise TooLarge(f"{error.strerror}.") from None
@@ -49,19 +52,21 @@ class Files(Endpoint):
         return Response({"id": file_id, "size": file.size}, status=201, headers={"Location": url})
 
 
-class File(Endpoint):
-    """Serves a file, with ranges and ETags, or deletes it."""
+class FileView(Endpoint):
+    """Serves or deletes a file. Downloads support range requests and ETags."""
 
     def initial(self, request: Request, *args: Any, **kwargs: Any) -> None:
         super().initial(request, *args, **kwargs)
-        if not re.fullmatch(rf"[0-9a-f]{{32}}{SUFFIX}", kwargs["file_id"]):
-            raise exceptions.ParseError("This is no file id. Use the one that the upload returned.")
+        if not re.fullmatch(rf"[0-9a-f]{{32}}{EXTENSION_PATTERN}", kwargs["file_id"]):
+            raise exceptions.ParseError(
+                "The file id is invalid. Use the id that was returned when the file was uploaded."
+            )
 
     def get(self, request: Request, file_id: str) -> HttpResponseBase:
         return serve(request, file_id, max_age=3600)
 
     def delete(self, request: Request, file_id: str) -> Response:
         if not default_storage.exists(file_id):
-            raise exceptions.NotFound("There is no such file.")
+            raise exceptions.NotFound("The file does not exist.")
         default_storage.delete(file_id)
         return Response(status=204)

@@ -11,7 +11,7 @@ from demo_site.booking import context
 
 @pytest.fixture(autouse=True)
 def demo_site(settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(context, "_status", context._Status())
+    monkeypatch.setattr(context, "_status", context._StatusCache())
     settings.ROOT_URLCONF = "demo_site.urls"
     settings.LOGIN_URL = "login"
     settings.LOGIN_REDIRECT_URL = settings.LOGOUT_REDIRECT_URL = "booking:events"

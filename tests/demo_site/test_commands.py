@@ -37,9 +37,9 @@ def _read_the_package_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 class ImportTests(TestCase):
     def test_import_is_complete_and_idempotent(self) -> None:
-        assert "60 cities imported, 60 in all." in run("import_cities", limit=60, batch=25)
+        assert "Imported 60 cities (60 in total)." in run("import_cities", limit=60, batch=25)
         assert (City.objects.count(), Country.objects.count()) == (60, 252)
-        assert "All 60 cities are there." in run("import_cities", limit=60)
+        assert "All 60 cities have already been imported." in run("import_cities", limit=60)
         assert City.objects.count() == 60
 
     def test_largest_cities_first_with_searchable_names(self) -> None:
@@ -60,7 +60,7 @@ class ImportTests(TestCase):
             run("import_cities", limit=50, batch=20)
         kept = City.objects.count()
         assert kept == 20
-        assert "30 cities imported, 50 in all." in run("import_cities", limit=50, batch=20)
+        assert "Imported 30 cities (50 in total)." in run("import_cities", limit=50, batch=20)
 
     def test_what_is_there_is_left_alone(self) -> None:
         run("import_cities", limit=3)
@@ -95,7 +95,7 @@ class SeedTests(TestCase):
         with pytest.raises(CommandError, match="import_cities"):
             run("seed_events")
         run("import_cities", limit=40)
-        assert "20 events made" in run("seed_events", count=20)
+        assert "Created 20 events" in run("seed_events", count=20)
         assert "nothing to do" in run("seed_events", count=20)
         assert Event.objects.count() == 20
         assert Event.objects.values("city").distinct().count() > 10

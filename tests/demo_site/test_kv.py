@@ -104,10 +104,10 @@ class PageTests(TestCase):
     def test_write_and_search(self) -> None:
         for value in ("first", "second"):
             response = self.client.post("/kv/", {"key": "k<1>", "value": value}, follow=True)
-            assert "k&lt;1&gt; is written." in response.content.decode()
+            assert "k&lt;1&gt; was saved." in response.content.decode()
         assert Pair.objects.get().value == "second"
         assert "second" in self.client.get("/kv/?q=SEC").content.decode()
-        assert "Nothing found" in self.client.get("/kv/?q=first").content.decode()
+        assert "No matching keys found" in self.client.get("/kv/?q=first").content.decode()
 
     def test_key_is_needed(self) -> None:
         assert "errorlist" in self.client.post("/kv/", {"value": "x"}).content.decode()

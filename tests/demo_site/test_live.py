@@ -14,7 +14,7 @@ from raftdjango.exceptions import ClusterUnavailable
 from tests.demo_site.world import make_event, make_user
 
 
-@mock.patch("demo_site.booking.live.QUIET_S", 0)
+@mock.patch("demo_site.booking.live.HEARTBEAT_INTERVAL_S", 0)
 class LiveTests(TestCase):
     def setUp(self) -> None:
         self.event, self.other, self.ana = make_event("a"), make_event("b"), make_user()

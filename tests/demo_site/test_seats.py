@@ -15,7 +15,7 @@ from django.utils import timezone
 
 from demo_site.booking.mail import mail_ticket
 from demo_site.booking.models import Booking, Event
-from demo_site.booking.seats import SeatsGone, book_any_seats, book_seats, cancel, pay
+from demo_site.booking.seats import SeatsUnavailable, book_any_seats, book_seats, cancel, pay
 from demo_site.booking.tasks import expire_unpaid
 from raftdjango.celery.models import Message
 from tests.demo_site.world import make_event, make_user
@@ -40,13 +40,13 @@ class SeatsTests(TestCase):
 
     def test_one_taken_seat_means_none(self) -> None:
         book_seats(self.event.pk, self.ana, [2])
-        with pytest.raises(SeatsGone, match="seat 2 is taken"):
+        with pytest.raises(SeatsUnavailable, match="seat 2 is taken"):
             book_seats(self.event.pk, self.ben, [1, 2])
         assert self.taken() == [2]
 
     def test_seats_that_are_not_there(self) -> None:
         for seats in ([], [0], [5], [1, 5]):
-            with pytest.raises(SeatsGone, match="from 1 to 4"):
+            with pytest.raises(SeatsUnavailable, match="from 1 to 4"):
                 book_seats(self.event.pk, self.ana, seats)
         assert self.taken() == []
 
@@ -56,10 +56,10 @@ class SeatsTests(TestCase):
 
     def test_more_than_are_left_means_none(self) -> None:
         book_any_seats(self.event.pk, self.ana, 3)
-        with pytest.raises(SeatsGone, match="Only 1 seats"):
+        with pytest.raises(SeatsUnavailable, match="Only 1 seat is"):
             book_any_seats(self.event.pk, self.ben, 2)
         book_any_seats(self.event.pk, self.ben, 1)
-        with pytest.raises(SeatsGone, match="Sold out"):
+        with pytest.raises(SeatsUnavailable, match="sold out"):
             book_any_seats(self.event.pk, self.ben, 1)
         assert self.taken() == [1, 2, 3, 4]
 
@@ -126,7 +126,7 @@ class RaceTests(TransactionTestCase):
             start.wait(30)
             try:
                 book(number)
-            except SeatsGone:
+            except SeatsUnavailable:
                 return "gone"
             finally:
                 connection.close()

@@ -41,7 +41,7 @@ class PagesTests(TestCase):
         page = self.text(reverse("booking:events"))
         assert "A Quorum of Owls" in page
         assert "Yesterday" not in page
-        assert "last 3" in page
+        assert "only 3 left" in page
 
     def test_search_by_city_without_accents_title_and_kind(self) -> None:
         url = reverse("booking:events")
@@ -65,9 +65,9 @@ class PagesTests(TestCase):
         page = self.text(reverse("booking:cities") + "?q=sao")
         assert "São Paulo" in page
         assert "Quito" not in page
-        assert "No city found" in self.text(reverse("booking:cities") + "?q=nowhere")
+        assert "No cities found" in self.text(reverse("booking:cities") + "?q=nowhere")
         assert "A Quorum of Owls" in self.text(self.city.get_absolute_url())
-        assert "Nothing is on here yet" in self.text(self.quiet_city.get_absolute_url())
+        assert "no upcoming events" in self.text(self.quiet_city.get_absolute_url())
         self.text("/cities/999/", 404)
 
     def test_search_text_is_escaped(self) -> None:
@@ -85,14 +85,14 @@ class PagesTests(TestCase):
     def test_book_picked_seats_and_see_them(self) -> None:
         self.client.force_login(self.ana)
         page = self.book(how="picked", seat=["1", "3"])
-        assert "Yours: seats 1, 3 of A Quorum of Owls." in page
+        assert "You booked seats 1, 3 for A Quorum of Owls." in page
         assert Booking.objects.filter(user=self.ana).count() == 2
         seats = self.text(self.event.get_absolute_url())
         assert seats.count('class="seat mine"') == 2 + 1  # and one in the legend
 
     def test_a_user_can_book_any_free_seat(self) -> None:
         self.client.force_login(self.ana)
-        assert "Yours: seat 1 of" in self.book(how="any", count="1")
+        assert "You booked seat 1 for" in self.book(how="any", count="1")
 
     def test_seat_taken_meanwhile(self) -> None:
         book_seats(self.event.pk, make_user("ben"), [2])
@@ -101,7 +101,7 @@ class PagesTests(TestCase):
 
     def test_nonsense_is_answered_in_words(self) -> None:
         self.client.force_login(self.ana)
-        assert "Pick a seat" in self.book(how="picked")
+        assert "Select at least one seat" in self.book(how="picked")
         assert "how many" in self.book(how="any")
         for data in (
             {},
@@ -124,7 +124,7 @@ class PagesTests(TestCase):
         url = reverse("booking:cancel", args=[booking.pk])
         assert self.client.post(url).status_code == 404
         self.client.force_login(self.ana)
-        assert "is free again" in self.client.post(url, follow=True).content.decode()
+        assert "has been canceled" in self.client.post(url, follow=True).content.decode()
         assert Event.objects.get(pk=self.event.pk).seats_taken == 0
 
     def test_sign_up_creates_and_logs_in_a_user(self) -> None:
@@ -153,11 +153,11 @@ class FooterTests(TestCase):
         assert "<strong data-applied>" in footer
 
     def test_the_footer_reports_a_missing_leader(self) -> None:
-        assert "no leader now" in self.footer({**LEADER_STATUS, "leader": None})
+        assert "There is no leader" in self.footer({**LEADER_STATUS, "leader": None})
 
     def test_raftnode_does_not_answer(self) -> None:
         footer = self.footer(None)
-        assert "raftnode does not answer" in footer
+        assert "raftnode is not responding" in footer
         assert "/x/node.sock" in footer
 
     def test_a_header_names_the_node(self) -> None:
@@ -177,7 +177,7 @@ class UnavailableTests(TestCase):
     def test_the_error_page_says_whether_anything_was_written(self) -> None:
         self.explained(ClusterUnavailable("no majority"), "Nothing was written")
         error = CommitUncertain("lost touch", resolver=lambda timeout_s: None)
-        self.explained(error, "It may have been written")
+        self.explained(error, "may have been saved")
 
     def test_the_reason_is_the_one_that_the_backend_gives(self) -> None:
         """A raftnode that is down here is no matter of majorities, and its message has the remedy."""

@@ -1,1 +1,1 @@
-"""Commands of the demo site."""
+"""Management commands for the demo site."""

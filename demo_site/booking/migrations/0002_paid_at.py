@@ -15,6 +15,6 @@ class Migration(migrations.Migration):
             name='paid_at',
             field=models.DateTimeField(blank=True, null=True),
         ),
-        # Those who booked before seats had to be paid keep them.
+        # Mark existing bookings as paid so that they don't expire.
         migrations.RunSQL('UPDATE booking_booking SET paid_at = booked_at', migrations.RunSQL.noop),
     ]

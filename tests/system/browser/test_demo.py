@@ -77,8 +77,8 @@ def test_book_on_one_node_and_see_it_on_the_others(
     for number in numbers:
         page.check(f".plan input[value='{number}']", force=True)
     picture(page, "seats")
-    page.click("text=Book the seats picked")
-    page.wait_for_selector(f"text=Yours: seats {numbers[0]}, {numbers[1]} of")
+    page.click("text=Book selected seats")
+    page.wait_for_selector(f"text=You booked seats {numbers[0]}, {numbers[1]} for")
     picture(page, "bookings")
     for node_id in ("n2", "n3"):
         taken = f".plan .seat.taken:has-text('{numbers[1]}')"
@@ -87,7 +87,7 @@ def test_book_on_one_node_and_see_it_on_the_others(
     page.goto(demo.url("n3", "bookings/"))
     before = page.locator("tbody tr").count()
     page.click("tbody tr >> nth=0 >> text=Cancel")
-    page.wait_for_selector("text=is free again")
+    page.wait_for_selector("text=has been canceled")
     assert page.locator("tbody tr").count() == before - 1
 
 
@@ -105,7 +105,7 @@ def test_the_seat_plan_follows_bookings_on_other_nodes(demo: Demo, new_page: New
     left = visitor.inner_text("main .left")
 
     buyer.check(f".plan input[value='{bought}']", force=True)
-    buyer.click("text=Book the seats picked")
+    buyer.click("text=Book selected seats")
     visitor.wait_for_selector(f".plan .seat.taken > :text-is('{bought}')")
     picker.wait_for_selector(f".plan .seat.mine > :text-is('{bought}')")
     assert visitor.inner_text("main .left") != left
@@ -127,7 +127,7 @@ def test_account_made_on_one_node_serves_another(
         page.fill(f"[name={field}]", "correct horse battery")
     page.click("main button")
     page.wait_for_selector("text=Log out visitor")
-    until_shown(page, demo.url("n3", "bookings/"), "text=You have no seats yet.")
+    until_shown(page, demo.url("n3", "bookings/"), "text=You have no bookings yet.")
 
 
 def test_key_value(demo: Demo, new_page: NewPage, picture: Picture) -> None:
@@ -135,8 +135,8 @@ def test_key_value(demo: Demo, new_page: NewPage, picture: Picture) -> None:
     page.goto(demo.url("n1", "kv/"))
     page.fill("[name=key]", "greeting")
     page.fill("[name=value]", "hello from n1")
-    page.click("button:has-text('Write')")
-    page.wait_for_selector("text=greeting is written.")
+    page.click("button:has-text('Save')")
+    page.wait_for_selector("text=greeting was saved.")
     picture(page, "key-value")
     until_shown(page, demo.url("n3", "kv/"), "td:has-text('hello from n1')")
     with urllib.request.urlopen(demo.url("n3", "kv/greeting"), timeout=TIMEOUT_S) as response:
@@ -203,7 +203,7 @@ def test_stopped_and_started_it_goes_on_with_its_data(demo: Demo, new_page: NewP
     write = urllib.request.Request(demo.url("n1", "kv/kept"), b"still here", method="PUT")
     urllib.request.urlopen(write, timeout=TIMEOUT_S).close()
     assert "Stopped." in demo.stop()
-    assert "3 nodes up" in demo.start()
+    assert "Started 3 nodes" in demo.start()
     page = new_page()
     until_shown(page, demo.url("n2", "kv/"), "td:has-text('still here')")
     assert page.inner_text("[data-node]") == "n2"

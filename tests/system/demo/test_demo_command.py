@@ -18,7 +18,13 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from demo_site.layout import BASE_DIR, Layout, current_layout, manage_command, save_layout
-from demo_site.processes import DemoProcess, ProcessList, started_at, started_by_hand, wait_for_end
+from demo_site.processes import (
+    DemoProcess,
+    ProcessList,
+    find_manually_started,
+    started_at,
+    wait_for_exit,
+)
 from demo_site.supervisor import Supervisor
 from tests.support.waiting import wait_until
 from tests.system.demo.ports import free_layout
@@ -48,14 +54,14 @@ def sleeper() -> Iterator[subprocess.Popen[bytes]]:
 
 HOLD = """
 import fcntl, os, pathlib, sys, time
-from demo_site.processes import register_site
+from demo_site.processes import register_process
 folder = pathlib.Path(os.environ["DEMO_FOLDER"]) / os.environ["RAFTDJANGO_NODE_ID"]
 if sys.argv[1] == "node":
     lock = (folder / "raft").mkdir(parents=True) or (folder / "raft/lock").open("w")
     fcntl.flock(lock, fcntl.LOCK_EX)
     print(os.getpid(), file=lock, flush=True)
 else:
-    register_site(folder)
+    register_process(folder)
 print("up", flush=True)
 time.sleep(600)
 """
@@ -128,7 +134,7 @@ class TestRefusals:
     def test_data_of_another_shape(self, directory: Path, options: dict[str, int]) -> None:
         save_layout(directory, Layout(nodes=3, base_port=7000))
         error = self.refused(**options)
-        assert "3 nodes from port 7001" in str(error)
+        assert "3 node(s) starting at port 7001" in str(error)
         assert "PORT" in str(error)
         assert "make demo-clean" in str(error)
 
@@ -159,7 +165,9 @@ def test_logs_go_to_files_and_a_failure_shows_its_cause(
     monkeypatch.setattr(Supervisor, "start", failing)
     monkeypatch.setattr(Supervisor, "handle_signals", lambda self: None)
     out, log = io.StringIO(), directory / "n1/node.log"
-    with pytest.raises(CommandError, match=rf"(?s)exit code 1\)\. {log} ends with:.*the cause"):
+    with pytest.raises(
+        CommandError, match=rf"(?s)status 1\. The last lines of {log} are:.*the cause"
+    ):
         call_command("demo", nodes=1, base_port=free_layout().base_port, stdout=out, no_color=True)
     assert "n1 node: 2026-12-26T14:02:00.300Z ERROR disk: trouble" in out.getvalue()
     assert "chatter" not in out.getvalue()
@@ -239,10 +247,10 @@ class TestStop:
 
     def test_what_was_started_by_hand_is_ended(self, directory: Path, by_hand: ByHand) -> None:
         processes = [by_hand("n1", "site"), by_hand("n2", "node")]
-        assert [p.name for p in started_by_hand(directory)] == ["n1 site", "n2 node"]
+        assert [p.name for p in find_manually_started(directory)] == ["n1 site", "n2 node"]
         assert "Stopped." in demo(stop=True)
         assert [process.wait(30) for process in processes] == [-signal.SIGTERM] * 2
-        assert started_by_hand(directory) == []
+        assert find_manually_started(directory) == []
 
     def test_raftnodes_of_other_folders_are_left_alone(
         self, directory: Path, by_hand: ByHand, tmp_path_factory: pytest.TempPathFactory
@@ -265,7 +273,7 @@ class TestStop:
         if child == 0:
             os._exit(0)
         recorded = DemoProcess.of("zombie", child)
-        assert wait_for_end([recorded], 30) == []
+        assert wait_for_exit([recorded], 30) == []
         os.waitpid(child, 0)
 
 
@@ -287,11 +295,11 @@ class TestSupervisor:
     def test_sites_stop_before_nodes(self, supervisor: Supervisor) -> None:
         node = self.start(supervisor, "node", CALM)
         site = self.start(supervisor, "site", CALM)
-        assert {p.name for p in supervisor.record.load()} == {"demo", "n1 node", "n1 site"}
+        assert {p.name for p in supervisor.process_list.load()} == {"demo", "n1 node", "n1 site"}
         assert supervisor.stop() == []
         assert [name for name, line in self.said if line == "bye"] == ["n1 site", "n1 node"]
         assert (node.exit_code, site.exit_code) == (0, 0)
-        assert supervisor.record.load() == []
+        assert supervisor.process_list.load() == []
 
     def test_what_was_started_by_hand_stops_too(
         self, supervisor: Supervisor, by_hand: ByHand
@@ -303,19 +311,19 @@ class TestSupervisor:
 
     def test_second_signal_kills(self, supervisor: Supervisor) -> None:
         child = self.start(supervisor, "node", STUBBORN)
-        supervisor._signalled(signal.SIGINT, None)
-        assert not supervisor.hurried
-        supervisor._signalled(signal.SIGINT, None)
+        supervisor._handle_signal(signal.SIGINT, None)
+        assert not supervisor.force_stop
+        supervisor._handle_signal(signal.SIGINT, None)
         assert supervisor.stop() == ["n1 node"]
         assert child.exit_code == -signal.SIGKILL
 
     def test_a_death_is_reported_once(self, supervisor: Supervisor) -> None:
         child = self.start(supervisor, "node", SLEEP)
-        assert supervisor.ended() == []
+        assert supervisor.collect_exited() == []
         child.send(signal.SIGKILL)
         child.wait(10)
-        assert supervisor.ended() == [child]
-        assert supervisor.ended() == []
+        assert supervisor.collect_exited() == [child]
+        assert supervisor.collect_exited() == []
         assert list(child.last_lines)[-1] == "asleep"
 
     def test_one_set_of_settings_serves_every_node(self, supervisor: Supervisor) -> None:

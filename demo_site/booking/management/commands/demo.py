@@ -1,7 +1,7 @@
-"""`manage.py demo` runs a whole cluster on this machine, for trying things out.
+"""`manage.py demo` runs a complete cluster on this machine so that you can try out raftdjango.
 
-Each node has three processes: a `raftnode`, a web server and a Celery worker. The node's files are
-in `.demo/<node>/`, and so are the logs.
+Each node consists of three processes: a raftnode, a web server and a Celery worker. A node's data
+and log files are stored in `.demo/<node>/`.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import sys
 import time
 import urllib.error
 import urllib.request
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
@@ -23,12 +24,12 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 from demo_site.layout import (
     BASE_DIR,
     Layout,
-    demo_folder,
+    demo_directory,
     manage_command,
     save_layout,
     saved_layout,
 )
-from demo_site.processes import ProcessList, end, started_by_hand, wait_for_end
+from demo_site.processes import ProcessList, find_manually_started, terminate, wait_for_exit
 from demo_site.supervisor import Child, Supervisor, child_environment
 
 if TYPE_CHECKING:
@@ -39,179 +40,206 @@ NODES_MAX = 9
 START_TIMEOUT_S = 300.0
 STOP_TIMEOUT_S = 40.0
 POLL_S = 0.2
+STOPPED_MESSAGE = "Stopped. The data has been kept and will be used the next time the demo starts."
 OTHER_BASE_PORTS = (17000, 27000, 37000, 47000)
-VERBS = {"node": "raftnode", "site": "serve", "worker": "work", "import": "import_cities"}
-ERROR = re.compile(r"([\d:.,TZ-]+ )*(ERROR|CRITICAL) ")
-"""How the logs begin the line of an error."""
+COMMANDS_BY_KIND = {
+    "node": "raftnode",
+    "site": "serve",
+    "worker": "work",
+    "import": "import_cities",
+}
+ERROR_LINE = re.compile(r"([\d:.,TZ-]+ )*(ERROR|CRITICAL) ")
+"""Matches a log line with the level ERROR or CRITICAL, which may start with a timestamp."""
 
 
 class Command(BaseCommand):
-    """Starts or stops the demo cluster, whose processes `demo_site.supervisor` manages."""
+    """Starts or stops the demo cluster. `demo_site.supervisor` manages the processes."""
 
-    help = "Starts a cluster with its sites on this machine; Ctrl-C stops it."
+    help = "Runs a demo cluster and its websites on this machine. Press Ctrl-C to stop it."
     requires_system_checks = ()
 
     def add_arguments(self, parser: CommandParser) -> None:
-        parser.add_argument("--nodes", type=int, help="how many (default: 3, or as many as before)")
+        parser.add_argument(
+            "--nodes",
+            type=int,
+            help="Number of nodes to run. Defaults to the number used previously, or 3.",
+        )
         parser.add_argument(
             "--base-port",
             type=int,
             metavar="P",
-            help="raftnodes from P+1, DNS from P+501, sites from P+1001 "
-            "(default: 7000, or as before)",
+            help="Base port number. Raftnode ports start at P+1, DNS ports at P+501 and website "
+            "ports at P+1001. Defaults to the base port used previously, or 7000.",
         )
         parser.add_argument(
             "--detach",
             action="store_true",
-            help="leave it running and return when the sites answer",
+            help="Run the demo in the background and return as soon as the websites respond.",
         )
-        parser.add_argument("--stop", action="store_true", help="stop a demo left running")
+        parser.add_argument("--stop", action="store_true", help="Stop a running demo.")
 
     def handle(
         self, *, nodes: int | None, base_port: int | None, detach: bool, stop: bool, **options: Any
     ) -> None:
-        directory = demo_folder()
+        directory = demo_directory()
         if stop:
-            return self._stop(directory)
-        layout = self._layout(directory, nodes, base_port)
-        self._refuse_if_running(directory)
-        if taken := _taken_ports(layout):
-            raise CommandError(_ports_error(taken, directory))
+            self._stop(directory)
+            return
+        layout = self._resolve_layout(directory, nodes, base_port)
+        self._check_not_running(directory)
+        if ports := _ports_in_use(layout):
+            raise CommandError(_ports_error(ports, directory))
         save_layout(directory, layout)
         for node_id in layout.node_ids:
             (directory / node_id).mkdir(parents=True, exist_ok=True)
-        return self._detach(directory, layout) if detach else self._run(directory, layout)
+        if detach:
+            self._detach(directory, layout)
+        else:
+            self._run(directory, layout)
 
-    # Before anything starts
+    # Checks before startup
 
-    def _layout(self, directory: Path, nodes: int | None, base_port: int | None) -> Layout:
+    def _resolve_layout(self, directory: Path, nodes: int | None, base_port: int | None) -> Layout:
         saved = saved_layout(directory)
-        asked = saved or Layout()
+        defaults = saved or Layout()
         layout = Layout(
-            nodes=asked.nodes if nodes is None else nodes,
-            base_port=asked.base_port if base_port is None else base_port,
+            nodes=defaults.nodes if nodes is None else nodes,
+            base_port=defaults.base_port if base_port is None else base_port,
         )
         if not 1 <= layout.nodes <= NODES_MAX:
-            raise CommandError(f"--nodes must be from 1 to {NODES_MAX}.", returncode=2)
+            raise CommandError(f"--nodes must be between 1 and {NODES_MAX}.", returncode=2)
         if not 1024 <= layout.base_port <= 65535 - 1000 - NODES_MAX:
-            raise CommandError("--base-port must be from 1024 to 64526.", returncode=2)
+            raise CommandError("--base-port must be between 1024 and 64526.", returncode=2)
         if saved and saved != layout:
-            # The Raft log has recorded the nodes and their addresses since the bootstrap.
+            # The layout cannot change because the nodes and their addresses were recorded in the
+            # Raft log when the cluster was bootstrapped.
             raise CommandError(
-                f"The data in {directory} belongs to {saved.nodes} nodes from port "
-                f"{saved.base_port + 1}: their addresses are in its log. Start without PORT, "
-                "--base-port and --nodes to go on with it, or forget it first: make demo-clean",
+                f"The data in {directory} was created for {saved.nodes} node(s) starting at port "
+                f"{saved.base_port + 1}, and their addresses are recorded in the Raft log. To keep "
+                "the data, start the demo without PORT, --base-port or --nodes. To delete the "
+                "data, run: make demo-clean",
                 returncode=2,
             )
         return layout
 
-    def _refuse_if_running(self, directory: Path) -> None:
+    def _check_not_running(self, directory: Path) -> None:
         running = ProcessList(directory).load()
-        if running := [*running, *started_by_hand(directory, running)]:
+        running += find_manually_started(directory, running)
+        if running:
             names = ", ".join(f"{process.name} ({process.pid})" for process in running)
             raise CommandError(
-                f"A demo in {directory} is running: {names}. Stop it first: make demo-stop, which is "
-                f"{manage_command('demo --stop')}"
+                f"A demo is already running in {directory}: {names}. Stop it first with "
+                f"`make demo-stop` or `{manage_command('demo --stop')}`."
             )
 
-    # In the foreground
+    # Running in the foreground
 
     def _run(self, directory: Path, layout: Layout) -> None:
-        supervisor = Supervisor(directory, layout, self._logger(directory))
+        supervisor = Supervisor(directory, layout, self._make_line_logger(directory))
         supervisor.handle_signals()
         try:
             self._start(supervisor)
-            self._watch(supervisor)
+            self._monitor(supervisor)
         finally:
-            self.stdout.write("\nStopping. Ctrl-C again stops at once.")
+            self.stdout.write("\nStopping the demo. Press Ctrl-C again to stop it immediately.")
             killed = supervisor.stop()
             if killed:
-                self.stdout.write(self.style.WARNING(f"Killed: {', '.join(killed)}."))
-            self.stdout.write("Stopped. The data is kept; start again to go on with it.")
+                message = f"The following processes had to be killed: {', '.join(killed)}."
+                self.stdout.write(self.style.WARNING(message))
+            self.stdout.write(STOPPED_MESSAGE)
 
     def _start(self, supervisor: Supervisor) -> None:
         layout = supervisor.layout
-        started = time.monotonic()
-        self.stdout.write(f"Starting. The logs are in {supervisor.directory}/n*/*.log")
+        started_at = time.monotonic()
+        self.stdout.write(f"Starting the demo. Logs are written to {supervisor.directory}/n*/*.log")
         for node_id in layout.node_ids:
             supervisor.start(node_id, "node", "raftnode")
         for node_id in layout.node_ids:
-            ready = f"{layout.raft_url(node_id)}/raft/v1/health/ready"
-            self._wait(supervisor, lambda url=ready: _responds(url))
+            ready_url = f"{layout.raft_url(node_id)}/raft/v1/health/ready"
+            self._wait_until(supervisor, partial(_responds, ready_url))
         prepare = supervisor.start("n1", "setup", "prepare_demo")
-        self._wait(supervisor, lambda: prepare.exit_code == 0)
+        self._wait_until(supervisor, lambda: prepare.exit_code == 0)
         prepare.reported = True
         for node_id in layout.node_ids:
             supervisor.start(node_id, "site", "serve")
         for node_id in layout.node_ids:
-            self._wait(supervisor, lambda n=node_id: _responds(layout.site_url(n)))
+            self._wait_until(supervisor, partial(_responds, layout.site_url(node_id)))
         if supervisor.stopping.is_set():
             return
-        self._addresses(layout, time.monotonic() - started)
-        self.stdout.write("  All cities are imported in the background. Ctrl-C stops everything.\n")
+        self._print_addresses(layout, time.monotonic() - started_at)
+        self.stdout.write(
+            "  Importing the remaining cities in the background. Press Ctrl-C to stop the demo.\n"
+        )
         supervisor.start("n1", "import", "import_cities")
         for node_id in layout.node_ids:
             supervisor.start(node_id, "worker", "work")
 
-    def _wait(self, supervisor: Supervisor, done: Any) -> None:
-        """Wait until `done()` is true. Raise `CommandError` on a timeout, or if a child process
-        fails.
+    def _wait_until(self, supervisor: Supervisor, condition: Callable[[], bool]) -> None:
+        """Wait until `condition()` returns True or the demo is asked to stop.
+
+        Raise `CommandError` if a child process fails or the wait times out.
         """
         deadline = time.monotonic() + START_TIMEOUT_S
-        while not supervisor.stopping.is_set() and not done():
-            if dead := [child for child in supervisor.ended() if child.exit_code]:
-                raise CommandError(_exit_report(supervisor.directory, dead[0]))
+        while not supervisor.stopping.is_set() and not condition():
+            failed = [child for child in supervisor.collect_exited() if child.exit_code]
+            if failed:
+                raise CommandError(_exit_report(supervisor.directory, failed[0]))
             if time.monotonic() >= deadline:
-                said = [
-                    f"{c.name}: {c.last_lines[-1]}" for c in supervisor.children if c.last_lines
-                ]
-                late = f"Not ready after {START_TIMEOUT_S:.0f} s. The logs end with:"
-                raise CommandError("\n    ".join([late, *said]))
+                raise CommandError(_timeout_report(supervisor.children))
             supervisor.stopping.wait(POLL_S)
 
-    def _watch(self, supervisor: Supervisor) -> None:
-        """Report each child process that ends, and leave the others running, until the demo is
-        stopped.
+    def _monitor(self, supervisor: Supervisor) -> None:
+        """Monitor the child processes until the demo is stopped, and report any that exit.
+
+        The remaining processes keep running, so the user can see how the cluster handles a failure.
         """
         while not supervisor.stopping.wait(POLL_S):
-            for child in supervisor.ended():
+            for child in supervisor.collect_exited():
                 node_id, kind = child.name.split()
                 if kind == "import" and child.exit_code == 0:
                     continue
                 self.stdout.write(self.style.ERROR(_exit_report(supervisor.directory, child)))
-                verb = VERBS[kind]
+                restart_command = manage_command(COMMANDS_BY_KIND[kind], node_id=node_id)
                 self.stdout.write(
-                    "The others go on. Start it again, in another terminal (Ctrl-C here will stop "
-                    f"it too):\n  cd {shlex.quote(str(BASE_DIR))}\n"
-                    f"  {manage_command(verb, node_id=node_id)}"
+                    "The other processes are still running. To restart this process, run the "
+                    "following commands in another terminal. Pressing Ctrl-C here will also stop "
+                    "the restarted process.\n"
+                    f"  cd {shlex.quote(str(BASE_DIR))}\n"
+                    f"  {restart_command}"
                 )
 
-    def _addresses(self, layout: Layout, seconds: float | None = None) -> None:
-        count = f"{layout.nodes} node{'s' if layout.nodes > 1 else ''}"
-        in_time = f" after {seconds:.0f} s" if seconds is not None else ""
-        lines = ["", self.style.SUCCESS(f"  {count} up{in_time}. Log in as admin, password admin.")]
+    def _print_addresses(self, layout: Layout, seconds: float | None = None) -> None:
+        nodes = "1 node" if layout.nodes == 1 else f"{layout.nodes} nodes"
+        if seconds is None:
+            summary = f"Started {nodes}."
+        else:
+            summary = f"Started {nodes} in {seconds:.0f} seconds."
+        lines = ["", self.style.SUCCESS(f"  {summary} Log in as admin with the password admin.")]
         for node_id in layout.node_ids:
-            site, raft = layout.site_url(node_id), layout.raft_url(node_id)
+            site = layout.site_url(node_id)
+            raft = layout.raft_url(node_id)
             dns = layout.dns_port(node_id)
             lines.append(f"  {node_id}   site {site}   raftnode {raft}   DNS port {dns}")
-        lines.append(f"  The cluster's page: {layout.site_url('n1')}admin/raftdjango/cluster/")
-        lines.append(f"  Tasks: {layout.site_url('n1')}admin/django_celery_beat/periodictask/")
-        lines.append(f"  Queues: {layout.site_url('n1')}admin/raftdjango_celery/queuedtask/")
-        lines.append("  Keys, services, measurements and files: see docs/examples.md")
+        lines.append(f"  Cluster status: {layout.site_url('n1')}admin/raftdjango/cluster/")
+        lines.append(
+            f"  Periodic tasks: {layout.site_url('n1')}admin/django_celery_beat/periodictask/"
+        )
+        lines.append(f"  Task queues: {layout.site_url('n1')}admin/raftdjango_celery/queuedtask/")
+        lines.append("  See docs/examples.md for the key-value, DNS, measurement and file APIs.")
         self.stdout.write("\n".join([*lines, ""]))
 
-    def _logger(self, directory: Path) -> Callable[[str, str], None]:
-        """Return a function that adds a line of a child's output to its log, and shows errors."""
+    def _make_line_logger(self, directory: Path) -> Callable[[str, str], None]:
+        """Return a callback that logs each line of a child's output and also prints errors."""
 
         def log_line(name: str, line: str) -> None:
             with _log_path(directory, name).open("a", encoding="utf-8") as log:
                 log.write(f"{line}\n")
-            if ERROR.match(line):
+            if ERROR_LINE.match(line):
                 self.stdout.write(self.style.ERROR(f"{name}: {line}"))
 
         return log_line
 
-    # In the background
+    # Running in the background
 
     def _detach(self, directory: Path, layout: Layout) -> None:
         log_path = directory / "demo.log"
@@ -231,38 +259,47 @@ class Command(BaseCommand):
                 if process.poll() is not None or time.monotonic() >= deadline:
                     self._stop(directory)
                     text = "\n".join(log_path.read_text().splitlines()[-30:])
-                    raise CommandError(f"The demo did not start. {log_path} ends with:\n{text}")
+                    raise CommandError(
+                        f"The demo failed to start. The last lines of {log_path} are:\n{text}"
+                    )
                 time.sleep(POLL_S)
-        self._addresses(layout)
-        self.stdout.write(f"  Its logs: {log_path} and {directory}/n*/*.log")
-        self.stdout.write(f"  Stop it: {manage_command('demo --stop')}")
+        self._print_addresses(layout)
+        self.stdout.write(f"  Logs: {log_path} and {directory}/n*/*.log")
+        self.stdout.write(f"  To stop the demo, run: {manage_command('demo --stop')}")
 
     def _stop(self, directory: Path) -> None:
-        record = ProcessList(directory)
-        running = record.load()
-        by_hand = started_by_hand(directory, running)
-        if not running and not by_hand:
+        process_list = ProcessList(directory)
+        running = process_list.load()
+        manually_started = find_manually_started(directory, running)
+        if not running and not manually_started:
             self.stdout.write("No demo is running.")
             return
-        # The supervisor stops all other processes in order, even those started by hand.
+        # The supervisor stops all other processes in the correct order, including any that were
+        # started manually.
         supervisors = [process for process in running if process.name == "demo"]
         for process in supervisors:
             process.signal(signal.SIGTERM)
         if supervisors:
-            wait_for_end([*running, *by_hand], STOP_TIMEOUT_S)
-        for process in (p for each in (running, by_hand) for p in end(each, STOP_TIMEOUT_S)):
-            self.stdout.write(self.style.WARNING(f"{process.name} does not stop: killed."))
-        record.forget()
-        self.stdout.write("Stopped. The data is kept; start again to go on with it.")
+            wait_for_exit([*running, *manually_started], STOP_TIMEOUT_S)
+        for processes in (running, manually_started):
+            for process in terminate(processes, STOP_TIMEOUT_S):
+                message = f"Process '{process.name}' did not stop in time and was killed."
+                self.stdout.write(self.style.WARNING(message))
+        process_list.delete()
+        self.stdout.write(STOPPED_MESSAGE)
 
 
-def _taken_ports(layout: Layout) -> list[int]:
+def _ports_in_use(layout: Layout) -> list[int]:
     """Return the layout's ports that cannot be bound, usually because another program uses them."""
-    taken = []
+    ports = []
     for node_id in layout.node_ids:
-        dns = layout.dns_port(node_id)
-        tcp = (layout.raft_port(node_id), dns, layout.site_port(node_id))
-        for port, kind in [*((port, socket.SOCK_STREAM) for port in tcp), (dns, socket.SOCK_DGRAM)]:
+        endpoints = [
+            (layout.raft_port(node_id), socket.SOCK_STREAM),
+            (layout.dns_port(node_id), socket.SOCK_STREAM),
+            (layout.site_port(node_id), socket.SOCK_STREAM),
+            (layout.dns_port(node_id), socket.SOCK_DGRAM),
+        ]
+        for port, kind in endpoints:
             with socket.socket(type=kind) as probe:
                 probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                 try:
@@ -270,22 +307,26 @@ def _taken_ports(layout: Layout) -> list[int]:
                 except OSError as error:
                     if error.errno not in {errno.EADDRINUSE, errno.EACCES}:
                         raise
-                    taken.append(port)
-    return sorted(set(taken))
+                    ports.append(port)
+    return sorted(set(ports))
 
 
-def _ports_error(taken: list[int], directory: Path) -> str:
-    """Return an error message that names the ports in use and explains how to switch to
-    free ones."""
-    one = len(taken) == 1
-    ports = f"port{'' if one else 's'} {', '.join(map(str, taken))} {'is' if one else 'are'}"
-    lines = [f"Nothing was started: {ports} in use by another program. End it, or use other ports:"]
+def _ports_error(ports: list[int], directory: Path) -> str:
+    """Return an error message that lists the ports in use and explains how to use other ports."""
+    if len(ports) == 1:
+        problem = f"The demo cannot start because port {ports[0]} is in use by another program."
+    else:
+        numbers = ", ".join(map(str, ports))
+        problem = f"The demo cannot start because ports {numbers} are in use by another program."
+    lines = [f"{problem} Stop that program, or switch to different ports:"]
     if saved_layout(directory) is not None:
-        lines.append("  make demo-clean             the data there is bound to its ports")
-    free = (base for base in OTHER_BASE_PORTS if not _taken_ports(Layout(NODES_MAX, base)))
-    base_port = next(free, OTHER_BASE_PORTS[0])
+        lines.append("  make demo-clean             Delete the data that is tied to these ports.")
+    free_base_ports = (
+        base for base in OTHER_BASE_PORTS if not _ports_in_use(Layout(NODES_MAX, base))
+    )
+    base_port = next(free_base_ports, OTHER_BASE_PORTS[0])
     site = Layout(base_port=base_port).site_url("n1")
-    lines.append(f"  make demo PORT={base_port}        the first site is {site} then")
+    lines.append(f"  make demo PORT={base_port}        Serve the first website at {site}")
     return "\n".join(lines)
 
 
@@ -302,9 +343,21 @@ def _log_path(directory: Path, child_name: str) -> Path:
     return directory / node_id / f"{kind}.log"
 
 
+def _timeout_report(children: list[Child]) -> str:
+    lines = [
+        f"The demo was not ready after {START_TIMEOUT_S:.0f} seconds. The last line of each log is:"
+    ]
+    lines += [f"{child.name}: {child.last_lines[-1]}" for child in children if child.last_lines]
+    return "\n    ".join(lines)
+
+
 def _exit_report(directory: Path, child: Child) -> str:
     code = child.exit_code or 0
-    how = signal.Signals(-code).name if code < 0 else f"exit code {code}"
-    lines = "\n".join(f"    {line}" for line in child.last_lines)
-    output = f" {_log_path(directory, child.name)} ends with:\n{lines}" if lines else ""
-    return f"{child.name} ended ({how}).{output}"
+    if code < 0:
+        summary = f"Process '{child.name}' was terminated by {signal.Signals(-code).name}."
+    else:
+        summary = f"Process '{child.name}' exited with status {code}."
+    output = "\n".join(f"    {line}" for line in child.last_lines)
+    if not output:
+        return summary
+    return f"{summary} The last lines of {_log_path(directory, child.name)} are:\n{output}"

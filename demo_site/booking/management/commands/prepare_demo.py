@@ -1,5 +1,4 @@
-"""`manage.py prepare_demo` creates the tables and data that the demo needs before its
-sites start."""
+"""`manage.py prepare_demo` creates the tables and initial data that the demo site needs."""
 
 from __future__ import annotations
 
@@ -13,20 +12,25 @@ FIRST_CITIES = 500
 
 
 class Command(BaseCommand):
-    """Prepares the database on one node, from which the others replicate it. It is safe to run
-    again.
+    """Prepares the database for the demo.
+
+    The command only needs to run on one node because its changes are replicated to the other nodes.
+    It is safe to run more than once.
     """
 
-    help = "Migrates, makes the user admin/admin, the largest cities and some events."
+    help = (
+        "Applies migrations, creates the user 'admin' with the password 'admin', imports the "
+        "largest cities and creates sample events."
+    )
 
     def handle(self, *, verbosity: int, **options: Any) -> None:
         call_command(
             "migrate", verbosity=max(verbosity - 1, 0), stdout=self.stdout, interactive=False
         )
-        self.stdout.write("The database is migrated.")
+        self.stdout.write("All migrations have been applied.")
         users = get_user_model()._default_manager
         if not users.filter(username="admin").exists():
             users.create_superuser("admin", "admin@example.com", "admin")
-            self.stdout.write("The user admin, with the password admin, is made.")
+            self.stdout.write("Created the user 'admin' with the password 'admin'.")
         call_command("import_cities", limit=FIRST_CITIES, stdout=self.stdout)
         call_command("seed_events", stdout=self.stdout)

@@ -1,4 +1,4 @@
-"""`manage.py seed_events` creates events in large cities, so that there is something to book."""
+"""`manage.py seed_events` creates sample events in large cities for visitors to book."""
 
 from __future__ import annotations
 
@@ -12,50 +12,55 @@ from demo_site.booking.models import City, Event
 
 Kind = Event.Kind
 
-PROGRAMME: list[tuple[Event.Kind, str, int, str]] = [
+SAMPLE_EVENTS: list[tuple[Event.Kind, str, int, str]] = [
     (Kind.CONCERT, "Night of the Strings", 60, "A chamber orchestra plays by candlelight."),
     (Kind.TALK, "How machines agree", 24, "Votes, terms and logs, explained with lighthouses."),
     (Kind.CINEMA, "Open-air cinema", 80, "Bring a blanket. The film is chosen by the audience."),
     (Kind.SPORT, "Rooftop table tennis", 16, "Sixteen players, one table, one evening."),
     (Kind.THEATRE, "The Third Messenger", 48, "A comedy in which every letter arrives twice."),
-    (Kind.CONCERT, "Brass in the Park", 100, "Loud, free of amplifiers, and good for dancing."),
+    (Kind.CONCERT, "Brass in the Park", 100, "Loud, unamplified and great for dancing."),
     (Kind.CINEMA, "Silent films, live piano", 40, "Three reels, two of them restored this year."),
     (Kind.TALK, "Maps of places that moved", 30, "A cartographer on rivers, borders and mistakes."),
     (Kind.THEATRE, "A Quorum of Owls", 36, "A play for five voices, of which three are enough."),
-    (Kind.SPORT, "Night run along the water", 70, "Ten kilometres, lanterns at every turn."),
+    (Kind.SPORT, "Night run along the water", 70, "Ten kilometers, with lanterns at every turn."),
     (Kind.CONCERT, "One Room, One Cello", 8, "Eight chairs. It sells out."),
 ]
-HOURS = (18, 19, 20, 21)
+START_HOURS = (18, 19, 20, 21)
 
 
 class Command(BaseCommand):
-    help = "Makes events in the largest cities, unless enough are on already."
+    help = "Creates sample events in the largest cities, unless there are enough upcoming events."
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument(
-            "--count", type=int, default=96, help="how many should be on (default: %(default)s)"
+            "--count",
+            type=int,
+            default=96,
+            help="Target number of upcoming events. Defaults to %(default)s.",
         )
 
     def handle(self, *, count: int, **options: Any) -> None:
-        """Create events until `count` are upcoming. Do nothing if there are enough already."""
+        """Create as many events as are needed to have `count` upcoming events."""
         now = timezone.now()
-        there = Event.objects.filter(starts_at__gte=now).count()
-        if there >= count:
-            self.stdout.write(f"{there} events are on; nothing to do.")
+        upcoming_count = Event.objects.filter(starts_at__gte=now).count()
+        if upcoming_count >= count:
+            self.stdout.write(f"There are already {upcoming_count} upcoming events; nothing to do.")
             return
         cities = list(City.objects.order_by("-population")[:count])
         if not cities:
-            raise CommandError("There are no cities yet. Run: manage.py import_cities")
-        midnight = now.replace(hour=0, minute=0, second=0, microsecond=0)
-        made = []
-        for number in range(there, count):
-            kind, title, seats, description = PROGRAMME[number % len(PROGRAMME)]
-            starts_at = midnight + timedelta(
-                days=1 + number * 60 // count, hours=HOURS[number % len(HOURS)]
+            raise CommandError(
+                "There are no cities in the database. Import them with: manage.py import_cities"
             )
-            made.append(
+        midnight = now.replace(hour=0, minute=0, second=0, microsecond=0)
+        events = []
+        for number in range(upcoming_count, count):
+            kind, title, seats, description = SAMPLE_EVENTS[number % len(SAMPLE_EVENTS)]
+            starts_at = midnight + timedelta(
+                days=1 + number * 60 // count, hours=START_HOURS[number % len(START_HOURS)]
+            )
+            events.append(
                 Event(
-                    # A stride that shares no factor with the number of cities reaches them all.
+                    # A step of 7 visits every city unless the number of cities is a multiple of 7.
                     city=cities[number * 7 % len(cities)],
                     kind=kind,
                     title=title,
@@ -64,7 +69,7 @@ class Command(BaseCommand):
                     starts_at=starts_at,
                 )
             )
-        # Two nodes that seed at once create the same events, and a unique constraint drops the
-        # duplicates.
-        Event.objects.bulk_create(made, ignore_conflicts=True)
-        self.stdout.write(self.style.SUCCESS(f"{len(made)} events made."))
+        # If two nodes run this command concurrently, they generate the same events. The unique
+        # constraint and `ignore_conflicts` ensure that the duplicates are skipped.
+        Event.objects.bulk_create(events, ignore_conflicts=True)
+        self.stdout.write(self.style.SUCCESS(f"Created {len(events)} events."))

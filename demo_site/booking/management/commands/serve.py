@@ -1,8 +1,8 @@
-"""`manage.py serve` runs this node's web site for the demo.
+"""`manage.py serve` runs this node's website for the demo.
 
-The server uses one thread per connection, also serves static files, and stops on SIGTERM. A real
-site would use a production WSGI server instead, with no change to its code. To keep the demo light,
-the DNS responder of the service discovery runs in this process too.
+The server uses one thread per connection, serves static files and stops on SIGTERM. A real site
+would use a production WSGI server instead, without any changes to its code. To keep the number of
+processes low, this process also runs the DNS responder for the service discovery example.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from django.core.servers.basehttp import ThreadedWSGIServer, WSGIRequestHandler
 from django.core.wsgi import get_wsgi_application
 
 from demo_site.discovery import responder
-from demo_site.layout import current_layout, demo_folder
-from demo_site.processes import SITE_FILE, register_site
+from demo_site.layout import current_layout, demo_directory
+from demo_site.processes import SITE_FILE, register_process
 from raftdjango.client.socket import SocketClient
 from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.exceptions import ReplicationError
@@ -39,7 +39,7 @@ class StaticFiles(StaticFilesHandler):
 
 
 class Server(ThreadedWSGIServer):
-    """A WSGI server that does not wait at shutdown for browsers that keep a connection open."""
+    """A WSGI server that shuts down without waiting for browsers to close their connections."""
 
     daemon_threads = True
 
@@ -48,20 +48,27 @@ class Handler(WSGIRequestHandler):
     """A request handler that does not log successful requests for static files."""
 
     def log_message(self, format: str, *args: Any) -> None:  # noqa: A002
-        if not (self.path.startswith("/static/") and str(args[1])[:1] in "23"):
-            super().log_message(format, *args)
+        if self.path.startswith("/static/"):
+            status_class = str(args[1])[:1]
+            if status_class in "23":
+                return
+        super().log_message(format, *args)
 
 
 class Command(BaseCommand):
     """Serves this node's site on the loopback interface only."""
 
-    help = "Serves this node's site (RAFTDJANGO_NODE_ID says which node)."
+    help = "Serves the website of the node specified by RAFTDJANGO_NODE_ID."
 
     def add_arguments(self, parser: CommandParser) -> None:
-        parser.add_argument("--port", type=int, help="another port for the site, and no DNS")
+        parser.add_argument(
+            "--port",
+            type=int,
+            help="Serve the website on this port instead of the default, and don't serve DNS.",
+        )
 
     def handle(self, *, port: int | None, **options: Any) -> None:
-        """Serve requests until SIGTERM or SIGINT arrives."""
+        """Serve requests until SIGTERM or SIGINT is received."""
         node_id = get_settings().node_id
         try:
             if not port:
@@ -70,32 +77,34 @@ class Command(BaseCommand):
                 port = current_layout().site_port(node_id)
             server = Server(("127.0.0.1", port), Handler)
         except OSError as error:
-            raise CommandError(f"Port {port} cannot be bound: {error.strerror}.") from None
-        node_folder = demo_folder() / node_id
-        register_site(node_folder)
+            raise CommandError(f"Could not listen on port {port}: {error.strerror}.") from None
+        node_directory = demo_directory() / node_id
+        register_process(node_directory)
         server.set_app(StaticFiles(get_wsgi_application()))
         catch_up()
 
         def stop(signum: int, frame: Any) -> None:
-            # shutdown() waits for serve_forever(), which runs in this very thread.
+            # Call shutdown() from another thread to avoid a deadlock. It waits for serve_forever(),
+            # which runs in the same thread as this signal handler.
             threading.Thread(target=server.shutdown, daemon=True).start()
 
         signal.signal(signal.SIGTERM, stop)
         signal.signal(signal.SIGINT, stop)
-        logger.info("site of %s at http://127.0.0.1:%d/", node_id, port)
+        logger.info("Serving the website of node %s at http://127.0.0.1:%d/", node_id, port)
         server.serve_forever(poll_interval=0.2)
         server.server_close()
-        (node_folder / SITE_FILE).unlink(missing_ok=True)
+        (node_directory / SITE_FILE).unlink(missing_ok=True)
 
 
 def catch_up() -> None:
-    """Wait until this node has applied all committed writes, so that its first page is up
-    to date."""
+    """Wait until this node has applied all committed writes, to avoid serving stale pages."""
     for alias in replicated_aliases():
         client = SocketClient(alias)
         try:
             client.refresh(timeout_s=CATCH_UP_TIMEOUT_S)
         except ReplicationError as error:
-            logger.warning("serving what this node has, which may be old: %s", error)
+            logger.warning(
+                "This node could not catch up with the cluster and may serve stale data: %s", error
+            )
         finally:
             client.close()

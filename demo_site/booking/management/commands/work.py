@@ -1,7 +1,7 @@
 """`manage.py work` runs this node's Celery scheduler and worker for the demo.
 
-Both share one process to keep the demo light. A real site runs `celery -A demo_site worker` and
-`celery -A demo_site beat` separately.
+They share a single process to reduce the demo's resource usage. A real site would run
+`celery -A demo_site worker` and `celery -A demo_site beat` as separate processes.
 """
 
 from __future__ import annotations
@@ -12,26 +12,27 @@ from celery.beat import EmbeddedService
 from django.core.management.base import BaseCommand
 
 from demo_site.celery import app
-from demo_site.layout import demo_folder
-from demo_site.processes import WORKER_FILE, register_site
+from demo_site.layout import demo_directory
+from demo_site.processes import WORKER_FILE, register_process
 from raftdjango.conf import get_settings
 
 
 class Command(BaseCommand):
-    """Runs a worker and a scheduler. The scheduler stays idle while another node's is the active
-    one.
+    """Runs a Celery worker and a scheduler.
+
+    Only one scheduler in the cluster is active at a time. The schedulers on other nodes stay idle.
     """
 
-    help = "Runs tasks on this node (RAFTDJANGO_NODE_ID says which node)."
+    help = "Runs a Celery worker and scheduler on the node specified by RAFTDJANGO_NODE_ID."
 
     def handle(self, **options: Any) -> None:
         node_id = get_settings().node_id
-        node_folder = demo_folder() / node_id
-        register_site(node_folder, WORKER_FILE)
+        node_directory = demo_directory() / node_id
+        register_process(node_directory, WORKER_FILE)
         scheduler = EmbeddedService(app, thread=True, scheduler_cls=app.conf.beat_scheduler)
         scheduler.start()
         try:
             app.worker_main(["--quiet", "worker", "--pool=solo", "--loglevel=INFO", "-n", node_id])
         finally:
             scheduler.stop()
-            (node_folder / WORKER_FILE).unlink(missing_ok=True)
+            (node_directory / WORKER_FILE).unlink(missing_ok=True)

@@ -1,5 +1,5 @@
-// Keeps an event's seat plan up to date. The server only says that something has changed
-// (live.py); the page is then fetched again, and the parts that differ are replaced.
+// Keeps an event's seating plan up to date. The server (live.py) only reports that something has
+// changed. This script then fetches the page again and replaces the elements that differ.
 "use strict";
 
 (() => {
@@ -9,19 +9,25 @@
   let isFetching = false;
   let isStale = false;
 
-  // What is equal stays, so the visitor keeps the seats picked, and the focus.
-  function replaceIfChanged(old, fresh) {
-    if (old && fresh && !old.isEqualNode(fresh)) old.replaceWith(fresh);
+  // Leave unchanged elements in place to preserve the visitor's seat selection and keyboard focus.
+  function replaceIfChanged(current, updated) {
+    if (current && updated && !current.isEqualNode(updated)) current.replaceWith(updated);
   }
 
-  function show(page) {
+  function updateFrom(page) {
     const plan = document.querySelector(".plan");
     const seats = [...page.querySelectorAll(".plan .seat")];
-    const shown = [...plan.children];
-    seats.forEach((seat, at) => (shown[at] ? replaceIfChanged(shown[at], seat) : plan.append(seat)));
-    shown.slice(seats.length).forEach((seat) => seat.remove());
-    for (const part of ["main .left", "main .order"]) {
-      replaceIfChanged(document.querySelector(part), page.querySelector(part));
+    const currentSeats = [...plan.children];
+    seats.forEach((seat, position) => {
+      if (currentSeats[position]) {
+        replaceIfChanged(currentSeats[position], seat);
+      } else {
+        plan.append(seat);
+      }
+    });
+    currentSeats.slice(seats.length).forEach((seat) => seat.remove());
+    for (const selector of ["main .left", "main .order"]) {
+      replaceIfChanged(document.querySelector(selector), page.querySelector(selector));
     }
   }
 
@@ -34,7 +40,9 @@
       try {
         const response = await fetch(location.pathname, { cache: "no-store" });
         if (response.status >= 500) throw new Error(response.statusText);
-        if (response.ok) show(new DOMParser().parseFromString(await response.text(), "text/html"));
+        if (response.ok) {
+          updateFrom(new DOMParser().parseFromString(await response.text(), "text/html"));
+        }
       } catch {
         isStale = true;
         await new Promise((resolve) => setTimeout(resolve, 2000));
@@ -43,8 +51,8 @@
     isFetching = false;
   }
 
-  // A browser has only six connections to a site, so hidden tabs give theirs back.
-  function follow() {
+  // Browsers allow only six connections per host, so close the stream while the tab is hidden.
+  function updateStream() {
     stream?.close();
     if (document.hidden) return;
     stream = new EventSource(`${changes}?after=${index}`);
@@ -54,6 +62,6 @@
     };
   }
 
-  document.addEventListener("visibilitychange", follow);
-  follow();
+  document.addEventListener("visibilitychange", updateStream);
+  updateStream();
 })();

@@ -38,7 +38,7 @@ def main() -> None:
     request = HttpRequest()
     request.method = "POST"
     request.resolver_match = ResolverMatch(main, (), {}, route="events/<int:pk>/book/")
-    callers.running.set(request)
+    callers.current_caller.set(request)
     meter, granted, frame = Meter(time.monotonic), LockState(granted=True), Request()
     take = LockRequest(proposal_id=bytes(16), holder="process 7", caller=callers.current())
     command = encode_command(Command(bytes(16), 10**9, WriteSet(1, ())))

@@ -72,7 +72,7 @@ class ClusterUnavailable(ReplicationError):
     """No majority answered, or the write lock was not granted, in time. Nothing was written."""
 
     _reason: tuple[str, bool] | None = None
-    """See `reason_of` in `client/interface.py`."""
+    """See `failure_reason` in `client/interface.py`."""
 
 
 class CommitUncertain(ReplicationError):

@@ -23,7 +23,7 @@ from django.db import Error, connections
 
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.celery.event_loops import outside_event_loop
-from raftdjango.client.own_writes import last_noted
+from raftdjango.client.own_writes import last_write_index
 from raftdjango.conf import get_settings, is_shard, replicated_aliases
 from raftdjango.shards.current import chosen
 from raftdjango.transaction.waiting import applied_index, wait_applied
@@ -53,7 +53,7 @@ def _may_have_seen(alias: str) -> bool:
         not is_shard(alias)
         or alias == chosen()
         or connections[alias].connection is not None
-        or last_noted(alias) > 0
+        or last_write_index(alias) > 0
     )
 
 

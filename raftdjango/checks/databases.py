@@ -15,7 +15,7 @@ from django.db import connections, router
 from raftdjango import conf
 from raftdjango.checks.lenient_settings import database_file
 from raftdjango.checks.messages import error, warning
-from raftdjango.client.local_database import not_adopted
+from raftdjango.client.local_database import adoption_instructions
 from raftdjango.fileio.permissions import first_inaccessible
 from raftdjango.shards.current import inside
 from raftdjango.shards.databases import all_shards, is_sharded
@@ -101,9 +101,9 @@ def check_contents(**kwargs: Any) -> list[CheckMessage]:
         name = database_file(alias)
         if name and name != ":memory:" and not name.startswith("file:"):
             with suppress(sqlite3.Error):  # The raftnode reports an unreadable file at its start.
-                if message := not_adopted(Path(name).absolute()):
-                    what, _, remedy = message.partition("; nothing was changed in it. ")
-                    found.append(warning("W023", f"{what}.", remedy))
+                if message := adoption_instructions(Path(name).absolute()):
+                    what, _, remedy = message.partition(" The file was not modified. ")
+                    found.append(warning("W023", what, remedy))
     return found
 
 

@@ -19,7 +19,7 @@ from raftdjango.checks.validators import (
     listen_problem,
     url_problem,
 )
-from raftdjango.client.in_raftnode import starts_replica
+from raftdjango.client.in_raftnode import is_replica_command
 from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.testing.creation import has_test_databases
 
@@ -69,7 +69,7 @@ def _check_keys(settings: LenientSettings) -> Iterator[CheckMessage]:
 
 def _check_nodes(settings: LenientSettings) -> Iterator[CheckMessage]:
     data_dir = settings.data_dir()
-    is_on_replica = starts_replica() or (data_dir is not None and is_replica(data_dir))
+    is_on_replica = is_replica_command() or (data_dir is not None and is_replica(data_dir))
     # Test databases need no node, and lie in another folder than a replica's mark.
     if settings.node_id not in settings.nodes and not (is_on_replica or has_test_databases()):
         names = ", ".join(sorted(map(str, settings.nodes)))

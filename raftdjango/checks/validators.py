@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
-from raftdjango.client.consistency_levels import FORMS, parse_level
+from raftdjango.client.consistency_levels import LEVEL_SYNTAX, parse_level
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -70,7 +70,7 @@ VALIDATORS: dict[str, tuple[Callable[[Any], bool], str]] = {
         "a whole number of bytes from 65536 to 1073741824",
     ),
     "LOCK_YIELD_MS": (_is_integer(1, 600_000), "a whole number of ms from 1 to 600000"),
-    "DEFAULT_CONSISTENCY": (_is_level, FORMS),
+    "DEFAULT_CONSISTENCY": (_is_level, LEVEL_SYNTAX),
     "VERIFY_HOURS": (
         lambda v: type(v) in {int, float} and 0 <= v <= 8784,
         "a number of hours from 0 to 8784",

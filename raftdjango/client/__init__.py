@@ -1,7 +1,7 @@
-"""The client through which a worker talks to the raftnode on its machine.
+"""The client that an application process uses to communicate with its local raftnode.
 
-`NodeClient` in `interface.py` is what the database backend commits through. `SocketClient` in
-`socket.py` implements it over a Unix socket.
+The database backend commits through the `NodeClient` protocol in `interface.py`. `SocketClient` in
+`socket.py` implements that protocol over a Unix socket.py` implements it over a Unix socket.
 """
 
 from raftdjango.client.ids import proposal_ids

@@ -1,7 +1,7 @@
-"""Names the view, task or command that is running, for the admin's account of slow writes.
+"""Identifies the running view, task or command, for the admin's report of slow writes.
 
-A name never has a value in it: a view goes by its route, and a command without its arguments.
-`patches/callers.py` tells this module what Django runs.
+The names never contain data: a view is identified by its route, and a command by its name without
+arguments. `patches/callers.py` records the current request or command in `current_caller`.
 """
 
 from __future__ import annotations
@@ -15,22 +15,22 @@ if TYPE_CHECKING:
     from django.http import HttpRequest
 
 METHODS = frozenset({"GET", "HEAD", "OPTIONS", "POST", "PUT", "PATCH", "DELETE"})
-"""A client can send any text as the method, so others are not named."""
+"""The HTTP methods reported by name. The list is fixed because clients can send arbitrary text."""
 
-running: ContextVar[HttpRequest | str | None] = ContextVar("raftdjango_caller", default=None)
-"""The request that is being answered, or the name of a command or task."""
+current_caller: ContextVar[HttpRequest | str | None] = ContextVar("raftdjango_caller", default=None)
+"""The HTTP request being handled, or the name of the running command or task."""
 
 
 def current() -> str:
     """Return a name such as "view POST /events/<int:pk>/book/" or "command clearsessions"."""
-    # Celery is not imported for this: a process that runs its tasks has done that.
+    # Avoid importing Celery. Any process that runs Celery tasks has already imported it.
     task = getattr(sys.modules.get("celery"), "current_task", None)
     if task:
         return f"task {task.name}"
-    caller = running.get()
+    caller = current_caller.get()
     if caller is None:
         return f"program {program()}"
-    return caller if isinstance(caller, str) else _name_view(caller)
+    return caller if isinstance(caller, str) else _view_name(caller)
 
 
 def program() -> str:
@@ -38,12 +38,12 @@ def program() -> str:
     return os.path.basename(sys.argv[0]) or "python"  # noqa: PTH119 - pathlib is ten times slower
 
 
-def _name_view(request: HttpRequest) -> str:
+def _view_name(request: HttpRequest) -> str:
     match = request.resolver_match
     if match is None:
         return "middleware outside of any view"
     method = request.method if request.method in METHODS else "OTHER"
-    route = match.route  # A middleware that resolves by itself may give none.
+    route = match.route  # This can be None if a middleware resolved the URL itself.
     if route is None or "(" in route or "^" in route or "$" in route:
         return f"view {method} {getattr(match, '_func_path', match.view_name)}"
     return f"view {method} /{route}"

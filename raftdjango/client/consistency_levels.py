@@ -1,6 +1,7 @@
-"""Consistency levels, which say how fresh the snapshot of a read has to be.
+"""Consistency levels, which define how up to date the snapshot of a read must be.
 
-`backends/sqlite3/consistent_reads.py` decides when a read has to ask the leader to satisfy its level.
+`backends/sqlite3/consistent_reads.py` decides whether a read must contact the leader to meet its
+level.
 """
 
 from __future__ import annotations
@@ -10,23 +11,23 @@ from dataclasses import dataclass
 from functools import lru_cache
 
 SECONDS_MAX = 86_400.0
-FORMS = "'local', 'linearizable', or 'bounded:' and a number of seconds, such as 'bounded:0.5'"
+LEVEL_SYNTAX = "'local', 'linearizable', or 'bounded:<seconds>' (for example, 'bounded:0.5')"
 
 
 @dataclass(frozen=True, slots=True)
 class Level:
-    """The writes that the snapshot of a read must show."""
+    """A consistency level, which specifies the writes that must be visible to a read."""
 
     staleness_s: float = math.inf
-    """It must show every write that was committed at least so many seconds before the read."""
+    """The read must see every write that was committed at least this many seconds earlier."""
     index: int = 0
-    """It must show the log up to this index."""
+    """The read must see all log entries up to this index."""
     timeout_s: float | None = None
-    """How long the read may wait for such a snapshot. None stands for `COMMIT_TIMEOUT_S`."""
+    """Maximum time to wait for a suitable snapshot. If None, `COMMIT_TIMEOUT_S` is used."""
 
     @property
     def is_local(self) -> bool:
-        """Whether any snapshot satisfies this level."""
+        """Whether every snapshot satisfies this level."""
         return self.staleness_s == math.inf and not self.index
 
     def __str__(self) -> str:
@@ -38,43 +39,45 @@ class Level:
 
 
 def checked_timeout(timeout_s: float | None) -> float | None:
-    """Return the timeout, or raise an error if it is not a possible number of seconds."""
+    """Validate and return a read timeout."""
     if timeout_s is not None and not isinstance(timeout_s, int | float):
-        raise TypeError(f"timeout_s is a number of seconds, not {timeout_s!r}.")
+        raise TypeError(f"timeout_s must be a number of seconds, not {timeout_s!r}.")
     if timeout_s is not None and not 0 < timeout_s <= SECONDS_MAX:
-        raise ValueError(f"A read cannot wait for {timeout_s!r} seconds.")
+        raise ValueError(
+            f"timeout_s must be greater than 0 and at most {SECONDS_MAX:g}, not {timeout_s!r}."
+        )
     return timeout_s
 
 
 def bounded_level(seconds: float, timeout_s: float | None = None) -> Level:
-    """Return the level of reads that are at most `seconds` behind the cluster."""
+    """Return the level for reads that may lag behind the cluster by at most `seconds`."""
     if isinstance(seconds, bool) or not isinstance(seconds, int | float):
         raise TypeError(
-            f"bounded() takes seconds first, not {seconds!r}: bounded(0.5), or for one database "
-            'bounded(0.5, "default").'
+            f"The first argument of bounded() must be a number of seconds, not {seconds!r}. "
+            'For example, use bounded(0.5), or bounded(0.5, "default") for a single database.'
         )
     if not 0 < seconds <= SECONDS_MAX:
         raise ValueError(
-            f"bounded() takes seconds above 0 and at most {SECONDS_MAX:g}, not {seconds!r}; "
-            "reads that miss nothing are linearizable()."
+            f"The number of seconds for bounded() must be greater than 0 and at most "
+            f"{SECONDS_MAX:g}, not {seconds!r}. Use linearizable() if reads must never be stale."
         )
     return Level(float(seconds), timeout_s=checked_timeout(timeout_s))
 
 
 def at_least_level(index: int, timeout_s: float | None = None) -> Level:
-    """Return the level of reads that show the log up to `index`."""
+    """Return the level for reads that must see all log entries up to `index`."""
     if isinstance(index, str):
         raise TypeError(
-            f"at_least() takes a log index first, not {index!r}: at_least(index), or for one of several "
-            'databases at_least(index, "default").'
+            f"The first argument of at_least() must be a log index, not {index!r}. "
+            'Use at_least(index), or at_least(index, "default") to specify the database.'
         )
     if isinstance(index, bool) or not isinstance(index, int) or index < 0:
-        raise ValueError(f"at_least() takes a log index, not {index!r}.")
+        raise ValueError(f"at_least() requires a non-negative integer log index, not {index!r}.")
     return Level(index=index, timeout_s=checked_timeout(timeout_s))
 
 
 def linearizable_level(timeout_s: float | None = None) -> Level:
-    """Return the level of reads that show every write that was acknowledged before them."""
+    """Return the level for reads that must see every previously acknowledged write."""
     return Level(0.0, timeout_s=checked_timeout(timeout_s))
 
 
@@ -85,7 +88,7 @@ def parse_level(text: str) -> Level:
         return Level()
     if text == "linearizable":
         return linearizable_level()
-    word, colon, seconds = text.partition(":")
-    if word != "bounded" or not colon:
-        raise ValueError(f"{text!r} is none of {FORMS}.")
+    name, colon, seconds = text.partition(":")
+    if name != "bounded" or not colon:
+        raise ValueError(f"The consistency level must be {LEVEL_SYNTAX}, not {text!r}.")
     return bounded_level(float(seconds))

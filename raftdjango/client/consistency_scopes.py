@@ -1,7 +1,7 @@
-"""Tracks which consistency level is in force for each database.
+"""Tracks the active consistency level of each database.
 
-A context variable holds the scopes, so they follow the code into the threads and tasks of asgiref
-and asyncio. Connections ask `in_force` before they take a snapshot.
+The scopes are stored in a context variable, so they propagate to asyncio tasks and asgiref threads.
+Connections call `active_scope` before they take a snapshot.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from raftdjango.conf import get_settings
 
 
 class Scope:
-    """One level that is in force, with the time when it was entered and the scope around it."""
+    """An active consistency level, with the time it was entered and its enclosing scope."""
 
     __slots__ = ("alias", "entered_at", "level", "outer", "owner")
 
@@ -32,7 +32,7 @@ class Scope:
         self.owner = owner
         self.level = level
         self.alias = alias
-        """The database to which the level applies. None stands for every replicated database."""
+        """The database to which the level applies, or None for all replicated databases."""
         self.entered_at = entered_at
         self.outer = outer
 
@@ -40,42 +40,47 @@ class Scope:
 _innermost: ContextVar[Scope | None] = ContextVar("raftdjango_consistency", default=None)
 
 
-def in_force(alias: str) -> Scope | None:
-    """Return the scope that applies to reads of a database, or None if any snapshot will do."""
+def active_scope(alias: str) -> Scope | None:
+    """Return the scope that applies to reads of a database, or None if its level is local."""
     scope = _innermost.get()
     while scope is not None and scope.alias is not None and scope.alias != alias:
         scope = scope.outer
     if scope is None:
-        scope = _default(get_settings().default_consistency)
+        scope = _default_scope(get_settings().default_consistency)
     return None if scope.level.is_local else scope
 
 
 @functools.lru_cache(maxsize=16)
-def _default(text: str) -> Scope:
+def _default_scope(text: str) -> Scope:
     try:
         level = parse_level(text)
     except ValueError as error:
-        raise ImproperlyConfigured(f"RAFTDJANGO['DEFAULT_CONSISTENCY']: {error}") from error
-    return Scope(level, None, float("-inf"))
+        raise ImproperlyConfigured(
+            f"RAFTDJANGO['DEFAULT_CONSISTENCY'] is invalid: {error}"
+        ) from error
+    return Scope(level, alias=None, entered_at=float("-inf"))
 
 
 def enter(level: Level, alias: str | None, owner: object) -> None:
-    """Put a level in force for one database, or with None for all, until `leave(owner)`."""
+    """Activate a level until `leave(owner)` is called. An alias of None means all databases."""
     _innermost.set(Scope(level, alias, time.monotonic(), _innermost.get(), owner))
 
 
 def leave(owner: object) -> None:
-    """End the innermost scope that this owner has entered."""
+    """Exit the innermost scope that `owner` has entered."""
     _innermost.set(_without(_innermost.get(), owner))
 
 
 def _without(scope: Scope | None, owner: object) -> Scope | None:
-    """Return the chain of scopes without the innermost one of this owner.
+    """Return the chain of scopes with the innermost scope of `owner` removed.
 
-    That need not be the innermost of all, since a generator may leave its scope inside another.
+    That scope may be in the middle of the chain, because a generator can exit its scope while
+    another scope is active.
     """
-    if scope is None or scope.owner is owner:
-        return scope.outer if scope is not None else None
+    if scope is None:
+        return None
+    if scope.owner is owner:
+        return scope.outer
     return Scope(
         scope.level, scope.alias, scope.entered_at, _without(scope.outer, owner), scope.owner
     )

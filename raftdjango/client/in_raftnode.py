@@ -1,4 +1,4 @@
-"""Tells whether the calling code runs inside `manage.py raftnode`."""
+"""Detects whether the calling code is running inside `manage.py raftnode`."""
 
 from __future__ import annotations
 
@@ -6,16 +6,17 @@ import sys
 import threading
 
 
-def waits_for_itself() -> bool:
-    """Return whether this thread will run the raftnode, so that waiting for the node would hang.
+def is_raftnode_main_thread() -> bool:
+    """Return whether this is the main thread of `manage.py raftnode`.
 
-    Django imports the project and calls each `AppConfig.ready()` before it runs a command.
+    Project code can run in this thread before the raftnode starts, because Django first imports
+    the project and calls each `AppConfig.ready()`. Waiting for the raftnode there would deadlock.
     """
     is_main = threading.current_thread() is threading.main_thread()
     return is_main and sys.argv[1:2] == ["raftnode"]
 
 
-def starts_replica() -> bool:
+def is_replica_command() -> bool:
     """Return whether this process is `manage.py raftnode --follow`."""
-    options = [each.partition("=")[0] for each in sys.argv[2:]]
+    options = [argument.partition("=")[0] for argument in sys.argv[2:]]
     return sys.argv[1:2] == ["raftnode"] and "--follow" in options

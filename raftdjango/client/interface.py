@@ -1,4 +1,4 @@
-"""The operations that a worker can ask of its raftnode, and their results."""
+"""The interface between an application process and its raftnode, with its results and errors."""
 
 from __future__ import annotations
 
@@ -14,65 +14,80 @@ if TYPE_CHECKING:
     from raftdjango.wire.status import Status
 
 INTERRUPTED = (
-    "A signal handler used the database connection while that waited for the raftnode, so this "
-    "call was refused. Set a flag in the handler, and write after it has returned."
+    "A signal handler used the database connection while it was waiting for the raftnode, so this "
+    "call was rejected. Set a flag in the handler instead, and write after the handler returns."
 )
 NOTHING_WRITTEN = "Nothing was written: "
-"""The start of a message about a write that certainly failed. Raftnodes use the same words."""
+"""The prefix of error messages for writes that definitely failed.
+
+Do not reword it. Raftnodes send the same prefix, and clients of all supported releases match on it.
+"""
 
 
-def not_reached(
+def as_sentence(text: str) -> str:
+    """Capitalize the text, and add a final period if it is missing.
+
+    This is necessary because older raftnodes send their messages as lowercase clauses.
+    """
+    text = text[:1].upper() + text[1:]
+    if text and not text.endswith((".", "?", "!")):
+        return f"{text}."
+    return text
+
+
+def unavailable_error(
     reason: str,
     *,
     has_remedy: bool,
     prefix: str = NOTHING_WRITTEN,
     kind: type[ClusterUnavailable] = ClusterUnavailable,
 ) -> ClusterUnavailable:
-    """Return the error for a request that no raftnode has answered."""
+    """Return the exception for a request to which no raftnode responded."""
     error = kind(prefix + reason)
     error._reason = reason, has_remedy
     return error
 
 
-def reason_of(error: Exception) -> tuple[str, bool]:
-    """Return why a request failed, in words that also fit one that was no write.
+def failure_reason(error: Exception) -> tuple[str, bool]:
+    """Return the reason why a request failed, and whether that reason includes a remedy.
 
-    The second value is True if those words name the remedy, so that no general advice is needed.
+    The reason omits the prefix added by `unavailable_error`, so it also suits read-only requests.
     """
-    known = error._reason if isinstance(error, ClusterUnavailable) else None
-    return known or (str(error), False)
+    if isinstance(error, ClusterUnavailable) and error._reason is not None:
+        return error._reason
+    return str(error), False
 
 
 class LockedOut(Exception):
-    """The leader did not append a proposal, because another transaction holds a lock it needs."""
+    """A proposal was not appended because another transaction holds a conflicting lock."""
 
 
 @immutable
 class Outcome:
-    """The result of a proposal. A client returns it once the local database has applied it."""
+    """The result of a proposal, available once the proposal has been applied locally."""
 
     apply_result: ApplyResult
     log_index: int
     winner_index: int = 0
-    """After a conflict, a hint: the log index from which the local database shows the winner."""
+    """After a conflict, a hint for the log index at which the winning write becomes visible."""
 
 
 class NodeClient(Protocol):
-    """A client of the local raftnode. Each database connection has its own, for one thread."""
+    """A single-threaded client for the local raftnode. Each database connection has its own."""
 
     transaction_bytes_max: int
-    """The size of the largest encoded command that the node accepts."""
+    """Maximum size of an encoded command that the node accepts."""
 
     def cluster_time_ms(self) -> int:
-        """Return an estimate of the current cluster time, from which to compute `expires_at_ms`.
+        """Return an estimate of the current cluster time, for computing `expires_at_ms`.
 
         If the node has just started, wait until it has caught up, or raise `ClusterUnavailable`.
         """
 
     def format_version(self) -> int:
-        """Return the cluster's level, as far as this node has applied the log.
+        """Return the cluster's format version as of this node's last applied entry.
 
-        The level limits what a proposal may contain: see docs/internals/formats.md.
+        The format version limits what a proposal may contain. See docs/internals/formats.md.
         """
 
     def propose(
@@ -86,46 +101,46 @@ class NodeClient(Protocol):
     ) -> Outcome:
         """Propose a command, and wait until this node has applied its entry.
 
-        If the node restarts before the timeout, propose it again under the same id. Raise
-        `ClusterUnavailable`, `CommitUncertain` or `TransactionTooLarge` on failure. With
-        `fail_if_locked`, raise `LockedOut` if another transaction holds a lock that it needs.
+        If the node restarts before the timeout, resend the proposal with the same id. Raise
+        `ClusterUnavailable`, `CommitUncertain` or `TransactionTooLarge` on failure. If
+        `fail_if_locked` is true, raise `LockedOut` if another transaction holds a conflicting lock.
 
-        A `patient` call also waits for as long as the node is applying committed entries. Its
-        timeout begins anew whenever the node says so.
+        If `patient` is true, restart the timeout whenever the node reports that it is still
+        applying committed entries.
         """
 
     def refresh(self, *, timeout_s: float) -> int:
-        """Wait until this node has applied all that is committed now. Return its applied index."""
+        """Wait until this node has applied all committed entries, and return its applied index."""
 
     def lock(self, take: LockRequest, *, timeout_s: float) -> LockState:
-        """Request row locks or the write lock, as `wire/application.proto` describes.
+        """Request row locks or the write lock, as described in `wire/application.proto`.
 
-        Raise `ClusterUnavailable` if no raftnode answers in time, or if it accepts no writes.
+        Raise `ClusterUnavailable` if the raftnode does not respond in time or is rejecting writes.
         """
 
     def keep(self, token: bytes) -> LockState:
-        """Tell the node that the holder of the write lock is alive, and return the lock's state.
+        """Send a keep-alive for the write lock, and return the state of the lock.
 
-        The call may come from another client than the one that requested the lock.
+        Any client may call this method, not just the client that requested the lock.
         """
 
     def unlock(self, token: bytes, *, keep_rows: bool = False) -> None:
-        """Release the locks of a transaction whose proposal has not released them."""
+        """Release a transaction's locks, unless its proposal has already released them."""
 
     def note(self, note: LockEvent) -> None:
-        """Have the next request tell the node of an event that it counts for operators."""
+        """Queue an event for the node's activity statistics. It is sent with the next request."""
 
     def resolve(self, uncertain: CommitToken, *, timeout_s: float) -> bool | None:
-        """Find out whether a proposal from any node was applied: see `CommitUncertain.resolve`."""
+        """Determine whether a proposal from any node was applied. See `CommitUncertain.resolve`."""
 
     def status(self, *, timeout_s: float, of_member: bool = False) -> Status:
-        """Return the node's status, as `raftctl status --json` prints it.
+        """Return the node's status, as printed by `raftctl status --json`.
 
-        With `of_member`, a replica returns that of the member to which it passes its writes.
+        If `of_member` is true, a replica returns the status of the member that receives its writes.
         """
 
     def activity(self, *, timeout_s: float) -> dict[str, Any]:
-        """Return the last hour's writes, which `ops/health/activity.py` reads."""
+        """Return the write activity of the last hour, for use by `ops/health/activity.py`."""
 
     def close(self) -> None:
         """Release the connection. The client reconnects if it is used again."""

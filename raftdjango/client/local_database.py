@@ -1,7 +1,7 @@
 """Reads the cluster id and the stored outcomes from this machine's database file.
 
-Each function opens a read-only connection of its own and closes it at once, so that it is
-independent of the worker's transaction.
+Each function uses its own short-lived, read-only connection, so it is independent of any
+transaction that the application process has open.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ if TYPE_CHECKING:
 
 
 def connect_read_only(path: Path) -> sqlite3.Connection:
-    """Open a connection that cannot write, and does not create a missing file."""
+    """Open a read-only connection. If the file does not exist, it is not created."""
     uri = f"{path.absolute().as_uri()}?mode=ro"
     return sqlite3.connect(uri, uri=True, isolation_level=None, timeout=5.0)
 
 
 def local_state(path: Path) -> AppliedState | None:
-    """Return the database's applied state, or None if it is missing, unreadable or has none."""
+    """Return the database's applied state, or None if the state is missing or unreadable."""
     if not path.exists():
         return None
     try:
@@ -38,7 +38,7 @@ def local_state(path: Path) -> AppliedState | None:
 
 
 def has_project_tables(path: Path) -> bool:
-    """Return whether the database has tables of the project. One that cannot be read may have."""
+    """Return whether the database contains project tables. Assume it does if it is unreadable."""
     if not path.exists():
         return False
     try:
@@ -48,52 +48,61 @@ def has_project_tables(path: Path) -> bool:
         return True
 
 
-def not_adopted(path: Path) -> str:
-    """Return instructions if the file has tables but belongs to no cluster, or an empty string.
+def adoption_instructions(path: Path) -> str | None:
+    """Return an error message with instructions if the file must be adopted, otherwise None.
 
-    Raise `sqlite3.Error` if the file cannot be read.
+    A file must be adopted if it contains tables but does not belong to a cluster. Raise
+    `sqlite3.Error` if the file cannot be read.
+
+    System check W023 splits the message at "The file was not modified." to obtain its hint.
     """
     if not path.exists():
-        return ""
+        return None
     try:
         with closing(connect_read_only(path)) as connection:
             state = read_state(connection, any_format_version=True)
             tables = project_tables_and_views(connection)
     except sqlite3.OperationalError as error:
-        # Only an ordinary file has a rollback journal. A killed `raftctl adopt` may leave one.
+        # Replicated databases never use a rollback journal, so this is a plain SQLite file. Such a
+        # journal can be left behind if `raftctl adopt` is killed.
         if getattr(error, "sqlite_errorcode", 0) != sqlite3.SQLITE_READONLY_ROLLBACK:
             raise
         return (
-            f"Database file {path} has an unfinished transaction and belongs to no cluster; "
-            f"nothing was changed in it. {_how_to_adopt(path)}"
+            f"Database file {path} has an unfinished transaction and does not belong to a cluster. "
+            f"The file was not modified. {_how_to_adopt(path)}"
         )
     if not tables or (state is not None and state.applied_index):
-        return ""
-    shown = ", ".join(sorted(tables)[:5]) + (", ..." if len(tables) > 5 else "")
+        return None
+    table_names = ", ".join(sorted(tables)[:5])
+    if len(tables) > 5:
+        table_names += ", ..."
     return (
-        f"Database file {path} holds tables ({shown}) but belongs to no cluster; nothing was "
-        f"changed in it. {_how_to_adopt(path)}"
+        f"Database file {path} contains tables ({table_names}) but does not belong to a cluster. "
+        f"The file was not modified. {_how_to_adopt(path)}"
     )
 
 
 def _how_to_adopt(path: Path) -> str:
+    command = raftctl("adopt", path)
     if not lists_several_nodes():
         return (
-            f"Stop what uses it, and make it the cluster's: {raftctl('adopt', path)}. That keeps the "
-            f"original as {path.name}.before."
+            f"Stop all processes that use the file, and then run '{command}' to import it into "
+            f"the cluster. The original is kept as {path.name}.before."
         )
     return (
-        f"Stop what uses it. Move it away, for instance to {path.name}.before, and if there is a "
-        f"{path.name}-wal, which has its last writes, that to {path.name}.before-wal. Start the "
-        f"raftnodes, and make it the cluster's: {raftctl('adopt', path)} {path}.before"
+        f"Stop all processes that use the file, and rename it, for example to {path.name}.before. "
+        f"If {path.name}-wal exists, rename it to {path.name}.before-wal, because it contains the "
+        "most recent writes. Then start the raftnodes and import the file into the cluster with: "
+        f"{command} {path}.before"
     )
 
 
 def local_outcome(path: Path, proposal_id: bytes) -> tuple[ApplyResult | None, AppliedState | None]:
-    """Return a proposal's stored verdict and the applied state, both from one snapshot."""
+    """Return a proposal's stored apply result and the applied state, from the same snapshot."""
     with closing(connect_read_only(path)) as connection:
         connection.execute("BEGIN")
-        found = stored_outcome(connection, proposal_id)
+        outcome = stored_outcome(connection, proposal_id)
         state = read_state(connection, any_format_version=True)
         connection.execute("ROLLBACK")
-    return (found[0] if found else None), state
+    apply_result = outcome[0] if outcome else None
+    return apply_result, state

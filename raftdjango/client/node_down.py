@@ -1,10 +1,10 @@
-"""Decides whether a worker that cannot reach its raftnode should keep waiting.
+"""Decides whether a client that cannot reach its raftnode should keep waiting.
 
-* A raftnode that is being restarted is back within seconds. The worker waits, so no write fails.
-* A raftnode that was never started will not come. The worker gives up after `GRACE_S`, so that the
-  user need not wait for the whole timeout.
-* A raftnode of another user is not accessible, and a raftnode that is starting cannot wait for
-  itself. Windows has no raftnode. In these cases the worker gives up at once.
+* A raftnode that is restarting comes back within seconds. The client waits, so that no write fails.
+* If the raftnode was never started, the client gives up after `GRACE_S`, so that the user does not
+  have to wait for the full timeout.
+* The client gives up immediately if waiting cannot help: the raftnode belongs to another user, the
+  client is running in the thread that is about to start the raftnode, or the platform is Windows.
 """
 
 from __future__ import annotations
@@ -15,9 +15,8 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from raftdjango.client.in_raftnode import waits_for_itself
+from raftdjango.client.in_raftnode import is_raftnode_main_thread
 from raftdjango.fileio.permissions import (
-    SAME_USER_ADVICE,
     current_user_name,
     first_inaccessible,
     inaccessible_reason,
@@ -31,72 +30,76 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.client")
 
 GRACE_S = 5.0
-"""How long a worker waits for a missing raftnode. This covers a supervisor's pause."""
+"""How long a client waits for a missing raftnode. This covers a supervisor's restart delay."""
 RESTART_S = 60.0
-"""A raftnode that stopped less than this long ago is assumed to be restarting, and is waited for.
+"""A raftnode that stopped less than this long ago is assumed to be restarting.
 
-A large project may take long to import on a busy machine.
+The value is generous because importing a large project can be slow on a busy machine.
 """
 WARNING_S = 1.0
-"""After this long, the worker logs what it is waiting for."""
-
+"""The client logs a warning after it has waited this long for a missing raftnode."""
 
 OWN_PROCESS = (
-    "this is the raftnode's own process, which takes writes and fresh reads only once it has "
-    "started"
+    "This code is running in the raftnode's own process, which cannot handle writes or consistent "
+    "reads until it has finished starting."
 )
 
 
-def other_user(socket: Path, database: Path) -> str:
-    """Return an explanation if file permissions lock this process out, or an empty string."""
+def permission_problem(socket: Path, database: Path) -> str | None:
+    """Return an error message if this process lacks permission to use the socket or database."""
     for path in (socket, database):
-        if place := first_inaccessible(path):
-            me, owner = current_user_name(), owner_of(socket.parents[1]) or owner_of(place)
-            if owner == me:
-                return inaccessible_reason(place).removesuffix(".")
-            advice = SAME_USER_ADVICE.removesuffix(".")
-            return f"this process runs as {me}, the raftnode as {owner}. {advice}"
-    return ""
+        if inaccessible_path := first_inaccessible(path):
+            user = current_user_name()
+            owner = owner_of(socket.parents[1]) or owner_of(inaccessible_path)
+            if owner == user:
+                return inaccessible_reason(inaccessible_path)
+            return (
+                f"This process runs as {user}, but the raftnode runs as {owner}. "
+                "Run both as the same user."
+            )
+    return None
 
 
-def never_answers(socket: Path, database: Path) -> str:
-    """Return an explanation if no raftnode can ever answer this thread, or an empty string."""
+def permanent_problem(socket: Path, database: Path) -> str | None:
+    """Return an error message if this thread will never be able to reach a raftnode."""
     if not IS_UNIX:
-        return UNIX_REQUIRED.removesuffix(".")
-    return OWN_PROCESS if waits_for_itself() else other_user(socket, database)
+        return UNIX_REQUIRED
+    if is_raftnode_main_thread():
+        return OWN_PROCESS
+    return permission_problem(socket, database)
 
 
-def not_served(socket: Path, alias: str) -> str:
-    """Return an explanation if a raftnode answers, but only for other databases, or else ""."""
-    for other in set(socket.parents[1].glob(f"*/{socket.name}")) - {socket}:
+def unserved_database_problem(socket: Path, alias: str) -> str | None:
+    """Return an error message if a raftnode is running but serves only other databases."""
+    for other_socket in set(socket.parents[1].glob(f"*/{socket.name}")) - {socket}:
         with suppress(OSError), sockets.socket(sockets.AF_UNIX) as probe:
             probe.setblocking(False)  # noqa: FBT003
-            if probe.connect_ex(str(other)) == 0:
+            if probe.connect_ex(str(other_socket)) == 0:
                 return (
-                    f"this machine's raftnode runs, but does not serve the database {alias!r}; "
-                    "restart it on every machine with the present settings and without "
-                    "--database: manage.py raftnode"
+                    "This machine's raftnode is running, but does not serve the database "
+                    f"{alias!r}. Restart 'manage.py raftnode' on every machine, with the current "
+                    "settings and without --database."
                 )
-    return ""
+    return None
 
 
 class NodeAbsence:
-    """Tracks for how long there has been no sign of a raftnode during one request."""
+    """Tracks how long the raftnode has been missing during one request."""
 
-    def __init__(self, socket: Path, lock: Path, *, worth_a_warning: bool) -> None:
+    def __init__(self, socket: Path, lock: Path, *, should_warn: bool) -> None:
         self._socket = socket
         self._lock = lock
         self._since: float | None = None
-        self._should_warn = worth_a_warning
+        self._should_warn = should_warn
 
     def should_give_up(self, reason: str) -> bool:
-        """Return whether no raftnode can come, or none has shown itself for so long that none will.
+        """Return whether the client should stop waiting for a raftnode.
 
-        `why` describes the latest failure, for the warning.
+        `reason` describes the latest failure, and is included in the warning.
         """
-        if not IS_UNIX or waits_for_itself() or first_inaccessible(self._socket):
+        if not IS_UNIX or is_raftnode_main_thread() or first_inaccessible(self._socket):
             return True
-        if self._is_raftnode_there():
+        if self._may_be_running():
             self._since = None
             return False
         now = time.monotonic()
@@ -104,15 +107,15 @@ class NodeAbsence:
             self._since = now
         if self._should_warn and now - self._since >= WARNING_S:
             self._should_warn = False
-            logger.warning("Waiting: %s", reason)
-        return now - self._since >= GRACE_S and not self._ended_lately()
+            logger.warning("Waiting for the raftnode. %s", reason)
+        return now - self._since >= GRACE_S and not self._exited_recently()
 
-    def _is_raftnode_there(self) -> bool:
+    def _may_be_running(self) -> bool:
         try:
-            # The socket may be left by a killed raftnode, which is expected to come back.
+            # Even a stale socket counts, because a killed raftnode is expected to be restarted.
             if self._socket.exists():
                 return True
-            # Only read the lock file. Locking it would keep out a raftnode that is starting now.
+            # Read the lock file without locking it, which could prevent a raftnode from starting.
             holder = self._lock.read_text(encoding="ascii", errors="replace").strip()
         except FileNotFoundError:
             return False
@@ -120,10 +123,10 @@ class NodeAbsence:
             return True
         return not holder.isdigit() or may_be_alive(int(holder))
 
-    def _ended_lately(self) -> bool:
+    def _exited_recently(self) -> bool:
         try:
-            # File times are wall-clock times. If that clock jumps, a write merely waits for a
-            # longer or shorter time.
+            # File timestamps use the wall clock. A clock jump is harmless here: it only changes
+            # how long a write waits.
             return time.time() - self._lock.stat().st_mtime < RESTART_S  # noqa: TID251
         except OSError:
             return False

@@ -1,7 +1,7 @@
-"""Records which writes a piece of code has made, for `last_write()` and the middleware.
+"""Records the writes made by a block of code, for `last_write()` and the middleware.
 
-Connections report here what they propose, and with what result. Context variables carry the records
-through the threads and tasks of asgiref.
+Connections report their proposals and the results to this module. The records are stored in context
+variables, so they propagate across asgiref's threads and tasks.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class Record(dict[str, int]):
-    """Maps each alias to the log index of the last write inside one `recording()`."""
+    """Maps each alias to the log index of the last write within a `recording()` block."""
 
     def __init__(self, outer: Record | None = None) -> None:
         super().__init__()
@@ -26,22 +26,28 @@ class Record(dict[str, int]):
         self.committed = False
         """Whether a transaction was applied."""
         self.undecided: set[bytes] = set()
-        """The ids of the proposals that are under way, or whose outcome is unknown."""
+        """The ids of the proposals that are in flight or whose outcome is unknown."""
 
     @property
     def may_have_written(self) -> bool:
-        """False only if it is certain that nothing was committed, and that nothing will be."""
+        """Whether a transaction was committed or might still be committed."""
         return self.committed or bool(self.undecided)
 
 
 _record: ContextVar[Record | None] = ContextVar("raftdjango_record", default=None)
-_last: ContextVar[Mapping[str, int]] = ContextVar("raftdjango_last_writes", default={})  # noqa: B039 - never changed
-"""The last write of this task or thread, by alias. asgiref copies it back from awaited threads."""
+_last_writes: ContextVar[Mapping[str, int]] = ContextVar(
+    "raftdjango_last_writes",
+    default={},  # noqa: B039 - never mutated
+)
+"""The log index of the current task's or thread's last write, by alias.
+
+asgiref propagates changes made in an awaited thread back to the caller.
+"""
 
 
 @contextmanager
 def recording() -> Iterator[Record]:
-    """Record the writes inside, including those of threads and tasks that are started there."""
+    """Record the writes made in the block, including by threads and tasks that it starts."""
     record = Record(_record.get())
     token = _record.set(record)
     try:
@@ -52,7 +58,7 @@ def recording() -> Iterator[Record]:
 
 @contextmanager
 def unrecorded() -> Iterator[None]:
-    """Keep the writes inside out of all records, because they change none of the project's data."""
+    """Exclude the block's writes from all records. Use this if they change no project data."""
     token = _record.set(None)
     try:
         yield
@@ -69,38 +75,38 @@ def _records() -> Iterator[Record]:
 
 @contextmanager
 def proposing(proposal_id: bytes) -> Iterator[None]:
-    """Mark a proposal as undecided until the code inside has learnt its outcome."""
+    """Mark a proposal as undecided until the block has determined its outcome."""
     records = list(_records())
     for record in records:
         record.undecided.add(proposal_id)
     try:
         yield
     except (ClusterUnavailable, TransactionTooLarge, LockedOut):
-        _decided(records, proposal_id)
+        _mark_decided(records, proposal_id)
         raise
-    # After any other error, such as `CommitUncertain` or an interruption, it stays undecided.
-    _decided(records, proposal_id)
+    # Any other exception, such as `CommitUncertain` or an interrupt, leaves the proposal undecided.
+    _mark_decided(records, proposal_id)
 
 
-def _decided(records: list[Record], proposal_id: bytes) -> None:
+def _mark_decided(records: list[Record], proposal_id: bytes) -> None:
     for record in records:
         record.undecided.discard(proposal_id)
 
 
-def note_commit() -> None:
+def record_commit() -> None:
     """Record that a transaction was applied."""
     for record in _records():
         record.committed = True
 
 
-def note_write(alias: str, log_index: int) -> None:
+def record_write(alias: str, log_index: int) -> None:
     """Record the log index of a write-set that a connection has proposed."""
     for record in _records():
         record[alias] = max(log_index, record.get(alias, 0))
-    _last.set({**_last.get(), alias: log_index})
+    _last_writes.set({**_last_writes.get(), alias: log_index})
 
 
-def last_noted(alias: str) -> int:
-    """Return the log index of the last write of this task or thread, or 0 if it has made none."""
+def last_write_index(alias: str) -> int:
+    """Return the log index of this task's or thread's last write, or 0 if there is none."""
     record = _record.get()
-    return max(_last.get().get(alias, 0), record.get(alias, 0) if record is not None else 0)
+    return max(_last_writes.get().get(alias, 0), record.get(alias, 0) if record is not None else 0)

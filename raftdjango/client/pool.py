@@ -1,8 +1,8 @@
-"""Keeps connections to the raftnode open for the next HTTP request of this process.
+"""A per-process pool of raftnode connections, which are reused across HTTP requests.
 
 By default, and always under ASGI, Django closes its database connection after each request.
-Reconnecting to the raftnode costs the worker and the node as much as a write does. Reusing the
-connection gives about 30 % more rows per second when each request makes one write.
+Reconnecting to the raftnode is as expensive as a write, for both the client and the node. Reusing
+the connection increases throughput by about 30% when each request makes one write.
 """
 
 from __future__ import annotations
@@ -19,40 +19,42 @@ if TYPE_CHECKING:
     from raftdjango.client.stream import Stream
 
 STREAMS_MAX = 8
-"""The most idle connections that a process keeps for each database."""
+"""Maximum number of idle connections per database in each process."""
 IDLE_S_MAX = 60.0
-"""A connection is dropped after this long, because its cluster time may have drifted."""
+"""Idle connections are closed after this time, because their cluster time may have drifted."""
 
 
 class IdleConnection(NamedTuple):
-    """A connection that has completed the hello, with what the node last reported on it."""
+    """A connection that has completed the handshake, and the node's last reported state."""
 
     stream: Stream
     transaction_bytes_max: int
-    level: int
+    format_version: int
     cluster_time_ms: int
     cluster_time_at: float
     time_may_lag: bool
 
 
-_kept: dict[Hashable, deque[IdleConnection]] = {}
-"""The idle connections by database. A lock could deadlock a signal handler or a forked child."""
+_pools: dict[Hashable, deque[IdleConnection]] = {}
+"""The idle connections of each database.
+
+Access is not guarded by a lock, which could deadlock a signal handler or a forked child."""
 
 
 def keep(key: Hashable, idle: IdleConnection) -> None:
-    """Put a connection without pending requests into the pool, or close it if the pool is full."""
-    kept = _kept.setdefault(key, deque())
-    if len(kept) < STREAMS_MAX:
-        kept.append(idle)
+    """Return an idle connection to the pool, or close it if the pool is full."""
+    connections = _pools.setdefault(key, deque())
+    if len(connections) < STREAMS_MAX:
+        connections.append(idle)
     else:
         idle.stream.close()
 
 
 def take(key: Hashable) -> IdleConnection | None:
-    """Remove and return the newest connection that is still usable, if there is one."""
+    """Remove and return the newest usable connection, or None if there is none."""
     while True:
         try:
-            idle = _kept[key].pop()
+            idle = _pools[key].pop()
         except LookupError:
             return None
         is_recent = time.monotonic() - idle.cluster_time_at < IDLE_S_MAX
@@ -64,10 +66,10 @@ def take(key: Hashable) -> IdleConnection | None:
 def close_all() -> None:
     """Close all idle connections. This runs at exit and in a forked child.
 
-    While a child has a copy of a socket, the node cannot see the parent close it.
+    As long as a child holds an inherited socket, the node cannot detect that the parent closed it.
     """
-    while _kept:
-        for idle in _kept.popitem()[1]:
+    while _pools:
+        for idle in _pools.popitem()[1]:
             idle.stream.close()
 
 

@@ -1,8 +1,8 @@
-"""The client that talks to this machine's raftnode over the worker socket.
+"""The client that communicates with this machine's raftnode over the application socket.
 
-Each client has one blocking connection. If the raftnode goes away, the client reconnects until the
-deadline and repeats its request under the same proposal id. It then raises `ClusterUnavailable`
-only if no raftnode can have accepted the proposal, and `CommitUncertain` otherwise.
+Each client has one blocking connection. If the connection is lost, the client reconnects and
+resends its request with the same proposal id until the deadline. After the deadline, it raises
+`ClusterUnavailable` if no raftnode can have accepted the proposal, and `CommitUncertain` otherwise.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import threading
 import time
 from collections import deque
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -25,11 +26,18 @@ from raftdjango.client.interface import (
     NOTHING_WRITTEN,
     LockedOut,
     Outcome,
-    not_reached,
-    reason_of,
+    as_sentence,
+    failure_reason,
+    unavailable_error,
 )
 from raftdjango.client.local_database import local_outcome, local_state
-from raftdjango.client.node_down import GRACE_S, NodeAbsence, never_answers, not_served, other_user
+from raftdjango.client.node_down import (
+    GRACE_S,
+    NodeAbsence,
+    permanent_problem,
+    permission_problem,
+    unserved_database_problem,
+)
 from raftdjango.client.starter import Starter
 from raftdjango.client.stream import ConnectionLost, Stream
 from raftdjango.conf import database_path, get_settings, group_of
@@ -49,18 +57,19 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from raftdjango.conf import Settings
+    from raftdjango.system_tables.schema import AppliedState
     from raftdjango.wire.status import Status
 
 PROTOCOL_VERSION = 1
 RECONNECT_S_MIN = 0.01
 RECONNECT_S_MAX = 0.5
-ANSWER_GRACE_S = 1.0
-"""How long the client waits beyond a deadline, because the node answers only at the deadline."""
+RESPONSE_GRACE_S = 1.0
+"""Extra time to wait after a deadline, because the node may respond only at the deadline."""
 UNLOCK_S = 0.001
-"""The timeout for unlocking. It is tiny because a raftnode that is gone has no locks to release."""
+"""Timeout for releasing locks. It is very short because a stopped raftnode holds no locks."""
 STARTS_MAX = 3
-"""How many raftnodes one request starts. Its own entry may be what ends them."""
-NOTES_MAX = 16
+"""Maximum number of raftnode starts per request, in case the request itself crashes the node."""
+QUEUED_EVENTS_MAX = 16
 
 NEEDS_NO_START = frozenset({"get_status", "keep_lock", "unlock"})
 
@@ -76,15 +85,28 @@ class UnknownOutcome(Exception):
 
 
 class NoRaftnode(ConnectionLost):
-    """No connection could be opened. The message says why, and what to do."""
+    """The client could not connect. The message includes the reason and a remedy."""
 
 
 class NotRunning(ClusterUnavailable):
-    """No raftnode runs, and the request is not one that starts it."""
+    """No raftnode is running, and this type of request does not start a raftnode on demand."""
+
+
+@dataclass(slots=True)
+class _RetryState:
+    """The state that is carried over between attempts to send one request."""
+
+    timeout_s: float
+    deadline: float
+    absence: NodeAbsence | None = None
+    pause_s: float = RECONNECT_S_MIN
+    maybe_accepted: bool = False
+    """Whether a raftnode may have accepted the request in an earlier attempt."""
+    starts: int = 0
 
 
 class SocketClient:
-    """The `NodeClient` for a real raftnode. It serves one thread at a time."""
+    """The `NodeClient` for a real raftnode. It handles one request at a time."""
 
     def __init__(
         self,
@@ -97,9 +119,9 @@ class SocketClient:
     ) -> None:
         """Prepare a client for a database alias, without connecting yet.
 
-        `settings` and `database` default to those of the alias. With `pooled`, `close` leaves the
-        connection open for the next pooled client in this process. With a `starter`, a request
-        that needs a raftnode starts one.
+        `settings` and `database` default to the project's configuration for the alias. If `pooled`
+        is true, `close` leaves the connection open for the next pooled client in this process. If
+        `starter` is given, the client starts a raftnode on demand.
         """
         settings = settings or get_settings()
         self._alias = alias
@@ -113,25 +135,26 @@ class SocketClient:
         self._stream: Stream | None = None
         self._pool_key = (self._directory, self._group, str(self._database)) if pooled else None
         self._tokens: set[bytes] = set()
-        """The transactions that may hold locks. `close` disconnects to release those locks."""
-        self._notes: deque[application_pb2.LockEvent] = deque(maxlen=NOTES_MAX)
+        """The transactions that may hold locks. `close` releases their locks by disconnecting."""
+        self._events: deque[application_pb2.LockEvent] = deque(maxlen=QUEUED_EVENTS_MAX)
         self._lock = threading.RLock()
-        self._is_busy = self._was_interrupted = False
+        self._is_busy = False
+        self._was_interrupted = False
         self._cluster_time_ms = 0
         self._cluster_time_at = 0.0
         self._time_may_lag = False
-        self._level = 1
+        self._format_version = 1
         self.transaction_bytes_max = settings.transaction_bytes_max
-        if reason := other_user(self._path, self._database):
-            raise not_reached(f"{reason}.", has_remedy=True)
+        if reason := permission_problem(self._path, self._database):
+            raise unavailable_error(reason, has_remedy=True)
 
     def cluster_time_ms(self) -> int:
-        """Return the cluster time from the node's last answer, plus the time since that answer."""
+        """Return the cluster time from the node's last response plus the time elapsed since."""
         if not self._cluster_time_at:
-            self._ask_read(None, self._connect_timeout_s)
+            self._read_only_request(None, self._connect_timeout_s)
         if self._time_may_lag:
-            # A deadline or lease that is based on a lagging time could expire at once. A refresh
-            # makes the node learn the right time from the leader.
+            # A deadline or lease based on an outdated cluster time could expire immediately. A
+            # refresh makes the node fetch the current time from the leader.
             self.refresh(timeout_s=self._connect_timeout_s)
         elapsed_ms = int((time.monotonic() - self._cluster_time_at) * 1000)
         return self._cluster_time_ms + elapsed_ms
@@ -139,8 +162,8 @@ class SocketClient:
     def format_version(self) -> int:
         """See `NodeClient.format_version`."""
         if not self._cluster_time_at:
-            self._ask_read(None, self._connect_timeout_s)
-        return self._level
+            self._read_only_request(None, self._connect_timeout_s)
+        return self._format_version
 
     def propose(
         self,
@@ -154,75 +177,83 @@ class SocketClient:
         """See `NodeClient.propose`."""
         if len(command) > self.transaction_bytes_max:
             raise TransactionTooLarge(
-                f"The transaction is {len(command)} bytes long; TRANSACTION_BYTES_MAX is "
-                f"{self.transaction_bytes_max}. Split it, or raise the setting on every node."
+                f"The transaction is {len(command)} bytes long, but TRANSACTION_BYTES_MAX is "
+                f"{self.transaction_bytes_max}. Split the transaction, or increase the setting on "
+                "every node."
             )
         request = application_pb2.Request()
         propose = request.propose
-        propose.proposal_id, propose.command = proposal_id, command
-        propose.fail_if_locked, propose.wait_while_applying = fail_if_locked, wait_while_applying
+        propose.proposal_id = proposal_id
+        propose.command = command
+        propose.fail_if_locked = fail_if_locked
+        propose.wait_while_applying = wait_while_applying
         try:
-            answer = self._request(request, timeout_s)
-        except UnknownOutcome as unknown:
-            raise self._uncertain(proposal_id, command, unknown) from unknown
+            response = self._request(request, timeout_s)
+        except UnknownOutcome as error:
+            raise self._uncertain_error(proposal_id, command, error) from error
         self._tokens.discard(proposal_id)
-        outcome = answer.outcome
-        apply_result = decode_apply_result(outcome.apply_result)
-        if apply_result.kind is ApplyResultKind.EXPIRED:
-            if answer.cluster_time_ms > decode_command(command).expires_at_ms + OUTCOME_GRACE_MS:
-                # An earlier attempt may have been applied, and its outcome pruned since.
-                late = UnknownOutcome("the cluster no longer remembers what became of it.")
-                raise self._uncertain(proposal_id, command, late)
+        outcome = response.outcome
+        result = decode_apply_result(outcome.apply_result)
+        if result.kind is ApplyResultKind.EXPIRED:
+            if response.cluster_time_ms > decode_command(command).expires_at_ms + OUTCOME_GRACE_MS:
+                # An earlier attempt may have been applied, and its outcome may have been pruned.
+                cause = UnknownOutcome("The cluster no longer has a record of the write's outcome.")
+                raise self._uncertain_error(proposal_id, command, cause)
             raise ClusterUnavailable(
-                "Nothing was written: the cluster took the transaction only after its deadline."
+                "Nothing was written: The transaction reached the cluster after its deadline."
             )
-        return Outcome(apply_result, outcome.log_index, outcome.winner_index)
+        return Outcome(result, outcome.log_index, outcome.winner_index)
 
     def refresh(self, *, timeout_s: float, by_entry: bool = False) -> int:
-        """See `NodeClient.refresh`. `by_entry` also advances the database's cluster time."""
+        """See `NodeClient.refresh`.
+
+        If `by_entry` is true, append a log entry, which also advances the database's cluster time.
+        """
         request = application_pb2.Request()
         request.refresh.SetInParent()
         request.refresh.by_entry = by_entry
-        return self._ask_read(request, timeout_s).refreshed.applied_index
+        return self._read_only_request(request, timeout_s).refreshed.applied_index
 
     def lock(
         self, take: application_pb2.LockRequest, *, timeout_s: float
     ) -> application_pb2.LockState:
         """See `NodeClient.lock`."""
         self._tokens.add(take.proposal_id)
-        return self._ask_read(application_pb2.Request(lock=take), timeout_s).lock_state
+        return self._read_only_request(application_pb2.Request(lock=take), timeout_s).lock_state
 
     def keep(self, token: bytes) -> application_pb2.LockState:
         """See `NodeClient.keep`."""
         request = application_pb2.Request()
         request.keep_lock.proposal_id = token
-        return self._ask_read(request, ANSWER_GRACE_S).lock_state
+        return self._read_only_request(request, RESPONSE_GRACE_S).lock_state
 
     def unlock(self, token: bytes, *, keep_rows: bool = False) -> None:
         """See `NodeClient.unlock`."""
         request = application_pb2.Request()
-        request.unlock.proposal_id, request.unlock.keep_rows = token, keep_rows
-        if self._stream is not None:  # Else they have ended with the connection.
+        request.unlock.proposal_id = token
+        request.unlock.keep_rows = keep_rows
+        # If the connection is closed, the node has already released the locks.
+        if self._stream is not None:
             with suppress(OperationalError):
-                self._ask_read(request, UNLOCK_S)
+                self._read_only_request(request, UNLOCK_S)
         if not keep_rows:
             self._tokens.discard(token)
 
     def note(self, note: application_pb2.LockEvent) -> None:
         """See `NodeClient.note`."""
-        self._notes.append(note)
+        self._events.append(note)
 
     def status(self, *, timeout_s: float, of_member: bool = False) -> Status:
         """See `NodeClient.status`."""
         request = application_pb2.Request(get_status=application_pb2.GetStatus(of_member=of_member))
-        status: Status = json.loads(self._ask_read(request, timeout_s).status.json)
+        status: Status = json.loads(self._read_only_request(request, timeout_s).status.json)
         return status
 
     def activity(self, *, timeout_s: float) -> dict[str, Any]:
         """See `NodeClient.activity`."""
         request = application_pb2.Request(get_status=application_pb2.GetStatus(activity=True))
-        facts: dict[str, Any] = json.loads(self._ask_read(request, timeout_s).status.json)
-        return facts
+        report: dict[str, Any] = json.loads(self._read_only_request(request, timeout_s).status.json)
+        return report
 
     def close(self) -> None:
         """See `NodeClient.close`."""
@@ -233,34 +264,47 @@ class SocketClient:
                 self._disconnect()
                 return
             self._stream = None
-            state = self._level, self._cluster_time_ms, self._cluster_time_at, self._time_may_lag
-            pool.keep(
-                self._pool_key, pool.IdleConnection(stream, self.transaction_bytes_max, *state)
+            connection = pool.IdleConnection(
+                stream=stream,
+                transaction_bytes_max=self.transaction_bytes_max,
+                format_version=self._format_version,
+                cluster_time_ms=self._cluster_time_ms,
+                cluster_time_at=self._cluster_time_at,
+                time_may_lag=self._time_may_lag,
             )
+            pool.keep(self._pool_key, connection)
 
     def _reuse_pooled(self) -> None:
-        """Take a connection from the pool, unless this client has one."""
-        if self._stream is None and self._pool_key and (kept := pool.take(self._pool_key)):
-            self._stream, self.transaction_bytes_max, self._level = kept[:3]
-            self._cluster_time_ms, self._cluster_time_at, self._time_may_lag = kept[3:]
+        """Take a connection from the pool, unless this client is already connected."""
+        if self._stream is not None or self._pool_key is None:
+            return
+        connection = pool.take(self._pool_key)
+        if connection is not None:
+            self._stream = connection.stream
+            self.transaction_bytes_max = connection.transaction_bytes_max
+            self._format_version = connection.format_version
+            self._cluster_time_ms = connection.cluster_time_ms
+            self._cluster_time_at = connection.cluster_time_at
+            self._time_may_lag = connection.time_may_lag
 
-    def _ask_read(
+    def _read_only_request(
         self, request: application_pb2.Request | None, timeout_s: float
     ) -> application_pb2.Response:
-        """Send a request that writes nothing, and return the answer."""
+        """Send a request that writes no data, and return the response."""
         try:
             return self._request(request, timeout_s)
-        except UnknownOutcome as unknown:  # A request that writes nothing cannot be uncertain.
-            reason = f"The raftnode did not answer: {unknown}"
-            raise not_reached(reason, has_remedy=unknown.has_remedy, prefix="") from unknown
+        except UnknownOutcome as error:
+            # The request writes no data, so it doesn't matter whether a raftnode accepted it.
+            reason = f"The request to the raftnode failed. {error}"
+            raise unavailable_error(reason, has_remedy=error.has_remedy, prefix="") from error
 
     def _request(
         self, request: application_pb2.Request | None, timeout_s: float
     ) -> application_pb2.Response:
-        """Send a request and return the answer, one request at a time.
+        """Send a request and return the response. Only one request can be in flight at a time.
 
-        Other threads simply wait. A signal handler is refused, because it would wait for
-        the very thread that it has interrupted.
+        Calls from other threads wait. A call from a signal handler raises an error instead, because
+        waiting for the interrupted thread would deadlock.
         """
         with self._lock:
             self._was_interrupted = self._is_busy
@@ -268,94 +312,118 @@ class SocketClient:
                 raise OperationalError(INTERRUPTED)
             try:
                 self._is_busy = True
-                while self._notes and request is not None:
-                    request.lock_events.append(self._notes.popleft())
-                answer = self._request_with_retries(request, timeout_s)
+                while self._events and request is not None:
+                    request.lock_events.append(self._events.popleft())
+                response = self._request_with_retries(request, timeout_s)
             finally:
                 self._is_busy = False
-            if self._was_interrupted and not answer.HasField("outcome"):
-                # The handler's error has marked the open transaction for rollback. Without this
-                # error Django would roll it back silently.
+            if self._was_interrupted and not response.HasField("outcome"):
+                # The error in the signal handler has marked the open transaction for rollback.
+                # Raise here too, because Django would otherwise roll it back silently.
                 raise OperationalError(INTERRUPTED)
-            return answer
+            return response
 
     def _request_with_retries(
         self, request: application_pb2.Request | None, timeout_s: float
     ) -> application_pb2.Response:
-        """Repeat a request until it is answered or the time is up, and reconnect as needed.
+        """Retry a request until it receives a response or times out, reconnecting as needed.
 
-        If `request` is None, only connect. Raise `UnknownOutcome` if a raftnode may have accepted
-        the request. Otherwise raise `ClusterUnavailable`, and do so early if no raftnode runs.
+        If `request` is None, only connect. On failure, raise `UnknownOutcome` if a raftnode may
+        have accepted the request. Otherwise, raise `ClusterUnavailable`, without waiting for the
+        full timeout if no raftnode is running.
         """
-        deadline = time.monotonic() + timeout_s
-        absence = None
-        pause = RECONNECT_S_MIN
-        maybe_taken = False
-        starts = 0
+        retry = _RetryState(timeout_s, deadline=time.monotonic() + timeout_s)
         while True:
-            sent = has_remedy = False
+            was_sent = False
+            has_remedy = False
             try:
-                stream = self._connected(deadline, maybe_taken=maybe_taken)
+                stream = self._connect(retry.deadline, maybe_accepted=retry.maybe_accepted)
                 if request is None:
                     return application_pb2.Response()
-                request.timeout_ms = max(1, int((deadline - time.monotonic()) * 1000))
-                _forbid_sending_back(request, maybe_taken=maybe_taken)
-                sent = True
-                # The node answers an optional lock request promptly, even if it must wait.
-                answer_by = time.monotonic() if request.lock.optional else deadline
-                answer = self._ask(stream, request, answer_by + ANSWER_GRACE_S)
-                while (body := answer.WhichOneof("body")) == "applying":
-                    deadline, absence = time.monotonic() + timeout_s, None
-                    answer = self._note_time(stream.next_answer(deadline + ANSWER_GRACE_S))
-                if body != "error":
-                    return answer
-                reason = self._handle_refusal(answer.error, maybe_taken=maybe_taken)
-            except ConnectionLost as lost:
+                _prepare_attempt(request, retry)
+                was_sent = True
+                response = self._send_attempt(stream, request, retry)
+                if response.WhichOneof("body") != "error":
+                    return response
+                reason = self._handle_rejection(response.error, maybe_accepted=retry.maybe_accepted)
+            except ConnectionLost as error:
                 self._disconnect()
-                maybe_taken = maybe_taken or sent
-                reason, has_remedy = str(lost), isinstance(lost, NoRaftnode)
+                if was_sent:
+                    retry.maybe_accepted = True
+                reason = str(error)
+                has_remedy = isinstance(error, NoRaftnode)
             except LockedOut:
                 raise
             except BaseException:
-                self._disconnect()  # The connection may be in the middle of a frame.
+                self._disconnect()  # A frame may have been only partially sent or received.
                 raise
-            if starts < STARTS_MAX and (took_s := self._start(request, timeout_s, maybe_taken)):
-                starts, deadline = starts + 1, deadline + took_s
-            left = deadline - time.monotonic()
-            absence = absence or NodeAbsence(
-                self._path, self._lock_path, worth_a_warning=timeout_s > GRACE_S
-            )
-            is_gone = absence.should_give_up(reason)
-            if left <= 0 or (is_gone and not maybe_taken):
-                break
-            time.sleep(min(left, pause * (0.5 + random.random())))  # noqa: S311 - jitter
-            pause = min(pause * 2, RECONNECT_S_MAX)
-        raise (UnknownOutcome if maybe_taken else not_reached)(reason, has_remedy=has_remedy)
+            if not self._wait_for_retry(request, retry, reason):
+                raise _failure(reason, has_remedy=has_remedy, maybe_accepted=retry.maybe_accepted)
 
-    def _start(
-        self,
-        request: application_pb2.Request | None,
-        timeout_s: float,
-        maybe_taken: bool,  # noqa: FBT001
-    ) -> float:
-        """Start a raftnode if none runs and this client may. Return how long that took, or 0."""
-        if self._starter is None or timeout_s <= 0 or never_answers(self._path, self._database):
+    def _send_attempt(
+        self, stream: Stream, request: application_pb2.Request, retry: _RetryState
+    ) -> application_pb2.Response:
+        """Send the request once, and extend the deadline while the node reports progress."""
+        # The node responds promptly to an optional lock request, even if the request is queued.
+        respond_by = time.monotonic() if request.lock.optional else retry.deadline
+        response = self._round_trip(stream, request, respond_by + RESPONSE_GRACE_S)
+        while response.WhichOneof("body") == "applying":
+            retry.deadline = time.monotonic() + retry.timeout_s
+            retry.absence = None
+            response = stream.next_answer(retry.deadline + RESPONSE_GRACE_S)
+            self._record_cluster_state(response)
+        return response
+
+    def _wait_for_retry(
+        self, request: application_pb2.Request | None, retry: _RetryState, reason: str
+    ) -> bool:
+        """Start a raftnode if necessary, and sleep until the next attempt is due.
+
+        Return False if the client should give up instead.
+        """
+        if retry.starts < STARTS_MAX:
+            startup_s = self._start_raftnode(request, retry)
+            if startup_s:
+                retry.starts += 1
+                retry.deadline += startup_s
+        remaining_s = retry.deadline - time.monotonic()
+        if retry.absence is None:
+            retry.absence = NodeAbsence(
+                self._path, self._lock_path, should_warn=retry.timeout_s > GRACE_S
+            )
+        is_missing = retry.absence.should_give_up(reason)
+        if remaining_s <= 0 or (is_missing and not retry.maybe_accepted):
+            return False
+        jitter = 0.5 + random.random()  # noqa: S311
+        time.sleep(min(remaining_s, retry.pause_s * jitter))
+        retry.pause_s = min(retry.pause_s * 2, RECONNECT_S_MAX)
+        return True
+
+    def _start_raftnode(self, request: application_pb2.Request | None, retry: _RetryState) -> float:
+        """Start a raftnode on demand if possible. Return the time spent waiting for it, or 0."""
+        if (
+            self._starter is None
+            or retry.timeout_s <= 0
+            or permanent_problem(self._path, self._database)
+        ):
             return 0.0
-        # A new node has no locks to keep or release, and looking at a cluster must not start it.
+        # A new node has no locks to renew or release, and a status query must not start a node.
         if request is not None and request.WhichOneof("body") in NEEDS_NO_START:
             if self._starter.is_idle():
-                raise not_reached(self._no_raftnode, has_remedy=True, kind=NotRunning)
+                raise unavailable_error(self._no_raftnode_message, has_remedy=True, kind=NotRunning)
             return 0.0
-        began = time.monotonic()
+        started_at = time.monotonic()
         try:
-            return time.monotonic() - began if self._starter.start() else 0.0
-        except ClusterUnavailable as failure:
-            if maybe_taken:
-                raise UnknownOutcome(reason_of(failure)[0]) from failure
+            has_waited = self._starter.start()
+        except ClusterUnavailable as error:
+            if retry.maybe_accepted:
+                reason, _ = failure_reason(error)
+                raise UnknownOutcome(reason) from error
             raise
+        return time.monotonic() - started_at if has_waited else 0.0
 
-    def _connected(self, deadline: float, *, maybe_taken: bool) -> Stream:
-        """Return the open connection, or open a new one and exchange hello and welcome on it."""
+    def _connect(self, deadline: float, *, maybe_accepted: bool) -> Stream:
+        """Return the existing connection, or open a new connection and perform the handshake."""
         self._reuse_pooled()
         stream = self._stream
         if stream is not None:
@@ -363,130 +431,151 @@ class SocketClient:
                 return stream
             self._disconnect()
         try:
-            stream = self._stream = Stream(self._path, deadline)
-        except ConnectionLost as lost:
-            # The text of a FileNotFoundError would only repeat the path.
-            missing = isinstance(lost.__cause__, FileNotFoundError)
-            reason = self._no_raftnode if missing else f"{self._no_raftnode} ({lost})"
-            cause = never_answers(self._path, self._database) or not_served(self._path, self._alias)
-            raise NoRaftnode(cause or reason) from lost
+            stream = Stream(self._path, deadline)
+        except ConnectionLost as error:
+            raise NoRaftnode(self._describe_connect_failure(error)) from error
+        self._stream = stream
+        self._handshake(stream, deadline, maybe_accepted=maybe_accepted)
+        return stream
+
+    def _describe_connect_failure(self, error: ConnectionLost) -> str:
+        if problem := permanent_problem(self._path, self._database):
+            return problem
+        if problem := unserved_database_problem(self._path, self._alias):
+            return problem
+        # The message of a FileNotFoundError would add no information.
+        if isinstance(error.__cause__, FileNotFoundError):
+            return self._no_raftnode_message
+        return f"{error} {self._no_raftnode_message}"
+
+    def _handshake(self, stream: Stream, deadline: float, *, maybe_accepted: bool) -> None:
+        """Identify this client to the raftnode, and check that the node's release is supported."""
         state = local_state(self._database)
         request = application_pb2.Request()
         request.hello.version = PROTOCOL_VERSION
         request.hello.group = self._group
         request.hello.database = str(self._database)
-        request.hello.cluster_id = (state.cluster_id if state else None) or b""
+        request.hello.cluster_id = _cluster_id(state)
         request.hello.release = __version__
-        ask = partial(self._ask_at_start, stream, deadline, maybe_taken=maybe_taken)
-        answer = ask(request)
-        self.transaction_bytes_max = answer.welcome.transaction_bytes_max
-        release = answer.welcome.release
+        send = partial(self._handshake_request, stream, deadline, maybe_accepted=maybe_accepted)
+        welcome = send(request).welcome
+        self.transaction_bytes_max = welcome.transaction_bytes_max
+        release = welcome.release
         if not release:
-            # Of the releases that do not state their number, only the last has this key.
-            status = ask(application_pb2.Request(get_status=application_pb2.GetStatus())).status
+            # Early releases don't report their version. Only the newest of them has the
+            # "copied_bytes" key in its status.
+            status = send(application_pb2.Request(get_status=application_pb2.GetStatus())).status
             release = LAST_UNANNOUNCED if "copied_bytes" in json.loads(status.json) else ""
         if not is_supported(release):
-            message = too_old("This machine's raftnode", release)
-            raise (UnknownOutcome if maybe_taken else not_reached)(f"{message}.", has_remedy=True)
-        return stream
+            message = as_sentence(too_old("This machine's raftnode", release))
+            raise _failure(message, has_remedy=True, maybe_accepted=maybe_accepted)
 
-    def _ask_at_start(
+    def _handshake_request(
         self,
         stream: Stream,
         deadline: float,
         request: application_pb2.Request,
         *,
-        maybe_taken: bool,
+        maybe_accepted: bool,
     ) -> application_pb2.Response:
-        """Send a request without whose answer the connection is of no use."""
-        answer = self._ask(stream, request, max(deadline, time.monotonic() + ANSWER_GRACE_S))
-        if answer.WhichOneof("body") == "error":
-            raise ConnectionLost(self._handle_refusal(answer.error, maybe_taken=maybe_taken))
-        return answer
+        """Send a handshake request. Raise `ConnectionLost` if it is temporarily rejected."""
+        deadline = max(deadline, time.monotonic() + RESPONSE_GRACE_S)
+        response = self._round_trip(stream, request, deadline)
+        if response.WhichOneof("body") == "error":
+            reason = self._handle_rejection(response.error, maybe_accepted=maybe_accepted)
+            raise ConnectionLost(reason)
+        return response
 
-    def _ask(
+    def _round_trip(
         self, stream: Stream, request: application_pb2.Request, deadline: float
     ) -> application_pb2.Response:
-        return self._note_time(stream.ask(request, deadline))
+        response = stream.ask(request, deadline)
+        self._record_cluster_state(response)
+        return response
 
-    def _note_time(self, answer: application_pb2.Response) -> application_pb2.Response:
-        if time_ms := answer.cluster_time_ms:
-            self._cluster_time_ms, self._time_may_lag = time_ms, answer.time_may_lag
+    def _record_cluster_state(self, response: application_pb2.Response) -> None:
+        if time_ms := response.cluster_time_ms:
+            self._cluster_time_ms = time_ms
+            self._time_may_lag = response.time_may_lag
             self._cluster_time_at = time.monotonic()
-            self._level = max(1, answer.format_version)
-        return answer
+            self._format_version = max(1, response.format_version)
 
-    def _handle_refusal(self, refusal: application_pb2.ErrorResponse, *, maybe_taken: bool) -> str:
-        """Raise the exception for a final refusal. For a temporary one, return the reason.
+    def _handle_rejection(
+        self, rejection: application_pb2.ErrorResponse, *, maybe_accepted: bool
+    ) -> str:
+        """Raise an exception if the rejection is final. If it is temporary, return its reason.
 
-        `maybe_taken` says that a raftnode which has since gone away may have accepted the request.
+        `maybe_accepted` is true if a raftnode may have accepted the request in an earlier attempt.
         """
-        reason, message = refusal.reason, refusal.message
+        reason = rejection.reason
+        message = rejection.message
         if reason == Reason.BUSY:
-            return f"the raftnode is busy: {message}"
+            return f"The raftnode is busy. {as_sentence(message)}"
         if reason == Reason.LOCKED:
-            if not maybe_taken:
+            if not maybe_accepted:
                 raise LockedOut
-            return message
+            return as_sentence(message)
         if reason == Reason.STOPPING:
             self._disconnect()
-            return message
-        if reason == Reason.TOO_LARGE and not maybe_taken:
+            return as_sentence(message)
+        if reason == Reason.TOO_LARGE and not maybe_accepted:
             raise TransactionTooLarge(message)
         if reason == Reason.NOT_POSSIBLE:
             raise OperationalError(message)
-        if reason == Reason.UNCERTAIN or maybe_taken:
-            # "Nothing was written" holds for this raftnode, but not for those asked before it.
-            raise UnknownOutcome(message.removeprefix(NOTHING_WRITTEN))
+        if reason == Reason.UNCERTAIN or maybe_accepted:
+            # "Nothing was written" applies only to this attempt, not to earlier attempts.
+            raise UnknownOutcome(as_sentence(message.removeprefix(NOTHING_WRITTEN)))
         raise ClusterUnavailable(message)
 
     @property
-    def _no_raftnode(self) -> str:
+    def _no_raftnode_message(self) -> str:
         if self._starter is not None:
             return (
-                f"no raftnode answers at {self._path}; one starts when a write needs it, and logs "
-                f"to {self._starter.log}. To keep one running: manage.py raftnode"
+                f"No raftnode is listening at {self._path}. A raftnode starts automatically when a "
+                f"write needs it, and logs to {self._starter.log}. To keep it running "
+                "permanently, run 'manage.py raftnode'."
             )
-        return f"no raftnode answers at {self._path}; start it with: manage.py raftnode"
+        return f"No raftnode is listening at {self._path}. Start it with 'manage.py raftnode'."
 
     def _disconnect(self) -> None:
         if self._stream is not None:
             self._stream.close()
             self._stream = None
 
-    def _uncertain(
-        self, proposal_id: bytes, command: bytes, unknown: UnknownOutcome
+    def _uncertain_error(
+        self, proposal_id: bytes, command: bytes, cause: UnknownOutcome
     ) -> CommitUncertain:
-        state = local_state(self._database)
-        cluster_id = (state.cluster_id if state else None) or b""
+        cluster_id = _cluster_id(local_state(self._database))
         expires_at_ms = decode_command(command).expires_at_ms
-        uncertain = CommitToken(self._alias, proposal_id, expires_at_ms, cluster_id)
+        token = CommitToken(self._alias, proposal_id, expires_at_ms, cluster_id)
+        # The demo site's middleware matches on the prefix of this message.
         return CommitUncertain(
-            f"The write may or may not have been made: {unknown}",
-            str(uncertain),
-            resolver=lambda timeout_s: self.resolve(uncertain, timeout_s=timeout_s),
+            f"The write may or may not have been made: {cause}",
+            str(token),
+            resolver=lambda timeout_s: self.resolve(token, timeout_s=timeout_s),
         )
 
     def resolve(self, uncertain: CommitToken, *, timeout_s: float) -> bool | None:
         """See `NodeClient.resolve`."""
         deadline = time.monotonic() + timeout_s
-        while (left := deadline - time.monotonic()) > 0:
+        while (remaining_s := deadline - time.monotonic()) > 0:
             try:
-                # The database's cluster time decides about expiry, and only entries advance it.
-                self.refresh(timeout_s=left, by_entry=True)
+                # Expiry depends on the database's cluster time, which only log entries advance.
+                self.refresh(timeout_s=remaining_s, by_entry=True)
             except ClusterUnavailable:
                 return None
-            apply_result, state = local_outcome(self._database, uncertain.proposal_id)
-            if apply_result is not None:
-                return apply_result.kind is ApplyResultKind.APPLIED
-            cluster_id = (state.cluster_id if state else None) or b""
-            if uncertain.cluster_id and cluster_id != uncertain.cluster_id:
-                raise ValueError("The token belongs to a write of another cluster. Ask there.")
+            result, state = local_outcome(self._database, uncertain.proposal_id)
+            if result is not None:
+                return result.kind is ApplyResultKind.APPLIED
+            if uncertain.cluster_id and _cluster_id(state) != uncertain.cluster_id:
+                raise ValueError(
+                    "The token belongs to a write in another cluster. Resolve it in that cluster."
+                )
             time_ms = state.time_ms if state else 0
             if time_ms > uncertain.expires_at_ms:
-                # After the grace period the stored outcome may have been pruned, so it is unknown.
-                pruned = time_ms > uncertain.expires_at_ms + OUTCOME_GRACE_MS
-                return None if pruned else False
+                # After the grace period, a missing outcome may simply have been pruned.
+                may_be_pruned = time_ms > uncertain.expires_at_ms + OUTCOME_GRACE_MS
+                return None if may_be_pruned else False
             wait_s = min(
                 deadline - time.monotonic(), (uncertain.expires_at_ms - time_ms + 1) / 1000
             )
@@ -494,7 +583,23 @@ class SocketClient:
         return None
 
 
-def _forbid_sending_back(request: application_pb2.Request, *, maybe_taken: bool) -> None:
-    """A proposal that may be in the log cannot be sent in another way, so the node must keep it."""
-    if maybe_taken and request.propose.fail_if_locked:
+def _cluster_id(state: AppliedState | None) -> bytes:
+    if state is None:
+        return b""
+    return state.cluster_id or b""
+
+
+def _failure(reason: str, *, has_remedy: bool, maybe_accepted: bool) -> Exception:
+    """Return the exception for a request that will not be retried."""
+    if maybe_accepted:
+        return UnknownOutcome(reason, has_remedy=has_remedy)
+    return unavailable_error(reason, has_remedy=has_remedy)
+
+
+def _prepare_attempt(request: application_pb2.Request, retry: _RetryState) -> None:
+    """Update the fields of the request that depend on earlier attempts."""
+    request.timeout_ms = max(1, int((retry.deadline - time.monotonic()) * 1000))
+    # If the proposal may already be in the log, the caller cannot safely resubmit the write in
+    # another form, so the node must not send it back.
+    if retry.maybe_accepted and request.propose.fail_if_locked:
         request.propose.fail_if_locked = False

@@ -1,8 +1,9 @@
-"""Starts a raftnode for a project without `NODES`, when a request needs one and none runs.
+"""Starts a raftnode on demand for projects that don't set `NODES`.
 
-The node (`node/on_demand.py`) gets its settings from the worker and imports nothing of the project.
-So it makes no difference how the worker was configured, and no `AppConfig.ready()` runs again. It
-is detached from the worker, because other workers come to use it, too.
+The node (`node/on_demand.py`) receives its settings from the application process and imports no
+project code. It therefore works no matter how the application process was configured, and does not
+run `AppConfig.ready()` again. The node is detached from the process that starts it, because other
+application processes use it too.
 """
 
 from __future__ import annotations
@@ -19,10 +20,10 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raftdjango.client.in_raftnode import waits_for_itself
-from raftdjango.client.interface import not_reached
-from raftdjango.client.local_database import not_adopted
-from raftdjango.client.lost_database import awaits_its_data, is_nearly_empty
+from raftdjango.client.in_raftnode import is_raftnode_main_thread
+from raftdjango.client.interface import unavailable_error
+from raftdjango.client.local_database import adoption_instructions
+from raftdjango.client.lost_database import has_lost_data, is_nearly_empty
 from raftdjango.conf import (
     database_folder_problem,
     database_path,
@@ -42,7 +43,7 @@ from raftdjango.data_dir.on_demand_files import (
     write_report,
 )
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.fileio.permissions import SAME_USER_ADVICE, current_user_name, owner_of
+from raftdjango.fileio.permissions import current_user_name, owner_of
 from raftdjango.fileio.unix import IS_UNIX
 
 if TYPE_CHECKING:
@@ -50,26 +51,28 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.client")
 
-ORDER_VARIABLE = "RAFTDJANGO_ON_DEMAND"
-"""The environment variable that tells the node what to serve. Other users can read arguments."""
+CONFIG_VARIABLE = "RAFTDJANGO_ON_DEMAND"
+"""The environment variable that passes the configuration to the node.
+
+Command-line arguments are not used for this because other users can read them."""
 PROGRAM = (
     "import os, pkgutil; os.fork() or pkgutil.resolve_name('raftdjango.node.on_demand:main')()"
 )
 START_S = 120.0
-"""How long a worker waits for a node that is alive, but has not started yet."""
+"""Maximum time to wait for a new raftnode process to become ready."""
 LOG_BYTES_MAX = 1024 * 1024
-"""A start empties a log that is longer."""
+"""The log file is truncated at startup if it is larger than this."""
 
 
 def starter_for(alias: str) -> Starter | None:
-    """Return the starter of the project's raftnode, or None if nothing may start by itself."""
-    if raw_settings().get("NODES") or not IS_UNIX or waits_for_itself():
+    """Return a `Starter` for the database, or None if raftnodes must not be started on demand."""
+    if raw_settings().get("NODES") or not IS_UNIX or is_raftnode_main_thread():
         return None
     return Starter(get_settings(), group_of(alias)) if alias in replicated_aliases() else None
 
 
 class Starter:
-    """Sees to it that a raftnode serves one group. Any number of processes may do so at once."""
+    """Ensures that a raftnode is serving a group. Safe for concurrent use by several processes."""
 
     def __init__(self, settings: Settings, group: str) -> None:
         self._settings = settings
@@ -78,7 +81,7 @@ class Starter:
         self.log = self._directory / layout.ON_DEMAND_LOG
 
     def is_idle(self) -> bool:
-        """Return whether it is certain that no node of this release runs or is about to."""
+        """Return True only if no raftnode of this release is running or starting."""
         try:
             is_running = is_locked(self._directory / layout.ON_DEMAND)
             return not is_running and not is_locked(self._directory / layout.CLAIM)
@@ -86,90 +89,113 @@ class Starter:
             return False
 
     def start(self) -> bool:
-        """Start a node unless one runs, and wait until it serves. Return whether that took a wait.
+        """Start a node if none is running, and wait until it is ready.
 
-        Raise `ClusterUnavailable` with the node's own reason as soon as it has given up.
+        Return whether it was necessary to wait. If the node fails to start, immediately raise
+        `ClusterUnavailable` with the reason that the node reported.
         """
         try:
             return self._start()
         except OSError as error:
-            raise _not_started(f"{error}. Start one yourself: manage.py raftnode") from error
+            raise _start_error(
+                f"An operating system error occurred: {error}. "
+                "Run 'manage.py raftnode' to start the raftnode manually."
+            ) from error
 
     def catch_up(self, database: Path) -> None:
-        """Start a node if the database may lack writes that are in the log.
+        """Start a node if the database may be missing writes that are in the log.
 
-        That is so if the file was deleted, or after a power cut while a node ran.
+        This can happen if the file was deleted, or if power was lost while a node was running.
         """
-        if is_nearly_empty(database) and awaits_its_data(self._directory, database):
-            if not database.exists():  # A developer deletes it to begin anew.
+        if is_nearly_empty(database) and has_lost_data(self._directory, database):
+            if not database.exists():  # A developer may have deleted the file to start over.
                 logger.warning(
-                    "The database file %s is gone. The raftnode makes it again, with all its rows, "
-                    "from %s. To begin with nothing, delete that folder together with the files of "
-                    "all replicated databases. To delete only the rows: manage.py flush",
+                    "The database file %s is missing. The raftnode will recreate it, with all its "
+                    "rows, from %s. To start over with an empty database, delete that directory "
+                    "and the files of all replicated databases. To delete only the rows, run "
+                    "'manage.py flush'.",
                     database,
                     self._directory,
                 )
             self.start()
         elif read_report(self._directory).phase in {"serving", "stopping"} and self.is_idle():
-            # Reads go on if the start fails, and the next write reports the reason.
+            # If the node fails to start, reads still work, and the next write reports the error.
             with suppress(ClusterUnavailable):
                 self.start()
 
     def _start(self) -> bool:
         deadline = time.monotonic() + START_S
-        has_waited = has_seen_a_start = has_replaced = False
+        has_waited = False
+        has_seen_start = False
+        has_replaced = False
         while not is_locked(self._directory / layout.CLAIM):
             is_running = is_locked(self._directory / layout.ON_DEMAND)
             report = read_report(self._directory)
             if not is_running:
-                if has_seen_a_start:
-                    self._raise_failure(report)
+                if has_seen_start:
+                    self._raise_if_failed(report)
                     break
-                has_seen_a_start = self._spawn()
+                has_seen_start = self._spawn()
             elif report.phase != "serving":
-                has_seen_a_start = has_seen_a_start or report.phase == "starting"
+                has_seen_start = has_seen_start or report.phase == "starting"
             elif self._group in report.groups or has_replaced:
                 break
-            else:  # The project has got another database since that node was started.
-                has_replaced, has_seen_a_start = True, False
-                if claimed := claim(self._directory):
-                    claimed.release()
+            else:
+                # A database was added to the project after the running node was started.
+                has_replaced = True
+                has_seen_start = False
+                self._stop_running_node()
             if time.monotonic() > deadline:
-                raise _not_started(f"It is not ready after {START_S:g} s: see {self.log}.")
+                raise _start_error(
+                    f"The raftnode was not ready after {START_S:g} s. See {self.log} for details."
+                )
             has_waited = True
             time.sleep(POLL_S)
         return has_waited
 
-    def _raise_failure(self, report: Report) -> None:
+    def _stop_running_node(self) -> None:
+        """Briefly claim the data directory, which causes an on-demand node to exit."""
+        if claim_lock := claim(self._directory):
+            claim_lock.release()
+
+    def _raise_if_failed(self, report: Report) -> None:
         if report.phase == "failed":
-            raise _not_started(report.failure)
+            raise _start_error(report.failure)
         if report.phase == "starting":
-            lines = self.log.read_text(errors="replace").strip().splitlines() or ["nothing"]
-            raise _not_started(f"It has ended, and its log {self.log} ends with: {lines[-1]}")
+            lines = self.log.read_text(errors="replace").strip().splitlines() or ["(empty)"]
+            raise _start_error(
+                f"The raftnode exited during startup. The last line of {self.log} is: {lines[-1]}"
+            )
 
     def _spawn(self) -> bool:
-        """Start the process, and hand it the lock. Return False if another worker was quicker."""
-        databases, python = self._checked_databases(), _python()
+        """Start the node's process and pass it the file lock.
+
+        Return False if another application process acquired the lock first.
+        """
+        databases = self._checked_databases()
+        python = _find_python()
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        if (running := FileLock.try_acquire(self._directory / layout.ON_DEMAND)) is None:
+        lock = FileLock.try_acquire(self._directory / layout.ON_DEMAND)
+        if lock is None:
             return False
         try:
-            write_report(running, Report("starting"))
-            order = {
+            write_report(lock, Report("starting"))
+            config = {
                 "settings": asdict(self._settings),
                 "databases": databases,
-                "descriptor": running.descriptor,
+                "descriptor": lock.descriptor,
             }
             environment = {
                 **os.environ,
-                "PYTHONPATH": os.pathsep.join(str(Path(each).absolute()) for each in sys.path),
-                ORDER_VARIABLE: json.dumps(order, default=str),
+                "PYTHONPATH": os.pathsep.join(str(Path(entry).absolute()) for entry in sys.path),
+                CONFIG_VARIABLE: json.dumps(config, default=str),
             }
             with self.log.open("ab") as log:
                 if log.tell() > LOG_BYTES_MAX:
                     log.truncate(0)
-                # The process forks and ends, so the worker has no child to wait for later. In a
-                # session of its own the node gets no Ctrl-C, and it keeps no pipe of ours open.
+                # The child forks and exits, so there is no process to reap later. The new session
+                # shields the node from Ctrl-C, and redirecting its standard streams ensures that
+                # it doesn't keep this process's pipes open.
                 subprocess.run(  # noqa: S603
                     [python, "-P", "-c", PROGRAM, self._directory],
                     stdin=subprocess.DEVNULL,
@@ -177,41 +203,48 @@ class Starter:
                     stderr=log,
                     cwd="/",
                     env=environment,
-                    pass_fds=[running.descriptor],
+                    pass_fds=[lock.descriptor],
                     start_new_session=True,
                     check=False,
                 )
         finally:
-            os.close(running.descriptor)
+            os.close(lock.descriptor)
         return True
 
     def _checked_databases(self) -> dict[str, Path]:
-        """Return each group's database. Refuse what can be refused before any file is made."""
+        """Return each group's database path, and reject invalid setups before creating files."""
         databases = {}
         for alias in replicated_aliases():
-            databases[group_of(alias)] = path = database_path(alias)
-            with suppress(sqlite3.Error):  # The node has more to say about an unreadable file.
-                if problem := database_folder_problem(alias, path) or not_adopted(path):
-                    raise _not_started(problem)
+            path = database_path(alias)
+            databases[group_of(alias)] = path
+            # Leave unreadable files to the node, which reports them in more detail.
+            with suppress(sqlite3.Error):
+                if problem := database_folder_problem(alias, path) or adoption_instructions(path):
+                    raise _start_error(problem)
         if self._directory.exists() and self._directory.stat().st_uid != os.geteuid() == 0:
-            raise _not_started(
-                f"This process runs as {current_user_name()}, and would leave files in {self._directory} that "
-                f"its owner {owner_of(self._directory)} cannot use. {SAME_USER_ADVICE} Or start one "
-                "yourself: manage.py raftnode"
+            raise _start_error(
+                f"This process runs as {current_user_name()}, so it would create files in "
+                f"{self._directory} that the directory's owner, {owner_of(self._directory)}, "
+                "cannot use. Run this process as that user, or start the raftnode manually with "
+                "'manage.py raftnode'."
             )
         return databases
 
 
-def _not_started(reason: str) -> ClusterUnavailable:
-    return not_reached(f"no raftnode could be started. {reason}", has_remedy=True)
+def _start_error(reason: str) -> ClusterUnavailable:
+    return unavailable_error(f"The raftnode could not be started. {reason}", has_remedy=True)
 
 
-def _python() -> str:
-    """Return the interpreter. Under uWSGI and mod_wsgi, `sys.executable` is the server."""
+def _find_python() -> str:
+    """Return the path of the Python interpreter.
+
+    Under uWSGI and mod_wsgi, `sys.executable` is the web server rather than the interpreter.
+    """
     name = f"python{sys.version_info.major}.{sys.version_info.minor}"
     for path in (Path(sys.executable or ""), Path(sys.prefix, "bin", name)):
         if path.name.lower().startswith("python") and path.is_file():
             return str(path)
-    raise _not_started(
-        f"This program has no {name} to run it with. Start one yourself: manage.py raftnode"
+    raise _start_error(
+        f"The {name} executable was not found. "
+        "Run 'manage.py raftnode' to start the raftnode manually."
     )

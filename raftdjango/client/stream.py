@@ -1,6 +1,6 @@
-"""A worker's connection to the worker socket, which sends and receives frames and blocks.
+"""A blocking connection to the application socket that exchanges length-prefixed frames.
 
-Every failure raises `ConnectionLost`. `SocketClient` decides what that means for a proposal.
+Every failure raises `ConnectionLost`. `SocketClient` decides how a failure affects a proposal.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.message import DecodeError
 
+from raftdjango.client.interface import as_sentence
 from raftdjango.fileio.unix import IS_UNIX, UNIX_REQUIRED
 from raftdjango.wire import application_pb2
 
@@ -20,14 +21,14 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 HEADER_BYTES = 4
-ANSWER_BYTES_MAX = 512 * 1024 * 1024
+RESPONSE_BYTES_MAX = 512 * 1024 * 1024
 RECEIVE_BYTES = 16 * 1024
 TIMEOUT_STEP_S = 0.1
-"""Timeouts are rounded up to this step, because each change of the timeout is a system call."""
+"""Timeouts are rounded up to a multiple of this, because changing them costs a system call."""
 
 
 class ConnectionLost(Exception):
-    """The raftnode cannot be reached, has closed the connection, or did not answer in time."""
+    """The raftnode cannot be reached, has closed the connection, or did not respond in time."""
 
 
 class Stream:
@@ -36,7 +37,7 @@ class Stream:
     def __init__(self, path: Path, deadline: float) -> None:
         """Connect to the socket at `path`, or raise `ConnectionLost`."""
         if not IS_UNIX:
-            raise ConnectionLost(UNIX_REQUIRED)
+            raise ConnectionLost(as_sentence(UNIX_REQUIRED))
         self._pid = os.getpid()
         self._sequence = 0
         self._buffer = bytearray()
@@ -47,25 +48,26 @@ class Stream:
             self._socket.connect(os.fspath(path))
         except OSError as error:
             self._socket.close()
-            raise ConnectionLost(str(error)) from error
-        # eventlet removes `poll`. Python's own `select` would fail from the 1,024th open file on.
+            raise _connection_error(error) from error
+        # Prefer `poll`, because Python's `select` fails for file descriptors of 1024 and above.
+        # `poll` is unavailable under eventlet.
         self._poll = select.poll() if hasattr(select, "poll") else None
         if self._poll is not None:
             self._poll.register(self._socket, select.POLLIN)
 
     @property
     def is_ours(self) -> bool:
-        """Whether this process opened the connection. A forked child must not use it."""
+        """Whether this process opened the connection. A forked child must not reuse it."""
         return self._pid == os.getpid()
 
     @property
     def is_open(self) -> bool:
-        """Whether the raftnode still seems to be there.
+        """Whether the raftnode appears to be still connected.
 
-        The client checks this before it sends a proposal. Otherwise the first proposal after a
-        restart of the node would count as possibly accepted.
+        The client checks this before it sends a proposal. Otherwise, the first proposal after a
+        raftnode restart would have to be treated as possibly accepted.
         """
-        # No answer is due, so anything readable is the end of the stream or a last refusal.
+        # No response is outstanding, so a readable socket means EOF or a final error message.
         if self._poll is None:
             return not select.select([self._socket], [], [], 0)[0]
         return not self._poll.poll(0)
@@ -75,7 +77,7 @@ class Stream:
         self._socket.close()
 
     def ask(self, request: application_pb2.Request, deadline: float) -> application_pb2.Response:
-        """Send one request and wait for its answer."""
+        """Send one request and wait for its response."""
         self._sequence += 1
         request.sequence = self._sequence
         data = request.SerializeToString()
@@ -84,43 +86,43 @@ class Stream:
             self._socket.sendall(len(data).to_bytes(HEADER_BYTES, "big") + data)
         except TimeoutError as error:
             _reraise_if_from_signal(error)
-            raise ConnectionLost("the raftnode does not take the request") from error
+            raise ConnectionLost("Timed out sending the request to the raftnode.") from error
         except OSError as error:
-            # The node may have sent a refusal before it closed, which says more than this error.
-            return self._parting_answer(error)
+            # The node may have sent a more informative error before it closed the connection.
+            return self._final_response(error)
         return self.next_answer(deadline)
 
     def next_answer(self, deadline: float) -> application_pb2.Response:
-        """Wait for the next answer to the last request."""
+        """Wait for the next response to the most recent request."""
         while True:
-            answer = self._receive(deadline)
-            if answer.sequence in (self._sequence, 0):
-                return answer
+            response = self._receive(deadline)
+            if response.sequence in (self._sequence, 0):
+                return response
 
-    def _parting_answer(self, error: OSError) -> application_pb2.Response:
+    def _final_response(self, error: OSError) -> application_pb2.Response:
         try:
             return self._receive(time.monotonic() + 1.0)
         except ConnectionLost:
-            raise ConnectionLost(str(error)) from error
+            raise _connection_error(error) from error
 
     def _receive(self, deadline: float) -> application_pb2.Response:
         buffer = self._buffer
         if not buffer:
             data = self._read(RECEIVE_BYTES, deadline)
             if int.from_bytes(data[:HEADER_BYTES], "big") == len(data) - HEADER_BYTES:
-                # The usual case is exactly one whole answer.
-                return _parse_answer(data[HEADER_BYTES:])
+                # Fast path: the data is exactly one complete response.
+                return _parse_response(data[HEADER_BYTES:])
             buffer += data
         size = -1
         while True:
             if size < 0 and len(buffer) >= HEADER_BYTES:
                 size = int.from_bytes(buffer[:HEADER_BYTES], "big")
-                if size > ANSWER_BYTES_MAX:
-                    raise ConnectionLost(f"an answer of {size} bytes")
+                if size > RESPONSE_BYTES_MAX:
+                    raise ConnectionLost(f"The raftnode's response is too large ({size} bytes).")
             if 0 <= size <= len(buffer) - HEADER_BYTES:
                 frame = bytes(buffer[HEADER_BYTES : HEADER_BYTES + size])
                 del buffer[: HEADER_BYTES + size]
-                return _parse_answer(frame)
+                return _parse_response(frame)
             buffer += self._read(max(RECEIVE_BYTES, min(size, 1024 * 1024)), deadline)
 
     def _read(self, count: int, deadline: float) -> bytes:
@@ -129,11 +131,11 @@ class Stream:
             data = self._socket.recv(count)
         except TimeoutError as error:
             _reraise_if_from_signal(error)
-            raise ConnectionLost("the raftnode did not answer in time") from error
+            raise ConnectionLost("The raftnode did not respond in time.") from error
         except OSError as error:
-            raise ConnectionLost(str(error)) from error
+            raise _connection_error(error) from error
         if not data:
-            raise ConnectionLost("the raftnode closed the connection")
+            raise ConnectionLost("The raftnode closed the connection.")
         return data
 
     def _set_timeout(self, deadline: float) -> None:
@@ -145,17 +147,21 @@ class Stream:
             self._socket.settimeout(steps * TIMEOUT_STEP_S)
 
 
-def _reraise_if_from_signal(error: TimeoutError) -> None:
-    """Raise the error again if it came from a signal handler and not from the socket.
+def _connection_error(error: OSError) -> ConnectionLost:
+    return ConnectionLost(f"The connection to the raftnode failed: {error}.")
 
-    A handler that enforces a time limit may raise `TimeoutError` too, but with another text.
+
+def _reraise_if_from_signal(error: TimeoutError) -> None:
+    """Re-raise the error if it was raised by a signal handler rather than by the socket.
+
+    A handler that enforces a time limit may also raise `TimeoutError`, but with another message.
     """
     if error.args != ("timed out",):
         raise error
 
 
-def _parse_answer(frame: bytes) -> application_pb2.Response:
+def _parse_response(frame: bytes) -> application_pb2.Response:
     try:
         return application_pb2.Response.FromString(frame)
     except DecodeError as error:
-        raise ConnectionLost("an answer that cannot be read") from error
+        raise ConnectionLost("The raftnode's response could not be decoded.") from error

@@ -21,8 +21,8 @@ from raftdjango.client.consistency_levels import (
     bounded_level,
     linearizable_level,
 )
-from raftdjango.client.consistency_scopes import in_force  # noqa: F401
-from raftdjango.client.own_writes import last_noted
+from raftdjango.client.consistency_scopes import active_scope  # noqa: F401
+from raftdjango.client.own_writes import last_write_index
 from raftdjango.conf import ENGINE, replicated_aliases
 
 if TYPE_CHECKING:
@@ -142,4 +142,4 @@ def last_write(using: str | None = None) -> int:
             )
         (alias,) = aliases
     # The connection knows writes that this thread has made in other contexts.
-    return last_noted(alias) or int(connections[alias].replication.last_index)  # type: ignore[attr-defined]
+    return last_write_index(alias) or int(connections[alias].replication.last_index)  # type: ignore[attr-defined]

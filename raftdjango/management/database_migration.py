@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from django.core.management.base import CommandError
 from django.db import connections
 
-from raftdjango.client.local_database import not_adopted
+from raftdjango.client.local_database import adoption_instructions
 from raftdjango.conf import database_folder_problem, get_settings, is_shard
 from raftdjango.exceptions import (
     ClusterUnavailable,
@@ -222,8 +222,8 @@ def _use_temporary_folder_of_raftnode() -> None:
         keep_temporary_files_in(directory)
 
 
-def _not_adopted(file: Path) -> str:
+def _not_adopted(file: Path) -> str | None:
     try:
-        return not_adopted(file)
+        return adoption_instructions(file)
     except sqlite3.Error:
         return ""  # Django will report the unreadable file.

@@ -96,7 +96,7 @@ class Group:
         self.activity = ActivityExchange(state, raft.locks, retained.activity)
         self._readiness = Readiness(state, retained.first_ready)
         lost_writes = LostWrites(state, self.comparer.resync)
-        fairness = raft.locks.turns
+        fairness = raft.locks.fairness
         self._reports = MemberReports(
             state, retained.machine, retained.audit_trail, lost_writes, fairness
         )

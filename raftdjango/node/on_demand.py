@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 import django
 from django.conf import settings as django_settings
 
-from raftdjango.client.starter import ORDER_VARIABLE
+from raftdjango.client.starter import CONFIG_VARIABLE
 from raftdjango.conf import Settings
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.lock import DataDirInUse
@@ -144,7 +144,7 @@ def _inode(path: Path) -> int | None:
 
 def main() -> None:
     """Run the node that the environment describes, and record the outcome in its report file."""
-    order = json.loads(os.environ.pop(ORDER_VARIABLE))
+    order = json.loads(os.environ.pop(CONFIG_VARIABLE))
     running_lock = FileLock(order["descriptor"])
     settings = Settings(**{**order["settings"], "data_dir": Path(order["settings"]["data_dir"])})
     databases = {group: Path(path) for group, path in order["databases"].items()}

@@ -14,7 +14,7 @@ import os
 import sqlite3
 from typing import TYPE_CHECKING
 
-from raftdjango.client.local_database import not_adopted
+from raftdjango.client.local_database import adoption_instructions
 from raftdjango.conf import raftctl
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.database_lock import lock_path
@@ -90,7 +90,7 @@ def check_file(path: Path, *, has_identity: bool = False) -> None:
         )
     try:
         # Do not open an empty file, because SQLite would delete its `-wal` file.
-        problem = None if is_lost(path) else not_adopted(path)
+        problem = None if is_lost(path) else adoption_instructions(path)
     except (sqlite3.Error, UnicodeDecodeError) as error:
         if has_identity and may_be_corruption(error):
             return

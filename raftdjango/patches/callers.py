@@ -7,7 +7,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.client.callers import running
+from raftdjango.client.callers import current_caller
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -22,11 +22,11 @@ def in_request(get_response: Callable[..., Any]) -> Callable[..., Any]:
 
     @functools.wraps(get_response)
     def named(self: BaseHandler, request: HttpRequest) -> Any:
-        outer = running.set(request)
+        outer = current_caller.set(request)
         try:
             return get_response(self, request)
         finally:
-            running.reset(outer)
+            current_caller.reset(outer)
 
     return named
 
@@ -36,11 +36,11 @@ def in_async_request(get_response: Callable[..., Awaitable[Any]]) -> Callable[..
 
     @functools.wraps(get_response)
     async def named(self: BaseHandler, request: HttpRequest) -> Any:
-        outer = running.set(request)
+        outer = current_caller.set(request)
         try:
             return await get_response(self, request)
         finally:
-            running.reset(outer)
+            current_caller.reset(outer)
 
     return named
 
@@ -50,11 +50,11 @@ def in_command(execute: Callable[..., Any]) -> Callable[..., Any]:
 
     @functools.wraps(execute)
     def named(self: BaseCommand, /, *args: Any, **options: Any) -> Any:
-        outer = running.set(f"command {type(self).__module__.rpartition('.')[2]}")
+        outer = current_caller.set(f"command {type(self).__module__.rpartition('.')[2]}")
         try:
             return execute(self, *args, **options)
         finally:
-            running.reset(outer)
+            current_caller.reset(outer)
 
     return named
 
@@ -66,13 +66,13 @@ _around_tasks: ContextVar[tuple[HttpRequest | str | None, ...]] = ContextVar(
 
 
 def _on_task_started(task_result: Any, **kwargs: Any) -> None:
-    _around_tasks.set((*_around_tasks.get(), running.get()))
-    running.set(f"task {task_result.task.module_path}")
+    _around_tasks.set((*_around_tasks.get(), current_caller.get()))
+    current_caller.set(f"task {task_result.task.module_path}")
 
 
 def _on_task_finished(**kwargs: Any) -> None:
     if around := _around_tasks.get():
-        running.set(around[-1])
+        current_caller.set(around[-1])
         _around_tasks.set(around[:-1])
 
 

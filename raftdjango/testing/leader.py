@@ -85,7 +85,7 @@ class InProcessLeader:
         """Ask for a lock, and wait for the answer."""
         answered: list[LockState] = []
         with self._changed:
-            self.locks.take(take, deadline=self.now() + timeout_s, answered=answered.append)
+            self.locks.acquire(take, deadline=self.now() + timeout_s, answered=answered.append)
             self._wait_until(lambda: answered)
         return answered[0]
 
@@ -121,7 +121,7 @@ class InProcessLeader:
         """Append a proposal unless a lock keeps it out."""
         if (proposal := self._held.get(proposal_id)) is None:
             return
-        refused = self.locks.keeper.admit(proposal_id, proposal.command)
+        refused = self.locks.manager.admit(proposal_id, proposal.command)
         if refused is NotAppended.LOCKED:
             self.send_back(proposal_id)
         elif refused is None:
@@ -129,7 +129,7 @@ class InProcessLeader:
             proposal.is_appended = True
             self._log.append(proposal)
             self.last_index += 1
-            self.locks.keeper.appended(proposal_id, self.last_index, proposal.command)
+            self.locks.manager.appended(proposal_id, self.last_index, proposal.command)
 
     def send_back(self, proposal_id: bytes) -> None:
         """Tell the proposal's thread that it is not appended."""

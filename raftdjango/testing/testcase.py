@@ -27,7 +27,7 @@ from raftdjango.backends.sqlite3.local_transaction import LocalState
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.backends.sqlite3.writes import execute_write
 from raftdjango.client import Outcome
-from raftdjango.client.own_writes import note_commit
+from raftdjango.client.own_writes import record_commit
 from raftdjango.entries import Statement, WriteSet, decode_command, encode_command
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
 from raftdjango.sql.classify import WRITES, Kind
@@ -248,7 +248,7 @@ class CommitterUnderTest(committer.Committer):
     def _commit_kept_rows(self) -> None:
         self._has_kept_rows = False
         if self._keeps_rows:
-            note_commit()
+            record_commit()
             index = self.executor.progress.history.snapshot.index
             self.proposer.note_write_set(index, monotonic(), is_applied=True)
         # A fault was injected after the transaction began, and this commit has to meet it.

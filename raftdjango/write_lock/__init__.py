@@ -1,11 +1,14 @@
-"""The cluster's write lock and its row locks.
+"""The cluster-wide write lock and row locks.
 
-* `leader.py` grants the locks, and `rows.py` is the leader's table of row locks.
-* `node.py` requests them from the leader on behalf of one machine's workers.
-* `fairness.py` says how long, and how often, a slow machine may keep the others waiting.
+* `leader.py` grants the locks.
+* `rows.py` is the leader's table of row locks.
+* `node.py` requests locks from the leader on behalf of one machine's application processes.
+* `fairness.py` limits how long and how often a slow machine may delay the other machines.
+* `limits.py` defines the time and size limits.
 
-Nothing here does any input or output, so tests run the same code without a raftnode.
+This package performs no I/O, so tests can run the same code without a raftnode.
 
-Locks only decide who waits. The data is safe without them, because each entry names the snapshot
-that it was made on, and the applier rejects the entry if another write came in between.
+Locks only determine which transaction waits; data safety does not depend on them. Each entry
+records the snapshot on which it is based, and the applier rejects the entry if another write was
+committed after that snapshot.
 """

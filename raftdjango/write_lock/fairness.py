@@ -1,11 +1,14 @@
-"""How long this machine may keep the write lock while it catches up, and how often.
+"""Decides how long and how often this machine may hold the write lock while it catches up.
 
-A transaction begins only when its machine shows all earlier writes, and all other writers wait
-meanwhile. A slow machine that always gave the lock back would never get its turn, because the others
-write on while it catches up. One that always kept the lock would set the pace of the cluster. So a
-machine that is late keeps the lock for a while, and then rests for several times as long.
+A transaction can begin only after its machine has applied all earlier writes, and all other
+writers wait in the meantime. If a slow machine always released the lock instead of waiting, it
+would starve, because the other machines keep writing while it catches up. If it always kept the
+lock, it would slow down the whole cluster. As a compromise, a lagging machine keeps the lock for a
+limited time, and then backs off for several times as long.
 
-Lateness is measured against the other nodes. Where all disks are slow, no machine is late.
+A machine is *late* if it usually applies entries noticeably later than the other nodes. It is
+*slow* if it is so late that it should be taken out of service. Because lateness is relative, no
+machine is late if all disks are equally slow.
 """
 
 from __future__ import annotations
@@ -13,114 +16,137 @@ from __future__ import annotations
 from collections import deque
 
 LATE_S = 0.06
-"""A machine is late if it usually applies entries so long after another node has."""
+"""A machine is late if it usually applies entries at least this long after another node."""
 SAMPLES = 5
-"""The median of so many measurements is what is usual, so that one hiccup does not count."""
-TURN_S = 2.0
-"""The longest time for which a machine makes writers wait that are ahead of it."""
-SHARED_TURN_S = 15.0
-"""The same while no other is ahead. It leaves the holder half of its time."""
-REST = 4
-"""A late machine rests so many times as long as it has made the others wait."""
-KEPT_S = 10.0
-"""A late machine is slow if some of its transactions have been waiting for it all this time."""
-PAUSE_S = 1.0
-"""A shorter time without such a transaction is no interruption."""
+"""Number of lateness measurements to keep. Their median is used, so outliers have no effect."""
+CATCH_UP_S = 2.0
+"""Maximum time for which a late machine may hold the write lock while it catches up."""
+SHARED_CATCH_UP_S = 15.0
+"""Maximum catch-up time for a machine that is not late.
+
+This leaves half of the lock's time limit for the transaction itself.
+"""
+BACKOFF_FACTOR = 4
+"""Ratio of a late machine's backoff period to the time for which it delayed other writers."""
+DELAYED_S = 10.0
+"""A late machine is considered slow once it has delayed its transactions for this long."""
+DELAY_GAP_S = 1.0
+"""Two delays that are at most this far apart count as one continuous delay."""
 RECOVERY_S = 30.0
-"""A machine is slow no more when it has not been late for so long."""
+"""A machine is no longer considered slow once it has not been late for this long."""
 
 
 class LockFairness:
-    """One machine's lateness in one group, and what follows from it. Times are monotonic seconds."""
+    """Measures this machine's lateness in one group, and limits its use of the write lock.
+
+    All times are in seconds on the monotonic clock.
+    """
 
     def __init__(self, lapse_s: float) -> None:
-        """`lapse_s` is how long a machine that is not known to be late keeps a first grant."""
+        """`lapse_s` is the default time after which an unusable lock grant is released."""
         self._lapse_s = lapse_s
-        self.forget()
+        self.reset()
 
-    def forget(self) -> None:
-        """Drop all measurements, and what has followed from them."""
-        self.awaited = 0
-        """The entry that another node has applied and this one has not, or 0."""
-        self._measured_index = self._turn_index = 0
-        self.is_late = self.is_slow = False
+    def reset(self) -> None:
+        """Discard all measurements and the state derived from them."""
+        self.awaited_index = 0
+        """The log index being timed, or 0. Another node has applied it, but this node has not."""
+        self.is_late = False
+        self.is_slow = False
+        self._measured_index = 0
+        self._last_grant_index = 0
         self._samples = deque([0.0] * SAMPLES, maxlen=SAMPLES)
-        self._usual_s = 0.0
-        self._awaited_since = self._late_at = self._rests_until = 0.0
-        self._kept_since = self._kept_at = float("-inf")
+        self._median_s = 0.0
+        self._awaited_since = 0.0
+        self._late_at = 0.0
+        self._backoff_until = 0.0
+        self._delayed_since = float("-inf")
+        self._delayed_at = float("-inf")
 
-    # -- measuring -------------------------------------------------------------------------------
+    # -- Measuring lateness ----------------------------------------------------------------------
 
-    def compare(self, theirs: int, ours: int, now: float) -> None:
-        """Take another node's applied index, and this one's. One measurement runs at a time."""
-        if not self.awaited and theirs > self._measured_index:
-            self.awaited = self._measured_index = theirs
+    def on_peer_applied(self, peer_index: int, local_index: int, now: float) -> None:
+        """Start timing how long this node takes to reach another node's applied index.
+
+        Only one measurement runs at a time.
+        """
+        if not self.awaited_index and peer_index > self._measured_index:
+            self.awaited_index = peer_index
+            self._measured_index = peer_index
             self._awaited_since = now
-            self.on_applied(ours, now)
+            self.on_applied(local_index, now)
 
     def on_applied(self, index: int, now: float) -> None:
-        """Take this node's applied index. Only needed while an entry is `awaited`."""
-        if 0 < self.awaited <= index:
-            self.awaited = 0
+        """Finish the current measurement if this node has applied `awaited_index`."""
+        if 0 < self.awaited_index <= index:
+            self.awaited_index = 0
             self._samples.append(now - self._awaited_since)
-            self._usual_s = sorted(self._samples)[SAMPLES // 2]
-            self.is_late = self._usual_s >= LATE_S
+            self._median_s = sorted(self._samples)[SAMPLES // 2]
+            self.is_late = self._median_s >= LATE_S
             if self.is_late:
                 self._late_at = now
 
     def lateness_s(self, now: float) -> float:
-        """Return how long after the others this node usually applies entries, or now, if longer."""
-        return max(self._usual_s, now - self._awaited_since if self.awaited else 0.0)
+        """Return this node's median lateness or its current lateness, whichever is greater."""
+        current_s = now - self._awaited_since if self.awaited_index else 0.0
+        return max(self._median_s, current_s)
 
-    def on_kept(self, now: float) -> None:
-        """Note that a transaction waits because this machine catches up or rests."""
-        if now - self._kept_at > PAUSE_S:
-            self._kept_since = now
-        self._kept_at = now
+    def on_delayed(self, now: float) -> None:
+        """Record that a transaction is waiting for this machine to catch up or end its backoff."""
+        if now - self._delayed_at > DELAY_GAP_S:
+            self._delayed_since = now
+        self._delayed_at = now
 
-    def excuse(self) -> None:
-        """Note that the transactions have so far waited for something else than slowness."""
-        self._kept_at = float("-inf")
+    def reset_delay(self) -> None:
+        """Discard the delay recorded so far, because it was not caused by a slow machine."""
+        self._delayed_at = float("-inf")
 
-    def judge(self, now: float) -> None:
-        """Decide whether the machine `is_slow`. Call this about once a second.
+    def update_slowness(self, now: float) -> None:
+        """Update `is_slow`. Call this about once a second.
 
-        That state does not end when the transactions stay away, as a load balancer has them do.
+        The flag stays set when no transactions are delayed any more, because that may only mean
+        that a load balancer has stopped sending traffic to this machine.
         """
-        is_far_behind = self.lateness_s(now) > TURN_S
-        if is_far_behind and self.awaited:
+        is_far_behind = self.lateness_s(now) > CATCH_UP_S
+        if is_far_behind and self.awaited_index:
             self._late_at = now
-        elif (self.is_late or self.is_slow) and now - self._late_at >= RECOVERY_S:
-            self.forget()
+        elif self._has_recovered(now):
+            self.reset()
             return
-        is_kept = now - self._kept_at <= PAUSE_S and now - self._kept_since >= KEPT_S
-        self.is_slow |= self._usual_s > TURN_S or (is_kept and (self.is_late or is_far_behind))
+        is_delaying = (
+            now - self._delayed_at <= DELAY_GAP_S and now - self._delayed_since >= DELAYED_S
+        )
+        if self._median_s > CATCH_UP_S or (is_delaying and (self.is_late or is_far_behind)):
+            self.is_slow = True
 
-    # -- the write lock --------------------------------------------------------------------------
+    def _has_recovered(self, now: float) -> bool:
+        return (self.is_late or self.is_slow) and now - self._late_at >= RECOVERY_S
 
-    def rests(self, now: float) -> bool:
-        """Return whether the machine must not ask for the write lock now."""
-        return now < self._rests_until
+    # -- Limiting the use of the write lock ------------------------------------------------------
 
-    def patience_s(self, now: float, *, is_repeated: bool) -> float:
-        """Return for how long the machine may keep a grant that it cannot use yet.
+    def is_backing_off(self, now: float) -> bool:
+        """Return whether this machine must wait before it requests the write lock again."""
+        return now < self._backoff_until
 
-        A request `is_repeated` if it has given a grant back before.
+    def grant_timeout_s(self, now: float, *, is_repeated: bool) -> float:
+        """Return how long this machine may keep a lock grant that it cannot use yet.
+
+        `is_repeated` is true if the request has already had to release an earlier grant.
         """
-        if self.rests(now):
+        if self.is_backing_off(now):
             return 0.0
-        if self.lateness_s(now) > TURN_S or not (self.is_late or is_repeated):
+        if self.lateness_s(now) > CATCH_UP_S or not (self.is_late or is_repeated):
             return self._lapse_s
-        return max(self._lapse_s, TURN_S if self.is_late else SHARED_TURN_S)
+        return max(self._lapse_s, CATCH_UP_S if self.is_late else SHARED_CATCH_UP_S)
 
-    def on_turn(self, index: int, waited_s: float, now: float) -> None:
-        """Note that the grant which names this entry was used or given back after so long."""
-        if not self.rests(now):
-            # If only its own transaction has come since its last turn, no other machine writes.
-            if self.is_late and index > self._turn_index + 1:
-                self._rests_until = now + REST * min(waited_s, TURN_S)
-            self._turn_index = index
+    def on_grant_settled(self, index: int, waited_s: float, now: float) -> None:
+        """Record that the lock grant for log index `index` was used or released.
 
-    def describe(self, now: float) -> str:
-        """Return a clause about the lateness, whose subject is the machine."""
-        return f"applies writes {self.lateness_s(now):.1f} s later than the other nodes"
+        If this machine is late, start a backoff period proportional to `waited_s`.
+        """
+        if not self.is_backing_off(now):
+            # If the only entry since the previous grant is this machine's own transaction, no
+            # other machine is writing, so there is no need to back off.
+            if self.is_late and index > self._last_grant_index + 1:
+                self._backoff_until = now + BACKOFF_FACTOR * min(waited_s, CATCH_UP_S)
+            self._last_grant_index = index

@@ -1,13 +1,16 @@
-"""The leader grants the write lock in order of request, and holds other writes back meanwhile.
+"""The leader's side of locking: grants the write lock and row locks.
 
-A transaction is identified by its *token*, which is the id of the proposal that will commit it.
-When the leader appends that proposal, all locks of the transaction end.
+The write lock is granted in order of request. A transaction is identified by its *token*, which is
+the id of the proposal that will commit it. When the leader appends that proposal, it releases all
+of the transaction's locks.
 
-A write that comes without the lock is appended between two holders. If it has waited for `HOLD_BACK_S`,
-the leader sends it back, and its worker queues for the lock instead.
+A write that arrives without the lock is held back, and is appended between two lock holders. If it
+is still waiting after `HOLD_BACK_S`, the leader sends it back, and the application process queues
+for the lock instead.
 
-The leader keeps locks in memory only. It ends the locks of a node that falls silent. A new leader
-learns from the nodes which locks their workers hold.
+Locks exist only in the leader's memory. The leader releases the locks of a node that stops
+confirming them. After an election, each node reports the locks that its application processes
+hold, and the new leader defers lock requests until it has those reports.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from raftdjango.write_lock.limits import (
     LIMIT_S,
     LOCKED_ROWS_MAX,
     LOCKED_ROWS_TOTAL_MAX,
-    LOCKING_MAX,
+    LOCKING_TRANSACTIONS_MAX,
     ROWS_LIMIT_S,
 )
 from raftdjango.write_lock.rows import RowLocks, RowsResult
@@ -33,24 +36,24 @@ if TYPE_CHECKING:
 
     from raftdjango.wire.status import LocksStatus
 
-SILENCE_S = 1.0
-"""How long locks last without a confirmation, unless the election timeout is longer.
+SILENCE_TIMEOUT_S = 1.0
+"""Unconfirmed locks expire after this time or the election timeout, whichever is longer.
 
-A node confirms them several times a second.
+Each node confirms its locks several times a second.
 """
 STALL_S = 0.25
-"""A longer time between two sweeps means that the leader's own process has stood still."""
-GATHER_S = 0.25
-"""The longest time that a new leader waits for the nodes to report their workers' locks."""
+"""If two sweeps are further apart than this, the leader's own process must have stalled."""
+REPORTS_TIMEOUT_S = 0.25
+"""Maximum time that a new leader waits for the nodes to report their locks."""
 HOLD_BACK_S = 0.5
-"""How long the leader holds back a write that came without the lock.
+"""Maximum time for which the leader holds back a write that arrived without the lock.
 
-This is shorter than the second after which the write's node would send it again.
+This must be less than one second, after which the originating node would resend the write.
 """
 
 
-class KeeperHost(Protocol):
-    """The clock, the log and the proposals of the node on which a `LockKeeper` runs."""
+class LockManagerHost(Protocol):
+    """Gives a `LockManager` access to its node's clock, log and proposals."""
 
     @property
     def last_index(self) -> int:
@@ -63,7 +66,7 @@ class KeeperHost(Protocol):
         """Try again to append a proposal that was held back."""
 
     def send_back(self, proposal_id: bytes) -> None:
-        """Give up a proposal that was held back, and tell its node that it was not appended."""
+        """Drop a held-back proposal, and notify its node that it was not appended."""
 
 
 @dataclass(slots=True, eq=False)
@@ -74,59 +77,64 @@ class _Requester:
     confirmed_at: float
     request: int | None = None
     """The number of the transaction's latest request."""
-    answer: LockMessage | None = None
-    """The answer to the latest request, or None while that request waits."""
-    is_told: bool = True
-    """Whether its node knows that the latest request has arrived."""
+    response: LockMessage | None = None
+    """The response to the latest request, or None while that request is waiting."""
+    is_acknowledged: bool = True
+    """Whether the leader has acknowledged the latest request. Ignored once there is a response."""
     lock_request: int = 0
     """The number of the transaction's latest request for the write lock."""
     name: str = ""
     """A description of the process that requested the write lock."""
     limit_s: float = LIMIT_S
     holds_another: bool = False
-    """Whether its thread has the write lock of another database."""
+    """Whether the transaction's thread holds the write lock of another database."""
     was_sent_back: bool = False
-    """Whether the proposal has been sent back once because it writes rows that others locked."""
-    rows_at: float = 0.0
-    """When the transaction was last granted row locks."""
+    """Whether the proposal has already conflicted once with another transaction's row locks."""
+    rows_granted_at: float = 0.0
+    """The time at which the transaction was last granted row locks."""
 
 
-class LockKeeper:
-    """Grants and ends the locks of one group while this node is its leader."""
+class LockManager:
+    """Grants and releases the locks of one group while this node is the leader."""
 
     def __init__(
-        self, host: KeeperHost, send: Callable[[str, LockMessage], None], election_timeout_s: float
+        self,
+        host: LockManagerHost,
+        send: Callable[[str, LockMessage], None],
+        election_timeout_s: float,
     ) -> None:
-        """`send(node_id, message)` must deliver a message to any node, including this one."""
+        """`send(node_id, message)` must be able to reach every node, including the local node."""
         self._host = host
         self._send = send
-        self._silence_s = max(SILENCE_S, election_timeout_s)
-        self._swept_at, self._has_stalled = host.now(), False
+        self._silence_timeout_s = max(SILENCE_TIMEOUT_S, election_timeout_s)
+        self._swept_at = host.now()
+        self._has_stalled = False
         self.granted = 0
         """The number of requests that this node has granted since it started."""
         self.timed_out = 0
-        """The number of locks that this node ended because of a time limit or a silent node."""
-        self._is_advancing = self._has_changed = False
+        """The number of locks revoked because of a time limit or an unresponsive node."""
+        self._is_advancing = False
+        self._has_changed = False
         self.begin_term(())
 
     def begin_term(self, others: Iterable[str]) -> None:
-        """Forget all locks, and grant none until the nodes in `others` have reported theirs."""
+        """Discard all locks, and defer requests until the nodes in `others` report their locks."""
         self.holder: bytes | None = None
         self.rows = RowLocks()
         self._requesters: dict[bytes, _Requester] = {}
         self._queue: dict[bytes, None] = {}
         self._held_back: dict[bytes, float] = {}
-        """The ids of the proposals that are held back, each with the time when that began."""
+        """Maps the id of each held-back proposal to the time when it was first held back."""
         self._granted_at = 0.0
         self._granted_index = 0
-        self._last_write = self._host.last_index
+        self._last_write_index = self._host.last_index
         self._unreported = set(others)
-        """The nodes that have not reported their locks to this leader yet."""
-        self._reports_due_at = self._host.now() + GATHER_S
+        """The nodes that have not yet reported their locks to this leader."""
+        self._reports_due_at = self._host.now() + REPORTS_TIMEOUT_S
         self._deferred: dict[bytes, tuple[str, LockMessage]] = {}
-        """The requests that wait, with their senders, until this node knows of all locks."""
+        """The requests that are deferred until all locks have been reported, with their senders."""
         self._holder_may_have_any_row = False
-        """Whether the holder may have locked rows that it has not reported yet."""
+        """Whether the holder of the write lock may have row locks that it has not yet reported."""
         self._paused_until = 0.0
         self._rows_without_lock_at = float("-inf")
 
@@ -139,9 +147,14 @@ class LockKeeper:
         )
 
     def status(self) -> LocksStatus:
-        """Return the state of the locks, as `raftctl status --json` shows it."""
-        since = [a.rows_at for token, a in self._requesters.items() if self.rows.has_any(token)]
-        since += [] if self.holder is None else [self._granted_at]
+        """Return the state of the locks for `raftctl status --json`."""
+        grant_times = [
+            requester.rows_granted_at
+            for token, requester in self._requesters.items()
+            if self.rows.holds_rows(token)
+        ]
+        if self.holder is not None:
+            grant_times.append(self._granted_at)
         return {
             "holder": None if self.holder is None else self._requesters[self.holder].node_id,
             "waiting": len(self._requesters),
@@ -149,10 +162,10 @@ class LockKeeper:
             "granted": self.granted,
             "timed_out": self.timed_out,
             "rows": len(self.rows),
-            "longest_s": round(self._host.now() - min(since), 3) if since else 0.0,
+            "longest_s": round(self._host.now() - min(grant_times), 3) if grant_times else 0.0,
         }
 
-    # -- messages from nodes ---------------------------------------------------------------------
+    # -- Messages from nodes ---------------------------------------------------------------------
 
     def on_message(self, sender: str, message: LockMessage) -> None:
         """Handle a node's message about one of its transactions."""
@@ -164,11 +177,8 @@ class LockKeeper:
                 self._on_take(sender, message, requester)
             elif message.kind == LockMessage.KEEP:
                 self._on_keep(sender, message)
-            elif message.kind == LockMessage.READY and message.token:
-                self._holder_may_have_any_row &= message.token != self.holder
             elif message.kind == LockMessage.READY:
-                self._send(sender, LockMessage(kind=LockMessage.WELCOME))
-                self._unreported.discard(sender)
+                self._on_ready(sender, message)
             elif message.kind == LockMessage.END:
                 self._end(message.token)
             elif requester is not None:
@@ -176,16 +186,29 @@ class LockKeeper:
             elif not self._unreported:
                 self._send(sender, LockMessage(token=message.token, kind=LockMessage.LOST))
         except MalformedCommand:
-            self._send(
-                sender,
-                LockMessage(token=message.token, kind=LockMessage.DENIED, request=message.request),
-            )
+            self._reject(sender, message)
         self._advance()
 
+    def _reject(self, sender: str, message: LockMessage) -> None:
+        self._send(
+            sender,
+            LockMessage(token=message.token, kind=LockMessage.DENIED, request=message.request),
+        )
+
     def _find_or_add(self, token: bytes, sender: str) -> _Requester:
-        if not self._requesters:  # There may have been no sweep for long, which is no stall.
-            self._swept_at, self._has_stalled = self._host.now(), False
+        if not self._requesters:
+            # Sweeps don't run while there are no locks. Don't mistake that gap for a stall.
+            self._swept_at = self._host.now()
+            self._has_stalled = False
         return self._requesters.setdefault(token, _Requester(sender, self._host.now()))
+
+    def _on_ready(self, sender: str, message: LockMessage) -> None:
+        """Record that a node, or a single transaction, has finished reporting its locks."""
+        if not message.token:
+            self._send(sender, LockMessage(kind=LockMessage.WELCOME))
+            self._unreported.discard(sender)
+        elif message.token == self.holder:
+            self._holder_may_have_any_row = False
 
     def _on_confirmation(self, message: LockMessage, requester: _Requester) -> None:
         """Handle a HOLD or GIVE_UP message for a known transaction."""
@@ -195,36 +218,49 @@ class LockKeeper:
             self._queue.pop(message.token, None)
             self.rows.give_up(message.token)
         elif message.request == requester.request and message.request:
-            self._repeat_answer(message.token, requester)
+            self._repeat_response(message.token, requester)
 
     def _on_take(self, sender: str, message: LockMessage, requester: _Requester | None) -> None:
+        """Handle a request for row locks or for the write lock."""
         token = message.token
         if (
             requester is not None
             and requester.request is not None
             and message.request <= requester.request
         ):
-            self._repeat_answer(token, requester)
+            self._repeat_response(token, requester)
             return
         rows = decode_locked_rows(message.rows) if message.rows else []
-        is_new = requester is None and token not in self._deferred
-        is_full = is_new and len(self._requesters) + len(self._deferred) >= LOCKING_MAX
-        if not token or is_full or not self._can_lock(len(rows)):
-            self._send(
-                sender, LockMessage(token=token, kind=LockMessage.DENIED, request=message.request)
-            )
+        if not self._can_accept(token, requester, len(rows)):
+            self._reject(sender, message)
             return
         if rows and token != self.holder:
             self._rows_without_lock_at = self._host.now()
         if self._must_defer(message):
-            self._deferred[token] = sender, message
-            if self.holder and self._holder_may_have_any_row:
-                notice = LockMessage(token=self.holder, kind=LockMessage.WANTED, rows_are_free=True)
-                self._send(self._requesters[self.holder].node_id, notice)
-            return
+            self._defer(sender, message)
+        else:
+            self._accept(sender, message, rows)
+
+    def _can_accept(self, token: bytes, requester: _Requester | None, row_count: int) -> bool:
+        """Return whether a request has a token and is within the size limits."""
+        is_new = requester is None and token not in self._deferred
+        if is_new and len(self._requesters) + len(self._deferred) >= LOCKING_TRANSACTIONS_MAX:
+            return False
+        return bool(token) and self._can_lock(row_count)
+
+    def _defer(self, sender: str, message: LockMessage) -> None:
+        """Postpone a request, and ask the lock holder to report its row locks if necessary."""
+        self._deferred[message.token] = sender, message
+        if self.holder and self._holder_may_have_any_row:
+            notice = LockMessage(token=self.holder, kind=LockMessage.WANTED, rows_are_free=True)
+            self._send(self._requesters[self.holder].node_id, notice)
+
+    def _accept(self, sender: str, message: LockMessage, rows: list[PackedRowName]) -> None:
+        token = message.token
         self._deferred.pop(token, None)
         requester = self._find_or_add(token, sender)
-        requester.request, requester.answer = message.request, None
+        requester.request = message.request
+        requester.response = None
         wanted = (
             Wanted(message.wanted)
             if message.wanted in (LockMessage.NOWAIT, LockMessage.SKIP)
@@ -235,13 +271,14 @@ class LockKeeper:
         else:
             self._record_lock_request(requester, message)
             self._request_write_lock(token, wanted)
-        # Most waits end before the next sweep, and then need no message of their own.
-        requester.is_told = False
+        # Leave the acknowledgment to the next sweep. Most requests are granted before then, which
+        # saves a message.
+        requester.is_acknowledged = False
 
     def _request_write_lock(self, token: bytes, wanted: Wanted) -> None:
         self._unlock(token)
         if wanted is Wanted.NOWAIT and (self.holder is not None or self._queue):
-            self._answer(token, LockMessage.DENIED)
+            self._respond(token, LockMessage.DENIED)
         else:
             self._queue[token] = None
             self._advance()
@@ -249,114 +286,138 @@ class LockKeeper:
     def _request_rows(self, token: bytes, rows: list[PackedRowName], wanted: Wanted) -> None:
         self._queue.pop(token, None)
         self.rows.give_up(token)
-        answer, taken = self.rows.ask(token, rows, wanted)
-        if answer is RowsResult.GRANTED:
+        result, taken = self.rows.request(token, rows, wanted)
+        if result is RowsResult.GRANTED:
             self._grant_rows(token, taken)
-        elif answer is RowsResult.DENIED:
-            self._answer(token, LockMessage.DENIED, taken=taken)
+        elif result is RowsResult.REJECTED:
+            self._respond(token, LockMessage.DENIED, taken=taken)
 
-    def _can_lock(self, rows: int) -> bool:
-        return not rows or rows <= min(
-            LOCKED_ROWS_MAX, LOCKED_ROWS_TOTAL_MAX - len(self.rows) - self.rows.rows_asked
-        )
+    def _can_lock(self, row_count: int) -> bool:
+        if not row_count:
+            return True
+        available = LOCKED_ROWS_TOTAL_MAX - len(self.rows) - self.rows.requested_row_count
+        return row_count <= min(LOCKED_ROWS_MAX, available)
 
     def _must_defer(self, take: LockMessage) -> bool:
-        """Return whether a request might collide with locks that were not reported yet."""
+        """Return whether a request might conflict with locks that have not been reported yet."""
         holder_first = self._holder_may_have_any_row and self.holder not in (None, take.token)
         return bool(self._unreported or (holder_first and take.rows))
 
     def _on_keep(self, sender: str, message: LockMessage) -> None:
-        """Record locks that a node reports as held, unless another transaction has them by now."""
-        token, now = message.token, self._host.now()
-        requester = self._find_or_add(token, sender)
+        """Record the locks that a node reports as held, unless they have been reassigned."""
+        now = self._host.now()
+        requester = self._find_or_add(message.token, sender)
         if message.rows:
-            taken = set(message.taken)
-            rows = decode_locked_rows(message.rows)
-            if self._can_lock(len(rows)):
-                self.rows.keep(token, [row for at, row in enumerate(rows) if at not in taken])
-            requester.rows_at = now
-            return
-        # Two nodes may both report the write lock, because the earlier holder's node may not know
-        # yet that its proposal was appended. The later grant wins.
+            self._keep_rows(message)
+            requester.rows_granted_at = now
+        else:
+            self._keep_write_lock(message, requester, now)
+
+    def _keep_rows(self, message: LockMessage) -> None:
+        taken = set(message.taken)
+        rows = decode_locked_rows(message.rows)
+        if self._can_lock(len(rows)):
+            held_rows = [row for position, row in enumerate(rows) if position not in taken]
+            self.rows.keep(message.token, held_rows)
+
+    def _keep_write_lock(self, message: LockMessage, requester: _Requester, now: float) -> None:
+        # Two nodes can both report the write lock, because the earlier holder's node may not know
+        # yet that its proposal was appended. In that case, the later grant wins.
+        token = message.token
         loser = None if token == self.holder else token
         if self.holder is None or (
             loser and self._unreported and message.index > self._granted_index
         ):
             self._record_lock_request(requester, message)
-            loser, self._holder_may_have_any_row = self.holder, False
-            self.holder, self._granted_at, self._granted_index = token, now, message.index
+            loser = self.holder
+            self._holder_may_have_any_row = False
+            self.holder = token
+            self._granted_at = now
+            self._granted_index = message.index
         if loser is not None:
-            # Otherwise the loser's open SQLite transaction would block its machine's applier.
+            # Notify the transaction that lost the lock. Otherwise, its open SQLite transaction
+            # would keep blocking the applier on its machine.
             self._revoke(loser)
 
     def _revoke(self, token: bytes) -> None:
-        """End a transaction's locks, and tell its node that they are lost."""
+        """Release a transaction's locks, and notify its node."""
         node_id = self._requesters[token].node_id
         self._end(token)
         self._send(node_id, LockMessage(token=token, kind=LockMessage.LOST))
 
     def _record_lock_request(self, requester: _Requester, message: LockMessage) -> None:
-        requester.lock_request, requester.name = message.request, message.holder
+        requester.lock_request = message.request
+        requester.name = message.holder
         requester.limit_s = message.hold_limit_ms / 1000 or LIMIT_S
         requester.holds_another = message.holds_another
 
-    def _repeat_answer(self, token: bytes, requester: _Requester) -> None:
-        """Send the answer to the latest request again, or say for whom the request still waits."""
-        requester.is_told = True
-        message = requester.answer or LockMessage(
+    def _repeat_response(self, token: bytes, requester: _Requester) -> None:
+        """Resend the response to the latest request, or report that the request is waiting."""
+        requester.is_acknowledged = True
+        message = requester.response or LockMessage(
             token=token, kind=LockMessage.WAITING, request=requester.request
         )
-        if requester.answer is None and self.holder is not None:
+        if requester.response is None and self.holder is not None:
             holder = self._requesters[self.holder]
             message.holder = f"{holder.name} on {member_name(holder.node_id)}"
             message.held_ms = int(1000 * (self._host.now() - self._granted_at))
         self._send(requester.node_id, message)
 
-    def _answer(self, token: bytes, kind: LockMessage.Kind, **fields: object) -> None:
+    def _respond(self, token: bytes, kind: LockMessage.Kind, **fields: object) -> None:
         requester = self._requesters[token]
-        requester.answer = LockMessage(token=token, kind=kind, request=requester.request, **fields)  # type: ignore[arg-type]
-        self.granted += kind == LockMessage.GRANTED
-        self._send(requester.node_id, requester.answer)
+        requester.response = LockMessage(
+            token=token,
+            kind=kind,
+            request=requester.request,
+            **fields,  # type: ignore[arg-type]
+        )
+        if kind == LockMessage.GRANTED:
+            self.granted += 1
+        self._send(requester.node_id, requester.response)
 
-    # -- proposals -----------------------------------------------------------------------------
+    # -- Proposals -------------------------------------------------------------------------------
 
     def admit(self, proposal_id: bytes, command: bytes) -> NotAppended | None:
-        """Return why locks keep a proposal out of the log now, or None if they do not."""
+        """Return the reason why locks block a proposal, or None if it can be appended now."""
         if proposal_id == self.holder:
-            # The holder waits for rows only once. Otherwise the workers of a task queue, which lock
-            # one row after another, could starve it.
-            requester = self._requesters[proposal_id]
-            if not requester.was_sent_back and (
-                rows := self.rows.blocking_rows(proposal_id, command)
-            ):
-                requester.was_sent_back = True
-                # If waiting would deadlock, the request is refused and the write passes.
-                self.rows.ask(proposal_id, rows)
-            return NotAppended.LOCKED if self.rows.is_waiting(proposal_id) else None
-        # The holder reserves its keys with proposals whose ids begin with its token.
+            return self._admit_holder(proposal_id, command)
+        # The lock holder reserves primary keys through proposals whose ids begin with its token.
         if not is_write(command) or (self.holder and proposal_id.startswith(self.holder)):
             return None
-        # Two transactions that both hold row locks must not wait for each other.
-        passes_rows = self.rows.has_any(proposal_id)
+        # A transaction that holds row locks is not blocked by other row locks here. Otherwise, two
+        # such transactions could deadlock.
+        ignores_row_locks = self.rows.holds_rows(proposal_id)
         if (
             self.holder
             or self._unreported
-            or (not passes_rows and self.rows.blocking_rows(proposal_id, command) != [])
+            or (not ignores_row_locks and self.rows.blocking_rows(proposal_id, command) != [])
         ):
             self._held_back.setdefault(proposal_id, self._host.now())
             return NotAppended.HELD
         return None
 
+    def _admit_holder(self, token: bytes, command: bytes) -> NotAppended | None:
+        # The holder of the write lock waits for row locks at most once. Otherwise, it could be
+        # starved by task queue workers that lock one row after another.
+        requester = self._requesters[token]
+        if not requester.was_sent_back:
+            rows = self.rows.blocking_rows(token, command)
+            if rows:
+                requester.was_sent_back = True
+                # If waiting would deadlock, the row request is rejected and the write proceeds.
+                self.rows.request(token, rows)
+        return NotAppended.LOCKED if self.rows.is_waiting(token) else None
+
     def appended(self, proposal_id: bytes, index: int, command: bytes) -> None:
-        """Note that a proposal is in the log, and end the locks of its transaction."""
+        """Record that a proposal was appended to the log, and release its transaction's locks."""
         self._held_back.pop(proposal_id, None)
         if is_write(command):
-            self._last_write = index
+            self._last_write_index = index
         if proposal_id in self._requesters:
             self._end(proposal_id)
             self._advance()
 
-    # -- from one holder to the next -----------------------------------------------------------
+    # -- Releasing and granting locks ------------------------------------------------------------
 
     def _end(self, token: bytes) -> None:
         self._unlock(token)
@@ -370,9 +431,9 @@ class LockKeeper:
             self.holder = None
 
     def _advance(self) -> None:
-        """Repeat `_advance_once` until nothing changes.
+        """Call `_advance_once` until nothing changes.
 
-        A step may lead back here. Such a call only sets a flag, so the recursion stays bounded.
+        This method is reentrant. A nested call only sets a flag, which keeps the recursion bounded.
         """
         self._has_changed = True
         if self._is_advancing:
@@ -386,43 +447,56 @@ class LockKeeper:
             self._is_advancing = False
 
     def _advance_once(self) -> None:
-        """Retry deferred requests, append held writes, then grant the locks that are free."""
-        for token, (sender, take) in list(self._deferred.items()):
-            if token in self._deferred and not self._must_defer(take):
-                del self._deferred[token]
-                self.on_message(sender, take)
-        for proposal_id in list(self._held_back) if self.holder is None else ():
-            self._host.retry_held(proposal_id)
-        if self._has_changed:  # Locks may have ended, and the writes that waited for them go first.
+        """Retry deferred requests, append held-back writes, and then grant the free locks."""
+        if self._deferred:
+            self._retry_deferred()
+        if self.holder is None:
+            for proposal_id in list(self._held_back):
+                self._host.retry_held(proposal_id)
+        if self._has_changed:
+            # Locks may have been released. Start over so that the writes they blocked go first.
             return
+        self._grant_unblocked_rows()
+        if self.holder is None and self._host.now() >= self._paused_until:
+            for token in self._queue:
+                if not self.rows.is_waiting(token):
+                    self._grant_write_lock(token)
+                    break
+
+    def _retry_deferred(self) -> None:
+        for token, (sender, message) in list(self._deferred.items()):
+            if token in self._deferred and not self._must_defer(message):
+                del self._deferred[token]
+                self.on_message(sender, message)
+
+    def _grant_unblocked_rows(self) -> None:
         for token in self.rows.grant_next():
-            # `admit` requested these rows, so no worker expects an answer.
             if token in self._queue or token == self.holder:
-                self._requesters[token].rows_at = self._host.now()
+                # `admit` requested these rows, so no application process expects a response.
+                self._requesters[token].rows_granted_at = self._host.now()
             elif token in self._requesters:
                 self._grant_rows(token, ())
-        if self.holder is None and self._host.now() >= self._paused_until:
-            token = next((each for each in self._queue if not self.rows.is_waiting(each)), b"")
-            if token:
-                self._grant_lock(token)
 
     def _grant_rows(self, token: bytes, taken: tuple[int, ...]) -> None:
         requester = self._requesters[token]
-        requester.rows_at = self._host.now()
-        if requester.answer is None:
-            self._answer(token, LockMessage.GRANTED, index=self._last_write, taken=taken)
+        requester.rows_granted_at = self._host.now()
+        if requester.response is None:
+            self._respond(token, LockMessage.GRANTED, index=self._last_write_index, taken=taken)
 
-    def _grant_lock(self, token: bytes) -> None:
+    def _grant_write_lock(self, token: bytes) -> None:
         del self._queue[token]
         now = self._host.now()
-        self.holder, self._granted_at, self._granted_index = token, now, self._host.last_index
-        # While only holders of the write lock have locked rows lately, the holder may lock rows
-        # without waiting for the leader's answer.
+        self.holder = token
+        self._granted_at = now
+        self._granted_index = self._host.last_index
+        # If all recent row locks were requested by holders of the write lock, the new holder may
+        # lock rows without waiting for the leader's response.
         rows_are_free = (
-            not self.rows.others_have_any(token) and now - self._rows_without_lock_at > ROWS_LIMIT_S
+            not self.rows.others_hold_rows(token)
+            and now - self._rows_without_lock_at > ROWS_LIMIT_S
         )
         self._holder_may_have_any_row = rows_are_free
-        self._answer(
+        self._respond(
             token,
             LockMessage.GRANTED,
             index=self._granted_index,
@@ -431,52 +505,60 @@ class LockKeeper:
         )
 
     def pause(self, seconds: float) -> None:
-        """Ask the holder to yield and grant no write lock for a while, before a handover."""
+        """Suspend write lock grants and ask the holder to yield, before a leadership transfer."""
         self._paused_until = self._host.now() + seconds
 
     def forget_node(self, node_id: str) -> None:
-        """End the locks of a node whose process is gone."""
+        """Release the locks of a node whose process has exited."""
         self._unreported.discard(node_id)
         self._deferred = {
-            token: each for token, each in self._deferred.items() if each[0] != node_id
+            token: (sender, message)
+            for token, (sender, message) in self._deferred.items()
+            if sender != node_id
         }
-        for token in [token for token, each in self._requesters.items() if each.node_id == node_id]:
-            self._end(token)
+        for token, requester in list(self._requesters.items()):
+            if requester.node_id == node_id:
+                self._end(token)
         self._advance()
 
+    # -- Time limits -----------------------------------------------------------------------------
+
     def sweep(self) -> None:
-        """Enforce the time limits, and tell the holder if others are waiting."""
+        """Enforce the time limits, and notify the lock holder if other transactions are waiting."""
         now = self._host.now()
-        # After a stall, confirmations may still be unread. They get until the next sweep and no
-        # longer, or a leader that is always late would never end a silent node's locks.
+        # After a stall, confirmations may still be unread, so don't expire unconfirmed locks until
+        # the next sweep. Never skip two sweeps in a row: a constantly overloaded leader would
+        # never release the locks of an unresponsive node.
         self._has_stalled = now - self._swept_at > STALL_S and not self._has_stalled
         self._swept_at = now
         if now >= self._reports_due_at:
             self._unreported.clear()
         for token, requester in list(self._requesters.items()):
-            has_rows = self.rows.has_any(token)
-            if now - requester.confirmed_at >= self._silence_s and not self._has_stalled:
-                self.timed_out += has_rows or token == self.holder
-                self._end(token)
-            elif (
-                has_rows
-                and now - requester.rows_at >= ROWS_LIMIT_S
-                and not self.rows.is_waiting(token)
-            ):
-                self.timed_out += 1
-                self.rows.end(token)
-            elif not requester.is_told and requester.answer is None:
-                self._repeat_answer(token, requester)
+            self._sweep_requester(token, requester, now)
         if self.holder is not None:
-            self._press_holder(self.holder, now)
+            self._sweep_holder(self.holder, now)
         self._advance()
-        for proposal_id in [
-            each for each, since in self._held_back.items() if now - since >= HOLD_BACK_S
-        ]:
-            if self._held_back.pop(proposal_id, None) is not None:
-                self._host.send_back(proposal_id)
+        self._send_back_overdue(now)
 
-    def _press_holder(self, token: bytes, now: float) -> None:
+    def _sweep_requester(self, token: bytes, requester: _Requester, now: float) -> None:
+        """Release a transaction's expired locks, or acknowledge its waiting request."""
+        holds_rows = self.rows.holds_rows(token)
+        if now - requester.confirmed_at >= self._silence_timeout_s and not self._has_stalled:
+            if holds_rows or token == self.holder:
+                self.timed_out += 1
+            self._end(token)
+        elif (
+            holds_rows
+            and now - requester.rows_granted_at >= ROWS_LIMIT_S
+            and not self.rows.is_waiting(token)
+        ):
+            self.timed_out += 1
+            self.rows.end(token)
+        elif not requester.is_acknowledged and requester.response is None:
+            self._repeat_response(token, requester)
+
+    def _sweep_holder(self, token: bytes, now: float) -> None:
+        """If the write lock is contended, ask its holder to yield, or revoke it once overdue."""
         requester = self._requesters[token]
         is_wanted = self._held_back or self._queue or now < self._paused_until
         if (is_wanted or self._deferred) and now - self._granted_at >= requester.limit_s:
@@ -484,5 +566,17 @@ class LockKeeper:
             self._revoke(token)
         elif is_wanted:
             notice = LockMessage(token=token, kind=LockMessage.WANTED)
-            notice.holds_another = any(self._requesters[t].holds_another for t in self._queue)
+            notice.holds_another = any(
+                self._requesters[waiter].holds_another for waiter in self._queue
+            )
             self._send(requester.node_id, notice)
+
+    def _send_back_overdue(self, now: float) -> None:
+        overdue_ids = [
+            proposal_id
+            for proposal_id, since in self._held_back.items()
+            if now - since >= HOLD_BACK_S
+        ]
+        for proposal_id in overdue_ids:
+            if self._held_back.pop(proposal_id, None) is not None:
+                self._host.send_back(proposal_id)

@@ -1,14 +1,14 @@
-"""How long locks last, and the bounds beyond which a request for locks is refused."""
+"""Time limits for locks, and size limits for lock requests."""
 
 LIMIT_S = 2.0
-"""How long a holder may keep others waiting if its request sets no limit."""
+"""Default for how long the holder of the write lock may keep other transactions waiting."""
 ROWS_LIMIT_S = 8.0
-"""How long a transaction's row locks last after the latest of them was granted."""
-LOCKING_MAX = 8192
-"""The most transactions that may hold or wait for locks, at the leader and on each node."""
+"""A transaction's row locks expire this long after the most recent row lock was granted."""
+LOCKING_TRANSACTIONS_MAX = 8192
+"""Maximum number of transactions that hold or wait for locks, on the leader and on each node."""
 LOCKED_ROWS_MAX = 5000
-"""The most rows in one request. Each row takes the leader's event loop a microsecond or two."""
+"""Maximum number of rows in a request. Each row costs the leader's event loop 1-2 microseconds."""
 LOCKED_ROWS_TOTAL_MAX = 200_000
-"""The most rows that all transactions together may hold or wait for."""
+"""Maximum total number of row locks that are held or requested, across all transactions."""
 LOCK_BYTES_MAX = 512 * 1024
-"""The largest size of the encoded rows in one request."""
+"""Maximum size of the encoded rows in one request."""

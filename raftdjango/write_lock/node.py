@@ -1,8 +1,9 @@
-"""A node requests locks from the leader for its workers, and confirms the locks that they hold.
+"""A node's side of locking: requests locks from the leader for local application processes.
 
-The node repeats each request until the leader answers. So a lost message, a dead worker, a dead
-node or a new leader can only make a lock begin later or end earlier. The node tells a worker of a
-grant once this machine has applied the entry that the grant names.
+The node repeats each request until the leader responds, and periodically confirms the locks that
+are held. As a result, a lost message, a crashed process or a change of leader can only delay a
+lock or release it early. A grant includes a log index, and the node passes the grant on to the
+application process once this machine has applied the log up to that index.
 """
 
 from __future__ import annotations
@@ -14,8 +15,8 @@ from typing import TYPE_CHECKING, Protocol
 from raftdjango.wire.application_pb2 import LockState
 from raftdjango.wire.peer_pb2 import LockMessage
 from raftdjango.write_lock.fairness import LockFairness
-from raftdjango.write_lock.leader import SILENCE_S, KeeperHost, LockKeeper
-from raftdjango.write_lock.limits import LOCK_BYTES_MAX, LOCKING_MAX
+from raftdjango.write_lock.leader import SILENCE_TIMEOUT_S, LockManager, LockManagerHost
+from raftdjango.write_lock.limits import LOCK_BYTES_MAX, LOCKING_TRANSACTIONS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -23,19 +24,22 @@ if TYPE_CHECKING:
     from raftdjango.wire.application_pb2 import LockRequest
 
 REPEAT_S = 0.25
-"""The interval at which a node repeats itself to the leader, and answers a waiting worker."""
+"""Interval for resending messages to the leader, and for responding to a waiting client."""
 LAG_MAX = 256
-"""A node with more unapplied entries does not request the write lock, as all would wait for it."""
-WANTED_S = 0.5
-"""How long a node assumes that others wait for the lock after the leader has said so."""
-APPLIER_WAIT_S = 2.0
-"""If the holder blocks the local applier for this long, it is asked to yield as if others waited.
+"""A node does not request the write lock while it has more than this many unapplied entries.
 
-The leader does not ask for that when the waiting entries change no rows.
+All other writers would have to wait for the node to catch up.
+"""
+WANTED_S = 0.5
+"""How long a node considers the write lock contended after a WANTED message from the leader."""
+APPLIER_WAIT_S = 2.0
+"""The lock holder is asked to yield if it blocks the local applier for this long.
+
+This is necessary because the leader does not ask it to yield for entries that change no rows.
 """
 REQUESTS_MAX = 2**31
-"""Request numbers start again from zero above this, because a message has 32 bits for them."""
-NO_LEADER = "no leader is known, so most likely no majority of the nodes can be reached"
+"""Request numbers wrap around after this value, because they are sent in a 32-bit field."""
+NO_LEADER = "There is no known leader, probably because no majority of the nodes can be reached."
 _FROM_LEADER = (
     LockMessage.GRANTED,
     LockMessage.WAITING,
@@ -47,8 +51,8 @@ _FROM_LEADER = (
 Reply = Callable[[LockState], None]
 
 
-class LocksHost(KeeperHost, Protocol):
-    """The Raft state and the transport of the node on which `Locks` runs."""
+class LocksHost(LockManagerHost, Protocol):
+    """Gives `Locks` access to its node's Raft state and transport."""
 
     @property
     def node_id(self) -> str:
@@ -56,54 +60,73 @@ class LocksHost(KeeperHost, Protocol):
 
     @property
     def leader(self) -> str | None:
-        """The member id of the leader, if this node knows one."""
+        """The leader's member id, or None if the leader is unknown."""
 
     @property
     def applied_index(self) -> int:
-        """The index of the last entry that the local database shows."""
+        """The index of the last entry that has been applied to the local database."""
 
     @property
     def has_caught_up(self) -> bool:
-        """Whether this node has applied all that was committed when it first heard of a leader."""
+        """Whether this node has applied all entries committed before it first found a leader."""
 
     @property
     def commit_index(self) -> int:
         """The index of the last entry that this node knows to be committed."""
 
     def held_up(self) -> str:
-        """Name the process that keeps this node from applying entries. Empty means none."""
+        """Describe the process that is blocking the applier, or return "" if there is none."""
 
     def send_lock_message(self, to: str, message: LockMessage) -> None:
-        """Send a message to another node. The message may be lost."""
+        """Send a message to another node. Delivery is not guaranteed."""
 
 
 @dataclass(slots=True, eq=False)
 class _PendingRequest:
-    """A worker's request for locks that has not been granted or given up yet."""
+    """A client's lock request that has been neither granted nor abandoned."""
 
     params: LockRequest
-    answered: Reply | None
-    """The callback that answers the worker. None while the worker is between two polls."""
-    answer_by: float
+    reply: Reply | None
+    """The callback that responds to the client, or None between two of the client's polls."""
+    reply_by: float
     progress_at: float
-    """When the leader or the applier last showed progress towards the grant."""
+    """The last time that the leader or the applier made progress on this request."""
     number: int = 0
     """The number under which the request was sent to the leader, or 0 if it has not been sent."""
-    after: int = 0
+    required_index: int = 0
     """The log index that this node must apply before it sends the request."""
     waiting: LockMessage | None = None
-    """The leader's latest WAITING message, which shows that the request is in its queue."""
+    """The leader's latest WAITING message, which confirms that the request is queued."""
     granted: LockMessage | None = None
     granted_at: float = 0.0
 
     def is_polled_by(self, params: LockRequest) -> bool:
-        """Return whether the worker asks for the same again. One that tried NOWAIT may now wait."""
+        """Return whether `params` polls this request instead of starting a new request.
+
+        Switching from NOWAIT to WAIT starts a new request, unless the lock is already granted.
+        """
         is_same = self.granted is not None or params.wanted == self.params.wanted
-        return self.answered is None and not params.rows and is_same
+        return self.reply is None and not params.rows and is_same
+
+    def has_timed_out(self, now: float) -> bool:
+        """Return whether the request has expired or stalled, or its client has stopped polling."""
+        stall_timeout_ms = self.params.stall_timeout_ms
+        if not stall_timeout_ms:
+            return now >= self.reply_by
+        if now - self.progress_at >= stall_timeout_ms / 1000:
+            return True
+        return self.reply is None and now >= self.reply_by + SILENCE_TIMEOUT_S
+
+    def depends_on_applier(self, *, is_backing_off: bool) -> bool:
+        """Return whether the request should be reconsidered when more entries are applied."""
+        # Requests delayed by a backoff are left to `sweep`, which sends them in order of arrival.
+        return self.granted is not None or not (self.number or is_backing_off)
 
     def reset(self) -> None:
-        """Forget that the request was sent, so that it is sent again under a new number."""
-        self.number, self.granted, self.waiting = 0, None, None
+        """Mark the request as unsent, so that it is sent again under a new number."""
+        self.number = 0
+        self.granted = None
+        self.waiting = None
 
 
 @dataclass(slots=True, eq=False)
@@ -112,29 +135,38 @@ class _Transaction:
 
     request: _PendingRequest | None = None
     lock: LockMessage | None = None
-    """The KEEP message that reports the write lock to a new leader. None without the lock."""
+    """The KEEP message that reports the write lock to a new leader, or None if it is not held."""
     rows: list[LockMessage] = field(default_factory=list)
     """The KEEP messages that report the row locks to a new leader."""
     rows_are_wanted: bool = False
-    """Whether other transactions have requested rows since the grant said that all were free."""
+    """Whether other transactions have requested row locks since a grant with `rows_are_free`."""
     unlocked: int = 0
-    """The transaction has released the write lock of every request up to this number."""
-    silence_s: float = 0.0
-    """How long the worker may be silent while others wait for the lock. 0 means no limit."""
-    heard_at: float = 0.0
+    """All write lock grants for requests up to this number have been released."""
+    silence_timeout_s: float = 0.0
+    """Maximum time between keep-alives while the write lock is contended. 0 means no limit."""
+    keep_alive_at: float = 0.0
     applied_at: float = 0.0
-    """When the worker last called `keep` while this node had applied every committed entry."""
+    """The time of the last keep-alive at which this node had applied every committed entry."""
     wanted_at: float = float("-inf")
     waiter_holds_another: bool = False
     confirmed_at: float = float("-inf")
 
+    @property
+    def holds_locks(self) -> bool:
+        return self.lock is not None or bool(self.rows)
+
+    @property
+    def can_lock_rows_locally(self) -> bool:
+        """Whether the transaction may lock rows without waiting for the leader's response."""
+        return self.lock is not None and self.lock.rows_are_free and not self.rows_are_wanted
+
 
 class Locks:
-    """The locks that this machine's workers hold or wait for in one group."""
+    """The locks that this machine's application processes hold or wait for in one group."""
 
     def __init__(self, host: LocksHost, *, election_timeout_s: float) -> None:
         self._host = host
-        self.turns = LockFairness(lapse_s=max(election_timeout_s / 2, REPEAT_S))
+        self.fairness = LockFairness(lapse_s=max(election_timeout_s / 2, REPEAT_S))
         self._transactions: dict[bytes, _Transaction] = {}
         self._awaiting_apply: set[bytes] = set()
         """The tokens of the requests that may advance when more entries are applied."""
@@ -143,80 +175,97 @@ class Locks:
         self._last_leader: str | None = None
         self._leader_since = host.now()
         self._is_welcomed = False
-        """Whether the leader has confirmed with WELCOME that it knows this node's locks."""
+        """Whether the leader has acknowledged this node's lock report with WELCOME."""
         self._ready_sent_at = 0.0
         self._is_draining = False
-        self.keeper = LockKeeper(host, self._send, election_timeout_s)
+        self.manager = LockManager(host, self._send, election_timeout_s)
 
     def __contains__(self, token: bytes) -> bool:
         return token in self._transactions
 
     @property
     def is_idle(self) -> bool:
-        """Whether `sweep` has nothing to repeat and no time limit to enforce."""
-        return self._is_welcomed and not self._transactions and not len(self.keeper)
+        """Whether `sweep` has no messages to resend and no time limits to enforce."""
+        return self._is_welcomed and not self._transactions and not len(self.manager)
 
     @property
     def is_held_here(self) -> bool:
-        """Whether a worker on this machine holds the write lock."""
-        return any(each.lock is not None for each in self._transactions.values())
+        """Whether an application process on this machine holds the write lock."""
+        return any(transaction.lock is not None for transaction in self._transactions.values())
 
     def is_held_by(self, tokens: Iterable[bytes]) -> bool:
-        """Return whether one of these transactions holds the write lock."""
-        return any(each and each.lock for each in map(self._transactions.get, tokens))
+        """Return whether any of the given transactions holds the write lock."""
+        transactions = map(self._transactions.get, tokens)
+        return any(transaction and transaction.lock for transaction in transactions)
 
-    # -- requests from workers -------------------------------------------------------------------
+    # -- Requests from application processes -----------------------------------------------------
 
-    def take(self, params: LockRequest, *, deadline: float, answered: Reply) -> None:
-        """Request row locks or, if `params` names no rows, the write lock. Call `answered` once.
+    def acquire(self, params: LockRequest, *, deadline: float, answered: Reply) -> None:
+        """Request row locks, or the write lock if `params` has no rows. Call `answered` once.
 
-        A request with `stall_timeout_ms` is answered within `REPEAT_S`. If it is still waiting then, it
-        keeps its place in the queue and the worker asks again.
+        A request with `stall_timeout_ms` receives a response within `REPEAT_S`. If the lock has not
+        been granted by then, the request stays in the queue and the client polls again.
         """
-        token, now = params.proposal_id, self._host.now()
-        is_full = token not in self._transactions and len(self._transactions) >= LOCKING_MAX
-        if is_full or len(params.rows) > LOCK_BYTES_MAX:
-            answered(LockState(reason="too many transactions wait for locks"))
+        token = params.proposal_id
+        now = self._host.now()
+        if self._exceeds_limits(params):
+            answered(LockState(reason="Too many transactions are waiting for locks."))
             return
         if self._last_number >= REQUESTS_MAX and not self._transactions:
             self._last_number = 0
         transaction = self._transactions.setdefault(token, _Transaction())
-        lock = transaction.lock
-        if params.rows and lock and lock.rows_are_free and not transaction.rows_are_wanted:
-            transaction.rows.append(
-                LockMessage(token=token, kind=LockMessage.KEEP, rows=params.rows)
-            )
-            self._send_to_leader(transaction.rows[-1])
+        if params.rows and transaction.can_lock_rows_locally:
+            report = LockMessage(token=token, kind=LockMessage.KEEP, rows=params.rows)
+            transaction.rows.append(report)
+            self._send_to_leader(report)
             answered(LockState(granted=True))
             return
-        answer_by = now + REPEAT_S if params.stall_timeout_ms else deadline
+        reply_by = now + REPEAT_S if params.stall_timeout_ms else deadline
         request = transaction.request
         if request is not None and request.is_polled_by(params):
-            request.params, request.answered, request.answer_by = params, answered, answer_by
+            request.params = params
+            request.reply = answered
+            request.reply_by = reply_by
         else:
-            if request is not None and request.answered is not None:
-                request.answered(LockState(reason="the transaction has asked for another lock"))
-            if not params.rows:
-                transaction.lock, transaction.unlocked = None, self._last_number
-            # A transaction that can begin without the lock does not wait for a leader that has been
-            # missing for long, because reads need no majority.
-            is_leaderless = params.optional and self._host.leader is None
-            since = self._leader_since if is_leaderless else now
-            request = transaction.request = _PendingRequest(
-                params, answered, answer_by, progress_at=since
-            )
+            request = _PendingRequest(params, reply=answered, reply_by=reply_by, progress_at=now)
+            self._replace_request(transaction, request)
         self._advance(token, transaction, request)
 
+    def _exceeds_limits(self, params: LockRequest) -> bool:
+        is_new = params.proposal_id not in self._transactions
+        is_full = is_new and len(self._transactions) >= LOCKING_TRANSACTIONS_MAX
+        return is_full or len(params.rows) > LOCK_BYTES_MAX
+
+    def _replace_request(self, transaction: _Transaction, request: _PendingRequest) -> None:
+        """Make `request` the transaction's pending request, and cancel the previous request."""
+        previous = transaction.request
+        if previous is not None and previous.reply is not None:
+            previous.reply(LockState(reason="The transaction has requested another lock."))
+        if not request.params.rows:
+            self._drop_write_lock(transaction)
+        # Reads don't need a majority. If the transaction can begin without the lock, the time
+        # already spent without a leader therefore counts toward its timeout.
+        if request.params.optional and self._host.leader is None:
+            request.progress_at = self._leader_since
+        transaction.request = request
+
+    def _drop_write_lock(self, transaction: _Transaction) -> None:
+        transaction.lock = None
+        transaction.unlocked = self._last_number
+
     def keep(self, token: bytes) -> LockState:
-        """Note that a holder is alive. Return whether it still has the lock, and if others wait."""
+        """Record a keep-alive, and return whether the write lock is still held and is contended."""
         transaction = self._transactions.get(token)
         if transaction is None or transaction.lock is None:
             return LockState()
-        transaction.heard_at = self._host.now()
+        transaction.keep_alive_at = self._host.now()
         if self._host.applied_index >= self._host.commit_index:
-            transaction.applied_at = transaction.heard_at
-        wanted, holds_another = self._is_wanted(transaction), transaction.waiter_holds_another
-        return LockState(granted=True, wanted=wanted, waiter_holds_another=holds_another)
+            transaction.applied_at = transaction.keep_alive_at
+        return LockState(
+            granted=True,
+            wanted=self._is_wanted(transaction),
+            waiter_holds_another=transaction.waiter_holds_another,
+        )
 
     def unlock(self, token: bytes) -> None:
         """Release the write lock, or stop waiting for it. The transaction keeps its row locks."""
@@ -224,114 +273,155 @@ class Locks:
         if transaction is None:
             return
         if transaction.request is not None and not transaction.request.params.rows:
-            self._finish(
-                token, transaction, LockState(reason="the transaction has stopped waiting")
-            )
-        transaction.lock, transaction.unlocked = None, self._last_number
+            state = LockState(reason="The transaction has stopped waiting for the write lock.")
+            self._finish(token, transaction, state)
+        self._drop_write_lock(transaction)
         self._confirm(token, transaction)
 
     def end(self, token: bytes) -> None:
-        """Release all locks of a transaction that has ended or whose worker is gone."""
+        """Release all locks of a transaction that has finished or whose client has disconnected."""
         self._awaiting_apply.discard(token)
         if self._transactions.pop(token, None) is not None:
             self._send_to_leader(LockMessage(token=token, kind=LockMessage.END))
 
     def drain(self) -> None:
-        """Before this node stops, ask a local holder to yield and refuse further write locks."""
+        """Prepare for shutdown: ask any local holder to yield, and reject write lock requests."""
         self._is_draining = True
 
     def _is_wanted(self, transaction: _Transaction) -> bool:
         others_wait = self._host.now() - transaction.wanted_at < WANTED_S
-        # A holder that has written blocks this machine's applier, and with it all fresh reads.
-        blocks_applier = transaction.heard_at - transaction.applied_at > APPLIER_WAIT_S
+        # Once the holder has written, it blocks this machine's applier, and therefore all
+        # consistent reads.
+        blocks_applier = transaction.keep_alive_at - transaction.applied_at > APPLIER_WAIT_S
         return others_wait or blocks_applier or self._is_draining
 
-    # -- advancing a request ---------------------------------------------------------------------
+    # -- Advancing a request ---------------------------------------------------------------------
 
     def _advance(self, token: bytes, transaction: _Transaction, request: _PendingRequest) -> None:
-        """Take a request as far as possible now: ask the leader, answer the worker, or give up."""
-        host, params, now = self._host, request.params, self._host.now()
-        if self._is_draining and not params.rows:
-            # Even if it is granted: the node may have found no holder, and take no more commits.
+        """Take the next possible step for a request: send it, deliver its grant, or give up."""
+        now = self._host.now()
+        is_write_lock = not request.params.rows
+        if self._is_draining and is_write_lock:
+            # Give up even if the lock was granted. The shutdown may already have seen that there
+            # is no local holder, in which case the node accepts no more commits.
             self._give_up(token, transaction, request)
             return
         granted = request.granted
-        if granted and request.answered and (params.at_once or host.applied_index >= granted.index):
+        if granted is not None and self._can_deliver(request, granted):
             self._deliver_grant(token, transaction, request, granted)
             return
-        rests = not params.rows and self.turns.rests(now)
-        self._note_progress(request, now, rests=rests)
-        if params.stall_timeout_ms:
-            is_late = now - request.progress_at >= params.stall_timeout_ms / 1000
-            is_late |= request.answered is None and now >= request.answer_by + SILENCE_S
-        else:
-            is_late = now >= request.answer_by
-        if is_late:
+        is_backing_off = is_write_lock and self.fairness.is_backing_off(now)
+        self._record_progress(request, now, is_backing_off=is_backing_off)
+        if request.has_timed_out(now):
             self._give_up(token, transaction, request)
-        elif granted is not None and not params.rows and self._has_lapsed(request, now):
-            # This machine lags and must not starve the others. It releases the lock, and asks again
-            # when it has caught up.
-            self.turns.on_turn(granted.index, now - request.granted_at, now)
-            transaction.unlocked, request.after = request.number, granted.index
+        else:
+            self._keep_waiting(token, transaction, request, now, is_backing_off=is_backing_off)
+        if transaction.request is request and request.depends_on_applier(
+            is_backing_off=is_backing_off
+        ):
+            self._awaiting_apply.add(token)
+
+    def _can_deliver(self, request: _PendingRequest, granted: LockMessage) -> bool:
+        if request.reply is None:
+            return False
+        host = self._host
+        return request.params.at_once or host.applied_index >= granted.index
+
+    def _keep_waiting(
+        self,
+        token: bytes,
+        transaction: _Transaction,
+        request: _PendingRequest,
+        now: float,
+        *,
+        is_backing_off: bool,
+    ) -> None:
+        """Release a lapsed grant, send the request, or respond to the client's poll, as needed."""
+        params = request.params
+        granted = request.granted
+        if granted is not None and not params.rows and self._has_lapsed(request, now):
+            # This machine is lagging. To avoid starving the other machines, release the lock and
+            # request it again after catching up.
+            self.fairness.on_grant_settled(granted.index, now - request.granted_at, now)
+            transaction.unlocked = request.number
+            request.required_index = granted.index
             request.reset()
             self._confirm(token, transaction)
-        elif not (request.number or rests) and self._may_ask(request):
+        elif not (request.number or is_backing_off) and self._can_send(request):
             self._last_number += 1
             request.number = self._last_number
             self._confirm(token, transaction)
-        elif params.stall_timeout_ms and request.answered is not None and now >= request.answer_by:
-            answered, request.answered = request.answered, None
-            answered(LockState(waiting=True, reason=self._describe_wait(request)))
-        # After a rest, `sweep` sends the requests in the order in which they have come.
-        if transaction.request is request and (request.granted or not (request.number or rests)):
-            self._awaiting_apply.add(token)
+        elif params.stall_timeout_ms and request.reply is not None and now >= request.reply_by:
+            reply = request.reply
+            request.reply = None
+            reply(LockState(waiting=True, reason=self._describe_wait(request)))
 
-    def _note_progress(self, request: _PendingRequest, now: float, *, rests: bool) -> None:
-        """Count waiting for the applier as progress: a large entry may take long to reach a majority.
+    def _record_progress(
+        self, request: _PendingRequest, now: float, *, is_backing_off: bool
+    ) -> None:
+        """Reset the request's stall timer while it is waiting for entries to be applied.
 
-        A leader without a majority steps down by itself, which ends the wait.
+        Such a wait counts as progress because a large entry can take a long time to reach a
+        majority. The wait is bounded, since a leader that loses its majority steps down.
         """
-        host, granted = self._host, request.granted
-        awaited = max(request.after, granted.index if granted else 0)
-        waits = host.leader is not None and (rests or host.applied_index < awaited)
+        host = self._host
+        is_waiting = self._waits_for_this_machine(request, is_backing_off=is_backing_off)
         is_behind = host.applied_index < host.commit_index
-        if (waits or is_behind) and host.has_caught_up and not host.held_up():
+        if (is_waiting or is_behind) and host.has_caught_up and not host.held_up():
             request.progress_at = now
-            if granted or not request.number:
-                self.turns.on_kept(now)
+            if request.granted or not request.number:
+                self.fairness.on_delayed(now)
+
+    def _waits_for_this_machine(self, request: _PendingRequest, *, is_backing_off: bool) -> bool:
+        host = self._host
+        granted_index = request.granted.index if request.granted else 0
+        awaited_index = max(request.required_index, granted_index)
+        return host.leader is not None and (is_backing_off or host.applied_index < awaited_index)
 
     def _has_lapsed(self, request: _PendingRequest, now: float) -> bool:
-        # A worker that has stopped asking gets no second, longer chance.
-        is_repeated = bool(request.after) and now < request.answer_by + REPEAT_S
-        return now - request.granted_at >= self.turns.patience_s(now, is_repeated=is_repeated)
+        # The longer timeout for a repeated request applies only while the client is still polling.
+        is_repeated = bool(request.required_index) and now < request.reply_by + REPEAT_S
+        timeout_s = self.fairness.grant_timeout_s(now, is_repeated=is_repeated)
+        return now - request.granted_at >= timeout_s
 
-    def _may_ask(self, request: _PendingRequest) -> bool:
+    def _can_send(self, request: _PendingRequest) -> bool:
         host = self._host
         if host.leader is None:
             return False
         if request.params.rows:
             return True
-        needed = max(request.after, host.commit_index - LAG_MAX)
-        return host.has_caught_up and host.applied_index >= needed and not host.held_up()
+        required_index = max(request.required_index, host.commit_index - LAG_MAX)
+        return host.has_caught_up and host.applied_index >= required_index and not host.held_up()
 
     def _describe_wait(self, request: _PendingRequest) -> str:
-        """Return what the request is waiting for, in words for an error message."""
-        host, waiting = self._host, request.waiting
+        """Return a message that explains why the request has not been granted."""
+        host = self._host
         if self._is_draining:
-            return "the raftnode is being stopped"
+            return "The raftnode is shutting down."
         if host.leader is None:
             return NO_LEADER
         if process := host.held_up():
-            return f"the local database's write lock is held by {process}"
+            return f"The local database's write lock is held by {process}."
         if request.granted is not None or not request.number:
-            if self.turns.is_slow:
-                return f"this machine {self.turns.describe(host.now())}; check its disk"
-            return "this machine has not caught up with the cluster, or no majority answers"
+            return self._describe_lag()
+        waiting = request.waiting
         if waiting is None or not waiting.holder or host.now() - request.progress_at > 2 * REPEAT_S:
-            return "the leader has not granted the write lock"
+            return "The leader has not granted the write lock."
         return (
-            f"the database is locked: {waiting.holder} has had the write lock for "
-            f"{waiting.held_ms / 1000:.1f} s"
+            f"The database is locked: {waiting.holder} has held the write lock for "
+            f"{waiting.held_ms / 1000:.1f} s."
+        )
+
+    def _describe_lag(self) -> str:
+        if self.fairness.is_slow:
+            lateness_s = self.fairness.lateness_s(self._host.now())
+            return (
+                f"This machine applies writes {lateness_s:.1f} s later than the other nodes. "
+                "Check its disk."
+            )
+        return (
+            "This machine has not caught up with the cluster, or a majority of the nodes is "
+            "unreachable."
         )
 
     def _deliver_grant(
@@ -341,16 +431,19 @@ class Locks:
         request: _PendingRequest,
         granted: LockMessage,
     ) -> None:
-        kept = self._message_for(token, request, LockMessage.KEEP)
-        kept.index, kept.rows_are_free = granted.index, granted.rows_are_free
-        kept.taken.extend(granted.taken)
+        report = self._message_for(token, request, LockMessage.KEEP)
+        report.index = granted.index
+        report.rows_are_free = granted.rows_are_free
+        report.taken.extend(granted.taken)
         if request.params.rows:
-            transaction.rows.append(kept)
+            transaction.rows.append(report)
         else:
-            transaction.lock = kept
-            transaction.heard_at = transaction.applied_at = now = self._host.now()
-            self.turns.on_turn(granted.index, now - request.granted_at, now)
-            transaction.silence_s = request.params.silence_ms / 1000
+            now = self._host.now()
+            transaction.lock = report
+            transaction.keep_alive_at = now
+            transaction.applied_at = now
+            self.fairness.on_grant_settled(granted.index, now - request.granted_at, now)
+            transaction.silence_timeout_s = request.params.silence_ms / 1000
         state = LockState(
             granted=True,
             index=granted.index,
@@ -365,26 +458,28 @@ class Locks:
         )
         if not request.params.rows:
             transaction.unlocked = self._last_number
-        # With `stopping` the worker waits for the restarted node, as it does for a proposal.
+        # If `stopping` is set, the client waits for the node to restart, as it does for proposals.
         state = LockState(reason=self._describe_wait(request), stopping=self._is_draining)
         self._finish(token, transaction, state)
 
     def _finish(self, token: bytes, transaction: _Transaction, state: LockState) -> None:
-        request, transaction.request = transaction.request, None
+        request = transaction.request
         assert request is not None
+        transaction.request = None
         self._awaiting_apply.discard(token)
-        if transaction.lock is None and not transaction.rows:
+        if not transaction.holds_locks:
             self.end(token)
-        if request.answered is not None:
-            request.answered(state)
+        if request.reply is not None:
+            request.reply(state)
 
-    # -- events on this node ---------------------------------------------------------------------
+    # -- Events on this node ---------------------------------------------------------------------
 
     def on_applied(self) -> None:
-        """Advance the requests that were waiting for the local database to show more entries."""
-        if self.turns.awaited:
-            self.turns.on_applied(self._host.applied_index, self._host.now())
-        tokens, self._awaiting_apply = self._awaiting_apply, set()
+        """Advance the requests that were waiting for more entries to be applied."""
+        if self.fairness.awaited_index:
+            self.fairness.on_applied(self._host.applied_index, self._host.now())
+        tokens = self._awaiting_apply
+        self._awaiting_apply = set()
         self._advance_all(sorted(tokens))
 
     def _advance_all(self, tokens: Iterable[bytes]) -> None:
@@ -394,118 +489,147 @@ class Locks:
                 self._advance(token, transaction, transaction.request)
 
     def sweep(self) -> None:
-        """Repeat the messages that may have been lost, and enforce the time limits."""
+        """Resend messages that may have been lost, and enforce the time limits."""
         now = self._host.now()
         if not self._is_welcomed and now - self._ready_sent_at >= REPEAT_S:
             self._send_ready()
         self._advance_all(list(self._transactions))
-        for token, each in list(self._transactions.items()):
-            is_silent = each.lock is not None and 0 < each.silence_s < now - each.heard_at
-            if is_silent and self._is_wanted(each):
+        for token, transaction in list(self._transactions.items()):
+            is_silent = (
+                transaction.lock is not None
+                and 0 < transaction.silence_timeout_s < now - transaction.keep_alive_at
+            )
+            if is_silent and self._is_wanted(transaction):
                 self.unlock(token)
-            elif now - each.confirmed_at >= REPEAT_S:
-                self._confirm(token, each)
-        if len(self.keeper):
-            self.keeper.sweep()
+            elif now - transaction.confirmed_at >= REPEAT_S:
+                self._confirm(token, transaction)
+        if len(self.manager):
+            self.manager.sweep()
 
     def on_leader(self, members: Iterable[str]) -> None:
-        """Report this node's locks to the leader, after the leader or the term has changed."""
+        """Report this node's locks to the leader after a change of leader or term."""
         host = self._host
         if host.leader is not None or self._has_leader:
             self._leader_since = host.now()
-        # No report is awaited from the previous leader. It is dead, or it let its holder finish
-        # before it handed over.
-        awaited = set(members) - {self._last_leader} | {host.node_id}
-        self.keeper.begin_term(awaited if host.leader == host.node_id else ())
-        self._has_leader, self._is_welcomed = host.leader is not None, False
+        # Don't wait for a report from the previous leader. Either it has crashed, or it let its
+        # local lock holder finish before it transferred leadership.
+        reporters = (set(members) - {self._last_leader}) | {host.node_id}
+        self.manager.begin_term(reporters if host.leader == host.node_id else ())
+        self._has_leader = host.leader is not None
+        self._is_welcomed = False
         self._last_leader = host.leader or self._last_leader
         for transaction in list(self._transactions.values()):
-            if (request := transaction.request) is not None:
-                request.reset()
-                # Later entries may be lost with the leader that named them.
-                request.after = min(request.after, host.commit_index)
-                if host.leader is not None:
-                    request.progress_at = host.now()
-            for kept in filter(None, [*transaction.rows, transaction.lock]):
-                kept.rows_are_free = False
-                self._send_to_leader(kept)
+            if transaction.request is not None:
+                self._restart_request(transaction.request)
+            self._report_locks(transaction)
         self._send_ready()
 
-    # -- messages between nodes ------------------------------------------------------------------
+    def _restart_request(self, request: _PendingRequest) -> None:
+        host = self._host
+        request.reset()
+        # Don't wait for uncommitted entries, which may have been lost with the previous leader.
+        request.required_index = min(request.required_index, host.commit_index)
+        if host.leader is not None:
+            request.progress_at = host.now()
+
+    def _report_locks(self, transaction: _Transaction) -> None:
+        for report in [*transaction.rows, transaction.lock]:
+            if report is not None:
+                report.rows_are_free = False
+                self._send_to_leader(report)
+
+    # -- Messages between nodes ------------------------------------------------------------------
 
     def on_lock_message(self, sender: str, message: LockMessage) -> None:
         """Handle a lock message from a peer or from this node itself."""
         if message.kind == LockMessage.WELCOME:
-            self._is_welcomed |= sender == self._host.leader
+            if sender == self._host.leader:
+                self._is_welcomed = True
             self._advance_all(list(self._transactions))
         elif message.kind in _FROM_LEADER:
             self._on_leader_message(sender, message)
         elif self._host.leader == self._host.node_id:
-            self.keeper.on_message(sender, message)
+            self.manager.on_message(sender, message)
 
     def _on_leader_message(self, sender: str, message: LockMessage) -> None:
         token = message.token
         transaction = self._transactions.get(token)
         if transaction is None:
-            # The grant came too late: no worker here wants it.
             if message.kind == LockMessage.GRANTED:
+                # The transaction finished before the grant arrived, so release the lock.
                 self._send(sender, LockMessage(token=token, kind=LockMessage.END))
             return
         request = transaction.request
         if message.kind == LockMessage.WANTED and message.rows_are_free:
             transaction.rows_are_wanted = True
-            # Messages keep their order, so the leader has had every KEEP when this arrives.
+            # Messages are delivered in order, so the leader receives every KEEP before this READY.
             self._send(sender, LockMessage(token=token, kind=LockMessage.READY))
         elif message.kind == LockMessage.WANTED:
             transaction.wanted_at = self._host.now()
             transaction.waiter_holds_another = message.holds_another
         elif message.kind == LockMessage.LOST:
-            transaction.lock, transaction.rows = None, []
+            transaction.lock = None
+            transaction.rows = []
             if request is None:
                 self.end(token)
             else:
                 request.reset()
         elif request is not None:
-            self._on_answer(transaction, request, message)
+            self._on_response(transaction, request, message)
 
-    def _on_answer(
+    def _on_response(
         self, transaction: _Transaction, request: _PendingRequest, message: LockMessage
     ) -> None:
-        token, now = message.token, self._host.now()
+        token = message.token
+        now = self._host.now()
         if message.request > request.number:
-            # The leader answers a request that this node has dropped, or sent before a restart.
+            # The response is for a request that this node has dropped, or sent before a restart.
             self._last_number = max(self._last_number, message.request)
             if transaction.lock is None:
                 transaction.unlocked = self._last_number
             request.reset()
         elif not request.number or message.request != request.number:
-            pass  # The answer is for an earlier request.
+            pass  # Ignore responses to earlier requests.
         elif message.kind == LockMessage.WAITING:
-            request.waiting, request.progress_at = message, now
+            request.waiting = message
+            request.progress_at = now
         elif message.kind == LockMessage.DENIED:
-            state = LockState(taken=message.taken, reason="the leader has refused the lock")
+            state = LockState(taken=message.taken, reason="The leader rejected the lock request.")
             self._finish(token, transaction, state)
         elif request.granted is None:
-            request.granted, request.granted_at, request.progress_at = message, now, now
+            request.granted = message
+            request.granted_at = now
+            request.progress_at = now
             self._advance(token, transaction, request)
 
     def _confirm(self, token: bytes, transaction: _Transaction) -> None:
-        """Tell the leader what the transaction waits for, or that it still needs its locks."""
+        """Send the transaction's request to the leader, or confirm that its locks are in use."""
         transaction.confirmed_at = self._host.now()
         request = transaction.request
-        number = request.number if request is not None and request.granted is None else 0
-        if request is not None and number and request.waiting is None:
-            self._send_to_leader(self._message_for(token, request, LockMessage.ACQUIRE))
-        elif (request and request.number) or transaction.lock is not None or transaction.rows:
-            hold = LockMessage(
-                token=token, kind=LockMessage.HOLD, request=number, unlocked=transaction.unlocked
-            )
-            self._send_to_leader(hold)
+        if request is not None and request.number:
+            if request.granted is not None:
+                self._send_hold(token, transaction, waiting_request=0)
+            elif request.waiting is not None:
+                self._send_hold(token, transaction, waiting_request=request.number)
+            else:
+                self._send_to_leader(self._message_for(token, request, LockMessage.ACQUIRE))
+        elif transaction.holds_locks:
+            self._send_hold(token, transaction, waiting_request=0)
         elif request is not None:
-            # The transaction holds nothing, and its request will be sent later.
+            # The transaction holds no locks, and its request will be sent later.
             self._send_to_leader(LockMessage(token=token, kind=LockMessage.END))
         else:
             self.end(token)
+
+    def _send_hold(self, token: bytes, transaction: _Transaction, *, waiting_request: int) -> None:
+        self._send_to_leader(
+            LockMessage(
+                token=token,
+                kind=LockMessage.HOLD,
+                request=waiting_request,
+                unlocked=transaction.unlocked,
+            )
+        )
 
     def _message_for(
         self, token: bytes, request: _PendingRequest, kind: LockMessage.Kind

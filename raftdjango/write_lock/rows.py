@@ -1,8 +1,8 @@
-"""The leader's table of row locks. It knows nothing of clocks, nodes or messages.
+"""The leader's table of row locks, independent of clocks, nodes and messages.
 
-A request waits for every transaction that holds one of its rows or asked for one earlier. The table
-refuses a request that would cause a deadlock, so some transaction can always proceed. `leader.py`
-ends the locks that outlast the time in `limits.py`.
+A request waits for every transaction that holds one of the requested rows or requested it earlier.
+A request that would cause a deadlock is rejected, so at least one transaction can always proceed.
+`leader.py` releases the locks that exceed the time limit in `limits.py`.
 """
 
 from __future__ import annotations
@@ -24,18 +24,18 @@ class RowsResult(Enum):
 
     GRANTED = "granted"
     WAITING = "waiting"
-    DENIED = "refused"
+    REJECTED = "rejected"
 
 
 @dataclass(slots=True, eq=False)
 class _WaitingRequest:
     rows: Sequence[PackedRowName]
     blocked_by: set[bytes] = field(default_factory=set)
-    """The tokens of the transactions that must end before this request is granted."""
+    """The tokens of the transactions that must finish before this request can be granted."""
 
 
 class RowLocks:
-    """All row locks of a group. Each transaction is identified by its token."""
+    """The row locks of one group. Each transaction is identified by its token."""
 
     def __init__(self) -> None:
         self._holder_of: dict[PackedRowName, bytes] = {}
@@ -44,13 +44,13 @@ class RowLocks:
         """The waiting request of each transaction, in order of arrival."""
         self._waiters_of: dict[PackedRowName, set[bytes]] = {}
         self._tables: Counter[str] = Counter()
-        """The number of locked rows in each table that has any."""
+        """The number of locked rows per table. Tables without locked rows are omitted."""
 
     def __len__(self) -> int:
         return len(self._holder_of)
 
     @property
-    def rows_asked(self) -> int:
+    def requested_row_count(self) -> int:
         """The total number of rows in all waiting requests."""
         return sum(len(request.rows) for request in self._waiting.values())
 
@@ -58,118 +58,127 @@ class RowLocks:
         """Return whether the transaction has a request in the queue."""
         return token in self._waiting
 
-    def has_any(self, token: bytes) -> bool:
+    def holds_rows(self, token: bytes) -> bool:
         """Return whether the transaction holds a row lock."""
         return token in self._rows_of
 
-    def others_have_any(self, token: bytes) -> bool:
+    def others_hold_rows(self, token: bytes) -> bool:
         """Return whether any other transaction holds a row lock."""
-        return len(self._rows_of) > self.has_any(token)
+        own_count = 1 if token in self._rows_of else 0
+        return len(self._rows_of) > own_count
 
     def locked_tables(self, token: bytes) -> list[str]:
-        """Return the tables with locked rows, or none if only this transaction holds row locks."""
-        return list(self._tables) if self.others_have_any(token) else []
+        """Return the tables with locked rows, or an empty list if no other transaction has any."""
+        return list(self._tables) if self.others_hold_rows(token) else []
 
     def blocking_rows(self, token: bytes, command: bytes) -> list[PackedRowName] | None:
-        """Return the rows that a command writes and that other transactions have locked.
+        """Return the rows that the command writes and that other transactions have locked.
 
-        Return None if only the applier can tell which rows the command writes.
+        Return None if the affected rows cannot be determined without applying the command.
         """
-        places = written_rows(command, self._tables) if self.others_have_any(token) else []
-        return places and [place for place in places if self._holder_of.get(place, token) != token]
+        if not self.others_hold_rows(token):
+            return []
+        rows = written_rows(command, self._tables)
+        if rows is None:
+            return None
+        return [row for row in rows if self._holder_of.get(row, token) != token]
 
-    def ask(
+    def request(
         self, token: bytes, rows: Sequence[PackedRowName], wanted: Wanted = Wanted.WAIT
     ) -> tuple[RowsResult, tuple[int, ...]]:
-        """Request more row locks. The transaction must have no other request in the queue.
+        """Request additional row locks. The transaction must have no other request in the queue.
 
         Return the result and, for NOWAIT and SKIP, the positions in `rows` of the rows that other
-        transactions hold or wait for.
+        transactions hold or are waiting for.
         """
         dependents = self._dependents(token)
         taken: tuple[int, ...] = ()
         if wanted is not Wanted.WAIT:
-            taken = tuple(
-                position
-                for position, row in enumerate(rows)
-                if self._holder_of.get(row) != token
-                and (
-                    row in self._holder_of
-                    or not self._waiters_of.get(row, dependents) <= dependents
-                )
-            )
+            taken = self._taken_positions(token, rows, dependents)
             if taken and wanted is Wanted.NOWAIT:
-                return RowsResult.DENIED, taken
-            others = set(taken)
-            rows = [row for position, row in enumerate(rows) if position not in others]
+                return RowsResult.REJECTED, taken
+            skipped = set(taken)
+            rows = [row for position, row in enumerate(rows) if position not in skipped]
         holders, waiters = self._holders_and_waiters(token, rows)
         if holders & dependents:
-            return RowsResult.DENIED, ()
+            return RowsResult.REJECTED, ()
         for other in waiters & dependents:
-            # The other transaction waits for this one already, so this one goes first. Waiting
-            # behind the other would be a deadlock.
+            # The other transaction is already waiting for the requester, so queuing behind it
+            # would deadlock. Let the requester go first.
             self._waiting[other].blocked_by.add(token)
         if blocked_by := holders | (waiters - dependents):
-            self._waiting[token] = _WaitingRequest(rows, blocked_by)
-            for row in rows:
-                self._waiters_of.setdefault(row, set()).add(token)
+            self._enqueue(token, rows, blocked_by)
             return RowsResult.WAITING, ()
         self._lock(token, rows)
         return RowsResult.GRANTED, taken
 
     def keep(self, token: bytes, rows: Sequence[PackedRowName]) -> None:
-        """Give the transaction the free ones among `rows`, ahead of all waiting requests."""
-        free = [row for row in rows if row not in self._holder_of]
+        """Lock all free rows in `rows` for the transaction, ahead of any waiting requests."""
+        free_rows = [row for row in rows if row not in self._holder_of]
         if token not in self._waiting:
-            for other in self._holders_and_waiters(token, free)[1]:
+            _, waiters = self._holders_and_waiters(token, free_rows)
+            for other in waiters:
                 self._waiting[other].blocked_by.add(token)
-            self._lock(token, free)
+            self._lock(token, free_rows)
 
     def give_up(self, token: bytes) -> None:
-        """Withdraw the transaction's request but keep its locks. Call `grant_next` afterwards."""
+        """Withdraw the transaction's request but keep its locks. Call `grant_next` afterward."""
         if token in self._waiting:
-            self._leave_queue(token)
-            rows = self._rows_of.get(token, set())
+            self._dequeue(token)
+            held_rows = self._rows_of.get(token, set())
             for other in self._waiting.values():
-                if rows.isdisjoint(other.rows):
+                if held_rows.isdisjoint(other.rows):
                     other.blocked_by.discard(token)
 
     def end(self, token: bytes) -> None:
-        """Withdraw the transaction's request and unlock its rows. Call `grant_next` afterwards."""
+        """Withdraw the transaction's request and unlock its rows. Call `grant_next` afterward."""
         if token in self._waiting:
-            self._leave_queue(token)
+            self._dequeue(token)
         for row in self._rows_of.pop(token, ()):
             del self._holder_of[row]
-            self._tables[row[0]] -= 1
-            if not self._tables[row[0]]:
-                del self._tables[row[0]]
+            table = row[0]
+            self._tables[table] -= 1
+            if not self._tables[table]:
+                del self._tables[table]
         for other in self._waiting.values():
             other.blocked_by.discard(token)
 
     def grant_next(self) -> list[bytes]:
         """Grant the requests that are no longer blocked, and return their tokens."""
-        free = [token for token, request in self._waiting.items() if not request.blocked_by]
-        for token in free:
-            self._lock(token, self._leave_queue(token))
-        return free
+        unblocked = [token for token, request in self._waiting.items() if not request.blocked_by]
+        for token in unblocked:
+            self._lock(token, self._dequeue(token))
+        return unblocked
+
+    def _taken_positions(
+        self, token: bytes, rows: Sequence[PackedRowName], dependents: set[bytes]
+    ) -> tuple[int, ...]:
+        """Return the positions of the rows that the transaction cannot lock without waiting."""
+        return tuple(
+            position
+            for position, row in enumerate(rows)
+            if self._holder_of.get(row) != token
+            and (row in self._holder_of or not self._waiters_of.get(row, dependents) <= dependents)
+        )
 
     def _holders_and_waiters(
         self, token: bytes, rows: Sequence[PackedRowName]
     ) -> tuple[set[bytes], set[bytes]]:
-        """Return the other transactions that hold one of the rows, and those that wait for one."""
+        """Return the holders of the given rows and their waiters, excluding this transaction."""
         holders = {self._holder_of[row] for row in rows if row in self._holder_of}
         waiters = {other for row in rows for other in self._waiters_of.get(row, ())}
         return holders - {token}, waiters - {token}
 
     def _dependents(self, token: bytes) -> set[bytes]:
-        """Return the transactions that wait for this one, directly or indirectly."""
-        found, before = {token}, 0
-        while self.has_any(token) and len(found) > before:
-            before = len(found)
+        """Return the transactions that directly or indirectly wait for the given transaction."""
+        reached = {token}
+        previous_count = 0
+        while self.holds_rows(token) and len(reached) > previous_count:
+            previous_count = len(reached)
             for other, request in self._waiting.items():
-                if not request.blocked_by.isdisjoint(found):
-                    found.add(other)
-        return found - {token}
+                if not request.blocked_by.isdisjoint(reached):
+                    reached.add(other)
+        return reached - {token}
 
     def _lock(self, token: bytes, rows: Sequence[PackedRowName]) -> None:
         for row in rows:
@@ -178,7 +187,12 @@ class RowLocks:
                 self._rows_of.setdefault(token, set()).add(row)
                 self._tables[row[0]] += 1
 
-    def _leave_queue(self, token: bytes) -> Sequence[PackedRowName]:
+    def _enqueue(self, token: bytes, rows: Sequence[PackedRowName], blocked_by: set[bytes]) -> None:
+        self._waiting[token] = _WaitingRequest(rows, blocked_by)
+        for row in rows:
+            self._waiters_of.setdefault(row, set()).add(token)
+
+    def _dequeue(self, token: bytes) -> Sequence[PackedRowName]:
         rows = self._waiting.pop(token).rows
         for row in set(rows):
             self._waiters_of[row].discard(token)

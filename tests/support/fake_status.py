@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from typing import Any
 from unittest import mock
 
-from raftdjango.client.interface import not_reached
+from raftdjango.client.interface import unavailable_error
 from raftdjango.node.problems import Kind, Problems
 from raftdjango.node.status.condition import LAG_ENTRIES_MAX, condition_of
 from raftdjango.node.status.reports import unreported_row
@@ -129,7 +129,7 @@ class FakeClient:
 
     def status(self, *, timeout_s: float) -> dict[str, Any]:
         if self._status is None:
-            raise not_reached("no raftnode answers at /x/node.sock", has_remedy=False)
+            raise unavailable_error("no raftnode answers at /x/node.sock", has_remedy=False)
         return with_health(self._status)
 
 

@@ -12,7 +12,7 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raftdjango.client.consistency_scopes import in_force
+from raftdjango.client.consistency_scopes import active_scope
 from raftdjango.conf import get_settings
 from raftdjango.exceptions import ClusterUnavailable
 
@@ -70,7 +70,7 @@ class Freshness:
     def before_statement(self) -> None:
         """Wait for the level in force before a statement outside of transactions."""
         self.check_file()
-        scope = in_force(self._django.alias)
+        scope = active_scope(self._django.alias)
         if scope is not None:
             self.reach(scope.level)
 
@@ -83,7 +83,7 @@ class Freshness:
     def inside_transaction(self, renew: Callable[[Callable[[], object]], None]) -> None:
         """Call `renew` if the transaction's snapshot is too old for the level in force."""
         self.check_file()
-        scope = in_force(self._django.alias)
+        scope = active_scope(self._django.alias)
         if scope is None:
             return
         level, began_at = scope.level, self._began_at

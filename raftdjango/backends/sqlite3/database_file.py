@@ -16,7 +16,7 @@ from django.db.utils import DatabaseErrorWrapper
 
 from raftdjango.backends.sqlite3.shard_limits import explain_missing_table
 from raftdjango.client.local_database import local_state
-from raftdjango.client.lost_database import awaits_its_data, is_nearly_empty
+from raftdjango.client.lost_database import has_lost_data, is_nearly_empty
 from raftdjango.conf import get_settings, group_of
 from raftdjango.data_dir.corruption_report import report_corruption
 from raftdjango.data_dir.replica_marker import is_replica
@@ -52,9 +52,7 @@ class DatabaseFile:
 
     def refuse_if_lost(self) -> None:
         """Raise `ClusterUnavailable` where a new connection would find an empty database."""
-        if is_nearly_empty(self._path) and awaits_its_data(
-            get_settings().data_dir, Path(self._path)
-        ):
+        if is_nearly_empty(self._path) and has_lost_data(get_settings().data_dir, Path(self._path)):
             what = "is lost or was damaged, and this machine's raftnode has yet to make it anew"
             if is_replica(get_settings().data_dir):
                 what = "has no data until this replica has got a copy from its source"

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.backends.sqlite3.consistent_reads import note_fresh
 from raftdjango.client import proposal_ids
-from raftdjango.client.own_writes import note_commit, note_write, proposing
+from raftdjango.client.own_writes import proposing, record_commit, record_write
 from raftdjango.conf import get_settings
 from raftdjango.entries import ApplyResultKind, Command, WriteSet, encode_command
 from raftdjango.exceptions import TransactionTooLarge
@@ -85,7 +85,7 @@ class Proposer:
             finally:
                 self.is_proposing = False
             if is_applied := outcome.apply_result.kind is ApplyResultKind.APPLIED:
-                note_commit()
+                record_commit()
         if isinstance(body, WriteSet):
             self.note_write_set(outcome.log_index, asked_at, is_applied=is_applied)
         return outcome
@@ -105,7 +105,7 @@ class Proposer:
         """Record that this machine has passed the entry of a write-set proposed at `asked_at`."""
         self.last_index = index
         note_fresh(self._django.path, asked_at, index)
-        note_write(self._django.alias, index)
+        record_write(self._django.alias, index)
         self.commits += is_applied
 
     def encode(self, body: Body, proposal_id: bytes) -> bytes:

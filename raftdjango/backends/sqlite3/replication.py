@@ -18,7 +18,7 @@ from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
 from raftdjango.backends.sqlite3.proposer import Proposer
 from raftdjango.backends.sqlite3.transaction import Transaction
 from raftdjango.backends.sqlite3.write_lock import WriteLock
-from raftdjango.client.local_database import not_adopted
+from raftdjango.client.local_database import adoption_instructions
 from raftdjango.client.socket import SocketClient
 from raftdjango.client.starter import starter_for
 from raftdjango.conf import ENGINE, database_path, get_settings, raw_settings
@@ -171,7 +171,7 @@ def _set_up(alias: str) -> None:
     """Start a raftnode for a new database if one may start, or say that the file needs adopting."""
     if alias in substitutes:
         return
-    if problem := not_adopted(database_path(alias)):
+    if problem := adoption_instructions(database_path(alias)):
         raise ClusterUnavailable(problem)
     if starter := starter_for(alias):
         starter.start()

@@ -18,6 +18,7 @@ from django.conf import settings as django_settings
 from raftdjango.backends.sqlite3 import watchdog
 from raftdjango.backends.sqlite3.modes import IMMEDIATE, LIMIT_S, READER_LIMIT_S
 from raftdjango.client import callers, proposal_ids
+from raftdjango.client.interface import as_sentence
 from raftdjango.conf import get_settings
 from raftdjango.entries import Wanted
 from raftdjango.entries.locked_rows import encode_locked_rows
@@ -188,8 +189,8 @@ class WriteLock:
         self.give_back()
         if optional and not state.waiting:
             return False
-        reason = state.reason or "the leader has not granted the write lock"
-        raise ClusterUnavailable(f"Nothing was written: {reason}.")
+        reason = as_sentence(state.reason or "The leader has not granted the write lock.")
+        raise ClusterUnavailable(f"Nothing was written: {reason}")
 
     def _wait(
         self, take: LockRequest, timeout_s: float, deadline: float, *, is_query: bool

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
 from raftdjango import __version__
+from raftdjango.client.interface import as_sentence
 from raftdjango.entries import ApplyResultKind, encode_apply_result
 from raftdjango.entries.locked_rows import is_write
 from raftdjango.node.limits import APP_REQUESTS_MAX
@@ -147,7 +148,7 @@ class AppSession:
             refusal = NodeRefusal(Reason.UNAVAILABLE, f"Nothing was written: {NO_MAJORITY}.")
             self._refuse(taken.request.sequence, self._proposals.closed or refusal)
             return
-        has_write_lock = taken.request.propose.proposal_id == self._locks.keeper.holder
+        has_write_lock = taken.request.propose.proposal_id == self._locks.manager.holder
         self._group_commit.add(submit, len(taken.command), at_once=has_write_lock)
 
     def _submit(self, taken: ParsedRequest, asked_at: float, deadline: float) -> None:
@@ -244,11 +245,11 @@ class AppSession:
             self._refuse(sequence, self._proposals.closed)
             return
         if (reason := self._state.problems.blocking(Blocks.WRITES)) or self._state.is_read_only:
-            answered(application_pb2.LockState(reason=reason or NO_MAJORITY))
+            answered(application_pb2.LockState(reason=as_sentence(reason or NO_MAJORITY)))
             return
         self._locking.add(take.proposal_id)
         self._meter.on_lock_request(take)
-        self._locks.take(take, deadline=deadline, answered=answered)
+        self._locks.acquire(take, deadline=deadline, answered=answered)
 
     def _keep_lock(self, taken: ParsedRequest, deadline: float) -> None:
         lock = self._locks.keep(taken.request.keep_lock.proposal_id)

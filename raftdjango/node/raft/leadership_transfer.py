@@ -49,7 +49,7 @@ class LeadershipTransfer:
 
         The holder of the write lock may finish first. Each wait has a timeout.
         """
-        state, keeper = self.state, self._locks.keeper
+        state, keeper = self.state, self._locks.manager
         term = state.term
         if state.role is not Role.LEADER:
             return

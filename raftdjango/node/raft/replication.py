@@ -242,7 +242,7 @@ class Replication(Part):
                     loop.receive(item)
             elif isinstance(item, Forward):
                 append = partial(self._on_forward, sender, item)
-                has_write_lock = item.proposal_id == self.locks.keeper.holder
+                has_write_lock = item.proposal_id == self.locks.manager.holder
                 loop.group_commit.add(append, len(item.command), at_once=has_write_lock)
             elif isinstance(item, ForwardResponse):
                 self.proposals.on_forward_answer(item)
@@ -264,7 +264,7 @@ class Replication(Part):
 
     def on_gone(self, peer: str) -> None:
         self.loop.peer_gone(peer)
-        self.locks.keeper.forget_node(peer)
+        self.locks.manager.forget_node(peer)
         record = self._state.peers[peer]
         record.gone_at = record.gone_at or self._state.now()
 

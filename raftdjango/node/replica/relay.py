@@ -46,7 +46,7 @@ HOLDER_S = 1.0
 """A holder of the write lock that has not been heard for this long no longer counts as one."""
 OWN_SESSION = 0
 """The session of the replica's own requests. Their answers are dropped."""
-LAGS = "this replica has not caught up with the cluster"
+LAGS = "This replica has not caught up with the cluster."
 
 
 @dataclass(eq=False)
@@ -84,7 +84,7 @@ class Relay:
         """Compare the database with the source's, which has applied all that it has sent."""
         state = self.state
         if state.local is not None:
-            self.turns.compare(state.local.received.index, state.applied_index, state.now())
+            self.turns.on_peer_applied(state.local.received.index, state.applied_index, state.now())
 
     def open_session(self, connection: Answering, *, is_greeted: bool = False) -> RelaySession:
         """Return the session for a new connection."""
@@ -214,17 +214,17 @@ class RelaySession:
         if state.stopping and not (token and token == relay.holder[0]):
             return _refusal(ErrorResponse.STOPPING, f"Replica {state.machine} is being stopped.")
         if state.link is None:
-            explanation = f"replica {state.machine} is not ready: {state.why_unfed().rstrip('.')}"
+            explanation = f"Replica {state.machine} is not ready: {state.why_unfed().rstrip('.')}."
         elif body != "get_status" and (process := relay.held_up()):
-            explanation = f"the local database's write lock is held by {process}"
+            explanation = f"The local database's write lock is held by {process}."
         else:
             return None
         # `CommitUncertain.resolve()` asks by an entry, and means to wait for the end of an outage.
         if not (state.fault or state.is_read_only) or request.refresh.by_entry:
-            return _refusal(ErrorResponse.BUSY, f"{explanation}.")
+            return _refusal(ErrorResponse.BUSY, explanation)
         if body == "lock":
             return Response(lock_state=LockState(reason=explanation))
-        return _refusal(ErrorResponse.UNAVAILABLE, f"Nothing was written: {explanation}.")
+        return _refusal(ErrorResponse.UNAVAILABLE, f"Nothing was written: {explanation}")
 
     def _pass_on(self, request: Request, body: str) -> None:
         state, relay = self._state, self._relay
@@ -232,7 +232,7 @@ class RelaySession:
         pending = self.open[request.sequence] = _Open(request, deadline)
         if body == "lock" and not request.lock.rows:
             needed = max(relay.lock_after, state.commit_index - LAG_MAX)
-            if state.applied_index < needed or relay.turns.rests(state.now()):
+            if state.applied_index < needed or relay.turns.is_backing_off(state.now()):
                 # All other writers would wait for this machine. The worker asks again.
                 if self._is_queued:
                     self._is_queued = False
@@ -292,15 +292,22 @@ class RelaySession:
     def _patience_left_s(self, pending: _Open) -> float:
         """Return for how much longer a grant of the write lock may be held back."""
         now, is_repeated = self._state.now(), pending.request.lock.proposal_id == self._lapsed
-        return pending.granted_at + self._relay.turns.patience_s(now, is_repeated=is_repeated) - now
+        return (
+            pending.granted_at
+            + self._relay.turns.grant_timeout_s(now, is_repeated=is_repeated)
+            - now
+        )
 
     def _keep_waiting(self) -> Response:
         """Return the answer to a worker whose turn has to wait for this replica."""
         turns, now = self._relay.turns, self._state.now()
-        turns.on_kept(now)
-        explanation = (
-            f"this replica {turns.describe(now)}; check its disk" if turns.is_slow else LAGS
-        )
+        turns.on_delayed(now)
+        explanation = LAGS
+        if turns.is_slow:
+            explanation = (
+                f"This replica applies writes {turns.lateness_s(now):.1f} s later than the other "
+                "nodes. Check its disk."
+            )
         return Response(lock_state=LockState(waiting=True, reason=explanation))
 
     def release(self) -> None:
@@ -318,12 +325,12 @@ class RelaySession:
             # Neither the source nor the worker would bear the silence.
             relay.send_own(Request(keep_lock=KeepLock(proposal_id=token)))
             self._send(request, Response(applying={}))
-            relay.turns.on_kept(now)
+            relay.turns.on_delayed(now)
             self._hold(pending, answer, pending.index)
         elif _grants_write_lock(request, answer):
             relay.lock_after, self._lapsed = max(relay.lock_after, pending.index), token
             relay.give_back(token)
-            relay.turns.on_turn(pending.index, now - pending.granted_at, now)
+            relay.turns.on_grant_settled(pending.index, now - pending.granted_at, now)
             self._finish(pending, self._keep_waiting())
         elif answer.lock_state.waiting:
             self._finish(pending, answer)
@@ -357,7 +364,9 @@ class RelaySession:
         if _grants_write_lock(pending.request, answer):
             now = self._state.now()
             self._relay.holder = pending.request.lock.proposal_id, now
-            self._relay.turns.on_turn(answer.lock_state.index, now - pending.granted_at, now)
+            self._relay.turns.on_grant_settled(
+                answer.lock_state.index, now - pending.granted_at, now
+            )
         self._send(pending.request, answer)
 
     def _send(self, request: Request, answer: Response) -> None:

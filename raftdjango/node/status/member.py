@@ -76,7 +76,7 @@ class RaftStatus(Part):
                 "log_bytes": raft.log.pending_bytes,
                 "apply_bytes": self.database.runner.pending_bytes,
             },
-            "turns": raft.locks.keeper.status(),
+            "turns": raft.locks.manager.status(),
         }
 
     def _expected_members(self) -> dict[str, str]:

@@ -138,7 +138,7 @@ class MemberReports(Part):
         )
         peer.lag = max(0, self._commit_index - report.applied_index)
         if report.state in SERVING_STATES and not peer.diverged_at:
-            self._fairness.compare(report.applied_index, self._state.applied_index, now)
+            self._fairness.on_peer_applied(report.applied_index, self._state.applied_index, now)
 
     def _record_timing(self, sender: str, report: MemberReport, now: float) -> None:
         """Update the round-trip time to the sender and the offset between the two wall clocks."""

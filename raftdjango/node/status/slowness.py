@@ -28,19 +28,19 @@ class SlownessMonitor(Part):
         await run_periodically(CHECK_INTERVAL_S, self._check)
 
     async def close(self) -> None:
-        self._fairness.forget()
+        self._fairness.reset()
         self._context.problems[Kind.SLOW_DISK] = ""
 
     def _check(self) -> None:
         context = self._context
         fairness = self._fairness
         if self._database.long_entry.index or self._database.is_locked:
-            fairness.excuse()
+            fairness.reset_delay()
         now = context.now()
-        fairness.judge(now)
+        fairness.update_slowness(now)
         # Stay in service if no other machine can serve, because slowness is better than an outage.
         if fairness.is_slow and not context.another_machine_serves:
-            fairness.forget()
+            fairness.reset()
         if not fairness.is_slow:
             context.problems[Kind.SLOW_DISK] = ""
         elif fairness.is_late or not context.problems[Kind.SLOW_DISK]:

@@ -27,7 +27,7 @@ from raftcore.storage.errors import StorageError
 from raftdjango.applier import Applier, EnvironmentFault, LogEntry, open_database
 from raftdjango.applier.restoring import match_page_size
 from raftdjango.client import proposal_ids
-from raftdjango.client.local_database import not_adopted
+from raftdjango.client.local_database import adoption_instructions
 from raftdjango.conf import database_path, get_settings, group_of
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.errors import StartupError
@@ -76,7 +76,7 @@ def needs_adopting(alias: str) -> bool:
     with _refusing(database), closing(_connect(database)) as connection:
         # Only a connection that may write can roll back what a killed command has left.
         _data_version(connection)
-        return bool(not_adopted(database))
+        return bool(adoption_instructions(database))
 
 
 def is_unadopted_own_file(alias: str, path: Path) -> bool:
@@ -90,7 +90,7 @@ def adopt_in_place(alias: str, progress: Progress) -> Adopted:
     if not IS_UNIX:
         raise OperationAborted(f"This system is not supported. {UNIX_REQUIRED}")
     if len(settings.nodes) > 1:
-        raise OperationAborted(not_adopted(database))  # All machines need the data.
+        raise OperationAborted(adoption_instructions(database))  # All machines need the data.
     with _refusing(database), ExitStack() as stack:
         lock = DataDirLock(settings.data_dir)
         lock.acquire()

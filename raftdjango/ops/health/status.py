@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from django.utils.translation import gettext, ngettext
 
-from raftdjango.client.interface import reason_of
+from raftdjango.client.interface import failure_reason
 from raftdjango.client.socket import NotRunning
 from raftdjango.client.starter import starter_for
 from raftdjango.conf import get_settings
@@ -79,7 +79,7 @@ def _why_unreachable(error: Exception) -> str:
             "explanation": explanation
         }
         return text if START_COMMAND in explanation else f"{text} {start}"
-    reason, has_remedy = reason_of(error)
+    reason, has_remedy = failure_reason(error)
     text = gettext("The raftnode of this machine gives no status: %(reason)s.")
     text %= {"reason": reason.rstrip(".")}
     if not has_remedy:

@@ -24,7 +24,7 @@ from django.test import RequestFactory, TestCase, TransactionTestCase, override_
 from django.urls import path, re_path
 
 from raftdjango.admin import log, picture
-from raftdjango.client.consistency_scopes import in_force
+from raftdjango.client.consistency_scopes import active_scope
 from raftdjango.conf import get_settings
 from raftdjango.consistency.cluster_page import is_for_cluster_page
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
@@ -333,7 +333,7 @@ class LogTests(TransactionTestCase):
 
 
 def level_in_force(request: Any) -> HttpResponse:
-    return HttpResponse("fresh" if in_force("default") else "local")
+    return HttpResponse("fresh" if active_scope("default") else "local")
 
 
 urlpatterns = [

@@ -13,7 +13,7 @@ import pytest
 import requests
 
 from raftdjango.api.authentication import StaffAuthentication
-from raftdjango.client.consistency_scopes import in_force
+from raftdjango.client.consistency_scopes import active_scope
 from raftdjango.node.errors import StartupError
 from raftdjango.node.link.batches import encode_batch
 from raftdjango.node.link.calls import Upload
@@ -239,8 +239,8 @@ def test_the_endpoints_read_locally(settings: Any, monkeypatch: pytest.MonkeyPat
     settings.RAFTDJANGO = {"DEFAULT_CONSISTENCY": "linearizable"}
     levels = []
     monkeypatch.setattr(
-        StaffAuthentication, "authenticate", lambda *_: levels.append(in_force("default"))
+        StaffAuthentication, "authenticate", lambda *_: levels.append(active_scope("default"))
     )
     with_node(lambda n2, n1: requests.get(n2.url + "/raft/v1/metrics", timeout=TIMEOUT_S))
-    assert in_force("default")
+    assert active_scope("default")
     assert levels == [None]

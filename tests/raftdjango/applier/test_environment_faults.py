@@ -18,7 +18,7 @@ from raftdjango.applier import (
     OutOfOrder,
     open_database,
 )
-from raftdjango.client.local_database import local_outcome, local_state, not_adopted
+from raftdjango.client.local_database import adoption_instructions, local_outcome, local_state
 from raftdjango.entries import FORMAT_VERSION, ApplyResultKind, Insert, Table, WriteSet
 from raftdjango.system_tables.schema import project_tables_and_views, read_state
 from raftdjango.testing.applier import VerificationFailed, expected_digest, verify_digest
@@ -135,7 +135,7 @@ def test_a_higher_level_stops_an_applier_but_no_worker(tmp_path):
             Applier(connection).prepare()
     assert local_state(path).format_version == FORMAT_VERSION + 1
     assert local_outcome(path, b"unknown") == (None, local_state(path))
-    assert not_adopted(path) == ""
+    assert adoption_instructions(path) is None
 
 
 def test_a_database_without_the_products_tables(tmp_path):

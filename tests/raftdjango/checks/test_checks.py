@@ -367,8 +367,10 @@ def test_a_database_that_is_closed_to_this_user(
 def test_a_database_that_was_filled_before_has_a_way_in(tmp_path: Path) -> None:
     path = stock_database(tmp_path / "db.sqlite3")
     message = found({}, {"default": replicated(NAME=path)})["W023"]
-    assert "holds tables (shop_code, shop_item) but belongs to no cluster." in message.msg
-    assert "manage.py raftctl adopt. That keeps the original" in str(message.hint)
+    assert "contains tables (shop_code, shop_item) but does not belong to a cluster." in message.msg
+    assert "manage.py raftctl adopt' to import it into the cluster. The original" in str(
+        message.hint
+    )
     path.write_bytes(b"no database")
     assert not found({}, {"default": replicated(NAME=path)})
 

@@ -43,4 +43,4 @@ def test_what_it_may_be(value: str) -> None:
 def test_what_it_may_not_be(value: Any) -> None:
     (message,) = found(value)
     assert "DEFAULT_CONSISTENCY" in message
-    assert "'local', 'linearizable', or 'bounded:'" in message
+    assert "'local', 'linearizable', or 'bounded:<seconds>'" in message

@@ -94,7 +94,7 @@ def test_a_raftnode_that_was_not_started_is_reported(
         lock_with(settings, f"{ended_process()}\n")
     path = settings.socket_path("default")
     assert ask(settings) == (
-        f"Nothing was written: no raftnode answers at {path}; start it with: manage.py raftnode"
+        f"Nothing was written: No raftnode is listening at {path}. Start it with 'manage.py raftnode'."
     )
     assert GRACE_S <= clock.now < TIMEOUT_S / 2
 
@@ -105,8 +105,8 @@ def test_a_raftnode_that_serves_only_other_databases(clock: Clock, settings: Set
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(str(other))
         listener.listen(1000)
-        assert "runs, but does not serve the database 'default'; restart it" in ask(settings)
-    assert "no raftnode answers" in ask(settings), "a killed raftnode leaves its sockets"
+        assert "running, but does not serve the database 'default'. Restart" in ask(settings)
+    assert "No raftnode is listening" in ask(settings), "a killed raftnode leaves its sockets"
 
 
 def test_one_that_ended_lately_is_waited_for(clock: Clock, settings: Settings) -> None:
@@ -126,7 +126,7 @@ def test_the_lock_file_records_when_a_raftnode_ended(settings: Settings) -> None
 def test_a_transaction_waits_once(clock: Clock, settings: Settings) -> None:
     """The request for the write lock raises, so the commit does not wait for a raftnode again."""
     client = SocketClient("default", settings=settings, database=Path("db.sqlite3"))
-    with pytest.raises(ClusterUnavailable, match="no raftnode answers"):
+    with pytest.raises(ClusterUnavailable, match="No raftnode is listening"):
         client.lock(LockRequest(proposal_id=b"id"), timeout_s=TIMEOUT_S)
 
 
@@ -194,8 +194,8 @@ def test_what_is_waited_for_is_said_once(
 ) -> None:
     ask(settings)
     (said,) = caplog.messages
-    assert said.startswith("Waiting: no raftnode answers at ")
-    assert "start it with: manage.py raftnode" in said
+    assert said.startswith("Waiting for the raftnode. No raftnode is listening at ")
+    assert "Start it with 'manage.py raftnode'" in said
     caplog.clear()
     ask(settings, timeout_s=GRACE_S / 2)
     assert caplog.messages == []

@@ -31,9 +31,9 @@ def test_without_a_raftnode_the_error_names_the_command(node):
     node.kill()
     shutil.rmtree(node.settings.data_dir)
     client, path = node.client(), node.socket_path
-    with pytest.raises(ClusterUnavailable, match=f"{path}; start it with: manage.py raftnode"):
+    with pytest.raises(ClusterUnavailable, match=f"{path}. Start it with 'manage.py raftnode'"):
         client.refresh(timeout_s=0.1)
-    with pytest.raises(ClusterUnavailable, match="no raftnode answers"):
+    with pytest.raises(ClusterUnavailable, match="No raftnode is listening"):
         client.propose(b"id", b"command", timeout_s=0.1)
 
 
@@ -62,7 +62,7 @@ def test_a_node_that_dies_with_the_proposal_leaves_doubt(cluster):
     asking = cluster.begin(client.propose, *command(Barrier(), client=client), timeout_s=1.0)
     wait_until(lambda: cluster.status(leader)["queues"]["proposals"], "the proposal")
     cluster.kill(leader)
-    with pytest.raises(CommitUncertain, match="no raftnode answers"):
+    with pytest.raises(CommitUncertain, match="No raftnode is listening"):
         asking.result()
 
 
@@ -80,7 +80,7 @@ def test_a_successor_that_refuses_the_greeting_does_not_end_the_doubt(cluster):
         shutil.copy(f"{cluster.database(leader)}{end}", f"{moved}{end}")
     cluster[leader].databases[GROUP] = moved
     cluster.start(leader)
-    with pytest.raises(CommitUncertain, match="the worker uses database file"):
+    with pytest.raises(CommitUncertain, match="The worker uses database file"):
         asking.result()
     cluster.settle()
     assert cluster.rows(leader) == [(1, "made")]
@@ -92,21 +92,21 @@ def test_doubt_is_told_without_what_only_one_node_knows(cluster):
         reason=application_pb2.ErrorResponse.UNAVAILABLE,
         message="Nothing was written: no leader is known.",
     )
-    with pytest.raises(UnknownOutcome, match=r"^no leader is known\.$"):
-        cluster.client("n1")._handle_refusal(refusal, maybe_taken=True)
+    with pytest.raises(UnknownOutcome, match=r"^No leader is known\.$"):
+        cluster.client("n1")._handle_rejection(refusal, maybe_accepted=True)
     with pytest.raises(ClusterUnavailable, match="Nothing was written"):
-        cluster.client("n1")._handle_refusal(refusal, maybe_taken=False)
+        cluster.client("n1")._handle_rejection(refusal, maybe_accepted=False)
 
 
 def test_a_verdict_of_expiry_proves_nothing_once_outcomes_are_pruned(cluster):
     client = cluster.client("n1")
     client.refresh(timeout_s=NODE_TIMEOUT_S)
     late = command(Barrier(), client=client, expires_in_ms=1 - client.cluster_time_ms())
-    with pytest.raises(ClusterUnavailable, match="only after its deadline"):
+    with pytest.raises(ClusterUnavailable, match="after its deadline"):
         client.propose(*late, timeout_s=NODE_TIMEOUT_S)
     with (
         mock.patch("raftdjango.client.socket.OUTCOME_GRACE_MS", 0),
-        pytest.raises(CommitUncertain, match="no longer remembers"),
+        pytest.raises(CommitUncertain, match="no longer has a record"),
     ):
         client.propose(*late, timeout_s=NODE_TIMEOUT_S)
 

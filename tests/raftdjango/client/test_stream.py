@@ -92,19 +92,19 @@ def test_answers_to_earlier_requests_are_passed_over(node: Node, stream: Stream)
 
 def test_no_answer_is_known_at_the_deadline(node: Node, stream: Stream) -> None:
     node.answers = lambda n: []
-    with pytest.raises(ConnectionLost, match="did not answer in time"):
+    with pytest.raises(ConnectionLost, match="did not respond in time"):
         ask(stream, 0.01)
 
 
 def test_half_an_answer_is_none(node: Node, stream: Stream) -> None:
     node.answers = lambda n: [frame(n, "half")[:-1]]
-    with pytest.raises(ConnectionLost, match="did not answer in time"):
+    with pytest.raises(ConnectionLost, match="did not respond in time"):
         ask(stream, 0.01)
 
 
 def test_what_is_no_answer(node: Node, stream: Stream) -> None:
     node.answers = lambda n: [b"\0\0\0\3\xff\xff\xff"]
-    with pytest.raises(ConnectionLost, match="cannot be read"):
+    with pytest.raises(ConnectionLost, match="could not be decoded"):
         ask(stream)
 
 

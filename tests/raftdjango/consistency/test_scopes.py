@@ -12,13 +12,13 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 
 from raftdjango.client.consistency_levels import parse_level
-from raftdjango.client.consistency_scopes import in_force
+from raftdjango.client.consistency_scopes import active_scope
 from raftdjango.consistency import at_least, bounded, last_write, linearizable, local
 from tests.support.backend.models import Tag
 
 
 def level(alias: str = "default") -> str:
-    scope = in_force(alias)
+    scope = active_scope(alias)
     return str(scope.level) if scope else "local"
 
 
@@ -158,9 +158,9 @@ def test_what_is_no_level(wrong: Any) -> None:
 @pytest.mark.parametrize(
     ("wrong", "message"),
     [
-        (lambda: bounded("default"), r"bounded\(\) takes seconds first, not 'default'"),  # type: ignore[arg-type]
-        (lambda: bounded(True), "seconds first"),
-        (lambda: at_least("default"), "index first, not 'default'"),  # type: ignore[arg-type]
+        (lambda: bounded("default"), r"bounded\(\) must be a number of seconds, not 'default'"),  # type: ignore[arg-type]
+        (lambda: bounded(True), "must be a number of seconds"),
+        (lambda: at_least("default"), "must be a log index, not 'default'"),  # type: ignore[arg-type]
         (lambda: linearizable(timeout_s="5"), "a number of seconds, not '5'"),  # type: ignore[call-overload]
     ],
 )

@@ -11,7 +11,7 @@ from raftcore.messages import AppendEntries, ReadIndex
 from raftdjango.entries import Wanted
 from raftdjango.node.link.interface import Forward
 from raftdjango.wire.peer_pb2 import ForwardResponse, LockMessage
-from raftdjango.write_lock.leader import GATHER_S, SILENCE_S
+from raftdjango.write_lock.leader import REPORTS_TIMEOUT_S, SILENCE_TIMEOUT_S
 from raftdjango.write_lock.node import REPEAT_S
 from tests.raftdjango.write_lock.faults import (
     deliver,
@@ -38,7 +38,7 @@ def test_a_lost_message_only_delays(cluster, n2, n3, kind):
     cluster.pass_time(3 * REPEAT_S)
     assert (n2.keep(b"first").granted, n3.has(b"second")) == (True, False)
     n2.end(b"first")
-    cluster.pass_time(SILENCE_S + REPEAT_S)
+    cluster.pass_time(SILENCE_TIMEOUT_S + REPEAT_S)
     assert (len(lost), n3.has(b"second")) == (1, True)
 
 
@@ -90,7 +90,7 @@ def test_a_silent_node_loses_lock_and_places_and_queues_again(cluster, n2, n3):
     cluster.network.lose(lambda sender, to, item: is_lock_message(item) and item.token == b"second")
     cluster.pass_time(2 * REPEAT_S)
     silence(cluster, "n2")
-    cluster.pass_time(SILENCE_S - REPEAT_S - 0.1)
+    cluster.pass_time(SILENCE_TIMEOUT_S - REPEAT_S - 0.1)
     assert not n3.has(b"third")
     cluster.pass_time(REPEAT_S + 0.2)
     assert n3.has(b"third")
@@ -125,7 +125,7 @@ def test_a_holder_that_is_gone_loses_the_lock(cluster, workers, n3, name, fate):
     else:
         cluster[name].process.paused = True
     wait_until(lambda: n3.has(b"block"), "the next holder")
-    assert cluster.now - began < (0.1 if fate == "worker killed" else 3 * SILENCE_S)
+    assert cluster.now - began < (0.1 if fate == "worker killed" else 3 * SILENCE_TIMEOUT_S)
     n3.write(b"block")
     wait_until(lambda: len(n3.ends) == 2, "both writes")
     assert sorted(applied(cluster)) == [b"block", b"single"]
@@ -160,7 +160,7 @@ def test_a_holder_keeps_the_lock_under_a_new_leader(cluster, n2, n3, leader):
     n3.take(b"second")
     elect(cluster, leader)
     n3.write(b"w")
-    cluster.pass_time(GATHER_S + 0.1)
+    cluster.pass_time(REPORTS_TIMEOUT_S + 0.1)
     assert (applied(cluster), n3.has(b"second"), n2.keep(b"first").granted) == ([], False, True)
     n2.write(b"first")
     assert (applied(cluster), n3.has(b"second")) == ([b"first", b"w"], True)
@@ -184,7 +184,7 @@ def test_a_new_leader_hears_that_a_write_of_the_last_term_has_ended_its_lock(clu
     n2.write(b"first")
     cluster.kill("n1")
     cluster.leader()
-    cluster.pass_time(GATHER_S)
+    cluster.pass_time(REPORTS_TIMEOUT_S)
     assert not n3.take(b"second")
     n2.apply_again()
     assert n3.has(b"second")
@@ -197,7 +197,7 @@ def test_rows_stay_locked_under_a_new_leader(cluster, n1, n2, n3):
     elect(cluster, "n3", unaware="n2")
     n1.write(b"w", 2)
     cluster.network.mend()
-    cluster.pass_time(GATHER_S + 0.1)
+    cluster.pass_time(REPORTS_TIMEOUT_S + 0.1)
     assert (locks(cluster, "n3")["rows"], applied(cluster)) == (3, [])
     n2.end(b"first")
     assert applied(cluster) == [b"w"]
@@ -206,7 +206,7 @@ def test_rows_stay_locked_under_a_new_leader(cluster, n1, n2, n3):
 def test_a_new_leader_waits_for_a_node_that_is_late_but_not_for_ever(cluster, n3):
     elect(cluster, "n3", unaware="n2")
     assert not n3.take(b"t")
-    cluster.pass_time(GATHER_S)
+    cluster.pass_time(REPORTS_TIMEOUT_S)
     assert n3.has(b"t")
 
 
@@ -221,7 +221,7 @@ def test_a_holder_whose_node_speaks_too_late_is_told_of_its_loss(cluster, n2, n3
     n2.take(b"first")
     elect(cluster, "n3", unaware="n2")
     n3.take(b"second")
-    cluster.pass_time(GATHER_S + 0.1)
+    cluster.pass_time(REPORTS_TIMEOUT_S + 0.1)
     assert n2.keep(b"first").granted
     cluster.network.mend()
     cluster.pass_time(HEARTBEAT_S)

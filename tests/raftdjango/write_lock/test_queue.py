@@ -15,7 +15,7 @@ from raftdjango.node.link.interface import Forward
 from raftdjango.node.raft.proposals import forwarded as forwards
 from raftdjango.wire.peer_pb2 import ForwardResponse, LockMessage
 from raftdjango.write_lock import leader, node
-from raftdjango.write_lock.leader import HOLD_BACK_S, SILENCE_S
+from raftdjango.write_lock.leader import HOLD_BACK_S, SILENCE_TIMEOUT_S
 from raftdjango.write_lock.node import APPLIER_WAIT_S, REPEAT_S
 from tests.raftdjango.write_lock.faults import deliver, elect, hold_back, is_lock_message, overhear
 from tests.raftdjango.write_lock.workers import SENT_BACK, applied, is_idle, locks
@@ -122,7 +122,7 @@ def test_the_holder_is_told_when_others_wait_and_they_are_told_for_whom(cluster,
     n3.take(b"second")
     cluster.pass_time(1)
     assert n2.keep(b"first").wanted
-    told = r"process 7 \(gunicorn\) on n2 has had the write lock for 2\.\d s"
+    told = r"process 7 \(gunicorn\) on n2 has held the write lock for 2\.\d s"
     assert re.search(told, n3.reason[b"second"])
     n3.end(b"second")
     cluster.pass_time(1)
@@ -169,7 +169,7 @@ def test_a_waiter_that_stops_asking_loses_its_place(cluster, n2, n3):
     stopped = cluster.client("n3")
     assert stopped.lock(asking(b"stopped"), timeout_s=1).waiting
     n3.take(b"next")
-    cluster.pass_time(SILENCE_S + 0.1)
+    cluster.pass_time(SILENCE_TIMEOUT_S + 0.1)
     assert locks(cluster)["waiting"] == 2
     n2.end(b"first")
     assert n3.has(b"next")
@@ -314,8 +314,8 @@ def test_any_number_of_writes_with_locked_rows_may_wait_for_the_holder(cluster, 
 
 
 def test_the_number_of_transactions_is_bounded(cluster, n2, n3, monkeypatch):
-    monkeypatch.setattr(node, "LOCKING_MAX", 1)
-    monkeypatch.setattr(leader, "LOCKING_MAX", 1)
+    monkeypatch.setattr(node, "LOCKING_TRANSACTIONS_MAX", 1)
+    monkeypatch.setattr(leader, "LOCKING_TRANSACTIONS_MAX", 1)
     n2.take(b"one")
     n2.take(b"two")
     n3.take(b"three")

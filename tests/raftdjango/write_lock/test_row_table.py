@@ -49,35 +49,35 @@ def end(table: RowLocks, token: bytes) -> list[bytes]:
 
 
 def test_those_that_do_not_meet_are_granted_side_by_side(table: RowLocks) -> None:
-    assert table.ask(b"1", [A, B]) == table.ask(b"2", [C]) == GRANTED
-    assert (len(table), table.rows_asked) == (3, 0)
+    assert table.request(b"1", [A, B]) == table.request(b"2", [C]) == GRANTED
+    assert (len(table), table.requested_row_count) == (3, 0)
 
 
 def test_first_come_first_served(table: RowLocks) -> None:
-    table.ask(b"1", [A])
-    assert table.ask(b"2", [A, B]) == WAITING
-    assert table.ask(b"3", [B]) == WAITING, "an earlier one waits for it as well"
-    assert table.ask(b"4", [C]) == GRANTED
+    table.request(b"1", [A])
+    assert table.request(b"2", [A, B]) == WAITING
+    assert table.request(b"3", [B]) == WAITING, "an earlier one waits for it as well"
+    assert table.request(b"4", [C]) == GRANTED
     assert end(table, b"1") == [b"2"]
     assert end(table, b"2") == [b"3"]
 
 
 def test_a_transaction_that_has_rows_is_not_behind_those_that_wait_for_it(table: RowLocks) -> None:
-    table.ask(b"1", [A])
-    table.ask(b"2", [A])
-    table.ask(b"3", [A, B])
-    assert table.ask(b"1", [B]) == GRANTED
+    table.request(b"1", [A])
+    table.request(b"2", [A])
+    table.request(b"3", [A, B])
+    assert table.request(b"1", [B]) == GRANTED
     assert end(table, b"1") == [b"2"]
     assert end(table, b"2") == [b"3"]
 
 
 def test_who_is_overtaken_waits_for_the_one_that_overtook_it(table: RowLocks) -> None:
     """The order holds even when the transaction between them is gone."""
-    table.ask(b"1", [A])
-    table.ask(b"2", [B])
-    table.ask(b"2", [A])
-    table.ask(b"3", [B, C])
-    assert table.ask(b"1", [C]) == GRANTED
+    table.request(b"1", [A])
+    table.request(b"2", [B])
+    table.request(b"2", [A])
+    table.request(b"3", [B, C])
+    assert table.request(b"1", [C]) == GRANTED
     assert end(table, b"2") == []
     assert end(table, b"1") == [b"3"]
 
@@ -85,41 +85,41 @@ def test_who_is_overtaken_waits_for_the_one_that_overtook_it(table: RowLocks) ->
 def test_a_circle_is_refused_over_any_number_of_steps(table: RowLocks) -> None:
     tokens = [bytes([number]) for number in range(4)]
     for token, place in zip(tokens, (A, B, C, D), strict=True):
-        assert table.ask(token, [place]) == GRANTED
+        assert table.request(token, [place]) == GRANTED
     for token, place in zip(tokens, (B, C, D), strict=False):
-        assert table.ask(token, [place]) == WAITING
-    assert table.ask(tokens[3], [A]) == DENIED
-    assert table.has_any(tokens[3]), "what it has stays"
+        assert table.request(token, [place]) == WAITING
+    assert table.request(tokens[3], [A]) == DENIED
+    assert table.holds_rows(tokens[3]), "what it has stays"
     assert end(table, tokens[3]) == [tokens[2]]
 
 
 def test_a_transaction_that_gives_up_keeps_what_it_has(table: RowLocks) -> None:
-    table.ask(b"1", [A])
-    table.ask(b"2", [B])
-    table.ask(b"2", [A, C])
-    table.ask(b"3", [C])
-    table.ask(b"4", [B])
+    table.request(b"1", [A])
+    table.request(b"2", [B])
+    table.request(b"2", [A, C])
+    table.request(b"3", [C])
+    table.request(b"4", [B])
     table.give_up(b"2")
     assert table.grant_next() == [b"3"]
     assert end(table, b"2") == [b"4"]
 
 
 def test_nowait_has_all_or_nothing_and_skip_what_is_free(table: RowLocks) -> None:
-    table.ask(b"1", [A])
-    table.ask(b"2", [A, B])
-    assert table.ask(b"3", [A, B, C], Wanted.NOWAIT) == (RowsResult.DENIED, (0, 1))
+    table.request(b"1", [A])
+    table.request(b"2", [A, B])
+    assert table.request(b"3", [A, B, C], Wanted.NOWAIT) == (RowsResult.DENIED, (0, 1))
     assert len(table) == 1
-    assert table.ask(b"3", [A, B, C], Wanted.SKIP) == (RowsResult.GRANTED, (0, 1))
-    assert table.ask(b"4", [C], Wanted.SKIP) == (RowsResult.GRANTED, (0,))
-    assert table.ask(b"4", [C], Wanted.NOWAIT) == (RowsResult.DENIED, (0,))
-    assert table.ask(b"1", [A, B], Wanted.NOWAIT) == GRANTED, (
+    assert table.request(b"3", [A, B, C], Wanted.SKIP) == (RowsResult.GRANTED, (0, 1))
+    assert table.request(b"4", [C], Wanted.SKIP) == (RowsResult.GRANTED, (0,))
+    assert table.request(b"4", [C], Wanted.NOWAIT) == (RowsResult.DENIED, (0,))
+    assert table.request(b"1", [A, B], Wanted.NOWAIT) == GRANTED, (
         "who wants B waits for this transaction"
     )
 
 
 def test_what_transactions_had_before_is_theirs_unless_others_have_it(table: RowLocks) -> None:
-    table.ask(b"2", [A])
-    table.ask(b"3", [A, B])
+    table.request(b"2", [A])
+    table.request(b"3", [A, B])
     table.keep(b"1", [A, B])
     assert end(table, b"2") == []
     assert end(table, b"1") == [b"3"]
@@ -128,8 +128,8 @@ def test_what_transactions_had_before_is_theirs_unless_others_have_it(table: Row
 def test_a_write_meets_the_rows_of_others_and_a_statement_meets_none(
     table: RowLocks,
 ) -> None:
-    table.ask(b"1", [A])
-    table.ask(b"2", [B, C])
+    table.request(b"1", [A])
+    table.request(b"2", [B, C])
     assert table.blocking_rows(b"1", update(5, 0, 2)) == [C]
     assert table.blocking_rows(b"w", encode_command(Command(b"w", 0, Barrier()))) == []
     pins = Pins(b"\0" * 16, "2026-01-01 00:00:00.000")
@@ -158,7 +158,7 @@ class Model:
 
     def step(self, what: str, token: bytes, *arguments: Any) -> None:
         if what == "ask" and token not in self.asked:
-            self.ask(token, *arguments)
+            self.request(token, *arguments)
         elif what == "end":
             self.table.end(token)
             self.has.pop(token, None)
@@ -169,8 +169,8 @@ class Model:
         for other in self.table.grant_next():
             self.granted(other, self.asked.pop(other))
 
-    def ask(self, token: bytes, rows: list[PackedRowName], wanted: Wanted) -> None:
-        answer, taken = self.table.ask(token, rows, wanted)
+    def request(self, token: bytes, rows: list[PackedRowName], wanted: Wanted) -> None:
+        answer, taken = self.table.request(token, rows, wanted)
         if answer is RowsResult.WAITING:
             assert wanted is Wanted.WAIT
             self.asked[token] = rows

@@ -8,7 +8,7 @@ import pytest
 
 from raftdjango.exceptions import CommitUncertain
 from raftdjango.node.problems import Kind
-from raftdjango.write_lock.fairness import KEPT_S, RECOVERY_S
+from raftdjango.write_lock.fairness import DELAYED_S, RECOVERY_S
 from tests.raftdjango.write_lock.faults import elect
 from tests.raftdjango.write_lock.slow_machines import (
     COMMIT_TIMEOUT_S,
@@ -119,12 +119,12 @@ def test_a_machine_that_is_too_slow_for_a_turn_says_so_and_can_be_replaced(clust
     slow_log(cluster, "n3", 5)
     cluster.pass_time(1)
     own = Traffic(cluster, "n3", interval_s=60)
-    cluster.pass_time(KEPT_S + 3)
+    cluster.pass_time(DELAYED_S + 3)
     health = cluster.status("n1")["health"]
     assert health["summary"].startswith(
         "Degraded: n3 is not ready. The node is slow: it applies writes"
     )
-    assert "check its disk" in wait_until(lambda: own.failures, "the end of the wait")[0]
+    assert "Check its disk" in wait_until(lambda: own.failures, "the end of the wait")[0]
     assert all(max(each.waits) < 4 and not each.failures for each in others)
 
     advice = await_problem(Kind.SLOW_DISK, lambda: cluster.status("n1"))

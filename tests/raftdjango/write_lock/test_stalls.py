@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftdjango.wire.peer_pb2 import LockMessage
-from raftdjango.write_lock.leader import LockKeeper
+from raftdjango.write_lock.leader import LockManager
 
 
 class Leader:
@@ -15,12 +15,12 @@ class Leader:
 
     def __init__(self, election_timeout_s: float) -> None:
         self.time = 0.0
-        self.keeper = LockKeeper(self, lambda to, message: None, election_timeout_s)
+        self.manager = LockManager(self, lambda to, message: None, election_timeout_s)
         self.grant()
 
     def grant(self) -> None:
         take = LockMessage(token=b"t", kind=LockMessage.ACQUIRE, request=1, holder="a test")
-        self.keeper.on_message("n2", take)
+        self.manager.on_message("n2", take)
 
     def now(self) -> float:
         return self.time
@@ -29,8 +29,8 @@ class Leader:
         """Sweep after each of these times, and return whether the worker still has the lock."""
         for seconds in sweeps_s:
             self.time += seconds
-            self.keeper.sweep()
-        return self.keeper.holder == b"t"
+            self.manager.sweep()
+        return self.manager.holder == b"t"
 
 
 @pytest.mark.parametrize(("election_timeout_s", "sweeps"), [(0.3, 8), (1, 8), (5, 40)])
@@ -43,7 +43,7 @@ def test_a_node_may_be_silent_for_the_election_timeout_and_a_second(election_tim
 def test_a_leader_that_stood_still_reads_the_confirmations_first():
     leader = Leader(1)
     assert leader.holds_after(0.125, 0.875)
-    leader.keeper.on_message("n2", LockMessage(token=b"t", kind=LockMessage.HOLD))
+    leader.manager.on_message("n2", LockMessage(token=b"t", kind=LockMessage.HOLD))
     assert leader.holds_after(0.125)
 
 
@@ -56,7 +56,7 @@ def test_a_time_without_locks_does_not_count_as_a_stall(earlier_s, sweeps_s):
     """The node does not sweep a keeper that has nothing to look after."""
     leader = Leader(1)
     assert leader.holds_after(*earlier_s)
-    leader.keeper.on_message("n2", LockMessage(token=b"t", kind=LockMessage.END))
+    leader.manager.on_message("n2", LockMessage(token=b"t", kind=LockMessage.END))
     leader.time += 60
     leader.grant()
     assert leader.holds_after(*sweeps_s)

@@ -127,7 +127,7 @@ def until_wanted() -> None:
 
 def keeper() -> Any:
     """The leader's table of locks."""
-    return connection.replication.client.cluster.leader.locks.keeper
+    return connection.replication.client.cluster.leader.locks.manager
 
 
 def names() -> list[str]:

@@ -27,7 +27,7 @@ from raftdjango.node.database import applier_runner
 from raftdjango.node.database.uploads import UploadedFiles
 from raftdjango.node.group import Group
 from raftdjango.node.raft import compaction, log_writer
-from raftdjango.write_lock.leader import SILENCE_S
+from raftdjango.write_lock.leader import SILENCE_TIMEOUT_S
 from tests.support.simulated_nodes import damage, files, slow_entries, strays, stuck_entries
 from tests.support.simulated_nodes.clockwork import PROCESS, Event, Thread, Violation, sleep
 from tests.support.simulated_nodes.cluster import Cluster
@@ -422,7 +422,7 @@ class World(Cluster):
                 worker.work()
             worker.client.close()
 
-        sleep(SILENCE_S + 1)  # The locks of dead processes end.
+        sleep(SILENCE_TIMEOUT_S + 1)  # The locks of dead processes end.
         self.is_undisturbed = True
         workers = [Worker(self, machine, 100 + at) for at, machine in enumerate(self.machines)]
         threads = [Thread(target=work, args=(worker,)) for worker in workers]

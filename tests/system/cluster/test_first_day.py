@@ -50,7 +50,7 @@ def test_a_worker_of_another_user_hears_so_at_once(machine: Cluster) -> None:
     for script in (["create_plain", "x"], ["create_in_block", "x"], ["update_all"], ["ask_status"]):
         kind, message = worker.call("failure", *script)
         assert kind == ("CommandError" if script == ["ask_status"] else "ClusterUnavailable")
-        assert "this process runs as nobody, the raftnode as root. Run the raftnode" in message
+        assert "This process runs as nobody, but the raftnode runs as root. Run both as" in message
         assert "manage.py raftnode" not in message
 
 
@@ -146,7 +146,7 @@ def test_nodes_start_although_an_application_writes_when_it_is_ready(tmp_path: P
         cluster.leader()
         assert cluster.worker("n2").call("items", "started") == {"started": 0}
         assert "AppConfig.ready() of tests.system.cluster.eager failed" in cluster.log_of("n1")
-        assert "this is the raftnode's own process" in cluster.log_of("n1")
+        assert "running in the raftnode's own process" in cluster.log_of("n1")
         cluster.assert_quiet_logs()
 
 

@@ -179,7 +179,9 @@ def test_migrate_ends_with_a_true_message_if_its_raftnode_stays_away(cluster: Cl
     migrating = impatient_worker(cluster, away)
     held = hold_appliers(cluster, migrating, "0002", SHORT_LEASE_MS)
     cluster.kill(away)
-    with pytest.raises(WorkerError, match=r"CommandError: .*no raftnode answers.*\n.*still apply"):
+    with pytest.raises(
+        WorkerError, match=r"CommandError: .*No raftnode is listening.*\n.*still apply"
+    ):
         migrating.result()
     for gate in held:
         gate.open()

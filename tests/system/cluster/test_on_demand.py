@@ -21,7 +21,7 @@ import requests
 from django.test import override_settings
 
 from raftdjango.client import starter
-from raftdjango.client.local_database import not_adopted
+from raftdjango.client.local_database import adoption_instructions
 from raftdjango.conf import Settings
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.on_demand_files import claim, is_locked, on_demand_port, read_report
@@ -140,7 +140,9 @@ def test_a_node_comes_with_the_first_user_and_goes_after_the_last(
     migrate = neighbour.user("migrate")
     assert users[0].call("manage('check')").startswith("System check identified no issues")
     assert users[1].call("sql('SELECT 1')") == [[1]]
-    assert "one starts when a write needs it" in users[2].call("manage('raftctl', 'status')")
+    assert "starts automatically when a write needs it" in users[2].call(
+        "manage('raftctl', 'status')"
+    )
     assert not project.data_dir.exists()
 
     for user in users:
@@ -239,7 +241,7 @@ def test_a_developer_who_deletes_the_file_is_told_why_its_rows_are_back(project:
     delete_the_file()
     shutil.rmtree(project.data_dir)
     assert user.call("create_table() or count()") == 0
-    assert user.communicate()[1].count("To begin with nothing, delete that folder") == 1
+    assert user.communicate()[1].count("To start over with an empty database") == 1
 
 
 def test_a_backup_after_a_power_cut_has_all_writes(project: Project) -> None:
@@ -299,7 +301,7 @@ def test_a_start_that_fails_says_why(tmp_path: Path, monkeypatch: pytest.MonkeyP
     with pytest.raises(ClusterUnavailable, match="ends with: ModuleNotFoundError: No module"):
         start()
     monkeypatch.setattr(sys, "prefix", str(tmp_path))
-    with pytest.raises(ClusterUnavailable, match=r"no python3\.\d+ to run it with"):
+    with pytest.raises(ClusterUnavailable, match=r"python3\.\d+ executable was not found"):
         start()
     assert not is_locked(tmp_path / layout.ON_DEMAND)
 
@@ -310,7 +312,7 @@ def test_a_database_is_adopted_in_place(project: Project) -> None:
     earlier.write_text("a file of the user's")
     user.call("leave_in_wal()")
     for use in ("write()", "create_table()", "manage('migrate')"):
-        assert "make it the cluster's: manage.py raftctl adopt." in user.call(use)
+        assert "run 'manage.py raftctl adopt' to import it" in user.call(use)
     assert not project.data_dir.exists()
 
     with closing(sqlite3.connect(project.database, isolation_level=None)) as other:
@@ -385,4 +387,4 @@ def test_a_file_that_was_left_half_replaced_names_the_command(
             "PRAGMA cache_size = 1; BEGIN; INSERT INTO note (text) VALUES (zeroblob(1000000))"
         )
         shutil.copytree(project.directory, tmp_path, dirs_exist_ok=True)
-    assert "manage.py raftctl adopt" in not_adopted(tmp_path / "db.sqlite3")
+    assert "manage.py raftctl adopt" in adoption_instructions(tmp_path / "db.sqlite3")

@@ -270,7 +270,7 @@ def test_a_database_with_foreign_tables_is_refused_and_unchanged(machine):
     with closing(sqlite3.connect(machine.database)) as connection:
         connection.execute("CREATE TABLE precious (id INTEGER PRIMARY KEY)")
     before = machine.database.read_bytes()
-    assert "holds tables (precious)" in machine.refusal()
+    assert "contains tables (precious)" in machine.refusal()
     assert machine.database.read_bytes() == before
     assert [path.name for path in machine.directory.iterdir()] == ["db.sqlite3"]
 

@@ -80,6 +80,7 @@ def test_all_machines_at_once_and_with_mistakes(bare_cluster: Cluster) -> None:
         assert f"calls {other} at " in (printed := cluster.raftctl(name, "status"))
         assert "Set the same RAFTDJANGO['SECRET']" in printed
         assert "most likely no majority" not in printed
+        assert "probably because no majority" not in printed
 
     cluster.kill("n3")
     change_to_tls(cluster, "n3")

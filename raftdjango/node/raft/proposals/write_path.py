@@ -45,7 +45,7 @@ class WritePath:
             raft_loop.core,
             command_bytes_max=state.settings.transaction_bytes_max,
             overloaded=overloaded,
-            admit=self.locks.keeper.admit,
+            admit=self.locks.manager.admit,
         )
         self.forwards = Forwards(state, append=self._append)
         self.proposals = Proposals(
@@ -72,7 +72,7 @@ class WritePath:
         placement = self._intake.append(proposal_id, command)
         if not isinstance(placement, NotAppended):
             self._raft_loop.touch()
-            self.locks.keeper.appended(proposal_id, placement[0], command)
+            self.locks.manager.appended(proposal_id, placement[0], command)
         return placement
 
     def _forward(self, to: str, proposal_id: bytes, command: bytes) -> None:

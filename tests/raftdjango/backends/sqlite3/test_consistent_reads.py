@@ -10,7 +10,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import connection, transaction
 from django.test import override_settings
 
-from raftdjango.client.consistency_scopes import in_force
+from raftdjango.client.consistency_scopes import active_scope
 from raftdjango.client.own_writes import recording
 from raftdjango.consistency import at_least, bounded, last_write, linearizable, local
 from raftdjango.entries import MigrationLock
@@ -267,9 +267,9 @@ def test_the_default(node: Node, setting: str, shows: int, clock: Clock) -> None
 def test_a_default_that_is_none() -> None:
     with (
         override_settings(RAFTDJANGO={"DEFAULT_CONSISTENCY": "strong"}),
-        pytest.raises(ImproperlyConfigured, match="'strong' is none of 'local', 'linearizable'"),
+        pytest.raises(ImproperlyConfigured, match=r"must be 'local', 'linearizable'.*not 'strong'"),
     ):
-        in_force("default")
+        active_scope("default")
 
 
 # -- in a TestCase ---------------------------------------------------------------------------------

@@ -127,7 +127,7 @@ def test_a_file_that_is_lost_while_a_worker_connects_is_refused(
         return False
 
     with monkeypatch.context() as patch:
-        patch.setattr(database_file, "awaits_its_data", find_the_data_and_then_lose_it)
+        patch.setattr(database_file, "has_lost_data", find_the_data_and_then_lose_it)
         file = DatabaseFile(str(path))
     with closing(sqlite3.connect(path)) as new, pytest.raises(ClusterUnavailable, match="is lost"):
         file.pin(new)

@@ -86,11 +86,11 @@ def test_a_request_without_a_view_is_not_named_by_its_path(settings):
 def test_a_view_without_a_route_has_its_dotted_name(rf):
     request = rf.get("/s3cret/")
     request.resolver_match = ResolverMatch(view, (), {})
-    outer = callers.running.set(request)
+    outer = callers.current_caller.set(request)
     try:
         assert callers.current() == f"view GET {__name__}.view"
     finally:
-        callers.running.reset(outer)
+        callers.current_caller.reset(outer)
 
 
 def test_a_command_is_named_without_its_arguments():
@@ -141,9 +141,9 @@ def notes(monkeypatch: pytest.MonkeyPatch) -> Iterator[Notes]:
     create("ada")
     noted = Notes()
     monkeypatch.setattr(InProcessClient, "note", lambda _, note: noted.append(note))
-    outer = callers.running.set("the test")
+    outer = callers.current_caller.set("the test")
     yield noted
-    callers.running.reset(outer)
+    callers.current_caller.reset(outer)
 
 
 @with_database

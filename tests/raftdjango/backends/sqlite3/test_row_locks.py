@@ -92,7 +92,7 @@ def test_a_block_waits_for_the_row_without_the_write_lock_and_reads_what_was_mad
         return key
 
     with kept("ada") as go_on, beside(block) as waiter:
-        wait_until(lambda: keeper().rows.rows_asked, "a waiter for rows")
+        wait_until(lambda: keeper().rows.requested_row_count, "a waiter for rows")
         create("dora")
         go_on()
     assert (balance(), Account.objects.get(name="carl").pk) == (2, waiter.result())
@@ -107,7 +107,7 @@ def test_a_writer_of_a_locked_row_waits_and_keeps_its_keys():
         return key
 
     with kept("ada") as go_on, beside(block) as writer:
-        wait_until(lambda: keeper().rows.rows_asked, "a waiter for rows")
+        wait_until(lambda: keeper().rows.requested_row_count, "a waiter for rows")
         create("dora")
         assert names() == ["ada", "bob", "dora"]
         go_on()
@@ -122,7 +122,7 @@ def test_a_writer_that_has_read_a_locked_row_loses_no_update():
 
     made: list[int] = []
     with kept("ada") as go_on, beside(block):
-        wait_until(lambda: keeper().rows.rows_asked, "a waiter for rows")
+        wait_until(lambda: keeper().rows.requested_row_count, "a waiter for rows")
         go_on()
     assert balance() == 1 + len(made)
 
@@ -140,7 +140,7 @@ WRITES: dict[str, Callable[[int], Any]] = {
 def test_a_single_write_waits_as_well(name):
     key = Account.objects.get(name="ada").pk
     with kept("ada") as go_on, beside(lambda: WRITES[name](key)):
-        wait_until(lambda: keeper().rows.rows_asked, "a waiter for rows")
+        wait_until(lambda: keeper().rows.requested_row_count, "a waiter for rows")
         go_on()
     assert balance() == 11
 
@@ -327,7 +327,7 @@ def test_a_writer_of_a_locked_row_is_told_its_count_after_the_wait(deletes):
         return waiting._raw_delete("default") if deletes else waiting.update(name="eve")
 
     with kept("ada") as go_on, beside(block) as writer:
-        wait_until(lambda: keeper().rows.rows_asked, "a waiter for rows")
+        wait_until(lambda: keeper().rows.requested_row_count, "a waiter for rows")
         go_on()
     assert (writer.result(), names(), balance()) == (0, ["ada", "bob"], 1)
 

@@ -547,7 +547,7 @@ def test_a_statement_that_needs_longer_than_the_limit_fails_while_others_wait():
 
 @pytest.mark.usefixtures("patient")
 def test_a_waiter_that_gives_up_is_told_who_has_the_lock(monkeypatch):
-    who = r"Nothing was written: the database is locked: process \d+ .* on test has had the write lock for"
+    who = r"Nothing was written: The database is locked: process \d+ .* on test has held the write lock for"
     monkeypatch.setattr(write_lock, "WAIT_S", 0)
     with options(timeout=0.1), kept_open(names):
         for mode in ("IMMEDIATE", "DEFERRED"):

@@ -202,7 +202,7 @@ def test_the_advice_to_start_the_raftnode_is_given_once(tmp_path: Path) -> None:
     with TemporaryDirectory() as directory, socket.socket(socket.AF_UNIX) as hanging:
         settings = {"DATA_DIR": directory, "NODES": {"n1": "http://n1"}, "NODE_ID": "n1"}
         with override_settings(RAFTDJANGO=settings):
-            assert complaint().endswith("node.sock; start it with: manage.py raftnode.")
+            assert complaint().endswith("node.sock. Start it with 'manage.py raftnode'.")
             path = get_settings().socket_path("default")
             path.parent.mkdir()
             hanging.bind(str(path))

@@ -1,11 +1,12 @@
-"""Named locks that one process of the whole cluster holds at a time, and `leader_only`.
+"""Cluster-wide named locks, and the `leader_only` decorator.
 
-A process that wants a lock inserts a `LockPlace` row, its place in the lock's queue, with a token
-higher than all earlier ones. The write lock orders these inserts. The process with the lowest token
-holds the lock. A thread renews the row's lease for as long as the process lives. A waiting process
-polls its local database, and deletes the rows ahead of its own whose lease has expired.
+To acquire a lock, a process inserts a `LockPlace` row, which is its slot in the lock's queue. The
+write lock serializes these inserts, and each slot is given a higher token than all earlier slots.
+The process whose slot has the lowest token holds the lock. A background thread renews the slot's
+lease while the process holds or waits for the lock. A waiting process polls its local database and
+deletes any slots ahead of its own whose leases have expired.
 
-As with every lease, a process may lose the lock without noticing: see `HeldLock.confirm`.
+As with any lease, a process can lose the lock without noticing. See `HeldLock.confirm()`.
 """
 
 from __future__ import annotations
@@ -43,30 +44,32 @@ R = TypeVar("R")
 logger = logging.getLogger("raftdjango.locks")
 
 LEASE_S = 15.0
-"""The default lease: how long other processes wait for a holder that has died."""
+"""Default lease duration, which is how long other processes wait if the lock holder dies."""
 RENEWALS_PER_LEASE = 3
-"""A lease is renewed several times before it expires, so that one slow renewal does no harm."""
+"""Number of renewals per lease period. Renewing early means that one slow renewal is harmless."""
 POLL_S = 0.05
 
 
 class HeldLock:
-    """One process' place in the queue of a lock. `with lock(...)` returns it once it is first."""
+    """A process's slot in a lock's queue. `with lock(...)` returns it once the lock is acquired."""
 
     def __init__(self, name: str, *, using: str, lease_s: float) -> None:
         self.name = name
         self.using = using
         self.lease_s = lease_s
         self.token = 0
-        """The fencing token, which is larger than those of all earlier holders. A service that
-        remembers the largest token it has seen can refuse a process that has lost the lock.
+        """The fencing token, which is greater than the token of every earlier holder.
+
+        An external service can reject requests from a process that has lost the lock by comparing
+        this token with the highest token it has seen.
         """
         self.lost = False
-        """Whether this process knows that it no longer holds the lock."""
-        self._place_id = 0
-        self._spared: dict[tuple[int, int], float] = {}
-        """Until when each expired place is left alone, by its key and its last renewal."""
+        """Whether this process has released the lock or has detected that it lost the lock."""
+        self._slot_id = 0
+        self._grace_deadlines: dict[tuple[int, int], float] = {}
+        """End of the grace period of other processes' slots, by primary key and renewal time."""
 
-    # -- for the holder ------------------------------------------------------------------------
+    # -- Methods for the lock holder -----------------------------------------------------------
 
     def confirm(self) -> None:
         """Let the current transaction commit only if the lock is still held, and renew the lease.
@@ -76,112 +79,122 @@ class HeldLock:
         connection = connections[self.using]
         if not connection.in_atomic_block:
             raise transaction.TransactionManagementError(
-                f"confirm() of the lock {self.name!r} was called outside of an atomic() block of "
-                f"{self.using!r}. Call it in the block whose writes need the lock. It cannot "
-                "protect writes to another database, such as a shard: there, store the lock's "
-                "token with the data, and refuse to write with a smaller one."
+                f"confirm() was called on the lock {self.name!r} outside an atomic() block for the "
+                f"database {self.using!r}. Call it inside the block whose writes require the lock. "
+                "It cannot protect writes to another database, such as a shard. To protect such "
+                "writes, store the lock's token with the data and reject writes with a lower token."
             )
         self._renew()
 
     @unrecorded()
     def renew(self) -> None:
-        """Renew the lease, or raise `LockLost` if another process may have held the lock since."""
+        """Renew the lease. Raise `LockLost` if another process may have acquired the lock."""
         with transaction.atomic(using=self.using):
             self._renew()
 
     def _renew(self) -> None:
-        if self.lost or not self._places().filter(pk=self._place_id).update(
-            renewed_ms=self._now_ms_under_write_lock()
-        ):
+        if self.lost:
+            self._raise_lost()
+        own_slot = self._slots().filter(pk=self._slot_id)
+        updated_count = own_slot.update(renewed_ms=self._now_ms_under_write_lock())
+        if not updated_count:
             self._raise_lost()
 
     def _raise_lost(self) -> None:
         self.lost = True
         raise LockLost(
-            f"The lock {self.name!r} is lost: this process did not renew it for {self.lease_s:g} "
-            "seconds, and another one may have it. Stop the work that needs it, or take it again."
+            f"The lock {self.name!r} was lost because this process did not renew it within "
+            f"{self.lease_s:g} seconds. Another process may now hold it. Stop the work that "
+            "requires the lock, or acquire the lock again."
         )
 
-    # -- the queue -----------------------------------------------------------------------------
+    # -- Queue management ----------------------------------------------------------------------
 
     @unrecorded()
     def join(self) -> None:
-        """Take the last place in the queue."""
+        """Add a slot for this process at the end of the lock's queue."""
 
         @atomic_retry(using=self.using)
-        def last_place() -> LockPlace:
+        def append_slot() -> LockPlace:
             now_ms = self._now_ms_under_write_lock()
             lock, _ = NamedLock.objects.using(self.using).get_or_create(name=self.name)
-            # Cluster time keeps the tokens growing even if a restore has set `last_token` back.
+            # Using cluster time keeps tokens increasing even if a restore rolls back `last_token`.
             lock.last_token = max(lock.last_token + 1, now_ms)
             lock.save()
-            return self._places().create(
+            return self._slots().create(
                 lock=lock,
                 token=lock.last_token,
-                holder=_holder(),
+                holder=_describe_this_process(),
                 renewed_ms=now_ms,
                 lease_ms=int(1000 * self.lease_s),
             )
 
-        asked_at = time.monotonic()
-        place = last_place()
-        self._place_id, self.token = place.pk, place.token
-        self._spare(self._places().filter(token__lt=self.token), asked_at)
+        requested_at = time.monotonic()
+        slot = append_slot()
+        self._slot_id = slot.pk
+        self.token = slot.token
+        self._grant_grace_period(self._slots().filter(token__lt=self.token), requested_at)
 
     @unrecorded()
     def is_first(self) -> bool:
-        """Delete expired places in the queue, and return whether this process holds the lock."""
-        queue = list(self._places().filter(token__lte=self.token).order_by("token"))
-        if not queue or queue[-1].pk != self._place_id:
+        """Delete expired slots at the front of the queue, and return whether the lock is held."""
+        queue = list(self._slots().filter(token__lte=self.token).order_by("token"))
+        if not queue or queue[-1].pk != self._slot_id:
             self._raise_lost()
-        return all(self._remove_if_expired(place) for place in queue[:-1])
+        return all(self._remove_if_expired(slot) for slot in queue[:-1])
 
     def is_taken(self) -> bool:
-        """Return whether the local database shows a place in the queue whose lease is running."""
+        """Return whether the lock's queue has an unexpired slot in the local database."""
         now_ms = self._now_ms()
-        return any(_is_alive(place, now_ms) for place in self._places())
+        return any(_has_valid_lease(slot, now_ms) for slot in self._slots())
 
     @unrecorded()
     def leave(self) -> None:
         """Leave the queue, which releases the lock if this process holds it."""
         self.lost = True
-        self._places().filter(pk=self._place_id).delete()
+        self._slots().filter(pk=self._slot_id).delete()
 
-    def _remove_if_expired(self, place: LockPlace) -> bool:
-        """Delete another process's place if its lease has expired. Return whether it was."""
-        if _is_alive(place, self._now_ms()) or self._is_spared(place):
+    def _remove_if_expired(self, slot: LockPlace) -> bool:
+        """Delete another process's slot if its lease has expired. Return True if it was deleted."""
+        if _has_valid_lease(slot, self._now_ms()) or self._is_in_grace_period(slot):
             return False
-        asked_at = time.monotonic()
+        requested_at = time.monotonic()
         with transaction.atomic(using=self.using):
             self._now_ms_under_write_lock()
-            self._spare([place], asked_at)
-            if self._is_spared(place):
+            self._grant_grace_period([slot], requested_at)
+            if self._is_in_grace_period(slot):
                 return False
-            # If the place was renewed meanwhile, this deletes nothing.
-            deleted, _ = self._places().filter(pk=place.pk, renewed_ms=place.renewed_ms).delete()
+            # Filter on `renewed_ms` so that the slot is not deleted if it has just been renewed.
+            deleted, _ = self._slots().filter(pk=slot.pk, renewed_ms=slot.renewed_ms).delete()
         return deleted > 0
 
-    def _spare(self, places: Iterable[LockPlace], asked_at: float) -> None:
-        """After a long wait for the write lock, give others' renewals as long, up to a lease.
+    def _grant_grace_period(self, slots: Iterable[LockPlace], requested_at: float) -> None:
+        """Give other processes extra time to renew if this process waited long for the write lock.
 
-        They have waited too, and a slower machine may still be applying the migration that was in
-        the way. A place is spared once, so that a dead holder's does end.
+        Whatever delayed this process has also delayed their renewals, and a slower machine may
+        still be applying the migration that caused the delay. The grace period is as long as the
+        wait, up to one lease. It is granted only once per renewal, so that the slot of a dead
+        process still expires.
         """
         now = time.monotonic()
-        waited_s = now - asked_at
-        for place in places:
-            lease_s = place.lease_ms / 1000
+        waited_s = now - requested_at
+        for slot in slots:
+            lease_s = slot.lease_ms / 1000
             if waited_s > lease_s / RENEWALS_PER_LEASE:
-                self._spared.setdefault((place.pk, place.renewed_ms), now + min(waited_s, lease_s))
+                deadline = now + min(waited_s, lease_s)
+                self._grace_deadlines.setdefault((slot.pk, slot.renewed_ms), deadline)
 
-    def _is_spared(self, place: LockPlace) -> bool:
-        return time.monotonic() < self._spared.get((place.pk, place.renewed_ms), 0.0)
+    def _is_in_grace_period(self, slot: LockPlace) -> bool:
+        return time.monotonic() < self._grace_deadlines.get((slot.pk, slot.renewed_ms), 0.0)
 
-    def _places(self) -> QuerySet[LockPlace]:
+    def _slots(self) -> QuerySet[LockPlace]:
         return LockPlace.objects.using(self.using).filter(lock=self.name)
 
     def _now_ms_under_write_lock(self) -> int:
-        """Take the write lock before reading the time, so that waiting shortens no lease."""
+        """Acquire the write lock, and then return the cluster time.
+
+        Reading the time afterward ensures that waiting for the write lock doesn't shorten a lease.
+        """
         replication_of(connections[self.using]).transaction.take_lock()
         return self._now_ms()
 
@@ -190,11 +203,11 @@ class HeldLock:
 
 
 class lock(ContextDecorator):  # noqa: N801 - used as a function
-    """Holds a named lock during a `with` block or a decorated function. Others queue for it.
+    """A context manager and decorator that holds a named lock. Other processes wait in a queue.
 
-    `timeout` is the number of seconds to wait before raising `LockNotAcquired`: 0 does not wait,
-    and None waits for ever. `lease` is the number of seconds after which others may take the lock
-    if this process dies or stalls.
+    `timeout` is the number of seconds to wait before raising `LockNotAcquired`. Pass 0 to fail
+    immediately or None to wait indefinitely. `lease` is the number of seconds after which another
+    process may acquire the lock if this process dies or stalls.
     """
 
     def __init__(
@@ -225,19 +238,20 @@ class lock(ContextDecorator):  # noqa: N801 - used as a function
         ):
             raise TypeError(
                 f"lock({self.name!r}) cannot decorate "
-                f"{getattr(function, '__qualname__', function)}: its body would run after the "
-                "lock is given back. Decorate a function that is neither async nor a generator."
+                f"{getattr(function, '__qualname__', function)} because its body would run after "
+                "the lock is released. Async functions and generators are not supported."
             )
         return super().__call__(function)
 
     def __enter__(self) -> HeldLock:
-        """Wait for the lock."""
+        """Acquire the lock, waiting for it if necessary."""
         if self._held is not None:
             raise RuntimeError(
-                f"This lock({self.name!r}) is in use already; make one for each block."
+                f"This lock({self.name!r}) is already in use. Call lock() separately for each "
+                "'with' block."
             )
-        held = HeldLock(self.name, using=database_of_locks(self.using), lease_s=self.lease)
-        _refuse_inside_transaction(held)
+        held = HeldLock(self.name, using=lock_database_alias(self.using), lease_s=self.lease)
+        _check_not_in_transaction(held)
         self._join(held)
         renewer = _LeaseRenewer(held)
         try:
@@ -245,17 +259,20 @@ class lock(ContextDecorator):  # noqa: N801 - used as a function
         except BaseException:
             renewer.stop_and_release()
             raise
-        self._held, self._renewer = held, renewer
+        self._held = held
+        self._renewer = renewer
         return held
 
     def __exit__(
         self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
+        exc_type: type[BaseException] | None,
+        exc_value: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
         """Release the lock."""
-        renewer, self._renewer, self._held = self._renewer, None, None
+        renewer = self._renewer
+        self._renewer = None
+        self._held = None
         assert renewer is not None
         renewer.stop_and_release()
 
@@ -267,12 +284,13 @@ class lock(ContextDecorator):  # noqa: N801 - used as a function
         except OperationalError as error:
             if not str(error).startswith("no such table"):
                 raise
-            advice = "Leave out using=...: one lock serves all databases and shards."
             if router.allow_migrate_model(held.using, LockPlace):
                 advice = f"Run: manage.py migrate raftdjango --database {held.using}"
+            else:
+                advice = "Omit the 'using' argument, since a lock covers all databases and shards."
             raise OperationalError(
-                f"lock({self.name!r}) needs the tables of named locks, and the database "
-                f"{held.using!r} has none. {advice}"
+                f"lock({self.name!r}) requires the tables for named locks, which do not exist in "
+                f"the database {held.using!r}. {advice}"
             ) from error
 
     def _wait(self, held: HeldLock) -> None:
@@ -284,25 +302,25 @@ class lock(ContextDecorator):  # noqa: N801 - used as a function
 
     def _not_acquired(self) -> LockNotAcquired:
         return LockNotAcquired(
-            f"Another process has the lock {self.name!r}, and had it for all of the "
-            f"{self.timeout:g} seconds that this one was to wait."
+            f"The lock {self.name!r} could not be acquired within {self.timeout:g} seconds because "
+            "another process holds it."
         )
 
 
 class _LeaseRenewer:
-    """A thread that renews the lease of a place in the queue."""
+    """Renews the lease of a slot in a lock's queue from a background thread."""
 
     def __init__(self, held: HeldLock) -> None:
         self._held = held
         self._stopped = threading.Event()
         self._thread: threading.Thread | None = None
-        # While this thread's transaction is open, another thread could not write the renewal.
+        # Don't start the thread inside a transaction, which would block the thread's renewals.
         if not connections[held.using].in_atomic_block:
             self._thread = threading.Thread(target=self._run, name="raftdjango-lock", daemon=True)
             self._thread.start()
 
     def stop_and_release(self) -> None:
-        """Stop renewing, and leave the queue. If that fails, the lease expires by itself."""
+        """Stop renewing the lease and leave the queue. If leaving fails, the lease will expire."""
         self._stopped.set()
         if self._thread is not None:
             self._thread.join()
@@ -310,7 +328,7 @@ class _LeaseRenewer:
             self._held.leave()
         except Error as error:
             logger.warning(
-                "The lock %r could not be given back, and stays taken for up to %g seconds: %s",
+                "The lock %r could not be released and will remain held for up to %g seconds: %s",
                 self._held.name,
                 self._held.lease_s,
                 error,
@@ -318,12 +336,11 @@ class _LeaseRenewer:
 
     def _run(self) -> None:
         held = self._held
+        interval_s = held.lease_s / RENEWALS_PER_LEASE
         try:
-            began = time.monotonic()
-            while not self._stopped.wait(
-                began + held.lease_s / RENEWALS_PER_LEASE - time.monotonic()
-            ):
-                began = time.monotonic()
+            last_attempt_at = time.monotonic()
+            while not self._stopped.wait(last_attempt_at + interval_s - time.monotonic()):
+                last_attempt_at = time.monotonic()
                 try:
                     held.renew()
                 except LockLost as error:
@@ -336,26 +353,26 @@ class _LeaseRenewer:
 
 
 def leader_only(function: Callable[P, R]) -> Callable[P, R | None]:
-    """Run the decorated function only on the leader's machine. Elsewhere the call returns None.
+    """Run the decorated function only on the leader's machine, and return None on other machines.
 
-    This suits jobs that cron starts on every machine at the same time. If the leader changes at
-    that moment, the job runs on two machines or on none; where that matters, use `manage.py
-    raftonce` or the Celery scheduler.
+    This is intended for jobs that cron starts on every machine at the same time. If the leader
+    changes just then, the job may run twice or not at all. If that is unacceptable, use
+    `manage.py raftonce` or the Celery scheduler instead.
     """
 
     @functools.wraps(function)
     def run(*args: P.args, **kwargs: P.kwargs) -> R | None:
-        return function(*args, **kwargs) if leads() else None
+        return function(*args, **kwargs) if is_leader() else None
 
     return run
 
 
-def leads(using: str | None = None) -> bool:
-    """Return whether this machine's node is the leader, as a majority has just confirmed."""
-    client = replication_of(connections[database_of_locks(using)]).client
+def is_leader(using: str | None = None) -> bool:
+    """Return whether this machine's node is the leader, after confirming it with a majority."""
+    client = replication_of(connections[lock_database_alias(using)]).client
     timeout_s = get_settings().commit_timeout_s
     before = client.status(timeout_s=timeout_s)
-    # A replica may have the name of a member that is not in its `NODES`.
+    # Check the role too, since a replica can share its name with a member missing from its `NODES`.
     if before["leader"] != before["node"] or before.get("role") == "replica":
         return False
     client.refresh(timeout_s=timeout_s)
@@ -363,33 +380,34 @@ def leads(using: str | None = None) -> bool:
     return after["leader"] == after["node"] and after["term"] == before["term"]
 
 
-def database_of_locks(using: str | None = None) -> str:
-    """Return the alias of the database that stores the locks, which has to be replicated."""
+def lock_database_alias(using: str | None = None) -> str:
+    """Return the alias of the lock database. Raise `ValueError` if it is not replicated."""
     alias = using or router.db_for_write(LockPlace)
     if alias not in replicated_aliases():
         raise ValueError(
-            f"Locks need a replicated database, and {alias!r} is none. Name one with using=..., "
-            "or add 'raftdjango.routers.ReplicatedRouter' to DATABASE_ROUTERS."
+            f"Locks require a replicated database, but {alias!r} is not replicated. Specify a "
+            "replicated database with the 'using' argument, or add "
+            "'raftdjango.routers.ReplicatedRouter' to DATABASE_ROUTERS."
         )
     return alias
 
 
-def _is_alive(place: LockPlace, now_ms: int) -> bool:
-    # A renewal far in the future came with the backup of another cluster, whose time this cluster
-    # may never reach. It counts as expired.
-    return abs(now_ms - place.renewed_ms) <= place.lease_ms
+def _has_valid_lease(slot: LockPlace, now_ms: int) -> bool:
+    # Treat a renewal time far in the future as expired. Such a time comes from a backup of another
+    # cluster, and this cluster's clock may never reach it.
+    return abs(now_ms - slot.renewed_ms) <= slot.lease_ms
 
 
-def _holder() -> str:
+def _describe_this_process() -> str:
     return f"{get_settings().node_id} (process {os.getpid()})"
 
 
-def _refuse_inside_transaction(held: HeldLock) -> None:
+def _check_not_in_transaction(held: HeldLock) -> None:
     # Like Django's `atomic(durable=True)`, ignore the blocks that Django's `TestCase` opens.
     blocks = connections[held.using].atomic_blocks
     if any(not getattr(block, "_from_testcase", False) for block in blocks):
         raise transaction.TransactionManagementError(
-            f"lock({held.name!r}) was entered inside an atomic() block of {held.using!r}, and "
-            "others would see it only after the block. Take the lock first and begin the block "
-            "inside of it."
+            f"lock({held.name!r}) cannot be used inside an atomic() block for the database "
+            f"{held.using!r}, because other processes would not see the lock until the block "
+            "commits. Acquire the lock first, then enter the atomic() block."
         )

@@ -1,6 +1,6 @@
-"""Celery on a replicated database: a broker, a scheduler that runs on every machine, and an outbox.
+"""Celery integration: a broker, a highly available scheduler and a transactional outbox.
 
-This app needs Celery. No other part of `raftdjango` imports it.
+This app requires Celery. The rest of raftdjango works without it.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ broker.register()
 
 
 def __getattr__(name: str) -> Any:
-    """Import the public names lazily: Django imports this package before models are ready."""
+    """Import the public names lazily, since Django imports this package before loading models."""
     if name == "Scheduler":
         from raftdjango.celery.scheduler import Scheduler
 

@@ -1,6 +1,7 @@
-"""Admin pages for the named locks, which show the active scheduler, the outbox and the queues.
+"""Admin pages for named locks, the outbox and the broker's queues.
 
-django-celery-beat has its own pages for the schedule and its last runs.
+The page for named locks shows which scheduler is active. django-celery-beat provides its own pages
+for the schedule and for the last run of each periodic task.
 """
 
 from __future__ import annotations
@@ -31,11 +32,11 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.celery")
 
 CANCEL_TIMEOUT_S = 10.0
-"""How long one request goes on cancelling tasks. It must end before the web server's timeout."""
+"""Maximum time a request spends cancelling tasks. It must be below the web server's timeout."""
 
 
 class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
-    """An admin page on which no user may add or change rows: only raftdjango writes them."""
+    """Base class for models whose rows are added and changed only by raftdjango, not by users."""
 
     def has_add_permission(self, request: HttpRequest) -> bool:
         return False
@@ -52,102 +53,106 @@ class LockPlaceAdmin(ReadOnlyAdmin):
     ordering = ("lock", "token")
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[LockPlace]:
-        """Return the places, and remember the lowest token of each lock for `holds_lock`."""
-        places = super().get_queryset(request)
-        self._lowest_tokens = dict(places.order_by("-token").values_list("lock", "token"))
-        return places
+        """Return the queue slots, and cache the lowest token of each lock for `holds_lock()`."""
+        slots = super().get_queryset(request)
+        self._lowest_tokens = dict(slots.order_by("-token").values_list("lock", "token"))
+        return slots
 
-    @admin.display(description=_("has the lock"), boolean=True)
-    def holds_lock(self, place: LockPlace) -> bool:
-        """Return whether this place is the first in its lock's queue."""
-        return self._lowest_tokens.get(place.lock_id) == place.token
+    @admin.display(description=_("holds the lock"), boolean=True)
+    def holds_lock(self, slot: LockPlace) -> bool:
+        """Return whether the slot is first in its lock's queue."""
+        return self._lowest_tokens.get(slot.lock_id) == slot.token
 
     def has_delete_permission(self, request: HttpRequest, obj: Any = None) -> bool:
-        """Deny deletion: the lock of a dead process expires by itself."""
+        """Deny deletion. It is unnecessary because a dead process's lock expires automatically."""
         return False
 
 
 @admin.register(Message)
 class MessageAdmin(ReadOnlyAdmin):
-    """Lists the tasks that are committed but not sent yet. Deleting one cancels it."""
+    """Lists the tasks that are committed but not yet sent. Deleting a row cancels its task."""
 
     list_display = ("task", "task_id", "written_at", "error")
     list_filter = ("task",)
     actions = ("send_again",)
 
-    # The model has no permission to change, and whoever may cancel a task may also retry it.
+    # The model has no change permission, so users who may cancel a task may also retry it.
     @admin.action(description=_("Send again"), permissions=["delete"])
     def send_again(self, request: HttpRequest, queryset: QuerySet[Message]) -> None:
-        """Clear the errors of the chosen tasks, so that the scheduler tries them again."""
+        """Clear the errors of the selected tasks so that the scheduler retries sending them."""
         count = queryset.exclude(error="").update(error="")
         text = ngettext(
-            "The scheduler will try %(count)d task again.",
-            "The scheduler will try %(count)d tasks again.",
+            "The scheduler will try to send %(count)d task again.",
+            "The scheduler will try to send %(count)d tasks again.",
             count,
         )
         self.message_user(request, text % {"count": count})
 
 
 class SummaryRow(NamedTuple):
-    """A row of the table above the list of tasks: a queue, or a task name within it."""
+    """A row of the summary table, with the counts for a queue or for one task name in a queue."""
 
     counts: Queue
     query: str
-    """The query string that lists the row's tasks."""
+    """Query string that filters the change list to the tasks counted in this row."""
     is_queue: bool
 
     @property
     def age(self) -> str:
-        """For how long the oldest due task has waited."""
+        """The formatted waiting time of the oldest due task, or "" if no task is due."""
         return format_age(self.counts.age_s) if self.counts.depth else ""
 
 
 @admin.register(QueuedTask)
 class QueuedTaskAdmin(ReadOnlyAdmin):
-    """Counts the tasks by queue and name, lists them, and lets an operator cancel them."""
+    """Lists queued tasks, summarizes them by queue and name, and lets operators cancel them."""
 
     change_list_template = "admin/raftdjango/queues.html"
     list_display = ("task", "task_id", "queue", "state", "due_at", "error")
     list_filter = ("state",)
     search_fields = ("task_id", "task")
-    search_help_text = _("Enter a complete task id or task name.")
+    search_help_text = _("Enter an exact task ID or task name.")
     fields = (*list_display, "holder", "deaths", "payload")
     actions = ("cancel", "send_again")
-    # Only the order of an index is quick with a million rows.
+    # The ordering is fixed to match an index. Any other ordering is slow with a million rows.
     ordering = ("state", "queue", "due_at", "pk")
     sortable_by = ()
     show_full_result_count = False
     show_facets = admin.ShowFacets.NEVER
 
     def has_module_permission(self, request: HttpRequest) -> bool:
-        """Leave the page out of the menu of a project that has another broker."""
+        """Hide the page from the admin index if the project uses a different broker."""
         return broker_alias() is not None and super().has_module_permission(request)
 
     def has_delete_permission(self, request: HttpRequest, obj: Any = None) -> bool:
-        """Deny deleting a task that has begun, because that would not stop it."""
-        has_begun = obj is not None and obj.state in cancelling.STARTED_STATES
-        return not has_begun and super().has_delete_permission(request, obj)
+        """Deny deletion of a task that has started, because deleting it would not stop it."""
+        has_started = obj is not None and obj.state in cancelling.STARTED_STATES
+        return not has_started and super().has_delete_permission(request, obj)
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[QueuedTask]:
-        """Return the tasks in the broker's database, whichever database a router names."""
+        """Return the tasks from the broker's database, regardless of the database routers."""
         return queued_tasks(_queues_alias()).defer("payload").order_by(*self.ordering)
 
     def get_search_results(
         self, request: HttpRequest, queryset: QuerySet[QueuedTask], search_term: str
     ) -> tuple[QuerySet[QueuedTask], bool]:
-        """Match whole values only, so that the search can use indexes."""
+        """Search for exact matches only, so that the query can use an index."""
         if term := search_term.strip():
             queryset = queryset.filter(Q(task_id=term) | Q(task=term))
         return queryset, False
 
     def get_actions(self, request: HttpRequest, *args: Any, **kwargs: Any) -> dict[str, Any]:
-        """Leave out Django's action to delete, which would load every selected task."""
+        """Remove Django's delete action, which would load every selected task into memory."""
         actions = super().get_actions(request, *args, **kwargs)
         actions.pop("delete_selected", None)
         return actions
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
-        """Add the summary. The template computes it, so an action or a 403 does not pay for it."""
+        """Add the summary table to the change list.
+
+        The summary is passed as a callable so that it is computed only if the template is
+        rendered, and not for an action or a 403 response.
+        """
         labels = {"queue": _("queue"), "task": _("name")}
         context = {
             "title": _("Queued tasks"),
@@ -161,28 +166,30 @@ class QueuedTaskAdmin(ReadOnlyAdmin):
     def delete_model(self, request: HttpRequest, obj: QueuedTask) -> None:
         """Cancel the task."""
         if not cancelling.cancel(current_app, self.get_queryset(request).filter(pk=obj.pk)):
-            text = _("The task could not be cancelled, because it has just begun.")
+            text = _("The task could not be cancelled, because it has just started.")
             self.message_user(request, text, messages.WARNING)
 
     @admin.action(description=_("Cancel"), permissions=["delete"])
     def cancel(self, request: HttpRequest, queryset: QuerySet[QueuedTask]) -> HttpResponse | None:
-        """Ask for confirmation, and then cancel the chosen tasks that have not begun."""
+        """Ask for confirmation, and then cancel the selected tasks that have not started."""
         rows = cancelling.cancellable(queryset)
         if not rows.exists():
-            text = _("Nothing was cancelled, because the chosen tasks have already begun or ended.")
+            text = _("Nothing was cancelled. The selected tasks have already started or finished.")
             self.message_user(request, text, messages.WARNING)
             return None
         if not request.POST.get("confirmed"):
             return self._confirm_cancelling(request, rows)
         deadline = time.monotonic() + CANCEL_TIMEOUT_S
         count = cancelling.cancel(current_app, rows, until=deadline)
-        logger.info("The user %s has cancelled %d tasks.", request.user, count)
-        done = ngettext("%(count)d task was cancelled.", "%(count)d tasks were cancelled.", count)
-        self.message_user(request, done % {"count": count})
+        logger.info("User %s cancelled %d task(s).", request.user, count)
+        summary = ngettext(
+            "%(count)d task was cancelled.", "%(count)d tasks were cancelled.", count
+        )
+        self.message_user(request, summary % {"count": count})
         if rows.exists():
             text = _(
-                "Some matching tasks remain. Repeat the action, or use the command "
-                "celery queues --cancel, which has no time limit."
+                "Some of the selected tasks have not been cancelled yet. Repeat the action, or run "
+                "“celery queues --cancel”, which has no time limit."
             )
             self.message_user(request, text, messages.WARNING)
         return None
@@ -201,7 +208,7 @@ class QueuedTaskAdmin(ReadOnlyAdmin):
 
     @admin.action(description=_("Send again"), permissions=["delete"])
     def send_again(self, request: HttpRequest, queryset: QuerySet[QueuedTask]) -> None:
-        """Return the chosen dead-lettered tasks to their queues."""
+        """Move the selected dead-lettered tasks back to their queues."""
         count = queues.send_again(queryset)
         text = ngettext(
             "%(count)d task is back in its queue.",

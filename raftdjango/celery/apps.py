@@ -1,4 +1,4 @@
-"""Configures the Django app that has the broker, the outbox, the scheduler and the nightly tasks."""
+"""App configuration for the Celery broker, outbox, scheduler and maintenance tasks."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ class CeleryConfig(AppConfig):
     default_auto_field = "django.db.models.BigAutoField"
 
     def ready(self) -> None:
-        """Register the check of the broker, and the receivers of signals."""
+        """Register the system checks and signal receivers, and apply the Celery patches."""
         import raftdjango.celery.broker.worker
         import raftdjango.celery.checks
         import raftdjango.celery.shards

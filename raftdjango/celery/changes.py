@@ -1,8 +1,9 @@
-"""`@on_change`: the active scheduler sends a task for each change of a model's rows.
+"""Implements `@on_change`, which sends a task for every change to a model's rows.
 
-Each task has a subscription to its model's table, which says how far its changes were sent. The
-changes wait where the applier has recorded them, so they need no row in the outbox. Only a
-scheduler whose code has the task sends it.
+Each decorated task has a subscription to the model's table, which records the position of the next
+change to send. The active scheduler reads the changes directly from the system table in which the
+applier records them, so they don't need rows in the outbox. A scheduler sends changes only for the
+tasks that are defined in the code it is running.
 """
 
 from __future__ import annotations
@@ -36,85 +37,92 @@ T = TypeVar("T")
 logger = logging.getLogger("raftdjango.celery")
 
 HEADER = "raft_change"
-"""Marks the messages of such tasks."""
+"""Message header that identifies a task sent by `@on_change`."""
 _SERIALIZABLE = (int, float, str, bytes, UUID, Decimal, date, datetime, time_of_day, type(None))
-"""The types of keys that kombu's JSON brings back as they were."""
+"""Primary key types that survive a round trip through kombu's JSON serializer."""
 
 
 class Listener(NamedTuple):
-    """A task, and one model whose changes it gets."""
+    """A task paired with one of the models whose changes it receives."""
 
     task: Any
     source: Source
 
     @property
     def name(self) -> str:
-        """The task's name, under which it subscribes."""
+        """The task name, which is also used as the subscriber name."""
         return str(self.task.name)
 
     @property
     def key(self) -> tuple[str, str, str]:
-        """What identifies the subscription: the database, the table and the task."""
+        """The database alias, table and task name, which together identify the subscription."""
         return self.source.alias, self.source.table, self.name
 
 
-declared: list[Listener] = []
-"""What `on_change` has been told in this process."""
+declared_listeners: list[Listener] = []
+"""All listeners registered with `on_change()` in this process."""
 
 
 def on_change(*models: type[Model], using: str | None = None) -> Callable[[T], T]:
-    """Have a task sent for each committed insert, update and delete of these models' rows.
+    """Send the decorated task for every committed insert, update and delete on the given models.
 
-    Put this above `@shared_task`. The task gets the arguments `action`, `pk`, `index` and `model`.
+    Place this decorator above `@shared_task`. The task is called with the keyword arguments
+    `action`, `pk`, `index` and `model`.
     """
     if not models:
-        raise TypeError("on_change() needs a model, as in @on_change(Order).")
-    sources = [each for model in models for each in _in_each_shard(Source(model, using))]
+        raise TypeError("on_change() requires at least one model, for example @on_change(Order).")
+    sources = [source for model in models for source in _expand_shards(Source(model, using))]
 
     def decorate(task: T) -> T:
-        # `isinstance` would make Celery evaluate a lazy task, before the project has its app.
+        # `isinstance()` would evaluate a lazy task before the project's Celery app exists.
         if not (issubclass(type(task), Task) or type(task).__module__ == "celery.local"):
-            raise TypeError(f"{task!r} is no Celery task. Put @on_change above @shared_task.")
-        declared.extend(Listener(task, source) for source in sources)
+            raise TypeError(f"{task!r} is not a Celery task. Place @on_change above @shared_task.")
+        declared_listeners.extend(Listener(task, source) for source in sources)
         return task
 
     return decorate
 
 
-def _in_each_shard(source: Source) -> list[Source]:
+def _expand_shards(source: Source) -> list[Source]:
+    """Return one source per shard if the model is sharded and no database was specified."""
     if source.using is None and is_sharded(source.model):
         return [Source(source.model, alias) for alias in all_shards()]
     return [source]
 
 
 def listeners(aliases: Collection[str]) -> list[Listener]:
-    """Return the listeners of these databases, one for each subscription."""
-    found = {each.key: each for each in reversed(declared) if each.source.alias in aliases}
-    return list(reversed(found.values()))
+    """Return the listeners for the given databases, keeping the first for each subscription."""
+    listeners_by_key = {
+        listener.key: listener
+        for listener in reversed(declared_listeners)
+        if listener.source.alias in aliases
+    }
+    return list(reversed(listeners_by_key.values()))
 
 
 class ChangeTask(NamedTuple):
-    """A change that is to be sent to a listener."""
+    """A change that is waiting to be sent to a listener."""
 
     listener: Listener
     change: Change
-    following: Position
-    """The subscription's position once this is sent."""
+    next_position: Position
+    """Position to which the subscription advances once this change has been sent."""
 
     def __str__(self) -> str:
         return f"{self.listener.name} for {self.listener.source} {self.change.pk!r}"
 
     def publish(self) -> None:
-        """Hand the task to the broker, with the same id each time."""
-        listener, change = self.listener, self.change
+        """Publish the task. Its ID is derived from the change, so a retry uses the same ID."""
+        listener = self.listener
+        change = self.change
         pk = _serializable(change.pk)
-        name = repr((*listener.key, change.index, change.action, pk))
+        identity = repr((*listener.key, change.index, change.action, pk))
         kwargs = {"action": change.action, "pk": pk, "index": change.index}
         alias = listener.source.alias
         with inside(alias if is_shard(alias) else None):
             listener.task.apply_async(
                 kwargs={**kwargs, "model": str(listener.source)},
-                task_id=str(uuid5(NAMESPACE_URL, name)),
+                task_id=str(uuid5(NAMESPACE_URL, identity)),
                 headers={HEADER: True},
             )
 
@@ -126,51 +134,60 @@ def _serializable(pk: Any) -> Any:
 
 
 class ChangeQueue:
-    """The changes that wait to be sent, as `outbox.Delivery` needs them."""
+    """Provides the unsent changes to `outbox.Delivery`, and records its progress."""
 
     def __init__(self, aliases: Collection[str]) -> None:
         self._aliases = aliases
-        self._paused: dict[str, float] = {}
-        """By name, until when the tasks wait whose first change could not be sent."""
+        self._paused_until: dict[str, float] = {}
+        """Monotonic time of the next attempt for each task name whose change failed to send."""
 
     def next_batch(self, count: int) -> list[ChangeTask]:
-        """Return the oldest `count` changes of each task in each database."""
-        of_tasks: dict[tuple[str, str], list[Listener]] = defaultdict(list)
+        """Return up to `count` of the oldest unsent changes for each task in each database."""
+        listeners_by_task: dict[tuple[str, str], list[Listener]] = defaultdict(list)
         for listener in listeners(self._aliases):
             if not self._is_paused(listener):
-                of_tasks[listener.source.alias, listener.name].append(listener)
-        return [task for each in of_tasks.values() for task in _oldest(each, count)]
+                listeners_by_task[listener.source.alias, listener.name].append(listener)
+        batch = []
+        for task_listeners in listeners_by_task.values():
+            batch += _oldest_changes(task_listeners, count)
+        return batch
 
     def _is_paused(self, listener: Listener) -> bool:
-        """Return whether a task's changes wait behind one that could not be sent."""
-        return time.monotonic() < self._paused.get(listener.name, 0.0)
+        """Return whether the listener's task is paused because a change failed to send."""
+        return time.monotonic() < self._paused_until.get(listener.name, 0.0)
 
     def pause(self, task: ChangeTask, seconds: float, reason: str) -> None:
-        """Let a change wait, and with it the later ones of its task."""
-        if task.listener.name not in self._paused:
+        """Postpone a change and, to preserve their order, all later changes for the same task."""
+        if task.listener.name not in self._paused_until:
             logger.warning(
-                "The task %s could not be sent. It is tried again, and the later changes wait "
-                "behind it: %s",
+                "The task %s could not be sent and will be retried. Later changes for this task "
+                "are delayed until it has been sent. The error was: %s",
                 task,
                 reason,
             )
-        self._paused[task.listener.name] = time.monotonic() + seconds
+        self._paused_until[task.listener.name] = time.monotonic() + seconds
 
     def record(self, sent: list[ChangeTask]) -> None:
-        """Move the subscriptions past the changes that were sent."""
-        for listener, _, following in {each.listener.key: each for each in sent}.values():
-            listener.source.subscribe(listener.name, following)
+        """Advance each subscription past the changes that have been sent."""
+        last_sent = {task.listener.key: task for task in sent}
+        for task in last_sent.values():
+            listener = task.listener
+            listener.source.subscribe(listener.name, task.next_position)
             if not self._is_paused(listener):
-                self._paused.pop(listener.name, None)
+                self._paused_until.pop(listener.name, None)
 
 
-def _oldest(of_task: list[Listener], count: int) -> list[ChangeTask]:
-    """Return the oldest changes of a task's models in one database, in log order."""
-    # An entry that is applied between the reads of two models has to wait for the next batch.
-    applied = of_task[0].source.state().applied_index
+def _oldest_changes(task_listeners: list[Listener], count: int) -> list[ChangeTask]:
+    """Return the oldest unsent changes for one task in one database, in log order."""
+    # The models are read one at a time. Entries applied between those reads are left for the next
+    # batch, because their changes could otherwise be sent out of order.
+    applied_index = task_listeners[0].source.state().applied_index
     tasks = []
-    for listener in of_task:
-        if (found := listener.source.subscription(listener.name)) and found.until_ms:
-            changes = listener.source.read(found.position, count)
-            tasks += [ChangeTask(listener, *each) for each in changes if each[0].index <= applied]
+    for listener in task_listeners:
+        subscription = listener.source.subscription(listener.name)
+        if subscription is None or not subscription.until_ms:
+            continue
+        for change, next_position in listener.source.read(subscription.position, count):
+            if change.index <= applied_index:
+                tasks.append(ChangeTask(listener, change, next_position))
     return sorted(tasks, key=lambda task: task.change.index)[:count]

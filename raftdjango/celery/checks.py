@@ -1,4 +1,4 @@
-"""System checks of the broker, of its options, and of the installed version of Celery."""
+"""System checks for the Celery broker, its options and the installed Celery version."""
 
 from __future__ import annotations
 
@@ -20,11 +20,14 @@ LOSSY_TRANSPORTS = frozenset({"filesystem", "memory", "sqla", "sqlalchemy"})
 
 @register("raftdjango")
 def check_broker(**kwargs: Any) -> list[CheckMessage]:
-    """Refuse a wrong database (E082). Unless `DEBUG` is on, warn of a lossy broker (W081)."""
+    """Check that the broker's database is replicated (E082) and that it can't lose tasks (W081).
+
+    W081 is not reported when `DEBUG` is enabled.
+    """
     if (alias := broker_alias()) is not None:
-        return (
-            [] if alias in replicated_aliases() else [error("E082", *describe_invalid_alias(alias))]
-        )
+        if alias in replicated_aliases():
+            return []
+        return [error("E082", *describe_invalid_alias(alias))]
     if settings.DEBUG:
         return []
     transport = current_app.connection_for_write().transport_cls
@@ -33,57 +36,57 @@ def check_broker(**kwargs: Any) -> list[CheckMessage]:
     return [
         warning(
             "W081",
-            f"Celery's broker is {transport!r}, which loses the tasks that run when a worker is "
-            "killed.",
-            'Set CELERY_BROKER_URL = "raftdjango://", and CELERY_TASK_ACKS_LATE = True for tasks '
-            "that may run twice.",
+            f"The Celery broker uses the {transport!r} transport, which loses running tasks if a "
+            "worker is killed.",
+            'Set CELERY_BROKER_URL = "raftdjango://". If your tasks can safely run twice, also set '
+            "CELERY_TASK_ACKS_LATE = True.",
         )
     ]
 
 
 @register("raftdjango")
 def check_broker_options(**kwargs: Any) -> list[CheckMessage]:
-    """Warn of options of other brokers that mean the opposite here (W083), or nothing (W084)."""
+    """Warn about other brokers' options that have the opposite effect (W083) or none (W084)."""
     if broker_alias() is None:
         return []
-    found = []
+    warnings = []
     if names := foreign_options.redis_priority_options(current_app.conf):
-        found.append(
+        warnings.append(
             warning(
                 "W083",
                 f"broker_transport_options configures Redis priorities ({', '.join(names)}), but "
                 "priorities are reversed with raftdjango://. On Redis, 0 is the most urgent "
                 "priority; here it is the least urgent. Workers also read their queues in turn, "
                 "not in the order listed.",
-                "Give urgent tasks the higher numbers, for example by replacing each priority p "
-                "with 9 - p. Then remove these options.",
+                "Assign higher numbers to more urgent tasks, for example by replacing each "
+                "priority p with 9 - p. Then remove these options.",
             )
         )
     if names := list(foreign_options.ignored_options(current_app.conf)):
-        found.append(
+        warnings.append(
             warning(
                 "W084",
                 f"These Celery options have no effect with raftdjango://: {'; '.join(names)}.",
-                'Remove them. If you rely on one, see "Switching from Redis or RabbitMQ" in the '
-                "manual.",
+                'Remove these options. If you rely on any of them, see "Switching from Redis or '
+                'RabbitMQ" in the manual.',
             )
         )
-    return found
+    return warnings
 
 
 @register(Tags.compatibility)
 def check_celery(**kwargs: Any) -> list[CheckMessage]:
-    """Warn of each feature that this Celery cannot support (W085), and of a newer Celery (W086).
+    """Warn about features the installed Celery can't support (W085) and untested versions (W086).
 
-    These are not errors, because an error would also keep the raftnode from starting.
+    These are warnings because an error would also prevent the raftnode from starting.
     """
-    found = [
+    warnings = [
         warning("W085", feature.describe_loss(), patches.UPGRADE_HINT)
         for feature in patches.FEATURES
         if feature.is_needed() and feature.missing()
     ]
     major, minor = celery.VERSION[:2]
     if (major, minor) > patches.NEWEST_TESTED:
-        message = f"Celery {major}.{minor} is newer than the versions raftdjango is tested with."
-        found.append(warning("W086", message, patches.UPGRADE_HINT))
-    return found
+        message = f"Celery {major}.{minor} is newer than any version tested with raftdjango."
+        warnings.append(warning("W086", message, patches.UPGRADE_HINT))
+    return warnings

@@ -1,8 +1,8 @@
-"""Finds the times at which a crontab matches the clock of its time zone.
+"""Calculates when a crontab schedule is next due, in the schedule's own time zone.
 
-Celery only parses the fields. Its own calculation depends on its version: before 5.7 it ignores the
-crontab's time zone unless it is asked in that zone, and all versions skip an hour when summer time
-ends.
+Celery is used only to parse the crontab fields, because its own calculation is unreliable. Before
+5.7, it ignores the crontab's time zone unless it is given a time in that zone, and all versions
+skip an hour when daylight saving time ends.
 """
 
 from __future__ import annotations
@@ -19,28 +19,33 @@ if TYPE_CHECKING:
     from celery.schedules import crontab
 
 SEARCHED_DAYS = 41 * 366
-"""The rarest date, 29 February on a given day of the week, comes at least once in 40 years."""
+"""Number of days to search. Even February 29 falls on any given weekday within 40 years."""
 
 
 def next_match(schedule: crontab, after: datetime) -> datetime:
-    """Return the first time after `after` that the crontab names, in UTC."""
-    zone, hours, minutes = schedule.tz, frozenset(schedule.hour), frozenset(schedule.minute)
+    """Return the first time after `after` that matches the crontab, in UTC."""
+    zone = schedule.tz
+    hours = frozenset(schedule.hour)
+    minutes = frozenset(schedule.minute)
     after = after.astimezone(UTC)
 
     def first_of_each_day() -> Iterator[datetime]:
-        for day in _days(schedule, after.astimezone(zone).date() - timedelta(days=1)):
+        for day in _matching_days(schedule, after.astimezone(zone).date() - timedelta(days=1)):
             times = _times_of_day(day, zone, hours, minutes)
             if (position := bisect_right(times, after)) < len(times):
                 yield times[position]
 
-    # Two days overlap where the clocks are changed around midnight.
-    if found := list(islice(first_of_each_day(), 2)):
-        return min(found)
-    raise ValueError("the calendar has no such date")
+    # Compare two days, because consecutive days overlap if the clocks change around midnight.
+    if candidates := list(islice(first_of_each_day(), 2)):
+        return min(candidates)
+    raise ValueError("The crontab does not match any calendar date.")
 
 
-def _days(schedule: crontab, first: date) -> Iterator[date]:
-    """Yield the matching days. Unlike cron, Celery wants both kinds of day to match."""
+def _matching_days(schedule: crontab, first: date) -> Iterator[date]:
+    """Yield the days that match the crontab, starting from `first`.
+
+    Unlike cron, Celery requires both the day of the month and the day of the week to match.
+    """
     for day in map(date.fromordinal, range(first.toordinal(), first.toordinal() + SEARCHED_DAYS)):
         if (
             day.month in schedule.month_of_year
@@ -54,15 +59,17 @@ def _days(schedule: crontab, first: date) -> Iterator[date]:
 def _times_of_day(
     day: date, zone: tzinfo, hours: frozenset[int], minutes: frozenset[int]
 ) -> list[datetime]:
-    """Return the due times of one day in UTC, in order.
+    """Return the sorted due times of one day, in UTC.
 
-    A time that the clocks skip counts as if they had not been changed yet. A time that they repeat
-    counts once, except that a crontab for every hour keeps its pace.
+    A local time that is skipped by a daylight saving change is interpreted with the UTC offset from
+    before the change. A local time that occurs twice is due only the first time, unless the crontab
+    matches every hour, in which case it is due both times.
     """
     times = set()
     for hour, minute in product(hours, minutes):
         local = datetime.combine(day, time(hour, minute), zone)
-        times.add(first := local.astimezone(UTC))
+        first = local.astimezone(UTC)
+        times.add(first)
         if len(hours) == 24:
             times.add(max(first, local.replace(fold=1).astimezone(UTC)))
     return sorted(times)

@@ -1,8 +1,8 @@
 """Computes the exact due times of periodic tasks, with the same result on every machine.
 
-django-celery-beat stores in `last_run_at` when a task was last sent. Here that field holds the time
-at which the task was *due*. So the next due time follows from the row alone: a scheduler that takes
-over computes the same one, and skips none.
+django-celery-beat uses `last_run_at` for the time at which a task was last sent. raftdjango stores
+the time at which the task was *due* instead. The next due time therefore depends only on the row,
+so a scheduler that takes over computes the same time and doesn't skip a run.
 """
 
 from __future__ import annotations
@@ -33,10 +33,11 @@ class DueEntry(ModelEntry):  # type: ignore[misc]
     """The schedule entry for one `PeriodicTask` row."""
 
     def __init__(self, model: PeriodicTask, app: Any = None) -> None:
-        stored = model.last_run_at
+        last_run_at = model.last_run_at
         super().__init__(model, app=app)
-        # The base class invents a time if the task has never run. Undo that.
-        self.last_run_at = model.last_run_at = stored
+        # Restore the stored value, because the base class makes one up if the task has never run.
+        self.last_run_at = last_run_at
+        model.last_run_at = last_run_at
 
     @property
     def is_one_off(self) -> bool:
@@ -45,67 +46,73 @@ class DueEntry(ModelEntry):  # type: ignore[misc]
 
     @cached_property
     def next_due(self) -> datetime | None:
-        """The first due time after the last one that was sent, or None if there is none."""
+        """The earliest due time that has not been sent, or None if the task is never due again."""
         if self.is_one_off and self.model.last_run_at is not None:
             return None
-        return self._due_after(self._counts_from)
+        return self._due_after(self._reference_time)
 
-    def was_sent(self, due: datetime) -> None:
-        """Note in memory that this due time was sent, so that `next_due` moves on."""
-        self.last_run_at = self.model.last_run_at = due
+    def mark_sent(self, due: datetime) -> None:
+        """Advance `next_due` past the given due time, without writing to the database."""
+        self.last_run_at = due
+        self.model.last_run_at = due
         self.__dict__.pop("next_due", None)
 
     def due_times(self, now: datetime, catch_up: timedelta) -> Iterator[datetime]:
-        """Yield the unsent due times up to `now` that are younger than `catch_up`.
+        """Yield the unsent due times that fall within the `catch_up` period before `now`.
 
-        If there are only older ones, yield the latest of those.
+        If all missed due times are older than that period, yield only the most recent.
         """
         due = self.next_due
         if due is not None and due <= now - catch_up and not self.is_one_off:
-            young = self._due_after(now - catch_up)
-            due = young if young is not None and young <= now else self._latest(now - catch_up)
+            due = self._due_after(now - catch_up)
+            if due is None or due > now:
+                due = self._last_due_until(now - catch_up)
         while due is not None and due <= now:
             yield due
             due = None if self.is_one_off else self._due_after(due)
 
-    def _latest(self, until: datetime) -> datetime | None:
-        """Return the last unsent due time up to `until`, by bisection: millions may have passed."""
-        begin = self._counts_from
+    def _last_due_until(self, until: datetime) -> datetime | None:
+        """Return the last unsent due time that is not later than `until`.
 
-        def none_follows(seconds: int) -> bool:
-            due = self._due_after(begin + seconds * SECOND)
+        This uses binary search because millions of due times may have been missed.
+        """
+        start = self._reference_time
+
+        def is_past_last_due(seconds: int) -> bool:
+            due = self._due_after(start + seconds * SECOND)
             return due is None or due > until
 
-        seconds = bisect_left(range((until - begin) // SECOND + 1), True, key=none_follows)  # noqa: FBT003
-        return self._due_after(begin + (seconds - 1) * SECOND)
+        offsets = range((until - start) // SECOND + 1)
+        seconds = bisect_left(offsets, True, key=is_past_last_due)  # noqa: FBT003
+        return self._due_after(start + (seconds - 1) * SECOND)
 
     @property
-    def _counts_from(self) -> datetime:
-        """The time after which the next due time is sought, in UTC."""
+    def _reference_time(self) -> datetime:
+        """The time from which the next due time is calculated, in UTC."""
         model = self.model
-        begin: datetime = model.last_run_at or model.date_changed
+        reference: datetime = model.last_run_at or model.date_changed
         if model.start_time is not None and (
             model.last_run_at is None or model.last_run_at < model.start_time
         ):
-            # Go one step back, so that the start time itself can be the first due time.
+            # Go back one step so that the start time itself can be the first due time.
             return model.start_time.astimezone(UTC) - self._step  # type: ignore[no-any-return]
-        # Adding in local time would miscount at a change to or from summer time.
-        return begin.astimezone(UTC)
+        # Use UTC because arithmetic in local time is wrong across a daylight saving change.
+        return reference.astimezone(UTC)
 
     @property
     def _step(self) -> timedelta:
-        """The length of an interval, and the least distance of two due times."""
+        """The schedule's interval, or one second if the interval is shorter or there is none."""
         return max(getattr(self.schedule, "run_every", SECOND), SECOND)
 
     def _due_after(self, last: datetime) -> datetime | None:
-        """Return the first due time after `last`, or None if the task expires first or has none."""
+        """Return the first due time after `last`, or None if there is none before expiry."""
         try:
             due = self._scheduled_after(last.astimezone(UTC))
         except Exception as error:
-            # As in celery beat, one broken schedule must not stop the others.
+            # As in celery beat, an invalid schedule must not prevent other tasks from running.
             logger.error(
-                "%s never runs, since the next time of %r cannot be found: %s. Correct it in the "
-                "admin.",
+                "The periodic task %s will never run because the next due time of its schedule %r "
+                "cannot be calculated. Correct the schedule in the admin. The error was: %s",
                 self.name,
                 self.schedule,
                 error,
@@ -119,27 +126,33 @@ class DueEntry(ModelEntry):  # type: ignore[misc]
         if isinstance(schedule, schedules.crontab):
             return next_match(schedule, last)
         if isinstance(schedule, schedules.schedule):
-            return last + self._step - (last - self._counts_from) % self._step
+            return last + self._step - (last - self._reference_time) % self._step
         if isinstance(schedule, schedules.solar):
-            last += MINUTE  # A search that begins right at an event may find it again.
-        # Other schedules only say how long it is from now to the next run.
+            # A search that starts exactly at a solar event could return the same event again.
+            last += MINUTE
+        # Other schedules only report the time remaining from now, so make `last` the current time.
         schedule.nowfun = lambda: last
         return last + max(schedule.remaining_estimate(last), SECOND)
 
     @classmethod
     def from_entry(cls, name: str, app: Any = None, **entry: Any) -> DueEntry:
-        """Return the entry for an item of `beat_schedule`, and write its row if it has changed."""
-        same = PeriodicTask.objects.filter(name=name, **cls._unpack_fields(**entry)).first()
-        return cls(same, app=app) if same else super().from_entry(name, app=app, **entry)
+        """Return the entry for a `beat_schedule` item, saving its row only if it has changed."""
+        unchanged = PeriodicTask.objects.filter(name=name, **cls._unpack_fields(**entry)).first()
+        if unchanged is not None:
+            return cls(unchanged, app=app)
+        return super().from_entry(name, app=app, **entry)  # type: ignore[no-any-return]
 
     @classmethod
     def to_model_schedule(cls, schedule: Any) -> tuple[Any, str]:
-        """Return a schedule's row, which is written if new, and its field in `PeriodicTask`."""
+        """Return the row for a schedule, and the name of the `PeriodicTask` field for that row.
+
+        The row is saved only if it is new.
+        """
         schedule = schedules.maybe_schedule(schedule)
-        for kind, model, field in cls.model_schedules:
-            if isinstance(schedule, kind):
+        for schedule_class, model, field in cls.model_schedules:
+            if isinstance(schedule, schedule_class):
                 row = model.from_schedule(schedule)
                 if row.pk is None:
                     row.save()
                 return row, field
-        raise ValueError(f"{schedule!r} is no schedule that the database can keep.")
+        raise ValueError(f"{schedule!r} is not a schedule that can be stored in the database.")

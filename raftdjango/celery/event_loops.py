@@ -1,4 +1,7 @@
-"""Lets async code send tasks, as with other brokers. Django refuses queries in a loop's thread."""
+"""Allows async code to send tasks, as it can with other brokers.
+
+Sending a task queries the database, which Django forbids in a thread that runs an event loop.
+"""
 
 from __future__ import annotations
 
@@ -18,16 +21,19 @@ P = ParamSpec("P")
 
 
 def outside_event_loop(function: Callable[P, None]) -> Callable[P, None]:
-    """Have a function run in another thread if Django would refuse its queries in this one."""
+    """Decorate a function to run in a separate thread when it is called from an event loop.
+
+    The caller blocks until the function returns.
+    """
 
     @wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> None:
         if asyncio._get_running_loop() is None or os.environ.get("DJANGO_ALLOW_ASYNC_UNSAFE"):
             function(*args, **kwargs)
             return
-        with ThreadPoolExecutor(1) as thread:
-            done = thread.submit(copy_context().run, partial(function, *args, **kwargs))
-            thread.submit(connections.close_all)
-        done.result()
+        with ThreadPoolExecutor(1) as executor:
+            future = executor.submit(copy_context().run, partial(function, *args, **kwargs))
+            executor.submit(connections.close_all)
+        future.result()
 
     return call

@@ -1,6 +1,6 @@
 """The schedule of the maintenance tasks, for `CELERY_BEAT_SCHEDULE`.
 
-A settings file may import this module, because it needs neither settings nor models.
+This module doesn't depend on settings or models, so it is safe to import from a settings file.
 """
 
 from __future__ import annotations
@@ -12,14 +12,17 @@ from celery.schedules import crontab
 __all__ = ["maintenance"]
 
 EXPIRES_S = 3600
-"""A task that no worker has started within this time is dropped until the next night."""
+"""If no worker starts a maintenance task within this time, that night's run is skipped."""
 
 
 def maintenance(*, backups: str = "", keep: int = 14) -> dict[str, dict[str, Any]]:
-    """Return nightly tasks that delete expired sessions and check the databases and the archive.
+    """Return the `beat_schedule` entries for the nightly maintenance tasks.
 
-    If `backups` names a folder, a further task writes a backup there and keeps the newest `keep`.
+    The tasks delete expired sessions, compare the nodes' databases and rehearse a restore from the
+    archive. If `backups` is a directory path, an additional task writes backups to that directory
+    and retains the newest `keep` backups of each database.
     """
+    # The keys are stored as the names of `PeriodicTask` rows. Renaming one would duplicate its row.
     nightly: dict[str, tuple[str, crontab, dict[str, Any]]] = {
         "raftdjango: expired sessions": ("clear_sessions", crontab(hour="3", minute="10"), {}),
         "raftdjango: compare the nodes": ("verify", crontab(hour="3", minute="20"), {}),

@@ -1,4 +1,4 @@
-"""The tables of the outbox and of the broker."""
+"""Models for the outbox and the broker."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ __all__ = ["QueuedTask"]
 
 
 class Message(InternalModel, ReplicatedModel):
-    """A committed task that the active scheduler has to send and then delete."""
+    """A task in the outbox. The active scheduler sends the task and then deletes the row."""
 
     task = models.TextField(_("task"))
     task_id = models.TextField(_("task id"))
     signature = models.TextField(_("signature"))
-    """The task's Celery signature, in kombu's JSON."""
+    """The task's Celery signature, serialized with kombu's JSON encoder."""
     written_at = models.DateTimeField(_("written at"), auto_now_add=True)
     error = models.TextField(_("error"), blank=True)
-    """Why the task cannot be sent. It is not tried again until the admin's action clears this."""
+    """Reason the task could not be sent. The task is not retried until this field is cleared."""
 
     class Meta:
-        db_table = "raft_outbox"  # The prefix "raftdjango_" is for system tables.
+        db_table = "raft_outbox"  # The prefix "raftdjango_" is reserved for system tables.
         default_permissions = ("view", "delete")
         ordering: ClassVar = ["pk"]
         verbose_name = _("task to be sent")
@@ -36,7 +36,7 @@ class Message(InternalModel, ReplicatedModel):
 
 
 class QueuedTask(InternalModel, ReplicatedModel):
-    """A message in a queue of the broker, until a worker acknowledges it."""
+    """A message in one of the broker's queues. The row exists until a worker acknowledges it."""
 
     class State(models.IntegerChoices):
         SCHEDULED = 0, _("scheduled")
@@ -44,7 +44,7 @@ class QueuedTask(InternalModel, ReplicatedModel):
         TAKEN = 2, _("prefetched")
         RUNNING = 3, _("running")
         STARTING = 4, _("starting")
-        """A task without `acks_late`, which may have begun and so must not be delivered again."""
+        """The task doesn't use `acks_late` and may have started, so it must not be redelivered."""
         ASIDE = 5, _("dead-lettered")
 
     queue = models.TextField(_("queue"))
@@ -53,21 +53,21 @@ class QueuedTask(InternalModel, ReplicatedModel):
     task = models.TextField(_("task"), blank=True)
     task_id = models.TextField(_("task id"), blank=True)
     due_at = models.DateTimeField(_("due at"))
-    """The task's ETA, or else the time at which it was sent."""
+    """The task's ETA, or the time at which the task was sent if it has no ETA."""
     tag = models.TextField(_("tag"))
-    """A random name. After a restore, the primary key may be that of another message."""
+    """Random identifier of the message. Unlike primary keys, tags aren't reused after a restore."""
     holder = models.TextField(_("worker"), blank=True)
-    """The name of the `WorkerLease` under which a worker has taken the message."""
+    """Primary key of the `WorkerLease` of the worker that has fetched the message."""
     deaths = models.SmallIntegerField(_("workers lost"), default=0)
-    """How often the process that ran the task has died."""
+    """Number of times a worker process has died while running the task."""
     redelivered = models.BooleanField(default=False)
-    """Whether a worker has had the message before. Tasks find this in their `delivery_info`."""
+    """Whether the message was delivered before. Tasks can read this from `delivery_info`."""
     error = models.TextField(_("error"), blank=True)
-    """Why the task was dead-lettered. A waiting task may have `queues.PREFETCHED_AT_DEATH`."""
+    """Reason the task was dead-lettered, or `queues.PREFETCHED_AT_DEATH` if it is on probation."""
     expires_ms = models.BigIntegerField(_("expires"), null=True, blank=True)
-    """The cluster time at which a result of `rpc://` is deleted unread. Tasks have none."""
+    """Cluster time at which an unread `rpc://` result is deleted. Always null for tasks."""
     payload = models.TextField(_("message"))
-    """The whole message, in kombu's JSON."""
+    """The complete message, serialized with kombu's JSON encoder."""
 
     class Meta:
         db_table = "raft_queued_task"
@@ -91,12 +91,12 @@ class QueuedTask(InternalModel, ReplicatedModel):
 
 
 class WorkerLease(InternalModel, ReplicatedModel):
-    """Shows that a worker which holds messages is alive. See `broker/leases.py`."""
+    """A lease that a worker renews for as long as it holds messages. See `broker/leases.py`."""
 
     holder = models.TextField(primary_key=True)
     renewals = models.BigIntegerField(default=0)
     missed = models.SmallIntegerField(default=0)
-    """How many renewals in a row other workers have waited for in vain."""
+    """Number of consecutive renewals that were missed, as observed by other workers."""
 
     class Meta:
         db_table = "raft_worker_lease"
@@ -107,12 +107,12 @@ class WorkerLease(InternalModel, ReplicatedModel):
 
 
 class Notice(InternalModel, ReplicatedModel):
-    """A message for whoever listens now, such as a command to all workers, or an event."""
+    """A broadcast message for all current listeners, such as a worker command or an event."""
 
     exchange = models.TextField()
     routing_key = models.TextField()
     expires_ms = models.BigIntegerField(db_index=True)
-    """The cluster time from which the row may be deleted."""
+    """Cluster time after which the row may be deleted."""
     payload = models.TextField()
 
     class Meta:

@@ -1,8 +1,9 @@
 """Makes Celery's `delay_on_commit()` and `apply_async_on_commit()` aware of shards.
 
-Celery's own wait only for `default`, so in a shard's transaction they would send the task at once.
-They would also send it in the shard that is current at the commit. No signal tells these calls from
-`delay()`, so `patches.py` replaces the two methods in a project with shards.
+Celery's implementations wait only for the `default` database, so inside a transaction on a shard
+they would send the task immediately. They would also run the task in the shard that is current at
+commit time, rather than at the time of the call. A signal receiver can't distinguish these calls
+from `delay()`, so `patches.py` replaces both methods in projects that use shards.
 """
 
 from __future__ import annotations
@@ -20,39 +21,44 @@ if TYPE_CHECKING:
 
 
 def open_transactions() -> list[str]:
-    """Return the databases that are inside `atomic()`, other than that of a `TestCase`."""
+    """Return the aliases that have an open `atomic()` block, ignoring blocks of a `TestCase`."""
     return [
-        each.alias
-        for each in connections.all(initialized_only=True)
-        if any(not getattr(block, "_from_testcase", False) for block in each.atomic_blocks)
+        connection.alias
+        for connection in connections.all(initialized_only=True)
+        if any(not getattr(block, "_from_testcase", False) for block in connection.atomic_blocks)
     ]
 
 
 def delay_on_commit(task: Any, /, *args: Any, **kwargs: Any) -> None:
-    """Call `task.delay()` once `default` and the shards have committed."""
+    """Call `task.delay()` after all open transactions on `default` and the shards commit."""
     _on_commit(partial(task.delay, *args, **kwargs))
 
 
 def apply_async_on_commit(task: Any, /, *args: Any, **kwargs: Any) -> None:
-    """Call `task.apply_async()` once `default` and the shards have committed."""
+    """Call `task.apply_async()` after all open transactions on `default` and the shards commit."""
     _on_commit(partial(task.apply_async, *args, **kwargs))
 
 
 def _on_commit(send: Callable[[], object]) -> None:
-    """Send once `default` and the shards have committed."""
-    waiting = [each for each in open_transactions() if each == DEFAULT_DB_ALIAS or is_shard(each)]
-    after_commits(send, waiting or [DEFAULT_DB_ALIAS])
+    aliases = [
+        alias for alias in open_transactions() if alias == DEFAULT_DB_ALIAS or is_shard(alias)
+    ]
+    after_commits(send, aliases or [DEFAULT_DB_ALIAS])
 
 
 def after_commits(send: Callable[[], object], aliases: Collection[str]) -> None:
-    """Send in the present shard, once all these databases have committed."""
-    shard, waiting = current.chosen(), set(aliases)
+    """Call `send` after the transactions on all the given databases have committed.
 
-    def committed(alias: str) -> None:
-        waiting.discard(alias)
-        if not waiting:
+    `send` runs in the shard that is current when this function is called.
+    """
+    shard = current.chosen()
+    uncommitted = set(aliases)
+
+    def mark_committed(alias: str) -> None:
+        uncommitted.discard(alias)
+        if not uncommitted:
             with current.inside(shard):
                 send()
 
     for alias in aliases:
-        transaction.on_commit(partial(committed, alias), using=alias)
+        transaction.on_commit(partial(mark_committed, alias), using=alias)

@@ -1,12 +1,14 @@
-"""The outbox: a transaction stores a task as a row, which the scheduler sends after the commit.
+"""The transactional outbox: tasks are stored as rows and sent by the scheduler after the commit.
 
-A task is sent at least once. It is sent twice only if a scheduler dies, or loses its lock, between
-sending the task and deleting the row, or if the connection breaks before the broker has confirmed
-the task. Both messages then have the same task id.
+Delivery is at least once. A task is sent twice only if the scheduler dies or loses its lock between
+sending the task and deleting the row, or if the connection fails before the broker has confirmed
+the task. In both cases, the two messages have the same task ID.
 
-The tasks of `changes.py` take the same way to the broker. Each shard has an outbox too, for the
-tasks of its transactions. Where the outbox's own database is the broker, a task goes to its queue
-in one transaction, and so exactly once.
+If the broker uses the same database as the outbox, a task is moved to its queue in a single
+transaction, so it is sent exactly once.
+
+Each shard has its own outbox for the tasks sent from its transactions. `Delivery` also publishes
+the `@on_change` tasks from `changes.py`.
 """
 
 from __future__ import annotations
@@ -51,38 +53,41 @@ logger = logging.getLogger("raftdjango.celery")
 
 BATCH = 100
 SHARD_KEY = "raft_shard"
-"""The key under which a stored signature names the shard in which its task runs."""
+"""Key in a stored signature that holds the alias of the shard in which the task must run."""
 OUTAGE_ERRORS = (OperationalError, OSError, ClusterUnavailable, CommitUncertain)
-"""The broker is away. All tasks wait, and keep their order."""
+"""Errors that indicate a broker outage. All tasks stay in the outbox, in their original order."""
 TASK_ERRORS = (TypeError, ValueError, LookupError, SerializationError, SerializerNotInstalled)
-"""The task is at fault, as with wrong arguments or an unknown queue. Trying again would not help."""
+"""Permanent errors caused by the task itself, such as invalid arguments or an unknown queue."""
 POSTPONED_S = 5.0
-"""The pause of a task after any other error, such as that of a full queue or a result backend."""
+"""Delay before retrying a task after a transient error, such as a full queue or a backend error."""
 
 
 def send(signature: Signature) -> AsyncResult:
-    """Send a task once the current transaction has committed, however long the broker is down.
+    """Send a task after the current transaction commits, even if the broker is down at the time.
 
-    For example `send(charge.s(order.pk))`. Chains, groups and chords work too.
+    For example, `send(charge.s(order.pk))`. Chains, groups and chords are also supported.
     """
     message, result = build_message(signature)
     outbox = _shard_in_transaction() or router.db_for_write(Message)
     save: Callable[[], object] = partial(message.save, using=outbox)
     if outbox == broker_alias() and not current_app.conf.task_always_eager:
-        save = transaction.atomic(outbox)(partial(_apply, message, current_app))
-    if (aliases := open_transactions()) and outbox not in aliases:
-        after_commits(save, aliases)  # They have no outbox, and their rollback must send nothing.
+        save = transaction.atomic(outbox)(partial(_apply_message, message, current_app))
+    aliases = open_transactions()
+    if aliases and outbox not in aliases:
+        # The open transactions are on databases without an outbox. Wait for them to commit, so
+        # that the task is not sent if they roll back.
+        after_commits(save, aliases)
     else:
         save()
     return result
 
 
 def apply_signature(signature: Signature) -> None:
-    """Publish a task of the outbox in the ordinary way."""
+    """Publish a signature with `apply_async()`. This is the default for `Delivery.apply`."""
     signature.apply_async()
 
 
-def _apply(
+def _apply_message(
     message: Message, app: Celery, apply: Callable[[Signature], None] = apply_signature
 ) -> None:
     serialized = loads(message.signature)  # type: ignore[no-untyped-call]
@@ -91,13 +96,15 @@ def _apply(
 
 
 def _shard_in_transaction() -> str | None:
-    """Return the shard that has a transaction open, preferring the current one."""
-    found = list(filter(is_shard, open_transactions()))
-    return current.chosen() if current.chosen() in found else next(iter(found), None)
+    """Return the alias of a shard with an open transaction, preferring the current shard."""
+    shards = [alias for alias in open_transactions() if is_shard(alias)]
+    if current.chosen() in shards:
+        return current.chosen()
+    return shards[0] if shards else None
 
 
 def build_message(signature: Signature) -> tuple[Message, AsyncResult]:
-    """Return an unsaved outbox row for a signature, and the task's future result."""
+    """Return an unsaved outbox row for a signature, and the task's `AsyncResult`."""
     signature = signature.clone()
     _use_absolute_times(signature.options)
     result = signature.freeze()
@@ -109,7 +116,7 @@ def build_message(signature: Signature) -> tuple[Message, AsyncResult]:
 
 
 def _use_absolute_times(options: dict[str, Any]) -> None:
-    """Turn `countdown` and `expires` into points in time, since the task may be sent much later."""
+    """Convert `countdown` and `expires` to absolute times, as the task may be sent much later."""
     now = current_app.now()
     if (countdown := options.pop("countdown", None)) is not None:
         options["eta"] = now + timedelta(seconds=countdown)
@@ -118,9 +125,10 @@ def _use_absolute_times(options: dict[str, Any]) -> None:
 
 
 def deliver(using: str, *, until: float = math.inf) -> int:
-    """Send a batch of the oldest tasks of the outbox and of `on_change`, and return their number.
+    """Send a batch of the oldest outbox and `@on_change` tasks, and return the number sent.
 
-    Stop when `time.monotonic()` passes `until`. Raise the broker's error if it is unavailable.
+    Stop early if `time.monotonic()` exceeds `until`. If the broker is unavailable, its error is
+    propagated.
     """
     delivery = Delivery(using, current_app, changes_of=[using, *all_shards()])
     delivery.until = until
@@ -132,90 +140,132 @@ def deliver(using: str, *, until: float = math.inf) -> int:
 
 
 class Delivery:
-    """The three steps from the outbox to the broker. `publish` may run in a thread of its own."""
+    """Moves tasks from the outbox to the broker.
+
+    Call `next_batch()`, `publish()` and `record()` in that order. `publish()` may run in a separate
+    thread.
+    """
 
     def __init__(self, using: str, app: Celery, *, changes_of: Collection[str] = ()) -> None:
-        """Send the outboxes of `using` and of the shards, and the changes of `changes_of`."""
+        """Set up delivery from the outboxes of the database `using` and of all shards.
+
+        `changes_of` lists the databases whose `@on_change` tasks are also delivered.
+        """
         self._using = using
         self._changes = ChangeQueue(changes_of)
         self._app = app
         self.apply: Callable[[Signature], None] = apply_signature
-        """Publishes one task of the outbox. The scheduler puts its own function here."""
+        """Function that publishes one outbox task. The scheduler replaces it with its own."""
         self.until = math.inf
-        """The time of `time.monotonic()` after which `publish` begins no further task."""
-        self._done: deque[Message | ChangeTask] = deque()
+        """Monotonic deadline after which `publish()` doesn't start sending any more tasks."""
+        self._processed: deque[Message | ChangeTask] = deque()
+        """Tasks that were sent or have failed permanently, and are waiting for `record()`."""
         self._postponed: defaultdict[str | None, dict[int, float]] = defaultdict(dict)
-        """By database and primary key, until when the tasks wait that could not be sent."""
+        """Monotonic retry time of each postponed task, by database alias and primary key."""
 
     def next_batch(self) -> list[Message | ChangeTask]:
-        """Return the oldest tasks that are to be sent now."""
-        outboxes = [self._using] if router.allow_migrate_model(self._using, Message) else []
-        outboxes += [each for each in all_shards() if each != self._using and _has_tasks(each)]
+        """Return the oldest tasks that are ready to be sent."""
+        outboxes = self._outbox_aliases()
         for shard in set(outboxes) - {self._using}:
-            # `restore --hold-tasks` sets errors in a shard's outbox, which the admin does not show.
-            for held in Message.objects.using(shard).exclude(error="")[:BATCH]:
-                self._keep_failed(held)
-        messages = [each for alias in outboxes for each in self._next_messages(alias)]
+            # `restore --hold-tasks` marks tasks in the shards' outboxes as failed. Move them to
+            # the main outbox, which is the only one that the admin shows.
+            for held_message in Message.objects.using(shard).exclude(error="")[:BATCH]:
+                self._record_failure(held_message)
+        messages = [message for alias in outboxes for message in self._next_messages(alias)]
         return [*messages, *self._changes.next_batch(BATCH)]
 
+    def _outbox_aliases(self) -> list[str]:
+        """Return the aliases of the main outbox and of the shards whose outboxes aren't empty."""
+        aliases = [self._using] if router.allow_migrate_model(self._using, Message) else []
+        aliases += [shard for shard in all_shards() if shard != self._using and _has_tasks(shard)]
+        return aliases
+
     def _next_messages(self, alias: str) -> list[Message]:
-        now, before = time.monotonic(), self._postponed[alias]
-        waiting = Message.objects.using(alias).filter(error="")
-        keys = list(waiting.values_list("pk", flat=True)[: BATCH + len(before)])
-        self._postponed[alias] = postponed = {key: before[key] for key in keys if key in before}
-        # Postponed tasks come last, so that however many there are, they hold up no others.
-        fresh = [key for key in keys if key not in postponed]
-        again = (key for key, moment in postponed.items() if moment <= now)
-        return list(waiting.filter(pk__in=fresh[:BATCH] or list(islice(again, BATCH))))
+        now = time.monotonic()
+        retry_times = self._postponed[alias]
+        pending = Message.objects.using(alias).filter(error="")
+        keys = list(pending.values_list("pk", flat=True)[: BATCH + len(retry_times)])
+        postponed = {key: retry_times[key] for key in keys if key in retry_times}
+        self._postponed[alias] = postponed
+        batch_keys = [key for key in keys if key not in postponed][:BATCH]
+        # Retry postponed tasks only if no other task is waiting, so that they can't starve others.
+        if not batch_keys:
+            retry_keys = (key for key, retry_at in postponed.items() if retry_at <= now)
+            batch_keys = list(islice(retry_keys, BATCH))
+        return list(pending.filter(pk__in=batch_keys))
 
     def publish(self, messages: list[Message | ChangeTask]) -> None:
-        """Hand tasks to the broker. Raise its error if it is unavailable."""
+        """Publish tasks to the broker. If the broker is unavailable, its error is propagated."""
         broker = broker_alias(self._app.conf.broker_write_url)
-        if own := [m for m in messages if isinstance(m, Message) and m._state.db == broker]:
-            with transaction.atomic(broker):  # One wait for the write lock serves them all.
-                done = [m for m in own if time.monotonic() <= self.until and self._publish(m)]
-            self._done.extend(done)
-        # The pause of such a task may end meanwhile, and recording a later change would skip one.
-        failed: set[str] = set()
+        self._publish_from_broker_database(messages, broker)
+        # After a change fails to send, skip its task for the rest of the batch, even if the pause
+        # expires. Recording a later change would advance the subscription past the failed change.
+        failed_task_names: set[str] = set()
         for message in messages:
             if time.monotonic() > self.until:
                 return
             if isinstance(message, Message):
-                if message._state.db != broker and self._publish(message):
-                    self._done.append(message)
-            elif message.listener.name not in failed and not self._publish_change(message):
-                failed.add(message.listener.name)
+                if message._state.db != broker and self._publish_message(message):
+                    self._processed.append(message)
+            elif message.listener.name not in failed_task_names:
+                was_sent = self._publish_change(message)
+                if not was_sent:
+                    failed_task_names.add(message.listener.name)
+
+    def _publish_from_broker_database(
+        self, messages: list[Message | ChangeTask], broker: str | None
+    ) -> None:
+        """Publish the outbox rows that are stored in the broker's own database.
+
+        They share one transaction so that the write lock is acquired only once.
+        """
+        rows = [row for row in messages if isinstance(row, Message) and row._state.db == broker]
+        if not rows:
+            return
+        processed = []
+        with transaction.atomic(broker):
+            for row in rows:
+                if time.monotonic() <= self.until and self._publish_message(row):
+                    processed.append(row)  # noqa: PERF401 - the condition has side effects
+        self._processed.extend(processed)
 
     def record(self) -> int:
-        """Delete the rows of the tasks that were sent, or note their changes. Return their number.
+        """Record the results of `publish()` in the database, and return the number of tasks sent.
 
-        Store the reason for each task that cannot be sent. After an error, call this again.
+        Delete the rows of sent tasks, store the errors of failed tasks and advance the
+        subscriptions past sent changes. If this method raises an exception, call it again.
         """
-        done = self._done.copy()
-        messages = [each for each in done if isinstance(each, Message)]
-        changes = [each for each in done if isinstance(each, ChangeTask)]
-        sent = [message for message in messages if not message.error]
+        processed = self._processed.copy()
+        messages = [task for task in processed if isinstance(task, Message)]
+        changes = [task for task in processed if isinstance(task, ChangeTask)]
+        sent = []
         for message in messages:
             if message.error:
-                self._keep_failed(message)
-        for alias in {message._state.db for message in sent}:
-            keys = [message.pk for message in sent if message._state.db == alias]
-            Message.objects.using(alias).filter(pk__in=keys).delete()
+                self._record_failure(message)
+            else:
+                sent.append(message)
+        _delete_messages(sent)
         self._changes.record(changes)
-        for _ in done:
-            self._done.popleft()
+        for _ in processed:
+            self._processed.popleft()
         return len(sent) + len(changes)
 
-    def _keep_failed(self, message: Message) -> None:
-        row = Message.objects.using(message._state.db).filter(pk=message.pk)
+    def _record_failure(self, message: Message) -> None:
+        """Store a task's error.
+
+        A row in a shard's outbox is moved to the main outbox so that it appears in the admin.
+        """
+        queryset = Message.objects.using(message._state.db).filter(pk=message.pk)
         if message._state.db == self._using:
-            row.update(error=message.error)
-        elif moved := row.first():  # The admin shows no shard's outbox.
-            moved.pk, moved.error = None, message.error
-            moved.save(using=self._using)
-            row.delete()
+            queryset.update(error=message.error)
+        elif row := queryset.first():
+            row.pk = None
+            row.error = message.error
+            row.save(using=self._using)
+            queryset.delete()
 
     def _publish_change(self, task: ChangeTask) -> bool:
+        """Try to publish an `@on_change` task, and return whether it was sent."""
         try:
             task.publish()
         except Exception as error:
@@ -223,50 +273,56 @@ class Delivery:
                 raise
             if not isinstance(error, TASK_ERRORS):
                 self._check_broker()
-            self._changes.pause(task, POSTPONED_S, _describe(error))
+            self._changes.pause(task, POSTPONED_S, _describe_error(error))
             return False
-        self._done.append(task)
+        self._processed.append(task)
         return True
 
-    def _publish(self, message: Message) -> bool:
-        """Return whether the task is done with: it is sent, or has its error."""
-        parts: list[None] = []
+    def _publish_message(self, message: Message) -> bool:
+        """Try to publish an outbox task.
 
-        def count_part(**kwargs: Any) -> None:
-            parts.append(None)
+        Return True if the task was sent or has failed permanently, and False if it was postponed.
+        """
+        is_partly_sent = False
 
-        after_task_publish.connect(count_part)
+        def on_task_published(**kwargs: Any) -> None:
+            nonlocal is_partly_sent
+            is_partly_sent = True
+
+        after_task_publish.connect(on_task_published)
         try:
-            self._hand_over(message)
+            self._send_to_broker(message)
         except Exception as error:
             if _is_outage(error):
                 raise
             if not isinstance(error, TASK_ERRORS):
                 self._check_broker()
-                # Each attempt would send the first tasks of a group once more.
-                if not parts:
+                # Don't retry a partly sent group, as every attempt would resend its first tasks.
+                if not is_partly_sent:
                     self._postpone(message, error)
                     return False
             logger.exception(
-                "The task %s cannot be sent, and stays in the outbox. Remove the cause, and "
-                "choose 'Send again' in the admin's 'Tasks to be sent'.",
+                "The task %s cannot be sent and will remain in the outbox. Fix the cause, then use "
+                "the 'Send again' action on the 'Tasks to be sent' page of the admin.",
                 message,
             )
-            message.error = _describe(error)
+            message.error = _describe_error(error)
         finally:
-            after_task_publish.disconnect(count_part)
+            after_task_publish.disconnect(on_task_published)
         return True
 
-    def _hand_over(self, message: Message) -> None:
-        if (alias := message._state.db) != broker_alias(self._app.conf.broker_write_url):
-            _apply(message, self._app, self.apply)
+    def _send_to_broker(self, message: Message) -> None:
+        alias = message._state.db
+        if alias != broker_alias(self._app.conf.broker_write_url):
+            _apply_message(message, self._app, self.apply)
             return
         with transaction.atomic(alias):
-            if Message.objects.using(alias).filter(pk=message.pk).delete()[0]:
-                _apply(message, self._app, self.apply)
+            deleted_count, _ = Message.objects.using(alias).filter(pk=message.pk).delete()
+            if deleted_count:
+                _apply_message(message, self._app, self.apply)
 
     def _check_broker(self) -> None:
-        """Raise the broker's error if it refuses everything, as for a wrong password."""
+        """Raise an error if the broker rejects connections, for example due to a wrong password."""
         with self._app.connection_for_write() as connection:
             connection.ensure_connection(max_retries=0)
 
@@ -274,27 +330,38 @@ class Delivery:
         postponed = self._postponed[message._state.db]
         if message.pk not in postponed:
             logger.warning(
-                "The task %s could not be sent. It waits in the outbox, and is tried again: %s",
+                "The task %s could not be sent. It remains in the outbox and will be retried. The "
+                "error was: %s",
                 message,
-                _describe(error),
+                _describe_error(error),
             )
         postponed[message.pk] = time.monotonic() + POSTPONED_S
 
 
+def _delete_messages(messages: list[Message]) -> None:
+    for alias in {message._state.db for message in messages}:
+        keys = [message.pk for message in messages if message._state.db == alias]
+        Message.objects.using(alias).filter(pk__in=keys).delete()
+
+
 def _has_tasks(shard: str) -> bool:
-    """Look into a shard's outbox without the ORM, since all shards are polled all the time."""
+    """Return whether a shard's outbox contains any rows.
+
+    This bypasses the ORM for speed, because every shard is polled continuously.
+    """
     table = Message._meta.db_table
     with local_database(shard) as database:
-        return has_table(database, table) and bool(
-            database.execute(f"SELECT 1 FROM {table} LIMIT 1").fetchall()  # noqa: S608
-        )
+        if not has_table(database, table):
+            return False
+        return bool(database.execute(f"SELECT 1 FROM {table} LIMIT 1").fetchall())  # noqa: S608
 
 
 def _is_outage(error: Exception) -> bool:
-    # kombu reports a full queue of RabbitMQ, too, as an error of the connection.
+    # kombu reports a full RabbitMQ queue as a connection error, but that is not an outage.
     return isinstance(error, OUTAGE_ERRORS) and not isinstance(error.__cause__, MessageNacked)
 
 
-def _describe(error: BaseException) -> str:
-    error = error.__cause__ or error  # Celery wraps errors in some that say little.
+def _describe_error(error: BaseException) -> str:
+    # Prefer the original exception, because Celery wraps errors in less informative ones.
+    error = error.__cause__ or error
     return f"{type(error).__name__}: {error}"

@@ -1,8 +1,9 @@
-"""Every patch of Celery, and the private or undocumented names of it that raftdjango uses.
+"""Lists all patches that raftdjango applies to Celery, and the Celery internals it relies on.
 
-This is the counterpart of `raftdjango/patches/table.py`, and writes names in the same way, except
-that they begin with their package. `checks.py` reports a name that is missing, docs/ref/celery.md
-lists the patches, and tests/raftdjango/celery/test_patches.py compares both with the code.
+This is the Celery counterpart of `raftdjango/patches/table.py`. Names use the same notation, except
+that they include the top-level package. `checks.py` reports missing names, docs/ref/celery.md
+documents the patches, and tests/raftdjango/celery/test_patches.py verifies that this table and the
+documentation match the code.
 """
 
 from __future__ import annotations
@@ -22,32 +23,35 @@ from raftdjango.patches.table import Feature
 from raftdjango.shards.databases import all_shards
 
 NEWEST_TESTED = (5, 7)
-"""The newest series of Celery with which the tests have run."""
+"""The newest Celery release series that raftdjango has been tested with."""
 UPGRADE_HINT = (
-    "Upgrade raftdjango, or install a version of Celery that it is tested with: "
+    "Upgrade raftdjango, or install a tested version of Celery: "
     f'pip install "celery~={NEWEST_TESTED[0]}.{NEWEST_TESTED[1]}.0"'
 )
 
 
 @dataclass(frozen=True, eq=False)
 class CeleryFeature(Feature):
-    """Something that raftdjango can do only through the internals of Celery or its libraries."""
+    """A raftdjango feature that depends on the internals of Celery or a related library."""
 
     prefix: ClassVar[str] = ""
     in_workers: bool = False
-    """Whether only workers get its patches, so that other processes need not import their code."""
+    """Whether to patch only in workers, so that other processes needn't import worker modules."""
 
     def describe_loss(self) -> str:
-        """Return a sentence that names the feature, and the names that are missing."""
+        """Return a sentence explaining which missing Celery internals disable this feature."""
         names = ", ".join(name.replace(":", ".").replace("#", "'s ") for name in self.missing())
-        return f"raftdjango cannot {self.title}, because the installed Celery has no {names}."
+        return (
+            f"raftdjango cannot {self.title}, because the installed version of Celery does not "
+            f"provide {names}."
+        )
 
 
-def _of(owner: str, *names: str) -> tuple[str, ...]:
-    return tuple(owner + name for name in names)
+def _prefixed(prefix: str, *names: str) -> tuple[str, ...]:
+    return tuple(prefix + name for name in names)
 
 
-def _is_broker() -> bool:
+def _uses_our_broker() -> bool:
     return broker_alias() is not None
 
 
@@ -63,58 +67,74 @@ FEATURES = (
     CeleryFeature(
         "act as Celery's broker",
         uses=(
-            "kombu.transport.virtual.base:Channel._get",
-            *_of(
+            *_prefixed(
                 "kombu.transport.virtual.base:Channel.",
-                *("_inplace_augment_message", "_lookup", "_purge", "_put", "_size"),
+                "_get",
+                "_inplace_augment_message",
+                "_lookup",
+                "_purge",
+                "_put",
+                "_size",
             ),
-            *_of(
+            *_prefixed(
                 "kombu.transport.virtual.base#",
-                *("_callbacks", "_delivered", "_queue_bind", "_tag_to_queue", "queue_index"),
+                "_callbacks",
+                "_delivered",
+                "_queue_bind",
+                "_tag_to_queue",
+                "queue_index",
             ),
         ),
-        when=_is_broker,
+        when=_uses_our_broker,
         guards_data=True,
     ),
     CeleryFeature(
         "record that a task has begun before it runs, and how it ended",
         uses=(
-            *_of(
+            *_prefixed(
                 "celery.worker.state:",
-                *("active_requests", "requests", "reserved_requests", "revoked", "task_ready"),
-                *("should_stop", "should_terminate"),
+                "active_requests",
+                "requests",
+                "reserved_requests",
+                "revoked",
+                "task_ready",
+                "should_stop",
+                "should_terminate",
             ),
-            *_of("celery.concurrency.base:BasePool.", "is_green", "num_processes"),
+            *_prefixed("celery.concurrency.base:BasePool.", "is_green", "num_processes"),
             "celery.concurrency.base#limit",
             "celery.concurrency.thread#f",
             "celery.worker.worker:WorkController.exitcode",
         ),
         wraps_on_objects=(
             "celery.worker.consumer.consumer#on_task_request",
-            *_of(
+            *_prefixed(
                 "celery.worker.request:Request.",
-                *("acknowledge", "execute_using_pool", "on_failure", "on_success"),
+                "acknowledge",
+                "execute_using_pool",
+                "on_failure",
+                "on_success",
             ),
         ),
-        when=_is_broker,
+        when=_uses_our_broker,
         guards_data=True,
     ),
     CeleryFeature(
         "keep a message that a worker cannot decode",
         wraps_on_objects=("celery.worker.consumer.consumer:Consumer.on_decode_error",),
-        when=_is_broker,
+        when=_uses_our_broker,
         guards_data=True,
     ),
     CeleryFeature(
         "acknowledge a task that begins just as its worker shuts down",
         wraps_on_objects=("celery.concurrency.base:BasePool.flush",),
-        when=_is_broker,
+        when=_uses_our_broker,
         guards_data=True,
     ),
     CeleryFeature(
         "send a chord's callback if a process dies just after storing its result",
         wraps_on_objects=("celery.worker.request:Request._success_was_stored",),
-        when=lambda: _is_broker() and celery.VERSION[:2] >= (5, 7),
+        when=lambda: _uses_our_broker() and celery.VERSION[:2] >= (5, 7),
     ),
     CeleryFeature(
         "queue all tasks of a group or chord, or none",
@@ -129,7 +149,7 @@ FEATURES = (
             "celery.worker.consumer:Gossip.compatible_transports": _with_our_transport,
             "celery.worker.consumer:Mingle.compatible_transports": _with_our_transport,
         },
-        when=_is_broker,
+        when=_uses_our_broker,
         in_workers=True,
     ),
     CeleryFeature(
@@ -146,7 +166,7 @@ FEATURES = (
     ),
     CeleryFeature(
         "reload the schedule of periodic tasks",
-        uses=_of(
+        uses=_prefixed(
             "django_celery_beat.schedulers:DatabaseScheduler.", "_last_timestamp", "_schedule"
         ),
         when=_has_beat,
@@ -159,11 +179,11 @@ FEATURES = (
 )
 
 patched: set[CeleryFeature] = set()
-"""The features whose patches are made."""
+"""Features whose patches have been applied in this process."""
 
 
 def patch_celery() -> None:
-    """Make the patches that every process of the project needs."""
+    """Apply the patches that are needed in every application process."""
     for feature in FEATURES:
         if feature.patches and not feature.in_workers and feature.is_needed():
             _patch_once(feature)
@@ -176,9 +196,10 @@ def _patch_once(feature: CeleryFeature) -> None:
 
 
 class RequireInternals(bootsteps.Step):  # type: ignore[misc]
-    """Keeps a worker from starting if it could lose or repeat tasks with this version of Celery.
+    """Prevents a worker from starting if missing Celery internals could lose or duplicate tasks.
 
-    This is a bootstep because Celery only logs the errors of a signal's receivers.
+    This is a bootstep rather than a signal receiver because Celery logs and then ignores exceptions
+    raised by receivers.
     """
 
     def __init__(self, worker: Any, **kwargs: Any) -> None:
@@ -190,7 +211,7 @@ class RequireInternals(bootsteps.Step):  # type: ignore[misc]
 
 @worker_init.connect
 def patch_worker(sender: Any, **kwargs: Any) -> None:
-    """Make the patches that only a worker of this broker needs."""
+    """Apply the patches that are needed only in workers that use the raftdjango broker."""
     if broker_alias(sender.app.conf.broker_read_url) is not None:
         sender.app.steps["worker"].add(RequireInternals)
         for feature in FEATURES:

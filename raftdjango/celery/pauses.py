@@ -1,8 +1,8 @@
-"""Keeps a periodic task that is enabled again from catching up on the time of its pause.
+"""Prevents a re-enabled periodic task from catching up on the runs it missed while disabled.
 
-A task's due times count from `last_run_at`, or else from `start_time` or `date_changed`. The
-admin's actions, like any `update(enabled=...)`, do not note when a pause ends. So the scheduler
-does.
+A task's due times are calculated from `last_run_at`, falling back to `start_time` or
+`date_changed`. Neither the admin actions nor `update(enabled=...)` record when a task is
+re-enabled, so the scheduler detects the change and records the time itself.
 """
 
 from __future__ import annotations
@@ -16,46 +16,49 @@ if TYPE_CHECKING:
 
 
 class Pauses:
-    """What one scheduler has seen of the tasks since it became active."""
+    """Tracks which periodic tasks are disabled and re-enabled while a scheduler is active."""
 
     def __init__(self) -> None:
         self._enabled: dict[int, PeriodicTask] = {}
         self._disabled: set[int] = set()
 
     def enabled_tasks(self, changed_at: datetime) -> list[PeriodicTask]:
-        """Return the enabled tasks, after noting in their rows which pauses have begun or ended.
+        """Update the rows of tasks that were disabled or re-enabled, and return the enabled tasks.
 
-        `changed_at` is the time of the latest change to the schedule.
+        `changed_at` is the time of the most recent change to the schedule.
         """
-        # Only their keys are read, since a site may keep every one-off task that it ever had.
+        # Load only the primary keys of disabled tasks, since old one-off tasks can accumulate.
         paused = PeriodicTask.objects.filter(enabled=False)
         disabled = set(paused.values_list("pk", flat=True))
-        # Most ways to disable a task do this themselves. It shows the pause to any later scheduler.
-        if (unmarked := paused.exclude(last_run_at=None)).exists():
+        # Clearing `last_run_at` lets a later scheduler detect that the task was disabled. Most ways
+        # of disabling a task have already cleared it.
+        unmarked = paused.exclude(last_run_at=None)
+        if unmarked.exists():
             unmarked.update(last_run_at=None)
         tasks = PeriodicTask.objects.filter(enabled=True)
         enabled = tasks.select_related("interval", "crontab", "solar", "clocked").in_bulk()
-        # A task may have been switched between the two queries, in either direction.
+        # A task may have been enabled or disabled between the two queries.
         disabled |= self._enabled.keys() - enabled.keys()
         for key, task in enabled.items():
-            last_known = self._enabled.get(key, task).last_run_at
-            has_run = task.total_run_count > 0 or last_known is not None
+            last_known_run = self._enabled.get(key, task).last_run_at
+            has_run = task.total_run_count > 0 or last_known_run is not None
             if key in self._disabled or (has_run and task.last_run_at is None):
-                # The time of the change may come from a machine whose clock is behind.
-                _resume(task, max(changed_at, task.date_changed, last_known or changed_at))
-        self._enabled, self._disabled = enabled, disabled - enabled.keys()
+                # Use the latest time, as `changed_at` may come from a machine with a slow clock.
+                _resume(task, max(changed_at, task.date_changed, last_known_run or changed_at))
+        self._enabled = enabled
+        self._disabled = disabled - enabled.keys()
         return list(enabled.values())
 
 
 def _resume(task: PeriodicTask, since: datetime) -> None:
-    """Let a task's due times count from `since`, in its row and in `task`."""
+    """Restart a task's schedule from `since`, updating both the row and the `task` instance."""
     fields: dict[str, object]
     if (task.total_run_count or task.start_time) and not task.one_off:
         fields = {"last_run_at": since}
     else:
-        # django-celery-beat, too, counts the runs of a one-off task anew.
+        # django-celery-beat also resets the run count of a one-off task.
         fields = {"last_run_at": None, "date_changed": since, "total_run_count": 0}
-    # An edit that has come meanwhile wins, and makes the scheduler look again.
+    # Don't overwrite a concurrent edit. Such an edit makes the scheduler reload the schedule.
     PeriodicTask.objects.filter(
         pk=task.pk, enabled=True, date_changed=task.date_changed, last_run_at=task.last_run_at
     ).update(**fields)

@@ -1,8 +1,8 @@
 """A result backend whose results and chords survive the loss of a leader or a Celery worker.
 
-django-celery-results counts the tasks of a chord down. A task that runs again after its worker has
-died counts twice, and if a count is lost, the callback is never sent. This backend instead reads
-from the stored results whether all tasks are done.
+django-celery-results tracks a chord by decrementing a counter as each task finishes. A task that is
+rerun after its worker dies is counted twice, and if a decrement is lost, the callback is never
+sent. This backend instead checks the stored results to determine whether all tasks have finished.
 """
 
 from __future__ import annotations
@@ -42,33 +42,41 @@ logger = logging.getLogger("raftdjango.celery")
 
 PAUSE_S = 0.5
 CHORDS_CACHED = 256
-"""For this many chords, a process remembers which tasks it has seen finished."""
+"""Maximum number of chords whose progress is cached in each process."""
 QUERY_IDS_MAX = 512
 
 
 class ResultBackend(DatabaseBackend):  # type: ignore[misc]
-    """The backend to name in `CELERY_RESULT_BACKEND`."""
+    """A fault-tolerant database result backend, for use as `CELERY_RESULT_BACKEND`."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.always_retry = True
 
     def exception_safe_to_retry(self, exc: Exception) -> bool:
-        """Also retry after a `ReplicationError` that can pass. Storing twice is harmless."""
+        """Treat transient replication errors as retryable. Storing a result twice is harmless."""
         if isinstance(exc, TransactionTooLarge | NotReplicable):
             return False
         if isinstance(exc, ReplicationError):
-            return not _is_in_transaction()  # That has failed as a whole.
+            # Inside a transaction a retry can't succeed, because the whole transaction has failed.
+            return not _is_in_transaction()
         return bool(super().exception_safe_to_retry(exc))
 
     def chord_error_from_stack(self, *args: Any, **kwargs: Any) -> Any:
-        """Fail a chord, but not because the transaction that sends its callback has to run again."""
-        if isinstance(error := sys.exception(), ReplicationError) and _is_in_transaction():
+        """Mark a chord as failed, unless the current error is a replication error in a transaction.
+
+        Such an error is re-raised so that the transaction that sends the callback can be retried.
+        """
+        error = sys.exception()
+        if isinstance(error, ReplicationError) and _is_in_transaction():
             raise error
         return super().chord_error_from_stack(*args, **kwargs)
 
     def apply_chord(self, header: Any, body: Any, **kwargs: Any) -> None:
-        """Record a chord, unless its sender has done so before it died or found the broker down."""
+        """Record a chord, unless it has already been recorded.
+
+        The chord may exist if an earlier attempt was interrupted by a crash or a broker outage.
+        """
         if not isinstance(header, GroupResult):
             header = self.app.GroupResult(*header)
         create = partial(super().apply_chord, header, body, **kwargs)
@@ -77,87 +85,108 @@ class ResultBackend(DatabaseBackend):  # type: ignore[misc]
             with suppress(IntegrityError), transaction.atomic(router.db_for_write(ChordCounter)):
                 create()
 
-        patiently = partial(_wait_for_majority, record)
+        record_with_retry = partial(_retry_until_available, record)
         if (batch := current_batch(router.db_for_write(ChordCounter))) is not None:
-            # This also exhausts a generator of tasks, which must not run under the write lock.
+            # Computing the size also consumes any task generator now, before the write lock is
+            # acquired. The generator must not run while the lock is held.
             size = len(json.dumps([result.as_tuple() for result in header.results]))
             batch.add_write(record, size)
-        elif not _is_in_transaction():
-            (patiently if ThisProcess.is_worker else record)()
-        elif not defer_until_task_ends(body.options, patiently):
+        elif _is_in_transaction():
+            if not defer_until_task_ends(body.options, record_with_retry):
+                record()
+        elif ThisProcess.is_worker:
+            record_with_retry()
+        else:
             record()
 
     def on_chord_part_return(self, request: Any, state: Any, result: Any, **kwargs: Any) -> None:
-        """Send a chord's callback if all its tasks are done. This task's result is stored."""
+        """Send a chord's callback if all its tasks have finished.
+
+        Celery calls this method after it has stored the result of the current task.
+        """
 
         @atomic_retry(using=router.db_for_write(ChordCounter))
-        def call_back() -> None:
-            # If several tasks finish together, all but one wait here and then find no chord.
+        def send_callback() -> None:
+            # If several tasks finish concurrently, only the first sends the callback. The others
+            # wait for the lock and then find that the chord has been deleted.
             chords = ChordCounter.objects.select_for_update()
             if (chord := chords.filter(group_id=request.group).first()) is None:
                 return
             callback = maybe_signature(request.chord, app=self.app)
             trigger_callback(self.app, callback, chord.group_result(app=self.app))
-            # Delete only after sending: a callback that is sent twice keeps its task id, but a lost
-            # one would never run.
+            # Delete the chord only after sending the callback. A duplicate callback has the same
+            # task ID, whereas a lost callback would never run.
             chord.delete()
 
+        def send_callback_if_complete() -> None:
+            if _is_chord_complete(request.group):
+                send_callback()
+
         if request.group:
-            _wait_for_majority(lambda: _all_done(request.group) and call_back())
+            _retry_until_available(send_callback_if_complete)
 
 
 class ChordProgress:
-    """Tells whether all tasks of a chord are done, at a constant average cost per task.
+    """Determines whether all tasks of a chord have finished, in amortized constant time per task.
 
-    One unfinished task is enough to answer no. The search for it starts at the end of the chord,
-    which usually runs last, and resumes where the previous search stopped.
+    Finding a single unfinished task is enough to show that the chord is incomplete. The search runs
+    backward from the last task, which usually finishes last, and resumes where the previous search
+    stopped.
     """
 
     def __init__(self, task_ids: list[str]) -> None:
         self._task_ids = task_ids
-        self._unchecked = len(task_ids)
-        """The tasks from this position on have been seen finished. It is only a hint."""
+        self._search_end = len(task_ids)
+        """Position from which all tasks had finished when last checked. This is only a hint."""
 
     def is_complete(self) -> bool:
         """Return whether every task has a final result."""
-        self._unchecked = unchecked = self._skip_finished(self._unchecked)
-        if not unchecked:
-            # A task that was seen finished may be running again, for example after a restore.
-            self._unchecked = unchecked = self._skip_finished(len(self._task_ids))
-        return not unchecked
+        end = self._skip_finished(self._search_end)
+        self._search_end = end
+        if end == 0:
+            # Recheck every task, since a finished task may run again, for example after a restore.
+            end = self._skip_finished(len(self._task_ids))
+            self._search_end = end
+        return end == 0
 
     def _skip_finished(self, end: int) -> int:
-        """Return the position after the last unfinished task before `end`, or 0 if there is none."""
-        count = 1
+        """Return the position just after the last unfinished task before `end`.
+
+        Return 0 if all tasks before `end` have finished.
+        """
+        batch_size = 1
         while end:
-            task_ids = self._task_ids[max(0, end - count) : end]
-            states = TaskResult.objects.filter(task_id__in=task_ids).order_by()
-            found = dict(states.values_list("task_id", "status"))
+            task_ids = self._task_ids[max(0, end - batch_size) : end]
+            results = TaskResult.objects.filter(task_id__in=task_ids).order_by()
+            states = dict(results.values_list("task_id", "status"))
             for task_id in reversed(task_ids):
-                if found.get(task_id) not in READY_STATES:
+                if states.get(task_id) not in READY_STATES:
                     return end
                 end -= 1
-            count = min(8 * count, QUERY_IDS_MAX)
+            batch_size = min(8 * batch_size, QUERY_IDS_MAX)
         return 0
 
 
-def _all_done(group_id: str) -> bool:
+def _is_chord_complete(group_id: str) -> bool:
     key = ChordCounter.objects.filter(group_id=group_id).values_list("pk", flat=True).first()
     try:
-        return key is not None and _progress_of(group_id, key).is_complete()
+        return key is not None and _chord_progress(group_id, key).is_complete()
     except ChordCounter.DoesNotExist:  # Another worker has just sent the callback.
         return False
 
 
 @lru_cache(maxsize=CHORDS_CACHED)
-def _progress_of(group_id: str, key: int) -> ChordProgress:
-    """The primary key tells apart two chords that were given the same group id."""
+def _chord_progress(group_id: str, key: int) -> ChordProgress:
+    """Return the cached progress of a chord.
+
+    The primary key `key` distinguishes chords that were given the same group ID.
+    """
     chord = ChordCounter.objects.get(pk=key, group_id=group_id)
     return ChordProgress(list(_task_ids(json.loads(chord.sub_tasks))))
 
 
 def _task_ids(results: list[Any]) -> Iterator[str]:
-    """Yield the ids in the output of Celery's `as_tuple()`, including those of nested groups."""
+    """Yield the task IDs from the output of Celery's `as_tuple()`, including nested groups."""
     for (task_id, _parent), children in results:
         if children is None:
             yield task_id
@@ -165,12 +194,13 @@ def _task_ids(results: list[Any]) -> Iterator[str]:
             yield from _task_ids(children)
 
 
-def _wait_for_majority(work: Callable[[], object]) -> None:
+def _retry_until_available(operation: Callable[[], object]) -> None:
+    """Call `operation`, retrying indefinitely while the cluster is unavailable."""
     while True:
         try:
-            work()
+            operation()
         except (ClusterUnavailable, CommitUncertain) as error:
-            logger.warning("A chord waits for the cluster: %s", error)
+            logger.warning("Waiting for the cluster before updating a chord: %s", error)
             time.sleep(PAUSE_S)
         else:
             return

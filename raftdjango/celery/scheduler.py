@@ -1,9 +1,9 @@
-"""A scheduler for `celery beat` that runs on every machine and is active on one.
+"""A `celery beat` scheduler that runs on every machine but is active on only one at a time.
 
-The active scheduler holds a lock of `raftdjango.locks`. In one transaction it writes the due tasks
-to the outbox and stores their due times, and that transaction commits only if it still holds the
-lock. So each due time gets exactly one row in the outbox, even if the scheduler dies. Then the
-scheduler's `Sender` takes the tasks of the outbox, and those of `on_change`, to the broker.
+The active scheduler holds a named lock from `raftdjango.locks`. It writes due tasks to the outbox
+and stores their due times in a single transaction, which commits only if the lock is still held.
+Each due time therefore produces exactly one outbox row, even if the scheduler dies. The scheduler's
+`Sender` then publishes the outbox and the `@on_change` tasks to the broker.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from contextlib import contextmanager
 from copy import copy
 from datetime import datetime, timedelta
 from itertools import islice, repeat
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 from uuid import NAMESPACE_URL, uuid5
 
@@ -32,7 +33,7 @@ from raftdjango.celery.models import Message
 from raftdjango.celery.outbox import build_message
 from raftdjango.celery.pauses import Pauses
 from raftdjango.celery.sender import Sender, set_transport_defaults
-from raftdjango.celery.subscribing import Upkeep
+from raftdjango.celery.subscribing import SubscriptionMaintainer
 from raftdjango.conf import replicated_aliases
 from raftdjango.exceptions import LockLost
 from raftdjango.locks import HeldLock
@@ -47,32 +48,34 @@ logger = logging.getLogger("raftdjango.celery")
 
 LOCK_NAME = "celery beat"
 LEASE_S = 6.0
-"""How long the other schedulers wait for an active one that has died."""
+"""Lease duration of the scheduler lock, and thus the failover time if the active scheduler dies."""
 RENEW_S = 2.0
 TICK_S = 0.25
-"""The interval at which the local database is polled for the outbox, the schedule and the lock."""
+"""Interval at which the outbox, the schedule and the lock are polled in the local database."""
 ERROR_PAUSE_S = 2.0
-"""The pause after a database error or the loss of the lock."""
+"""Delay before the next tick after a database error or the loss of the lock."""
 BROKER_WAIT_S = 1.0
-"""How long the broker may hold up a renewal of the lease, and the pause after it has failed."""
+"""Maximum time the broker may delay a lease renewal. Also the retry delay after a broker error."""
 HAND_OVER_S = 30.0
-"""A scheduler that the broker has failed for this long makes way: another may reach the broker."""
-UPKEEP_S = 30.0
-"""The interval at which the subscriptions of `on_change` are looked after."""
+"""After sending has failed for this long, the scheduler steps down so that another can try."""
+SUBSCRIPTION_CHECK_S = 30.0
+"""Interval at which `@on_change` subscriptions are checked and, if necessary, renewed."""
 CATCH_UP = timedelta(minutes=10)
 BATCH = 200
-ANNOUNCED_MAX = 1000
-"""How many tasks a scheduler remembers having passed to `apply_entry()`."""
+APPLIED_SIGNATURES_MAX = 1000
+"""Maximum number of signatures cached after they have passed through `apply_entry()`."""
 
 
 class Scheduler(DatabaseScheduler):  # type: ignore[misc]
-    """Sends each due time of django-celery-beat's tasks once, whichever machines are up."""
+    """A django-celery-beat scheduler that sends each run once, even when machines fail."""
 
     Entry = DueEntry
     _last_timestamp: datetime | None = None
     catch_up = CATCH_UP
-    """Missed due times that are younger than this are sent late. Of a task's older ones, only the
-    latest is sent, and only if it has no younger one.
+    """How far back the scheduler catches up on missed runs.
+
+    All runs missed within this period are sent late. If a task has only older missed runs, just the
+    most recent is sent.
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -80,26 +83,28 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
         self._lock: HeldLock | None = None
         self._renewed_at = 0.0
         self._pauses = Pauses()
-        self._upkeep, self._upkeep_at = Upkeep(self._using), 0.0
-        self._is_ticking = self._was_interrupted = False
-        self._announced: dict[str, Signature] = {}
-        """By task id, the latest tasks as `apply_entry()` passed them on."""
+        self._subscriptions = SubscriptionMaintainer(self._using)
+        self._next_subscription_check = 0.0
+        self._is_ticking = False
+        self._was_interrupted = False
+        self._applied_signatures: dict[str, Signature] = {}
+        """Recent signatures by task ID, including any changes made during `apply_entry()`."""
         self._send_errors: dict[str, Exception] = {}
-        """By task id, the error that `apply_async()` has kept from `apply_entry()`."""
+        """Errors caught by `apply_async()`, by task ID, for `_publish()` to re-raise."""
         super().__init__(*args, **kwargs)
         set_transport_defaults(self.app)
         self._sender = Sender(self._using, self.app, self._publish)
 
-    # -- what celery beat calls ----------------------------------------------------------------
+    # -- Methods called by celery beat ---------------------------------------------------------
 
     def setup_schedule(self) -> None:
-        """Do nothing: a scheduler writes `beat_schedule` only when it becomes active."""
+        """Do nothing. `beat_schedule` is saved only when this scheduler becomes active."""
 
     def sync(self) -> None:
-        """Do nothing: due times are stored in the same transaction as their tasks."""
+        """Do nothing. Due times are saved in the transaction that adds tasks to the outbox."""
 
     def tick(self, *args: Any, **kwargs: Any) -> float:
-        """Send the due tasks if this scheduler is active. Return the seconds to the next tick."""
+        """Send due tasks if this scheduler is active, and return the delay until the next tick."""
         try:
             self._is_ticking = True
             return self._tick()
@@ -107,50 +112,54 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
             self._is_ticking = False
             if self._was_interrupted:
                 self.close()
-                # Beat's signal handler raised this too, but a callback of SQLite may have swallowed
-                # it.
+                # Beat's signal handler has already raised `SystemExit`, but the exception is lost
+                # if the signal arrived during an SQLite callback.
                 raise SystemExit
 
     def _tick(self) -> float:
         try:
-            self._keep_subscriptions()
-            if not self._is_active():
+            self._maintain_subscriptions()
+            if not self._acquire_or_renew_lock():
                 self._sender.record()
                 return TICK_S
-            more = self._write_due()
-            if self._deliver() or more:
+            has_more_due = self._write_due()
+            sent = self._deliver()
+            if sent or has_more_due:
                 return 0.0
-            if (failing_s := self._sender.failing_s()) < HAND_OVER_S:
+            failing_s = self._sender.failing_s()
+            if failing_s < HAND_OVER_S:
                 return BROKER_WAIT_S if failing_s else TICK_S
-            logger.info("This scheduler makes way, in case another one can reach the broker.")
-            self._leave()
+            logger.info(
+                "This scheduler cannot reach the broker and is stepping down so that another "
+                "scheduler can try."
+            )
+            self._release_lock()
         except LockLost:
             self._lock = None
             self._sender.stop()
             logger.warning(
-                "This scheduler was cut off for too long, and another one may be active. This "
-                "one waits."
+                "This scheduler could not renew its lock in time and is now on standby. Another "
+                "scheduler may have taken over."
             )
         except Error as error:
-            logger.warning(
-                "This scheduler cannot send tasks at the moment, and tries again: %s", error
-            )
+            logger.warning("This scheduler cannot send tasks right now and will retry: %s", error)
             close_old_connections()
         return ERROR_PAUSE_S
 
     def close(self) -> None:
-        """Release the lock, so that another scheduler takes over at once."""
-        # Beat calls this from its signal handler, perhaps in the middle of a write. In that case
-        # `tick` calls it again when the write is over.
+        """Release the lock so that another scheduler can take over immediately."""
+        # Beat calls this method from its signal handler, possibly in the middle of a write. In that
+        # case, `tick()` calls it again after the write has finished.
         self._was_interrupted = self._is_ticking
         if self._was_interrupted:
             return
-        self._leave()
+        self._release_lock()
         self._sender.close()
         super().close()
 
-    def _leave(self) -> None:
-        lock, self._lock = self._lock, None
+    def _release_lock(self) -> None:
+        lock = self._lock
+        self._lock = None
         if lock is not None:
             try:
                 self._sender.stop(wait_s=BROKER_WAIT_S)
@@ -158,8 +167,8 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
                 lock.leave()
             except Error as error:
                 logger.warning(
-                    "This scheduler could not tell the others that it ends. One of them goes on "
-                    "in %g seconds: %s",
+                    "This scheduler could not release its lock. Another scheduler can take over "
+                    "when the lease expires, within %g seconds. The error was: %s",
                     LEASE_S,
                     error,
                 )
@@ -167,32 +176,33 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
     def schedule_changed(self) -> bool:
         """Return whether the schedule was edited since it was loaded.
 
-        Any other timestamp counts, not only a later one: it may come from another machine's clock.
+        Compare the timestamps for inequality, because an edit made on a machine with a slow clock
+        can have an earlier timestamp.
         """
         return bool(self.Changes.last_change() != self._last_timestamp)
 
     def all_as_schedule(self) -> dict[str, DueEntry]:
-        """Load all enabled tasks. The base class would leave out crontabs of other hours."""
+        """Load all enabled tasks, including the crontabs that the base class filters by hour."""
         timestamp = self.Changes.last_change()
-        # A plain `update()` leaves no timestamp, so such a change counts from now.
+        # `QuerySet.update()` doesn't update the timestamp, so assume that such a change is new.
         changed_at = self.now()
         if timestamp not in (None, self._last_timestamp):
             changed_at = min(changed_at, timestamp)
         entries = {}
         for task in self._pauses.enabled_tasks(changed_at):
-            with _others_go_on(task.name):
+            with _log_task_errors(task.name):
                 entries[task.name] = self.Entry(task, app=self.app)
         self._last_timestamp = timestamp
         return entries
 
     def now(self) -> datetime:
-        """Return the time with which due times are compared."""
+        """Return the current time, as used to decide which tasks are due."""
         return timezone.now()
 
-    # -- the lock ------------------------------------------------------------------------------
+    # -- Locking -------------------------------------------------------------------------------
 
-    def _is_active(self) -> bool:
-        """Renew the lock or try to take it, and return whether this scheduler holds it."""
+    def _acquire_or_renew_lock(self) -> bool:
+        """Renew the lock or try to acquire it, and return whether this scheduler holds it."""
         if self._lock is not None:
             if time.monotonic() - self._renewed_at >= RENEW_S:
                 self._renew(self._lock)
@@ -200,81 +210,86 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
         lock = HeldLock(LOCK_NAME, using=self._using, lease_s=LEASE_S)
         if lock.is_taken():
             return False
-        began = time.monotonic()
+        started_at = time.monotonic()
         lock.join()
         try:
             if not lock.is_first():
                 return False
-            # Another scheduler may have been active since this one last looked.
-            self._pauses, self._last_timestamp = Pauses(), None
+            # Discard cached state, since another scheduler may have been active in the meantime.
+            self._pauses = Pauses()
+            self._last_timestamp = None
             self._schedule = self.all_as_schedule()
             super().setup_schedule()
-            self._lock, self._renewed_at = lock, began
+            self._lock = lock
+            self._renewed_at = started_at
         finally:
-            if self._lock is None:  # This includes a signal that stops the process meanwhile.
+            # Leave the lock's queue unless activation succeeded, even if a signal interrupted it.
+            if self._lock is None:
                 lock.leave()
-        logger.info("This scheduler is the active one, with the fencing token %d.", lock.token)
+        logger.info("This scheduler is now active, with fencing token %d.", lock.token)
         return True
 
     def _renew(self, lock: HeldLock) -> None:
-        began = time.monotonic()
+        started_at = time.monotonic()
         lock.renew()
-        self._renewed_at = began
+        self._renewed_at = started_at
 
-    # -- due tasks -----------------------------------------------------------------------------
+    # -- Due tasks -----------------------------------------------------------------------------
 
     def _write_due(self) -> bool:
-        """Write one batch of due tasks to the outbox, and return whether more are due."""
+        """Write one batch of due tasks to the outbox, and return whether more may be due."""
         now = self.now()
-        overdue = [
+        runs_per_entry = [
             zip(repeat(entry), entry.due_times(now, self.catch_up))
             for entry in self.schedule.values()
             if entry.next_due is not None and entry.next_due <= now
         ]
-        due = list(islice(heapq.merge(*overdue, key=lambda each: each[1]), BATCH))
-        if due and not self._write_batch(due):
+        runs = list(islice(heapq.merge(*runs_per_entry, key=itemgetter(1)), BATCH))
+        if runs and not self._write_batch(runs):
             self._schedule = self.all_as_schedule()
-        return len(due) == BATCH
+        return len(runs) == BATCH
 
-    def _write_batch(self, due: Sequence[tuple[DueEntry, datetime]]) -> bool:
+    def _write_batch(self, runs: Sequence[tuple[DueEntry, datetime]]) -> bool:
         """Write tasks to the outbox and store their due times, in one transaction.
 
-        Skip tasks that were edited since the schedule was loaded, and return whether there were
-        none.
+        Skip tasks that have been edited since the schedule was loaded. Return True if no task was
+        skipped for that reason.
         """
         assert self._lock is not None
         with transaction.atomic(using=self._using):
-            tasks = PeriodicTask.objects.select_for_update().in_bulk({e.model.pk for e, _ in due})
-            sent = [each for each in due if _is_as_loaded(tasks.get(each[0].model.pk), each[0])]
-            for entry, moment in sent:
-                task = tasks[entry.model.pk]
-                # django-celery-beat also clears `last_run_at` when it disables a task.
-                task.last_run_at = None if entry.is_one_off else moment
-                task.total_run_count += 1
-                task.enabled = not entry.is_one_off
-            PeriodicTask.objects.bulk_update(
-                tasks.values(), ["last_run_at", "total_run_count", "enabled"]
-            )
-            messages = []
-            for entry, moment in sent:
-                if not self._is_too_late(entry, moment):
-                    with _others_go_on(entry.name):
-                        messages.append(self._message(entry, moment))
-            Message.objects.bulk_create(messages)
+            keys = {entry.model.pk for entry, _ in runs}
+            tasks = PeriodicTask.objects.select_for_update().in_bulk(keys)
+            valid_runs = [
+                (entry, due)
+                for entry, due in runs
+                if _is_unchanged(tasks.get(entry.model.pk), entry)
+            ]
+            _save_runs(tasks, valid_runs)
+            Message.objects.bulk_create(self._build_messages(valid_runs))
             self._lock.confirm()
-        for entry, moment in sent:
-            entry.was_sent(moment)
-        return len(sent) == len(due)
+        for entry, due in valid_runs:
+            entry.mark_sent(due)
+        return len(valid_runs) == len(runs)
+
+    def _build_messages(self, runs: Sequence[tuple[DueEntry, datetime]]) -> list[Message]:
+        """Return unsaved outbox rows for the given runs, omitting expired and invalid runs."""
+        messages = []
+        for entry, due in runs:
+            if not self._is_too_late(entry, due):
+                with _log_task_errors(entry.name):
+                    messages.append(self._build_message(entry, due))
+        return messages
 
     def _is_too_late(self, entry: DueEntry, due: datetime) -> bool:
         late_s = (self.now() - due).total_seconds()
         deadline = self.app.conf.beat_cron_starting_deadline
         if deadline is None or not isinstance(entry.schedule, schedules.crontab):
             deadline = math.inf
-        expire_seconds = entry.model.expire_seconds
-        return bool(late_s > min(deadline, math.inf if expire_seconds is None else expire_seconds))
+        if entry.model.expire_seconds is not None:
+            deadline = min(deadline, entry.model.expire_seconds)
+        return bool(late_s > deadline)
 
-    def _message(self, entry: DueEntry, due: datetime) -> Message:
+    def _build_message(self, entry: DueEntry, due: datetime) -> Message:
         assert self._lock is not None
         key = f"{entry.name} {due.isoformat()}"
         headers = {
@@ -286,24 +301,25 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
         options = {**entry.options, "headers": headers, "task_id": str(uuid5(NAMESPACE_URL, key))}
         if entry.model.expire_seconds is not None:
             options["expires"] = due + timedelta(seconds=entry.model.expire_seconds)
-        call = self.app.signature(entry.task, args=entry.args, kwargs=entry.kwargs, **options)
-        return build_message(call)[0]
+        signature = self.app.signature(entry.task, args=entry.args, kwargs=entry.kwargs, **options)
+        message, _ = build_message(signature)
+        return message
 
-    # -- the outbox ----------------------------------------------------------------------------
+    # -- Outbox --------------------------------------------------------------------------------
 
     def _publish(self, signature: Signature) -> None:
-        """Publish a task of the outbox. This runs in the sender's thread.
+        """Publish an outbox task. This method runs in the sender's thread.
 
-        Monitoring tools such as Sentry wrap `apply_entry()` to start a trace and a check-in. So a
-        periodic task passes through that method when it is published, but not again if publishing
-        has to be repeated.
+        Monitoring tools such as Sentry wrap `apply_entry()` to start a trace and a check-in. A
+        periodic task is therefore published through that method, but only on the first attempt.
         """
         headers = signature.options.get("headers") or {}
-        loaded = (self._schedule or {}).get(headers.get("periodic_task_name", ""))
-        if loaded is None or signature.id in self._announced:
-            self._announced.get(signature.id, signature).apply_async()
+        loaded_entry = (self._schedule or {}).get(headers.get("periodic_task_name", ""))
+        if loaded_entry is None or signature.id in self._applied_signatures:
+            self._applied_signatures.get(signature.id, signature).apply_async()
             return
-        entry = self.Entry(copy(loaded.model), app=self.app)  # Those tools change the entry.
+        # Use a copy, because monitoring tools modify the entry.
+        entry = self.Entry(copy(loaded_entry.model), app=self.app)
         entry.task = signature.task
         entry.args = signature.args
         entry.kwargs = signature.kwargs
@@ -313,28 +329,33 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
             raise error
 
     def apply_async(self, entry: DueEntry, *args: Any, **kwargs: Any) -> Any:
-        """Publish an entry for `apply_entry()`, which would only log an error and drop the task."""
+        """Publish an entry on behalf of `apply_entry()`.
+
+        Errors are saved for `_publish()`, because `apply_entry()` would log them and drop the task.
+        """
         task_id = entry.options.get("task_id")
         if task_id is None:  # The entry is not from the outbox.
             return super().apply_async(entry, *args, **kwargs)
         signature = self.app.signature(entry.task, entry.args, entry.kwargs, entry.options)
-        self._announced[task_id] = signature
-        if len(self._announced) > ANNOUNCED_MAX:
-            del self._announced[next(iter(self._announced))]
+        self._applied_signatures[task_id] = signature
+        if len(self._applied_signatures) > APPLIED_SIGNATURES_MAX:
+            oldest_task_id = next(iter(self._applied_signatures))
+            del self._applied_signatures[oldest_task_id]
         try:
             return signature.apply_async()
         except Exception as error:
             self._send_errors[task_id] = error
             return None
 
-    def _keep_subscriptions(self) -> None:
-        if time.monotonic() >= self._upkeep_at:
-            self._upkeep_at = time.monotonic() + UPKEEP_S  # An error must not hold up every tick.
-            if not self._upkeep.run():
-                self._upkeep_at = time.monotonic() + ERROR_PAUSE_S
+    def _maintain_subscriptions(self) -> None:
+        if time.monotonic() >= self._next_subscription_check:
+            # Schedule the next check first, so that a persistent error doesn't abort every tick.
+            self._next_subscription_check = time.monotonic() + SUBSCRIPTION_CHECK_S
+            if not self._subscriptions.run():
+                self._next_subscription_check = time.monotonic() + ERROR_PAUSE_S
 
     def _deliver(self) -> int:
-        """Send tasks of the outbox while the lease lasts, and return how many were sent."""
+        """Send outbox tasks while the lease is valid, and return the number sent."""
         assert self._lock is not None
         if time.monotonic() - self._renewed_at >= RENEW_S:
             self._renew(self._lock)
@@ -343,7 +364,19 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
         )
 
 
-def _is_as_loaded(task: PeriodicTask | None, entry: DueEntry) -> bool:
+def _save_runs(tasks: dict[int, PeriodicTask], runs: Sequence[tuple[DueEntry, datetime]]) -> None:
+    """Store the due time and run count of each task, and disable one-off tasks."""
+    for entry, due in runs:
+        task = tasks[entry.model.pk]
+        # Like django-celery-beat, clear `last_run_at` when disabling a task.
+        task.last_run_at = None if entry.is_one_off else due
+        task.total_run_count += 1
+        task.enabled = not entry.is_one_off
+    PeriodicTask.objects.bulk_update(tasks.values(), ["last_run_at", "total_run_count", "enabled"])
+
+
+def _is_unchanged(task: PeriodicTask | None, entry: DueEntry) -> bool:
+    """Return whether a task's row is still enabled and unmodified since `entry` was loaded."""
     return (
         task is not None
         and task.enabled
@@ -353,29 +386,33 @@ def _is_as_loaded(task: PeriodicTask | None, entry: DueEntry) -> bool:
 
 
 @contextmanager
-def _others_go_on(name: str) -> Iterator[None]:
-    """Log the error of a periodic task whose row is wrong, so that it stops no other task."""
+def _log_task_errors(name: str) -> Iterator[None]:
+    """Log and suppress errors from an invalid periodic task, so that other tasks still run."""
     try:
         yield
     except Error:
         raise
     except Exception as error:
-        logger.error("%s cannot be sent: %r. Correct it in the admin.", name, error)
+        logger.error(
+            "The periodic task %s cannot be sent: %r. Correct the task in the admin.", name, error
+        )
 
 
 def _scheduler_alias() -> str:
-    """Return the replicated database that has the schedule, the outbox and the lock, or refuse."""
+    """Return the alias of the replicated database that stores the schedule, outbox and lock.
+
+    Raise `ImproperlyConfigured` if the project's settings don't support the scheduler.
+    """
     if not settings.USE_TZ:
         raise ImproperlyConfigured(
-            "raftdjango.celery.Scheduler needs USE_TZ = True: without it a due time means "
-            "another moment on a machine of another time zone, and two moments when summer time "
-            "ends."
+            "raftdjango.celery.Scheduler requires USE_TZ = True. Without it, due times are "
+            "ambiguous between machines in different time zones and when daylight saving time ends."
         )
     aliases = {router.db_for_write(model) for model in (PeriodicTask, Message, LockPlace)}
     if len(aliases) > 1 or not aliases <= set(replicated_aliases()):
         raise ImproperlyConfigured(
-            "raftdjango.celery.Scheduler needs the tables of django_celery_beat, "
-            "raftdjango.celery and raftdjango in one replicated database; they are in "
-            f"{', '.join(sorted(aliases))}. Change DATABASE_ROUTERS."
+            "raftdjango.celery.Scheduler requires the tables of django_celery_beat, "
+            "raftdjango.celery and raftdjango to be in one replicated database, but they are "
+            f"routed to {', '.join(sorted(aliases))}. Check your DATABASE_ROUTERS setting."
         )
     return aliases.pop()

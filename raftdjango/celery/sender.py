@@ -1,8 +1,9 @@
-"""Sends the outbox from a thread, so that a broker that blocks does not stop the scheduler.
+"""Publishes outbox tasks in a background thread so that a blocked broker can't stall the scheduler.
 
-RabbitMQ blocks publishers while it lacks disk or memory, and takes their messages afterwards. A
-timeout would therefore queue a task once for each attempt, and so would each scheduler that took
-over. So the one attempt waits, while its scheduler keeps the lock and goes on writing due tasks.
+RabbitMQ blocks publishers while it is low on disk space or memory, and accepts their messages once
+it recovers. Retrying after a timeout would therefore queue one duplicate of the task per attempt,
+and so would handing over to another scheduler. Instead, a single attempt waits indefinitely while
+the scheduler keeps its lock and continues to write due tasks to the outbox.
 """
 
 from __future__ import annotations
@@ -34,104 +35,120 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.celery")
 
 BLOCKED_S = 5.0
-"""After this long without an answer of the broker, the scheduler warns."""
+"""The scheduler logs a warning if the broker has not responded for this long."""
 KEEPALIVE = {"TCP_KEEPIDLE": 5, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 2, "TCP_USER_TIMEOUT": 15_000}
-"""With these options of TCP, a connection to a machine that has vanished fails in 15 seconds."""
+"""TCP options that make a connection to an unreachable machine fail within 15 seconds."""
 
 
 def set_transport_defaults(app: Celery) -> None:
-    """Set the options of the broker that the outbox relies on, unless the project has set them."""
-    # The options are changed in place, because a `CELERY_` setting would hide an assignment.
+    """Set defaults for the broker transport options that the outbox relies on."""
+    # Modify the options in place, because a `CELERY_` setting would override an assigned value.
     options = app.conf.broker_transport_options
     driver = app.connection_for_write().transport.driver_type
     if driver == "amqp":
-        # Without confirmation a task would leave the outbox before RabbitMQ has it on disk.
+        # Without publisher confirms, a task could leave the outbox before RabbitMQ persists it.
         options.setdefault("confirm_publish", True)
     elif driver == "redis":
-        # RabbitMQ's client has such options by default.
-        known = {getattr(socket, name): n for name, n in KEEPALIVE.items() if hasattr(socket, name)}
+        # The RabbitMQ client enables TCP keepalive by default, but the Redis client doesn't.
+        keepalive_options = {
+            getattr(socket, name): value
+            for name, value in KEEPALIVE.items()
+            if hasattr(socket, name)
+        }
         options.setdefault("socket_keepalive", True)
-        options.setdefault("socket_keepalive_options", known)
+        options.setdefault("socket_keepalive_options", keepalive_options)
         options.setdefault("socket_connect_timeout", BLOCKED_S)
 
 
 class Sender:
-    """Publishes one batch at a time in its thread. Only the caller's thread writes the outbox."""
+    """Publishes one batch of tasks at a time in a background thread.
+
+    The results are recorded in the outbox by the calling thread, not by the background thread.
+    """
 
     def __init__(self, using: str, app: Celery, apply: Callable[[Signature], None]) -> None:
         self._app = app
         self._delivery = Delivery(using, app, changes_of=replicated_aliases())
         self._delivery.apply = apply
         self._batches: SimpleQueue[tuple[Batch, Future[None]] | None] | None = None
-        self._batch: Future[None] | None = None
-        self._answered_at = 0.0
+        self._current_batch: Future[None] | None = None
+        self._last_progress_at = 0.0
         self._failing_since: float | None = None
-        self._is_blocked = self._has_warned = False
+        self._is_blocked = False
+        self._has_warned = False
 
     def deliver(self, *, until: float, wait_until: float) -> int:
-        """Go on with the batch or begin the next one, and return how many tasks were sent.
+        """Continue the current batch or start the next, and return the number of tasks sent.
 
-        No task is begun after `until`, and this returns by `wait_until`. Both are times of
-        `time.monotonic()`.
+        No task starts being sent after `until`, and this method stops waiting for the broker at
+        `wait_until`. Both deadlines are `time.monotonic()` values.
         """
         sent = 0
-        if self._batch is None:
+        if self._current_batch is None:
             sent += self.record()
-            if not (messages := self._delivery.next_batch()):
+            messages = self._delivery.next_batch()
+            if not messages:
                 self._failing_since = None
                 return sent
             self._delivery.until = until
-            self._batch = self._begin(messages)
+            self._current_batch = self._start_batch(messages)
         elif not self._is_blocked:
             self._delivery.until = until
-        wait([self._batch], timeout=0 if self._is_blocked else wait_until - time.monotonic())
-        is_done = self._batch.done()
-        if sent := sent + self.record():
-            self._answered_at = time.monotonic()
+        batch = self._current_batch
+        wait([batch], timeout=0 if self._is_blocked else wait_until - time.monotonic())
+        is_done = batch.done()
+        sent += self.record()
+        if sent:
+            self._last_progress_at = time.monotonic()
         if is_done:
-            batch, self._batch, self._is_blocked = self._batch, None, False
-            self._report(batch.exception(), sent)
-        elif not self._is_blocked and time.monotonic() - self._answered_at >= BLOCKED_S:
-            # The rest of the batch is read anew afterwards: an operator may cancel tasks meanwhile.
-            self._delivery.until, self._is_blocked = 0.0, True
-            self._warn(
-                f"Celery's broker or result backend has not answered for {BLOCKED_S:g} seconds. "
-                "RabbitMQ does that while it lacks disk space or memory; see its log"
+            self._current_batch = None
+            self._is_blocked = False
+            self._report_result(batch.exception(), sent)
+        elif not self._is_blocked and time.monotonic() - self._last_progress_at >= BLOCKED_S:
+            # Abandon the rest of the batch and reload it later, because an operator may cancel
+            # tasks while the broker is blocked.
+            self._delivery.until = 0.0
+            self._is_blocked = True
+            self._warn_once(
+                f"The Celery broker or result backend has not responded for {BLOCKED_S:g} seconds. "
+                "If you use RabbitMQ, check its log: it blocks publishers when it is low on disk "
+                "space or memory."
             )
         return sent
 
     def record(self) -> int:
-        """Delete the rows of the tasks that were sent meanwhile, and return their number."""
+        """Remove the tasks sent since the last call from the outbox, and return their number."""
         return self._delivery.record()
 
     def failing_s(self) -> float:
-        """Return for how long all attempts have failed, or 0 while one is under way."""
-        if self._failing_since is None or self._batch is not None:
+        """Return how long sending has been failing, or 0 while an attempt is in progress."""
+        if self._failing_since is None or self._current_batch is not None:
             return 0.0
         return time.monotonic() - self._failing_since
 
     def stop(self, wait_s: float = 0.0) -> None:
-        """Begin no further task of the batch, and wait for the one that is under way."""
-        self._delivery.until, self._failing_since = 0.0, None
-        if self._batch is not None:
+        """Abandon the rest of the batch, and wait up to `wait_s` for the task being sent."""
+        self._delivery.until = 0.0
+        self._failing_since = None
+        if self._current_batch is not None:
             self._is_blocked = True
-            wait([self._batch], timeout=wait_s)
+            wait([self._current_batch], timeout=wait_s)
 
     def close(self) -> None:
-        """Let the thread end."""
+        """Signal the background thread to exit."""
         if self._batches is not None:
             self._batches.put(None)
             self._batches = None
 
-    def _begin(self, messages: Batch) -> Future[None]:
+    def _start_batch(self, messages: Batch) -> Future[None]:
         if self._batches is None:
             self._batches = SimpleQueue()
-            # One lasting thread, since Celery keeps a result backend for each. An executor's thread
-            # would keep the process from exiting while the broker blocks.
+            # Use one long-lived thread, because Celery creates a result backend per thread. It is a
+            # daemon because an executor's thread would prevent exit while the broker is blocked.
             threading.Thread(
                 target=self._run, args=[self._batches], name="raftdjango-outbox", daemon=True
             ).start()
-        self._answered_at = time.monotonic()
+        self._last_progress_at = time.monotonic()
         future: Future[None] = Future()
         self._batches.put((messages, future))
         return future
@@ -149,17 +166,21 @@ class Sender:
             else:
                 future.set_result(None)
 
-    def _report(self, error: BaseException | None, sent: int) -> None:
+    def _report_result(self, error: BaseException | None, sent: int) -> None:
+        """Update the failure state after a batch, and log the start or end of an outage."""
         if error is None or sent:
             self._failing_since = None
         if error is not None:
-            self._failing_since = self._failing_since or time.monotonic()
-            self._warn(f"Celery's broker cannot be reached, or refuses the connection: {error!r}")
+            if self._failing_since is None:
+                self._failing_since = time.monotonic()
+            self._warn_once(
+                f"The Celery broker is unreachable or rejected the connection: {error!r}."
+            )
         elif sent and self._has_warned:
             self._has_warned = False
-            logger.warning("Celery's broker is back.")
+            logger.warning("The Celery broker is available again.")
 
-    def _warn(self, reason: str) -> None:
+    def _warn_once(self, problem: str) -> None:
         if not self._has_warned:
             self._has_warned = True
-            logger.warning("%s. Tasks wait in the outbox, and are sent once it is back.", reason)
+            logger.warning("%s Tasks will remain in the outbox until they can be sent.", problem)

@@ -13,19 +13,20 @@ HEADER = "raft_shard"
 
 @before_task_publish.connect
 def add_shard(headers: dict[str, Any] | None = None, **kwargs: Any) -> None:
-    """Name the current shard in a message. A task that is retried keeps the one that it has."""
+    """Add the current shard to the message headers. A retried task keeps its original shard."""
     if headers is not None and (alias := current.chosen()):
         headers.setdefault(HEADER, alias)
 
 
 @task_prerun.connect
 def enter_shard(task: Any = None, **kwargs: Any) -> None:
-    """Choose the sender's shard. An eager task stays in that of its caller."""
+    """Activate the shard in which the task was sent. An eager task stays in its caller's shard."""
     if not task.request.is_eager:
-        current.enter((getattr(task.request, "headers", None) or {}).get(HEADER), task.request)
+        headers = getattr(task.request, "headers", None) or {}
+        current.enter(headers.get(HEADER), task.request)
 
 
 @task_postrun.connect
 def leave_shard(task: Any = None, **kwargs: Any) -> None:
-    """End the choice of `enter_shard`."""
+    """Deactivate the shard that `enter_shard()` activated."""
     current.leave(task.request)

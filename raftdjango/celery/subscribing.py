@@ -1,8 +1,8 @@
-"""Keeps the tasks of `@on_change` subscribed, also while only some processes have their code.
+"""Maintains the subscriptions of `@on_change` tasks, even while processes run different code.
 
-`migrate` subscribes them, and so does each scheduler that knows them, whether it is active or not.
-Nothing unsubscribes a task, since a process that lacks it may only be older: its subscription ends
-when no scheduler has renewed it for `LEASE_MS`.
+A task is subscribed by `migrate`, and by every active or standby scheduler whose code defines the
+task. Tasks are never explicitly unsubscribed, because a process that doesn't define a task may just
+be running older code. Instead, a subscription expires if no scheduler renews it for `LEASE_MS`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import Error, connections
 from django.utils.module_loading import autodiscover_modules
 
-from raftdjango.celery.changes import HEADER, declared, listeners
+from raftdjango.backends.sqlite3.replication import replication_of
+from raftdjango.celery.changes import HEADER, declared_listeners, listeners
 from raftdjango.celery.models import Message
 from raftdjango.celery.outbox import build_message
 from raftdjango.celery.shards import HEADER as SHARD_HEADER
@@ -35,106 +36,146 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.celery")
 
 LEASE_DAYS = LEASE_MS // 86_400_000
-UNKNOWN = "A worker did not know this task. A scheduler that knows it will send it again."
+UNKNOWN_TASK_ERROR = (
+    "A worker did not know this task. A scheduler that knows it will send it again."
+)
+"""Value of `Message.error` for a task that a worker returned to the outbox as unregistered.
+
+Do not reword this text. It is stored in the outbox, and schedulers compare it for equality.
+"""
 RETURN_PAUSE_S = 1.0
-"""A task that goes back to the broker may come to the same worker again, so it waits this long."""
+"""Delay before returning a task to the broker, which may redeliver it to the same worker."""
 
 
 def subscribe_after_migrate(using: str, **kwargs: Any) -> None:
-    """Subscribe the tasks of the apps' `tasks` modules. This receives `post_migrate`."""
+    """Subscribe the `@on_change` tasks in each app's `tasks` module on `post_migrate`."""
     if not hasattr(connections[using], "replication"):
         return
     try:
         autodiscover_modules("tasks")
     except Exception as error:
-        logger.warning("Tasks cannot be imported, so @on_change waits for a scheduler: %r", error)
+        logger.warning(
+            "A tasks module could not be imported, so some @on_change tasks may not be subscribed "
+            "until a scheduler starts: %r",
+            error,
+        )
     for listener in listeners([using]):
         if listener.source.subscription(listener.name) is None:
-            connections[using].replication.proposer.await_level(EVENTS_FORMAT_VERSION)  # type: ignore[attr-defined]
-        _keep_subscribed(listener, logger.warning)
+            replication_of(connections[using]).proposer.await_level(EVENTS_FORMAT_VERSION)
+        _ensure_subscribed(listener, logger.warning)
 
 
-def _keep_subscribed(listener: Listener, warn: Callable[[str], object]) -> bool:
-    """Begin or renew a subscription if that is due. Return False if the cluster is not ready."""
-    source, name = listener.source, listener.name
+def _ensure_subscribed(listener: Listener, warn: Callable[[str], object]) -> bool:
+    """Create or renew a listener's subscription if necessary.
+
+    Return False if the model's changes can't be recorded or the cluster doesn't support them yet.
+    """
+    source = listener.source
+    name = listener.name
     try:
         source.check()
     except ImproperlyConfigured as error:
-        warn(f"The task {name} gets no changes. {error}")
+        warn(f"The task {name} will not receive changes. {error}")
         return False
-    found = source.subscription(name)
-    if found is not None and found.covers(source.parents) and not source.is_due(found):
+    subscription = source.subscription(name)
+    if (
+        subscription is not None
+        and subscription.covers(source.parents)
+        and not source.needs_renewal(subscription)
+    ):
         return True
     if source.state().format_version < EVENTS_FORMAT_VERSION:
-        warn(f"The task {name} gets no changes until all nodes run this release of raftdjango.")
+        warn(
+            f"The task {name} will not receive changes until all nodes run this release of "
+            "raftdjango."
+        )
         return False
     source.subscribe(name)
-    if found is not None and not found.until_ms:
+    if subscription is not None and not subscription.until_ms:
         warn(
-            f"The task {name} has missed the changes of {source} from entry {found.log_index} on, "
-            f"since no scheduler knew it for {LEASE_DAYS} days. It gets a reset in their place."
+            f"The task {name} has missed the changes to {source} since log index "
+            f"{subscription.log_index}, because no scheduler renewed its subscription for "
+            f"{LEASE_DAYS} days. It will receive a 'reset' action instead."
         )
     return True
 
 
-class Upkeep:
-    """What each scheduler does for subscriptions now and then."""
+class SubscriptionMaintainer:
+    """Performs the periodic subscription maintenance that every scheduler runs."""
 
     def __init__(self, using: str) -> None:
-        """`using` is the scheduler's database. Of the others, only those of known tasks are read."""
+        """Set up maintenance for the scheduler's database, `using`.
+
+        Other databases are checked only if this process has declared a listener for them.
+        """
         self._using = using
-        self._said: set[str] = set()
+        self._logged_warnings: set[str] = set()
 
     def run(self) -> bool:
-        """Renew subscriptions and retry returned tasks. Return whether all tasks are subscribed."""
-        aliases = {self._using, *(each.source.alias for each in declared)}
-        known = listeners(aliases)
-        are_subscribed = [_keep_subscribed(each, self._warn) for each in known]
-        if known:
-            returned = Message.objects.filter(task__in={each.name for each in known}, error=UNKNOWN)
+        """Renew subscriptions, and retry tasks that workers have returned to the outbox.
+
+        Return whether all tasks are subscribed.
+        """
+        aliases = {self._using, *(listener.source.alias for listener in declared_listeners)}
+        known_listeners = listeners(aliases)
+        results = [_ensure_subscribed(listener, self._warn_once) for listener in known_listeners]
+        if known_listeners:
+            task_names = {listener.name for listener in known_listeners}
+            returned = Message.objects.filter(task__in=task_names, error=UNKNOWN_TASK_ERROR)
             if returned.exists():
                 returned.update(error="")
         for alias in aliases.intersection(replicated_aliases()):
-            self._warn_of_unknown_tasks(alias)
-        return all(are_subscribed)
+            self._warn_about_unknown_tasks(alias)
+        return all(results)
 
-    def _warn_of_unknown_tasks(self, alias: str) -> None:
-        known = {WATCHERS, *(each.name for each in listeners([alias]))}
+    def _warn_about_unknown_tasks(self, alias: str) -> None:
+        known_readers = {WATCHERS, *(listener.name for listener in listeners([alias]))}
         with local_database(alias) as database:
-            for each in read_subscriptions(database):
+            for subscription in read_subscriptions(database):
                 if (
-                    each.until_ms
-                    and each.reader not in known
-                    and last_changed(database, each.table) >= each.log_index
+                    subscription.until_ms
+                    and subscription.reader not in known_readers
+                    and last_changed(database, subscription.table) >= subscription.log_index
                 ):
-                    self._warn(
-                        f"Changes of the table {each.table} wait for the task {each.reader}, which "
-                        f"this scheduler does not know. They are dropped once no scheduler has "
-                        f"known it for {LEASE_DAYS} days."
+                    self._warn_once(
+                        f"Changes to the table {subscription.table} are waiting for the task "
+                        f"{subscription.reader}, which is not registered with this scheduler. They "
+                        "will be discarded if no scheduler renews the task's subscription for "
+                        f"{LEASE_DAYS} days."
                     )
 
-    def _warn(self, text: str) -> None:
-        if text not in self._said:
-            self._said.add(text)
+    def _warn_once(self, text: str) -> None:
+        if text not in self._logged_warnings:
+            self._logged_warnings.add(text)
             logger.warning("%s", text)
 
 
 @task_unknown.connect
 def return_to_outbox(message: Any, name: str, **kwargs: Any) -> None:
-    """Keep the task of a change that has reached a worker with older code. Celery drops it."""
-    if not (message.headers or {}).get(HEADER) or getattr(message, "held", None):
-        return  # Our own broker dead-letters the task.
-    args, arguments, _ = message.decode()
+    """Return an `@on_change` task to the outbox if it is not registered with this worker.
+
+    This happens when the worker is running older code. Celery would otherwise discard the task.
+    """
+    if not (message.headers or {}).get(HEADER):
+        return
+    if getattr(message, "held", None):
+        return  # The raftdjango broker dead-letters unregistered tasks itself.
+    args, task_kwargs, _ = message.decode()
     route = {key: message.delivery_info.get(key) for key in ("exchange", "routing_key")}
     options = {**route, "task_id": kwargs["id"], "headers": {HEADER: True}}
-    task = signature(name, args, arguments, options)
+    task = signature(name, args, task_kwargs, options)
     with inside(message.headers.get(SHARD_HEADER)):
         row, _ = build_message(task)
-        row.error = UNKNOWN
+        row.error = UNKNOWN_TASK_ERROR
         try:
             row.save()
         except Error as error:
-            logger.warning("The task %s goes back to the broker, not the outbox: %s", name, error)
+            logger.warning(
+                "The unregistered task %s could not be saved to the outbox and will be returned to "
+                "the broker instead: %s",
+                name,
+                error,
+            )
             time.sleep(RETURN_PAUSE_S)
             task.apply_async()
         finally:

@@ -24,12 +24,15 @@ TIMEOUT_S = 30.0
 
 
 class DatabasesDiffer(Exception):
-    """The members' databases are not equal, or could not all be compared."""
+    """The members' databases have diverged, or some of them could not be compared."""
 
 
 @shared_task
 def back_up(folder: str, keep: int = 14) -> list[str]:
-    """Back up each replicated database, check that the file is restorable, and delete old ones."""
+    """Back up each replicated database, check that the backup is restorable, and prune old backups.
+
+    Return the paths of the new backups.
+    """
     written = []
     for alias in backup.backup_order():
         backup.check_not_diverged(alias, timeout_s=TIMEOUT_S)
@@ -41,23 +44,27 @@ def back_up(folder: str, keep: int = 14) -> list[str]:
         note_backup(alias, index, str(target), asked_by="the nightly maintenance")
         written.append(str(target))
         # Old backups are deleted only after a new one is known to be restorable.
-        for old in nightly_files(Path(folder), name)[:-keep]:
-            old.unlink()
+        for old_backup in nightly_files(Path(folder), name)[:-keep]:
+            old_backup.unlink()
     return written
 
 
 @shared_task
 def rehearse() -> dict[str, int]:
-    """Rehearse a restore from the archive, if there is one. Return the index reached by alias."""
+    """Rehearse a restore from the archive, if one is configured.
+
+    Return a mapping of each database alias to the log index that was restored.
+    """
     return rehearsal.rehearse_all() if get_settings().archive else {}
 
 
 @shared_task
 def verify() -> dict[str, int]:
-    """Compare the members' databases, and return the log index of the comparison by alias.
+    """Compare the members' databases, and return the log index compared for each alias.
 
-    Raise `DatabasesDiffer` unless all are known to be equal. A replica cannot ask the members
-    for their results; one that differs leaves service by itself.
+    Raise `DatabasesDiffer` unless all databases are confirmed to be identical. On a replica, only
+    start the comparison, because a replica can't request the members' results. A replica that has
+    diverged takes itself out of service.
     """
     if is_replica(get_settings().data_dir):
         return {alias: begin_verify(alias, timeout_s=TIMEOUT_S) for alias in replicated_aliases()}
@@ -67,11 +74,19 @@ def verify() -> dict[str, int]:
         indexes[alias], comparisons = compare_members(alias, timeout_s=TIMEOUT_S)
         for node, differing_tables, error in comparisons:
             if differing_tables:
-                problems.append(f"{node} differs in {', '.join(differing_tables)} of {alias}")
+                problems.append(
+                    f"The database {alias!r} has diverged on node {node} in these tables: "
+                    f"{', '.join(differing_tables)}."
+                )
             elif error:
-                problems.append(f"{node} could not be compared in {alias}: {error}")
+                problems.append(
+                    f"The database {alias!r} could not be compared on node {node}: "
+                    f"{error.removesuffix('.')}."
+                )
     if problems:
-        raise DatabasesDiffer(f"{'; '.join(problems)}. See: manage.py raftctl verify --all")
+        raise DatabasesDiffer(
+            f"{' '.join(problems)} For details, run: manage.py raftctl verify --all"
+        )
     return indexes
 
 

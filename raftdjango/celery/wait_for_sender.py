@@ -1,13 +1,13 @@
-"""Lets a task see all that its sender saw, even if another machine runs it.
+"""Ensures that a task sees all data that its sender saw, even if it runs on another machine.
 
-Each message carries the applied indexes of the sender's databases. Before the task runs, the Celery
-worker waits until its own databases have applied those entries, which takes a few milliseconds at
-most when all is well.
+Each message carries the applied log indexes of the sender's databases. Before running the task, the
+Celery worker waits until its local databases have applied those entries. In a healthy cluster, this
+takes a few milliseconds at most.
 
-A message can outlive the log that its indexes refer to, for example when a backup fills a new
-cluster, or when a cluster is recovered while its tasks wait in another broker. Such an index may
-never be reached. So a worker that is behind asks the leader, and waits only for the entries that
-are committed now: they include everything that any sender has seen of this cluster.
+A message can outlive the log that its indexes refer to, for example when a new cluster is created
+from a backup, or when a cluster is recovered while its tasks are queued in an external broker. Such
+an index may never be reached. A worker that is behind therefore asks the leader for the current
+commit index and waits only for that, since it covers everything a sender has seen in this cluster.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ logger = logging.getLogger("raftdjango.celery")
 
 HEADER = "raft_applied"
 LOCAL_WAIT_S = 0.02
-"""How long a worker waits for an index before it asks the leader."""
+"""How long a worker waits for an entry locally before asking the leader for the commit index."""
 
 
 @before_task_publish.connect
@@ -40,15 +40,19 @@ LOCAL_WAIT_S = 0.02
 def add_applied_indexes(headers: dict[str, Any] | None = None, **kwargs: Any) -> None:
     """Add the applied index of each replicated database to the headers of a message."""
     if headers is not None:
-        # Send the task anyway. If it needs the database, it will report the error.
+        # A database error must not prevent sending. If the task needs the database, it will report
+        # the error when it runs.
         with suppress(Error):
-            aliases = filter(_may_have_seen, replicated_aliases())
-            found = {alias: applied_index(connections[alias]) for alias in aliases}
-            headers[HEADER] = {alias: index for alias, index in found.items() if index < math.inf}
+            aliases = filter(_may_have_been_used, replicated_aliases())
+            indexes = {alias: applied_index(connections[alias]) for alias in aliases}
+            headers[HEADER] = {alias: index for alias, index in indexes.items() if index < math.inf}
 
 
-def _may_have_seen(alias: str) -> bool:
-    """Leave out the shards that the sender has not used, so that it need not open them all."""
+def _may_have_been_used(alias: str) -> bool:
+    """Return whether the sender may have used a database.
+
+    Unused shards are excluded so that sending a task doesn't open a connection to every shard.
+    """
     return (
         not is_shard(alias)
         or alias == chosen()
@@ -59,14 +63,19 @@ def _may_have_seen(alias: str) -> bool:
 
 @task_prerun.connect
 def wait_for_applied_indexes(task: Any = None, **kwargs: Any) -> None:
-    """Wait for the sender's indexes. After `COMMIT_TIMEOUT_S`, warn and let the task run."""
-    seen = (getattr(task.request, "headers", None) or {}).get(HEADER) or {}
+    """Wait until this machine has applied the entries that the task's sender had seen.
+
+    If that takes longer than `COMMIT_TIMEOUT_S`, log a warning and run the task anyway.
+    """
+    headers = getattr(task.request, "headers", None) or {}
+    sender_indexes = headers.get(HEADER) or {}
     deadline = time.monotonic() + get_settings().commit_timeout_s
-    for alias, index in seen.items():
+    for alias, index in sender_indexes.items():
         if alias in replicated_aliases() and not _catch_up(alias, index, deadline):
             logger.warning(
-                "The task %s runs on old data: its sender had seen entry %d of the database %r, "
-                "which has not reached this machine in time. See why: manage.py raftctl status",
+                "The task %s may read stale data. Its sender had seen log index %d of the database "
+                "%r, but this machine did not catch up in time. To find the cause, run: manage.py "
+                "raftctl status",
                 task.name,
                 index,
                 alias,
@@ -74,7 +83,10 @@ def wait_for_applied_indexes(task: Any = None, **kwargs: Any) -> None:
 
 
 def _catch_up(alias: str, index: int, deadline: float) -> bool:
-    """Wait until this machine has applied `index`, or all that is committed if that is less."""
+    """Wait until this machine has applied `index` or the current commit index, whichever is lower.
+
+    Return False if the deadline passes first.
+    """
     connection = connections[alias]
     while not wait_applied(connection, index, LOCAL_WAIT_S):
         remaining_s = deadline - time.monotonic()

@@ -1,4 +1,4 @@
-"""Tells any process, on any machine, of the committed changes of a model's rows."""
+"""Change data capture: lets any process on any machine follow the committed changes to a model."""
 
 from __future__ import annotations
 

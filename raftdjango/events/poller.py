@@ -1,4 +1,4 @@
-"""Wakes the watchers of a process when their tables change. One thread polls for all of them."""
+"""Wakes up watchers when their tables change, using one polling thread per process."""
 
 from __future__ import annotations
 
@@ -19,25 +19,25 @@ if TYPE_CHECKING:
 
 POLL_S = 0.02
 IDLE_S = 1.0
-"""The thread ends when nobody has waited for this long."""
+"""The polling thread exits after no watcher has been waiting for this long."""
 
 
 class Poller:
-    """The thread, and those who wait for it."""
+    """Manages the polling thread and the watchers that are waiting for changes."""
 
     def __init__(self) -> None:
-        self._forget()
+        self._reset()
         if hasattr(os, "register_at_fork"):
-            os.register_at_fork(after_in_child=self._forget)
+            os.register_at_fork(after_in_child=self._reset)
 
-    def _forget(self) -> None:
+    def _reset(self) -> None:
         self._lock = threading.Lock()
         self._waiting: dict[Future[None], tuple[str, str, int]] = {}
         self._is_running = False
 
     @contextmanager
     def waiting(self, alias: str, table: str, index: int) -> Iterator[Future[None]]:
-        """Yield a future that is done once the entry `index`, or a later one, changes the table."""
+        """Yield a future that completes when the table changes at or after log index `index`."""
         future: Future[None] = Future()
         with self._lock:
             if not self._is_running:
@@ -51,14 +51,15 @@ class Poller:
                 self._waiting.pop(future, None)
 
     def _run(self) -> None:
-        needed_at = time.monotonic()
+        last_used_at = time.monotonic()
         try:
             while True:
                 time.sleep(POLL_S)
                 with self._lock:
-                    if waiting := self._waiting.copy():
-                        needed_at = time.monotonic()
-                    elif time.monotonic() - needed_at > IDLE_S:
+                    waiting = self._waiting.copy()
+                    if waiting:
+                        last_used_at = time.monotonic()
+                    elif time.monotonic() - last_used_at > IDLE_S:
                         self._is_running = False
                         return
                 self._poll(waiting)
@@ -66,9 +67,10 @@ class Poller:
             connections.close_all()
 
     def _poll(self, waiting: dict[Future[None], tuple[str, str, int]]) -> None:
-        last = {each: _last_changed(*each) for each in {each[:2] for each in waiting.values()}}
+        tables = {(alias, table) for alias, table, _ in waiting.values()}
+        last_indexes = {(alias, table): _last_changed(alias, table) for alias, table in tables}
         for future, (alias, table, index) in waiting.items():
-            if last[alias, table] >= index:
+            if last_indexes[alias, table] >= index:
                 with self._lock:
                     self._waiting.pop(future, None)
                 if future.set_running_or_notify_cancel():
@@ -80,7 +82,8 @@ def _last_changed(alias: str, table: str) -> float:
         with local_database(alias) as database:
             return last_changed(database, table)
     except Error:
-        return float("inf")  # The watchers read for themselves, and so meet the error.
+        # Wake up all watchers of the table, so that they encounter the error in their own reads.
+        return float("inf")
 
 
 poller = Poller()

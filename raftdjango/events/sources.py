@@ -1,4 +1,4 @@
-"""Subscribes to the table of a model, and reads its changes from this machine's database."""
+"""Manages subscriptions to a model's table, and reads its changes from the local database."""
 
 from __future__ import annotations
 
@@ -37,23 +37,26 @@ if TYPE_CHECKING:
     ActionName = Literal["insert", "update", "delete", "reset"]
 
 RENEW_MS = 3_600_000
-"""A subscription is renewed when it is this old."""
+"""Interval between renewals of a subscription."""
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """What one committed transaction has done to one row."""
+    """A change that a committed transaction made to a single row."""
 
     action: ActionName
     pk: Any
-    """The row's primary key as the model has it, or None for a reset."""
+    """The row's primary key, converted to the model field's Python type, or None for a reset."""
     index: int
     """The log index of the transaction."""
 
 
 @contextmanager
 def local_database(alias: str) -> Iterator[sqlite3.Connection]:
-    """Yield the driver's connection, which reads without waiting and stays out of query logs."""
+    """Yield the underlying `sqlite3` connection to a database.
+
+    Reads on this connection don't wait for a consistency level and don't appear in query logs.
+    """
     connection = connections[alias]
     connection.close_if_health_check_failed()
     connection.ensure_connection()
@@ -64,119 +67,131 @@ def local_database(alias: str) -> Iterator[sqlite3.Connection]:
 
 @dataclass(frozen=True)
 class Source:
-    """The rows of a model in one database."""
+    """A source of changes: a model's table in a particular database."""
 
     model: type[Model]
     using: str | None = None
 
     def __post_init__(self) -> None:
         model: object = self.model
-        if not (isinstance(model, type) and issubclass(model, Model)) or (
-            model is Model or model._meta.abstract
-        ):
-            raise TypeError(f"{model!r} has no table. Give the class of a model that has one.")
+        is_model_class = isinstance(model, type) and issubclass(model, Model)
+        if not is_model_class or model is Model or self.model._meta.abstract:
+            raise TypeError(f"{model!r} has no table. Pass a model class that is not abstract.")
 
     def __str__(self) -> str:
         return self.model._meta.label
 
     @property
     def alias(self) -> str:
-        """The database to which the model is written."""
+        """The alias of the database to which the model is written."""
         return self.using or router.db_for_write(self.model)
 
     @property
     def table(self) -> str:
-        """The table that has one row for each object. A proxy has that of its concrete model."""
+        """The name of the model's table. A proxy model uses the table of its concrete model."""
         return self.model._meta.db_table
 
     @cached_property
     def parents(self) -> tuple[tuple[str, str, str], ...]:
-        """The tables with the inherited fields, as `Subscribe` names them."""
+        """The model's multi-table inheritance links, in the format of `Subscribe.parents`."""
         concrete = self.model._meta.concrete_model or self.model
-        found = {
+        links = {
             (child._meta.db_table, str(link.column), parent._meta.db_table)
             for child in (concrete, *concrete._meta.get_parent_list())
             for parent, link in child._meta.parents.items()
             if link is not None
         }
-        return tuple(sorted(found))
+        return tuple(sorted(links))
 
     def check(self) -> None:
         """Raise `ImproperlyConfigured` if the changes of this model cannot be recorded."""
         if not hasattr(connections[self.alias], "replication"):
             raise ImproperlyConfigured(
-                f"{self} is in the database {self.alias!r}, which is not replicated, so its "
-                "changes are not recorded. Move it to a replicated one, or name that by `using`."
+                f"Changes to {self} are not recorded because its database {self.alias!r} is not "
+                "replicated. Move the model to a replicated database, or specify one with the "
+                "'using' argument."
             )
         with local_database(self.alias) as database:
-            if (found := find_table_or_view(database, self.table)) is None:
+            table = find_table_or_view(database, self.table)
+            if table is None:
                 if router.allow_migrate_model(self.alias, self.model):
-                    return  # A migration may still create it.
+                    return  # A migration may create the table later.
                 raise ImproperlyConfigured(
-                    f"DATABASE_ROUTERS keep {self} out of the database {self.alias!r}, so it has "
-                    "no changes there. Leave out `using`, or name a database that has the model."
+                    f"Changes to {self} cannot be recorded because DATABASE_ROUTERS excludes the "
+                    f"model from the database {self.alias!r}. Omit the 'using' argument, or "
+                    "specify a database that contains the model."
                 )
-            key = describe(database, found).key_names
-        wanted = [str(field.column) for field in self._key_fields]
-        if found.is_virtual_table or list(map(fold_case, key)) != list(map(fold_case, wanted)):
+            table_key = describe(database, table).key_names
+        model_key = [str(field.column) for field in self._key_fields]
+        keys_match = list(map(fold_case, table_key)) == list(map(fold_case, model_key))
+        if table.is_virtual_table or not keys_match:
             raise ImproperlyConfigured(
-                f"The changes of {self} cannot be told: {self.table!r} is not an ordinary table "
-                f"with the primary key {', '.join(wanted)}. Run migrate or, for a view, use the "
-                "models of the tables behind it."
+                f"Changes to {self} cannot be recorded because {self.table!r} is not an ordinary "
+                f"table with the primary key {', '.join(model_key)}. Run migrate or, if it is a "
+                "view, use the models of the underlying tables."
             )
 
-    # -- subscriptions --------------------------------------------------------------------------
+    # -- Subscriptions --------------------------------------------------------------------------
 
     def state(self) -> AppliedState:
-        """Return how far this machine's database has come."""
+        """Return the replication state of the local database, including its applied index."""
         with local_database(self.alias) as database:
             return read_state(database, any_format_version=True) or AppliedState()
 
-    def history(self) -> object:
-        """Return a value that changes when the log indexes of this machine may mean other entries.
+    def log_identity(self) -> object:
+        """Return a value that changes whenever existing log indexes may refer to different entries.
 
-        A recovered cluster has a new id. A replica also gets a new file if its cluster goes back.
+        A recovered cluster has a new cluster ID. On a replica, the database file is also replaced
+        if the cluster reverts to an earlier state.
         """
         cluster_id = self.state().cluster_id
         file = cast("Any", connections[self.alias]).database_file
-        return cluster_id, file.identity if is_replica(get_settings().data_dir) else None
+        file_identity = file.identity if is_replica(get_settings().data_dir) else None
+        return cluster_id, file_identity
 
     def subscription(self, reader: str) -> Subscription | None:
-        """Return a reader's subscription as this machine knows it, also if it has ended."""
+        """Return a reader's subscription from the local database, even if it has expired."""
         with local_database(self.alias) as database:
             return find_subscription(database, self.table, reader)
 
-    def is_due(self, subscription: Subscription) -> bool:
-        """Return whether a subscription is to be renewed."""
+    def needs_renewal(self, subscription: Subscription) -> bool:
+        """Return whether the subscription was last renewed more than `RENEW_MS` ago."""
         return subscription.until_ms - self.state().time_ms < LEASE_MS - RENEW_MS
 
     def subscribe(
         self, reader: str, sent: tuple[int, int] = (0, 0), timeout_s: float | None = None
     ) -> None:
-        """Begin or renew a subscription, and wait until this machine shows that."""
+        """Create or renew a subscription, and wait until this machine has applied the change.
+
+        If given, `sent` is the position of the first change that has not been sent to the reader.
+        """
         replication = replication_of(connections[self.alias])
         proposer = replication.proposer
-        if replication.has_write_lock:  # Its open transaction would keep the applier waiting.
+        if replication.has_write_lock:
+            # This connection's open transaction would otherwise block the applier.
             replication.transaction.yield_lock()
         proposer.await_level(EVENTS_FORMAT_VERSION)
         if proposer.client.format_version() < EVENTS_FORMAT_VERSION:
             raise ClusterUnavailable(
-                f"The changes of {self} cannot be recorded yet, since some nodes run an earlier "
-                "release of raftdjango. Upgrade all of them. That takes effect within five minutes."
+                f"Changes to {self} cannot be recorded yet because some nodes run an earlier "
+                "release of raftdjango. Upgrade all nodes, then allow up to five minutes for the "
+                "upgrade to take effect."
             )
-        # `Proposer.propose` would count this as a write of the request.
+        # Bypass `Proposer.propose()`, which would count the subscription as a write by the caller.
         proposal_id = proposal_ids.next()
         command = proposer.encode(Subscribe(self.table, reader, self.parents, sent), proposal_id)
         outcome = proposer.client.propose(
             proposal_id, command, timeout_s=timeout_s or get_settings().commit_timeout_s
         )
         if outcome.apply_result.kind is not ApplyResultKind.APPLIED:
-            raise OperationalError(f"The subscription to {self} came too late. Try again.")
+            raise OperationalError(
+                f"The request to subscribe to {self} expired before it was applied. Try again."
+            )
 
-    # -- changes --------------------------------------------------------------------------------
+    # -- Changes --------------------------------------------------------------------------------
 
     def read(self, start: Position, count: int) -> list[tuple[Change, Position]]:
-        """Return at most `count` changes from `start` on, each with the position after it."""
+        """Return up to `count` changes from `start`, each paired with the following position."""
         with local_database(self.alias) as database:
             rows, end = read_changes(database, self.table, start, count)
         if not rows:
@@ -185,33 +200,42 @@ class Source:
         changes = [
             Change(
                 cast("ActionName", action.name.lower()),
-                None if action is Action.RESET else self._pk(key, converters),
+                None if action is Action.RESET else self._convert_pk(key, converters),
                 position.log_index,
             )
             for position, action, key in rows
         ]
-        return list(zip(changes, [*(row.position for row in rows[1:]), end], strict=True))
+        next_positions = [row.position for row in rows[1:]]
+        next_positions.append(end)
+        return list(zip(changes, next_positions, strict=True))
 
     @property
     def _key_fields(self) -> Any:
         return self.model._meta.pk_fields
 
     def _converters(self) -> list[tuple[Any, list[Any]]]:
-        """Return each column of the key with the functions by which a query converts its values."""
+        """Return each primary key column with the converters that the ORM applies to its values."""
         connection = connections[self.alias]
         columns = [field.get_col(self.table) for field in self._key_fields]
+        operations = connection.ops
         return [
-            (each, connection.ops.get_db_converters(each) + each.get_db_converters(connection))
-            for each in columns
+            (column, operations.get_db_converters(column) + column.get_db_converters(connection))
+            for column in columns
         ]
 
-    def _pk(self, key: Row, converters: list[tuple[Any, list[Any]]]) -> Any:
-        connection, values = connections[self.alias], list(key)
-        # Raw SQL, or the model before a migration, may have stored what the field cannot read.
-        for at, (column, functions) in enumerate(converters[: len(key)]):
+    def _convert_pk(self, key: Row, converters: list[tuple[Any, list[Any]]]) -> Any:
+        """Convert a stored primary key to its Python value.
+
+        A value that can't be converted is returned as stored. Such a value may have been written
+        by raw SQL or by an earlier version of the model.
+        """
+        connection = connections[self.alias]
+        values = list(key)
+        for position, (column, functions) in enumerate(converters[: len(key)]):
             with suppress(ValueError, TypeError, AttributeError, ArithmeticError, ValidationError):
-                value = values[at]
+                value = values[position]
                 for function in functions:
                     value = function(value, column, connection)
-                values[at] = values[at] if value is None else value
+                if value is not None:
+                    values[position] = value
         return values[0] if len(values) == 1 else tuple(values)

@@ -1,7 +1,7 @@
-"""`watch()`: an iterator over a model's changes, which reads them from this machine's database.
+"""Implements `watch()`, which iterates over a model's changes by reading the local database.
 
-The cluster knows nothing of a single watcher. All watchers of a table share one subscription, for
-which changes are kept for `RETENTION_MS`. So no watcher can delay a write.
+The cluster doesn't track individual watchers. All watchers of a table share one subscription, which
+retains changes for `RETENTION_MS`. A slow watcher therefore can't delay writes.
 """
 
 from __future__ import annotations
@@ -31,11 +31,13 @@ if TYPE_CHECKING:
     from django.db.models import Model
 
 BATCH = 500
-LOOK_S = 1.0
-"""A watcher that nothing wakes looks at its subscription this often."""
-RENEWAL_TIMEOUT_S, RENEWAL_PAUSE_S = 1.0, 60.0
-"""Reading needs no majority, so a renewal waits briefly, and is tried again after the pause."""
-_renew_at: dict[Source, float] = {}
+CHECK_INTERVAL_S = 1.0
+"""Interval at which a waiting watcher checks its subscription if the poller doesn't wake it."""
+RENEWAL_TIMEOUT_S = 1.0
+"""Timeout for renewing a subscription. It is short because reads must work without a majority."""
+RENEWAL_PAUSE_S = 60.0
+"""Minimum interval between attempts to renew a subscription."""
+_next_renewal_at: dict[Source, float] = {}
 
 
 def watch(
@@ -45,16 +47,20 @@ def watch(
     timeout: float | None = None,
     using: str | None = None,
 ) -> Watch:
-    """Return an iterator over the committed changes of a model's rows, in log order.
+    """Return an iterator over the committed changes to a model's rows, in log order.
 
-    It begins after the log index `after`, or else with the first change that this machine does not
-    show yet. It ends when no change has come for `timeout` seconds, and can then be used again.
+    Iteration starts after the log index `after` or, by default, with the first change that this
+    machine has not yet applied. It stops when no change has arrived for `timeout` seconds, and can
+    be resumed by iterating again.
     """
     if after is not None and (type(after) is not int or not 0 <= after < 2**62):
-        raise ValueError(f"after={after!r} is no log index. Give an int, such as Watch.index.")
+        raise ValueError(f"'after' must be a log index, such as Watch.index, not {after!r}.")
     if timeout is not None and not timeout >= 0:
-        raise ValueError(f"timeout={timeout!r} is no number of seconds. Give 0 or more, or None.")
-    # The router may answer otherwise later, as when a response streams outside of its shard.
+        raise ValueError(
+            f"'timeout' must be a non-negative number of seconds or None, not {timeout!r}."
+        )
+    # Resolve the database now, because the router may choose a different one later, for example
+    # when a streaming response is consumed outside its shard.
     source = Source(model, Source(model, using).alias)
     return Watch(source, after, math.inf if timeout is None else timeout)
 
@@ -71,24 +77,26 @@ async def awatch(
 
 
 class Watch:
-    """The changes of one model, for `for` and `async for`. It holds nothing that needs closing."""
+    """A synchronous and asynchronous iterator over a model's changes. It needn't be closed."""
 
     def __init__(self, source: Source, after: int | None, timeout_s: float) -> None:
         self._source = source
         self._alias = source.alias
         self._timeout_s = timeout_s
-        self._read: deque[tuple[Change, Position]] = deque()
+        self._buffer: deque[tuple[Change, Position]] = deque()
         source.check()
-        self._keep_subscribed()
-        self._history = source.history()
-        applied = source.state().applied_index
-        if after is not None and after > applied:
-            self._check_exists(after)
-        self._position = Position(1 + (applied if after is None else after))
+        self._ensure_subscribed()
+        self._log_identity = source.log_identity()
+        applied_index = source.state().applied_index
+        if after is None:
+            after = applied_index
+        elif after > applied_index:
+            self._check_index_exists(after)
+        self._position = Position(after + 1)
 
     @property
     def index(self) -> int:
-        """The log index up to which all changes have been yielded. Give it as `after` to go on."""
+        """The log index up to which all changes were yielded. Pass it as `after` to resume."""
         return self._position.log_index - 1
 
     def __iter__(self) -> Self:
@@ -96,95 +104,109 @@ class Watch:
 
     def __next__(self) -> Change:
         deadline = time.monotonic() + self._timeout_s
-        while not (self._read or self._fetch()):
-            if (left_s := deadline - time.monotonic()) <= 0:
+        while not self._buffer:
+            changes, applied_index = self._read_changes(self._position)
+            self._add_to_buffer(changes, applied_index)
+            if self._buffer:
+                break
+            remaining_s = deadline - time.monotonic()
+            if remaining_s <= 0:
                 raise StopIteration
             with self._waiting() as changed:
-                wait([changed], min(left_s, LOOK_S))
-        return self._take()
+                wait([changed], min(remaining_s, CHECK_INTERVAL_S))
+        return self._pop_change()
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> Change:
         deadline = time.monotonic() + self._timeout_s
-        while not self._read:
-            # If the task is cancelled, the thread goes on. So only this task changes the position.
-            self._note(*await sync_to_async(self._look)(self._position))
-            if self._read:
+        while not self._buffer:
+            # The thread keeps running if this task is cancelled, so it must not update the
+            # position. Only the task itself does that.
+            changes, applied_index = await sync_to_async(self._read_changes)(self._position)
+            self._add_to_buffer(changes, applied_index)
+            if self._buffer:
                 break
-            if (left_s := deadline - time.monotonic()) <= 0:
+            remaining_s = deadline - time.monotonic()
+            if remaining_s <= 0:
                 raise StopAsyncIteration
             with self._waiting() as changed:
-                await asyncio.wait([asyncio.wrap_future(changed)], timeout=min(left_s, LOOK_S))
-        return self._take()
+                await asyncio.wait(
+                    [asyncio.wrap_future(changed)], timeout=min(remaining_s, CHECK_INTERVAL_S)
+                )
+        return self._pop_change()
 
-    def _take(self) -> Change:
-        change, self._position = self._read.popleft()
+    def _pop_change(self) -> Change:
+        change, self._position = self._buffer.popleft()
         return change
 
     def _waiting(self) -> AbstractContextManager[Future[None]]:
         return poller.waiting(self._alias, self._source.table, self._position.log_index)
 
-    def _fetch(self) -> bool:
-        self._note(*self._look(self._position))
-        return bool(self._read)
-
-    def _note(self, changes: list[tuple[Change, Position]], applied: int) -> None:
-        self._read.extend(changes)
+    def _add_to_buffer(self, changes: list[tuple[Change, Position]], applied_index: int) -> None:
+        """Buffer the changes or, if there are none, advance the position past `applied_index`."""
+        self._buffer.extend(changes)
         if not changes:
-            self._position = max(self._position, Position(applied + 1))
+            self._position = max(self._position, Position(applied_index + 1))
 
-    def _look(self, start: Position) -> tuple[list[tuple[Change, Position]], int]:
-        """Return the next changes, and an index that the database had applied before that."""
+    def _read_changes(self, start: Position) -> tuple[list[tuple[Change, Position]], int]:
+        """Return the next changes, and the database's applied index from just before the read."""
         if self._is_in_transaction():
             raise TransactionManagementError(
-                "A transaction sees no new changes. Iterate over watch() outside of atomic()."
+                "New changes are not visible inside a transaction. Iterate over watch() outside of "
+                "atomic()."
             )
-        self._keep_subscribed()
+        self._ensure_subscribed()
         source = self._source
-        applied = source.state().applied_index
+        applied_index = source.state().applied_index
         changes = source.read(start, BATCH)
-        # Read last, the subscription shows whether changes were deleted before they were read.
-        kept = source.subscription(WATCHERS)
-        if source.history() != self._history:
+        # Read the subscription last, to detect changes that were pruned before they could be read.
+        subscription = source.subscription(WATCHERS)
+        if source.log_identity() != self._log_identity:
             raise ChangesLost(
-                f"The database {self._alias!r} was replaced while {source} was watched, and may "
-                "have gone back. Call watch() without `after`, and then read the rows anew."
+                f"The database {self._alias!r} was replaced while {source} was being watched, and "
+                "may have reverted to an earlier state. Call watch() without 'after', then reload "
+                "the rows."
             )
-        if kept is None or not kept.until_ms or start < kept.position:
+        if subscription is None or not subscription.until_ms or start < subscription.position:
             raise ChangesLost(
-                f"Some changes of {source} after entry {start.log_index - 1} are not known. They "
-                f"are recorded from the first watch() on, and kept for {RETENTION_MS // 60_000} "
-                "minutes. Call watch() without `after`, and then read the rows anew."
+                f"Some changes to {source} after log index {start.log_index - 1} are not "
+                "available. Changes are recorded only from the first watch() call onward, and are "
+                f"kept for {RETENTION_MS // 60_000} minutes. Call watch() without 'after', then reload "
+                "the rows."
             )
-        return changes, applied
+        return changes, applied_index
 
     def _is_in_transaction(self) -> bool:
         connection = connections[self._alias]
         if blocks := connection.atomic_blocks:
-            # Django makes the same exception for `atomic(durable=True)`.
+            # Ignore the blocks opened by `TestCase`, as Django does for `atomic(durable=True)`.
             return not getattr(blocks[-1], "_from_testcase", False)
         return not connection.get_autocommit()
 
-    def _keep_subscribed(self) -> None:
+    def _ensure_subscribed(self) -> None:
         source = self._source
-        found = source.subscription(WATCHERS)
-        if found is None or not found.covers(source.parents):
+        subscription = source.subscription(WATCHERS)
+        if subscription is None or not subscription.covers(source.parents):
             source.subscribe(WATCHERS)
-        elif time.monotonic() >= _renew_at.get(source, 0.0) and source.is_due(found):
-            _renew_at[source] = time.monotonic() + RENEWAL_PAUSE_S
+            return
+        may_renew = time.monotonic() >= _next_renewal_at.get(source, 0.0)
+        if may_renew and source.needs_renewal(subscription):
+            _next_renewal_at[source] = time.monotonic() + RENEWAL_PAUSE_S
             with suppress(OperationalError):
                 source.subscribe(WATCHERS, timeout_s=RENEWAL_TIMEOUT_S)
 
-    def _check_exists(self, index: int) -> None:
-        """Refuse an index that is ahead of the cluster, and not only of this machine."""
+    def _check_index_exists(self, index: int) -> None:
+        """Raise `ChangesLost` if `index` is ahead of the whole cluster, not just this machine."""
         try:
-            last = replication_of(connections[self._alias]).proposer.refresh(RENEWAL_TIMEOUT_S)
+            proposer = replication_of(connections[self._alias]).proposer
+            last_index = proposer.refresh(RENEWAL_TIMEOUT_S)
         except ClusterUnavailable:
             return
-        if index > last:
+        if index > last_index:
             raise ChangesLost(
-                f"The log of the database {self._alias!r} ends at entry {last}, so {index} is an "
-                "index of another one. Call watch() without `after`, and then read the rows anew."
+                f"The log of the database {self._alias!r} ends at index {last_index}, so index "
+                f"{index} must belong to a different log. Call watch() without 'after', then "
+                "reload the rows."
             )

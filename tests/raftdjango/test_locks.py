@@ -99,7 +99,7 @@ class TestQueue(TransactionTestCase):
         first = place()
         LockPlace.objects.update(renewed_ms=F("renewed_ms") + 10**9)
         second = place()
-        seen = second._places().order_by("token").first()
+        seen = second._slots().order_by("token").first()
         first.renew()
         assert not second._remove_if_expired(seen)
         assert not second.is_first()
@@ -143,7 +143,7 @@ class TestQueue(TransactionTestCase):
     def test_what_would_run_too_late_is_refused(self) -> None:
         async def report() -> None: ...
 
-        with pytest.raises(TypeError, match="after the lock is given back"):
+        with pytest.raises(TypeError, match="after the lock is released"):
             lock("report")(report)
 
     def test_tokens_grow_over_a_restore(self) -> None:
@@ -156,12 +156,17 @@ class TestQueue(TransactionTestCase):
 
     def test_a_lock_cannot_be_taken_inside_a_block(self) -> None:
         with transaction.atomic():
-            with pytest.raises(transaction.TransactionManagementError, match="Take the lock first"):
+            with pytest.raises(
+                transaction.TransactionManagementError, match="Acquire the lock first"
+            ):
                 with lock("report"):
                     pass
 
     def test_needs_a_replicated_database(self) -> None:
-        with pytest.raises(ValueError, match="'plain' is none"), lock("report", using="plain"):
+        with (
+            pytest.raises(ValueError, match="'plain' is not replicated"),
+            lock("report", using="plain"),
+        ):
             pass
 
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from django.core.management.base import BaseCommand, CommandError
 from django.db import connections
 
-from raftdjango.locks import database_of_locks
+from raftdjango.locks import lock_database_alias
 from raftdjango.models import JobRun
 from raftdjango.ops.cron.job_process import run_program
 from raftdjango.ops.cron.jobs import NOT_RUN, Job, JobNotRun
@@ -83,7 +83,7 @@ def _interval_s(text: str) -> int:
 
 def _check_database() -> None:
     try:
-        alias = database_of_locks()
+        alias = lock_database_alias()
     except ValueError:
         raise CommandError(
             "raftonce needs a replicated database. If 'default' is not replicated, add "

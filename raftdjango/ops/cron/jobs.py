@@ -22,7 +22,7 @@ from django.db import Error
 
 from raftdjango.conf import get_settings
 from raftdjango.exceptions import CommitUncertain, LockLost, LockNotAcquired, ReplicationError
-from raftdjango.locks import LEASE_S, database_of_locks, lock
+from raftdjango.locks import LEASE_S, lock, lock_database_alias
 from raftdjango.models import JobRun
 from raftdjango.transaction import atomic_retry
 
@@ -52,7 +52,7 @@ class Job:
         self._name = name
         self._tolerance_ms = int(interval_s * 1000 / 2)
         self._warn = warn
-        self._using = database_of_locks()
+        self._using = lock_database_alias()
 
     def run_once(self, started_at: float, work: Callable[[], int]) -> int | None:
         """Return the exit status of `work`, or None if the due time has already been claimed."""

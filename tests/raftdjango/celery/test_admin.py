@@ -49,7 +49,7 @@ class TestAdmin(TestCase):
         other.post("/admin/raftdjango_celery/message/", form)
         assert [message.error for message in Message.objects.all()] == ["one", "other"]
         page = self.client.post("/admin/raftdjango_celery/message/", form, follow=True)
-        self.assertContains(page, "will try 1 task again")
+        self.assertContains(page, "will try to send 1 task again")
         assert [message.error for message in Message.objects.all()] == ["", "other"]
 
 

@@ -18,7 +18,7 @@ from kombu.exceptions import OperationalError
 from raftdjango.celery import changes, on_change
 from raftdjango.celery.models import Message
 from raftdjango.celery.outbox import Delivery, deliver
-from raftdjango.celery.subscribing import Upkeep, subscribe_after_migrate
+from raftdjango.celery.subscribing import SubscriptionMaintainer, subscribe_after_migrate
 from raftdjango.consistency import last_write
 from raftdjango.events.sources import Source
 from raftdjango.exceptions import ClusterUnavailable
@@ -44,7 +44,7 @@ def takes_nothing() -> None:
 class Listening:
     def listen(self: Any, *models: Any, **options: Any) -> None:
         """Declare the task `changed` for this test, and collect its arguments in `got`."""
-        self.addCleanup(changes.declared.clear)
+        self.addCleanup(changes.declared_listeners.clear)
         self.sent, self.got = Sent(self), []
         self.sent.before = lambda message: self.got.append(message.body[1])
         on_change(*models, **options)(changed)
@@ -155,11 +155,11 @@ class TestOnChange(Listening, TransactionTestCase):
     def test_changes_wait_for_a_scheduler_that_knows_their_task(self) -> None:
         self.listen(Tag)
         Tag.objects.create(slug="a")
-        changes.declared.clear()
+        changes.declared_listeners.clear()
         subscribe_after_migrate("default")
         with self.assertLogs(LOGGER) as logs:
-            Upkeep("default").run()
-        assert f"wait for the task {changed.name}" in logs.output[0]
+            SubscriptionMaintainer("default").run()
+        assert f"are waiting for the task {changed.name}" in logs.output[0]
         assert deliver("default") == 0
         on_change(Tag)(changed)
         assert deliver("default") == 1
@@ -176,7 +176,7 @@ class TestOnChange(Listening, TransactionTestCase):
             )
             task_unknown.send(None, message=message, name=changed.name, id=self.sent.ids[0])
         assert (Message.objects.count(), deliver("default")) == (1, 0)
-        Upkeep("default").run()
+        SubscriptionMaintainer("default").run()
         assert deliver("default") == 1
         assert (self.got[1], self.sent.ids[1]) == (self.got[0], self.sent.ids[0])
 
@@ -203,8 +203,8 @@ class TestOnChange(Listening, TransactionTestCase):
             self.listen(Tag)
         Tag.objects.create(slug="missed")
         with self.assertLogs(LOGGER) as logs:
-            Upkeep("default").run()
-        assert "has missed the changes of backend.Tag" in logs.output[0]
+            SubscriptionMaintainer("default").run()
+        assert "has missed the changes to backend.Tag" in logs.output[0]
         deliver("default")
         assert [(each["action"], each["pk"]) for each in self.got] == [("reset", None)]
 
@@ -213,29 +213,29 @@ class TestOnChange(Listening, TransactionTestCase):
             self.listen(Tag)
         indexes = [Source(Tag).state().applied_index]
         for _ in range(2):
-            assert Upkeep("default").run()
+            assert SubscriptionMaintainer("default").run()
             indexes.append(Source(Tag).state().applied_index)
         assert indexes[0] < indexes[1] == indexes[2]
 
     def test_a_task_that_cannot_be_subscribed_is_named_once(self) -> None:
-        self.addCleanup(changes.declared.clear)
+        self.addCleanup(changes.declared_listeners.clear)
         on_change(Tag, using="plain")(changed)
         on_change(Tag)(changed)
-        upkeep = Upkeep("default")
+        maintainer = SubscriptionMaintainer("default")
         with (
             patch.object(Source, "state", return_value=AppliedState(format_version=8)),
             self.assertLogs(LOGGER) as logs,
         ):
-            assert not upkeep.run()
-            assert not upkeep.run()
+            assert not maintainer.run()
+            assert not maintainer.run()
         plain, early = logs.output
-        assert "which is not replicated" in plain
+        assert "'plain' is not replicated" in plain
         assert "until all nodes run this release" in early
         assert Source(Tag).subscription(changed.name) is None
 
 
 def test_the_decorator_says_what_it_needs() -> None:
-    with pytest.raises(TypeError, match="needs a model"):
+    with pytest.raises(TypeError, match="requires at least one model"):
         on_change()
     with pytest.raises(TypeError, match="has no table"):
         on_change(changed)

@@ -53,7 +53,7 @@ class TestDueTimes:
         assert times(found, NOON + MINUTE) == [
             NOON + timedelta(seconds=seconds) for seconds in (20, 40, 60)
         ]
-        found.was_sent(NOON + timedelta(seconds=20))
+        found.mark_sent(NOON + timedelta(seconds=20))
         assert found.next_due == NOON + timedelta(seconds=40)
 
     def test_a_crontab_is_due_at_each_matching_time(self) -> None:
@@ -88,7 +88,7 @@ class TestDueTimes:
     def test_an_expired_entry_is_not_due(self) -> None:
         found = entry(interval=every(1, "minutes"), expires=NOON + 3 * MINUTE)
         assert times(found, NOON + HOUR) == [NOON + MINUTE, NOON + 2 * MINUTE]
-        found.was_sent(NOON + 2 * MINUTE)
+        found.mark_sent(NOON + 2 * MINUTE)
         assert found.next_due is None
 
     def test_a_one_off_task_is_due_once(self) -> None:
@@ -96,7 +96,7 @@ class TestDueTimes:
         found = entry(last=None, clocked=clocked, one_off=True)
         assert times(found, NOON) == []
         assert times(found, NOON + DAY) == [NOON + HOUR]
-        found.was_sent(NOON + HOUR)
+        found.mark_sent(NOON + HOUR)
         assert found.next_due is None
         assert len(times(entry(last=None, interval=every(1), one_off=True), NOON + DAY)) == 1
 
@@ -105,7 +105,7 @@ class TestDueTimes:
         # Only some versions of Celery refuse the 30th of February themselves.
         found.schedule.month_of_year, found.schedule.day_of_month = {2}, {30}
         assert found.next_due is None
-        assert "never runs" in caplog.text
+        assert "will never run" in caplog.text
 
     def test_a_long_outage_takes_few_steps(self) -> None:
         for fields, latest in (

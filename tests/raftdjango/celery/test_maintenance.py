@@ -48,5 +48,7 @@ def test_a_difference_is_told_with_its_database():
         return 9, [("n2", ["shop_item"] * (alias == "other"), "")]
 
     with patch.object(tasks, "compare_members", compare):
-        with pytest.raises(tasks.DatabasesDiffer, match=r"shop_item of other\..*verify --all$"):
+        with pytest.raises(
+            tasks.DatabasesDiffer, match=r"'other' has diverged.*: shop_item\..*verify --all$"
+        ):
             tasks.verify.run()

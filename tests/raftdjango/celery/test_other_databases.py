@@ -53,7 +53,7 @@ def test_a_lock_names_a_database_that_lacks_its_tables(bare, settings) -> None:
     with pytest.raises(OperationalError, match="migrate raftdjango --database other"):
         lock("a", using="other").__enter__()
     settings.DATABASE_ROUTERS = [OnlyDefault()]
-    with pytest.raises(OperationalError, match=r"'other' has none\. Leave out using"):
+    with pytest.raises(OperationalError, match=r"database 'other'\. Omit the 'using'"):
         lock("a", using="other").__enter__()
     with lock("a"):
         pass
@@ -61,6 +61,6 @@ def test_a_lock_names_a_database_that_lacks_its_tables(bare, settings) -> None:
 
 def test_watching_a_database_that_never_has_the_model_is_refused(bare, settings) -> None:
     settings.DATABASE_ROUTERS = [OnlyDefault()]
-    with pytest.raises(ImproperlyConfigured, match="out of the database 'other'"):
+    with pytest.raises(ImproperlyConfigured, match="excludes the model from the database 'other'"):
         watch(Group, using="other")
     assert list(watch(Group, timeout=0)) == []

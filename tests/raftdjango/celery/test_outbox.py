@@ -396,7 +396,7 @@ class TestBrokerTrouble(SchedulerCase):
             wait_until(lambda: (scheduler.tick(), condition())[1], what)
 
         tick_until(lambda: blocked.is_set() and log.output, "a warning")
-        assert "has not answered" in log.output[0]
+        assert "has not responded" in log.output[0]
         Message.objects.filter(task_id=cancelled).delete()
         renewed = LockPlace.objects.get().renewed_ms
         with self.later(121):

@@ -48,4 +48,4 @@ def test_without_a_leader_the_task_runs_with_a_warning(caplog) -> None:
     ):
         get_settings().commit_timeout_s = 0.05
         start_task(ahead_by=1)
-    assert ["runs on old data" in message for message in caplog.messages] == [True, True]
+    assert ["may read stale data" in message for message in caplog.messages] == [True, True]

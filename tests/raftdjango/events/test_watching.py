@@ -189,7 +189,7 @@ class TestAsInProduction(InEveryMode, TransactionTestCase):
         assert (told(here), told(there)) == ([], [("insert", "a")])
 
     def test_a_change_wakes_all_who_wait(self) -> None:
-        self.enterContext(patch("raftdjango.events.watching.LOOK_S", 10 * TIMEOUT_S))
+        self.enterContext(patch("raftdjango.events.watching.CHECK_INTERVAL_S", 10 * TIMEOUT_S))
         index, got = watch(Tag).index, []
 
         def wait() -> None:
@@ -235,11 +235,11 @@ class TestAsInProduction(InEveryMode, TransactionTestCase):
             with pytest.raises(TypeError, match="has no table"):
                 watch(model)  # type: ignore[arg-type]
         for options in ({"after": "7"}, {"after": -1}, {"after": 2**64}, {"timeout": -1}):
-            with pytest.raises(ValueError, match="is no"):
+            with pytest.raises(ValueError, match="must be a"):
                 watch(Tag, **options)  # type: ignore[arg-type]
         with pytest.raises(ImproperlyConfigured, match="not replicated"):
             watch(Tag, using="plain")
-        with pytest.raises(ChangesLost, match="an index of another"):
+        with pytest.raises(ChangesLost, match="belong to a different log"):
             watch(Tag, after=10**9)
         execute("CREATE VIEW backend_venue AS SELECT 1 AS id")
         self.addCleanup(execute, "DROP VIEW backend_venue")

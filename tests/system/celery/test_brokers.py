@@ -62,7 +62,7 @@ def test_a_disk_alarm(machine: Machines) -> None:
     wait_until(lambda: machine.runs("before the alarm"), "a task")
     machine.broker.control("set_disk_free_limit", "1000000GB")
     machine.call("n1", "every", 1, "often")
-    wait_for_log(machine, "has not answered")
+    wait_for_log(machine, "has not responded")
     wait_until(lambda: len(machine.call("n1", "outbox")) >= 7, "due times in the outbox")
     machine.call("n1", "switch_off", "often")
     waiting = len(machine.call("n1", "outbox"))

@@ -9,7 +9,7 @@ from django.db import connection, transaction
 
 from raftdjango.consistency import at_least, bounded, last_write, linearizable
 from raftdjango.events import Watch, watch
-from raftdjango.locks import leads, lock
+from raftdjango.locks import is_leader, lock
 from raftdjango.transaction import atomic_retry
 from tests.support.project.models import Item, Tag
 from tests.support.waiting import TIMEOUT_S
@@ -78,4 +78,4 @@ def create_tag(name: str) -> None:
 
 
 def does_lead() -> bool:
-    return leads()
+    return is_leader()

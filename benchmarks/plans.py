@@ -36,7 +36,7 @@ WAYS: dict[str, dict[str, dict[str, Any]]] = {
     "create": {"unexecuted": {}, "rows": NEVER_BLIND},
     "save": {"by key": {}, "by condition": NO_KEY, "rows": NEVER_BLIND},
     "delete": {"counted": {}, "rows": NEVER_BLIND},
-    "insert": {"pieces": {}, "rows": {f"{BACKEND}.large_inserts.PIECES_MIN": 10**9}},
+    "insert": {"pieces": {}, "rows": {f"{BACKEND}.large_inserts.CHUNKS_MIN": 10**9}},
 }
 """For each kind of write its ways, and what the caller patches to take them."""
 CASES = [

@@ -11,7 +11,7 @@ from typing import Any
 from django.apps import apps
 from django.db.models.fields.related_lookups import RelatedExact, RelatedIn
 
-from raftdjango.backends.sqlite3.shard_limits import check_homes, homes_of
+from raftdjango.backends.sqlite3.shard_limits import check_same_shard, shards_of_objects
 from raftdjango.shards.databases import is_sharded
 
 
@@ -19,13 +19,13 @@ class _InOneShard:
     _homes: dict[str, str]
 
     def as_sql(self, compiler: Any, connection: Any) -> Any:
-        check_homes(self._homes, connection.alias)
+        check_same_shard(self._homes, connection.alias)
         return super().as_sql(compiler, connection)  # type: ignore[misc]
 
 
 class ShardExact(_InOneShard, RelatedExact):
     def get_prep_lookup(self) -> Any:
-        self._homes = homes_of([self.rhs])
+        self._homes = shards_of_objects([self.rhs])
         return super().get_prep_lookup()
 
 
@@ -34,7 +34,7 @@ class ShardIn(_InOneShard, RelatedIn):
         self._homes = {}
         if self.rhs_is_direct_value():
             self.rhs = list(self.rhs)
-            self._homes = homes_of(self.rhs)
+            self._homes = shards_of_objects(self.rhs)
         return super().get_prep_lookup()
 
 

@@ -155,7 +155,7 @@ class CommitterUnderTest(committer.Committer):
 
     def _prepare_capture(self) -> None:
         self.start_writing()
-        self.local.capture.forget_statements()
+        self.local.capture.invalidate_statement_cache()
         if self._outermost() is None:  # A block without a savepoint needs one to be rolled back to.
             self._savepoint(Kind.SAVEPOINT, SAVEPOINT)
             self._owner = self.django.wrapper.atomic_blocks[self._test_case_blocks()]
@@ -230,7 +230,7 @@ class CommitterUnderTest(committer.Committer):
     def _try_single(self, statement: UserStatement) -> IntegrityError | None:
         failure = None
         self.start_writing()
-        self.local.capture.forget_statements()
+        self.local.capture.invalidate_statement_cache()
         self._savepoint(Kind.SAVEPOINT, SAVEPOINT)
         try:
             try:

@@ -1,8 +1,8 @@
-"""Recognises the large UPDATEs and DELETEs of a migration that every node can execute itself.
+"""Detect large UPDATE and DELETE statements in migrations that can be replicated as SQL.
 
-Millions of changed rows fit into no entry, so such a statement is replicated as SQL, like the
-migration's DDL. Only a statement that looks at each row of one table on its own qualifies. Its
-effect cannot depend on the order in which a node's query plan visits the rows.
+Millions of changed rows do not fit in a log entry, so such a statement is executed on every node,
+like the migration's DDL. A statement qualifies only if it processes each row of a single table
+independently, so that its effect does not depend on the order in which a node visits the rows.
 """
 
 from __future__ import annotations
@@ -20,106 +20,141 @@ if TYPE_CHECKING:
     from raftdjango.sql.tokenizer import Token
 
 ROWS_MIN = 10_000
-"""A statement that changes fewer rows is captured like any other."""
-_BEYOND_THE_ROW = frozenset({"SELECT", "VALUES", "FROM", "LIMIT", "RETURNING", "MATCH"})
-_BY_ORDER = frozenset(
+"""Minimum number of rows for a statement to count as a backfill. Smaller changes are captured."""
+_DISQUALIFYING_KEYWORDS = frozenset({"SELECT", "VALUES", "FROM", "LIMIT", "RETURNING", "MATCH"})
+_ORDER_DEPENDENT_NAMES = frozenset(
     {"random", "randomblob", "rand", "uuidv4", "uuidv7", "rowid", "oid", "_rowid_"}
 )
-"""Random numbers are drawn in the order of the visits, and nodes may number rows differently."""
+"""Functions and columns whose value for a given row can differ between nodes.
+
+Random numbers depend on the order in which rows are visited, and nodes may assign different rowids.
+"""
 _COLLATIONS = frozenset({"binary", "nocase", "rtrim"})
 _OPERATORS = frozenset({"like", "glob", "regexp"})
-"""SQLite calls the functions of these names."""
+"""Operators that SQLite implements by calling the function of the same name."""
 
 
 class _Change(NamedTuple):
-    """What the text of a qualifying statement says."""
+    """A parsed UPDATE or DELETE that processes each row independently."""
 
     table: str
-    assigned: frozenset[str]
+    assigned_columns: frozenset[str]
+    """The lowercase names of the assigned columns."""
     calls: frozenset[str]
-    """The functions and collations that it may use. These and the columns are in lower case."""
+    """The lowercase names of the functions and collations that the statement may use."""
     count_sql: str
-    """A query for the number of its rows, up to a limit that is the last parameter."""
-    skipped: int
-    """How many of the statement's parameters come before its condition."""
+    """A query that counts the matching rows, up to a limit given as the last parameter."""
+    set_parameter_count: int
+    """The number of parameters that precede the WHERE clause."""
 
 
 def is_backfill(local: LocalTransaction, statement: UserStatement) -> bool:
-    """Return whether a migration's write is large, and has the same effect on every node."""
-    params, capture, connection = statement.params, local.capture, local.connection
+    """Return whether a write in a migration is large and has the same effect on every node."""
+    params = statement.params
     if statement.many or not isinstance(params, tuple | list | None):
         return False
     change = _parse(statement.driver_sql())
-    if change is None or capture.foreign_keys_enabled():
+    if change is None or local.capture.foreign_keys_enabled():
         return False
-    spec = local.spec(change.table)
-    if spec is None or spec.resolves_conflicts or spec.name.lower() in capture.project.tables:
+    if not _table_qualifies(local, change) or _uses_overridden_functions(local, change):
         return False
-    # Whether a unique constraint fails depends on the order of the rows.
-    unique = {spec.table.columns[at].lower() for at in spec.unique_columns}
-    if (
-        unique & change.assigned
-        or spec.name in capture.project.uncaptured
-        or connection.overrides(change.calls | _COLLATIONS)
-        or ("like" in change.calls and connection.is_customised)
-    ):
-        return False
-    found = 0
+    row_count = 0
     with local.trial():
-        parameters = (*(params or ())[change.skipped :], ROWS_MIN)
-        ((found,),) = connection.rows(change.count_sql, parameters)
-    return bool(found >= ROWS_MIN)
+        where_parameters = (params or ())[change.set_parameter_count :]
+        ((row_count,),) = local.connection.rows(change.count_sql, (*where_parameters, ROWS_MIN))
+    return bool(row_count >= ROWS_MIN)
+
+
+def _table_qualifies(local: LocalTransaction, change: _Change) -> bool:
+    spec = local.spec(change.table)
+    if spec is None or spec.resolves_conflicts:
+        return False
+    project = local.capture.project
+    if spec.name.lower() in project.tables or spec.name in project.uncaptured:
+        return False
+    # A unique constraint violation can depend on the order of the rows.
+    unique_columns = {spec.table.columns[position].lower() for position in spec.unique_columns}
+    return unique_columns.isdisjoint(change.assigned_columns)
+
+
+def _uses_overridden_functions(local: LocalTransaction, change: _Change) -> bool:
+    """Return whether a function or collation may behave differently here than in the applier."""
+    connection = local.connection
+    if connection.overrides(change.calls | _COLLATIONS):
+        return True
+    return "like" in change.calls and connection.is_customised
 
 
 @lru_cache(maxsize=256)
 def _parse(sql: str) -> _Change | None:
-    """Read `UPDATE table SET ... [WHERE ...]` or `DELETE FROM table [WHERE ...]`."""
-    tokens = [token for token in tokenize(sql) if token.symbol != ";"]
-    match [token.symbol for token in tokens[:3]], tokens:
-        case ["UPDATE", _, "SET"], [_, table, *rest]:
-            pass
-        case ["DELETE", "FROM", _], [_, _, table, *rest] if not rest or rest[0].symbol == "WHERE":
-            pass
-        case _:
-            return None
+    """Parse `UPDATE table SET ... [WHERE ...]` or `DELETE FROM table [WHERE ...]`."""
+    parts = _split_at_table(sql)
+    if parts is None:
+        return None
+    table, rest = parts
     names = frozenset(token.unquoted.lower() for token in rest if token.is_identifier)
-    if (
-        names & _BY_ORDER
-        or nondeterminism_reason(sql)
-        or not all(map(_stays_in_row, pairwise(rest)))
-    ):
+    if not _is_order_independent(sql, rest, names):
         return None
-    where = next((at for at, token in enumerate(rest) if token.symbol == "WHERE"), len(rest))
-    assigned = _assigned(rest[:where])
-    if assigned is None:
+    set_tokens, where_tokens = _split_at_where(rest)
+    assigned_columns = _assigned_columns(set_tokens)
+    if assigned_columns is None:
         return None
-    condition = sql[rest[where].start : rest[-1].end] if rest[where:] else ""
+    condition = sql[where_tokens[0].start : where_tokens[-1].end] if where_tokens else ""
     called = (names & _OPERATORS).union(
         token.unquoted.lower() for token, _ in functions_and_collations(sql)
     )
     return _Change(
-        table.unquoted,
-        assigned,
-        called - PINNED_FUNCTIONS,  # The entry gives these the same time on every node.
-        f"SELECT count(*) FROM (SELECT 1 FROM {table.text} {condition} LIMIT ?)",
-        sum(token.kind is TokenKind.PARAMETER for token in rest[:where]),
+        table=table.unquoted,
+        assigned_columns=assigned_columns,
+        calls=called
+        - PINNED_FUNCTIONS,  # Pinned functions use the entry's time on every node.
+        count_sql=f"SELECT count(*) FROM (SELECT 1 FROM {table.text} {condition} LIMIT ?)",
+        set_parameter_count=sum(token.kind is TokenKind.PARAMETER for token in set_tokens),
     )
 
 
-def _stays_in_row(pair: tuple[Token, Token]) -> bool:
-    before, token = pair
-    names_table = before.symbol == "IN" and token.symbol != "("
-    is_numbered = token.kind is TokenKind.PARAMETER and token.text != "?"
-    return not (names_table or is_numbered or token.symbol in _BEYOND_THE_ROW)
+def _split_at_table(sql: str) -> tuple[Token, list[Token]] | None:
+    """Return the table name of a simple UPDATE or DELETE, and the tokens that follow it."""
+    tokens = [token for token in tokenize(sql) if token.symbol != ";"]
+    match [token.symbol for token in tokens[:3]], tokens:
+        case ["UPDATE", _, "SET"], [_, table, *rest]:
+            return table, rest
+        case ["DELETE", "FROM", _], [_, _, table, *rest] if not rest or rest[0].symbol == "WHERE":
+            return table, rest
+        case _:
+            return None
 
 
-def _assigned(tokens: list[Token]) -> frozenset[str] | None:
-    """Return the columns of a SET clause, or None if it assigns several at once."""
-    columns, depth = set(), 0
-    for before, token in pairwise([NO_TOKEN, *tokens]):
-        if not depth and before.symbol in {"SET", ","}:
+def _split_at_where(tokens: list[Token]) -> tuple[list[Token], list[Token]]:
+    for index, token in enumerate(tokens):
+        if token.symbol == "WHERE":
+            return tokens[:index], tokens[index:]
+    return tokens, []
+
+
+def _is_order_independent(sql: str, tokens: list[Token], names: frozenset[str]) -> bool:
+    if names & _ORDER_DEPENDENT_NAMES or nondeterminism_reason(sql):
+        return False
+    return all(_is_allowed_token(previous, token) for previous, token in pairwise(tokens))
+
+
+def _is_allowed_token(previous: Token, token: Token) -> bool:
+    is_table_name = previous.symbol == "IN" and token.symbol != "("
+    is_named_or_numbered = token.kind is TokenKind.PARAMETER and token.text != "?"
+    return not (is_table_name or is_named_or_numbered or token.symbol in _DISQUALIFYING_KEYWORDS)
+
+
+def _assigned_columns(tokens: list[Token]) -> frozenset[str] | None:
+    """Return the columns of a SET clause, or None if it uses the `(a, b) = ...` form."""
+    columns = set()
+    depth = 0
+    for previous, token in pairwise([NO_TOKEN, *tokens]):
+        if depth == 0 and previous.symbol in {"SET", ","}:
             if not token.is_identifier:
                 return None
             columns.add(token.unquoted.lower())
-        depth += (token.symbol == "(") - (token.symbol == ")")
+        if token.symbol == "(":
+            depth += 1
+        elif token.symbol == ")":
+            depth -= 1
     return frozenset(columns)

@@ -1,6 +1,6 @@
-"""`manage.py dbshell`: opens this machine's database file read-only in the `sqlite3` program.
+"""The client for `manage.py dbshell`, which opens the local database file read-only.
 
-Nothing would capture a write of that program, so it would reach no other machine.
+Writes made in the `sqlite3` shell would not be captured, so they would not be replicated.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ if TYPE_CHECKING:
 
 READ_ONLY = "-readonly"
 NOTICE = (
-    "This shell is read-only and shows this machine's database: writes go through Django "
-    "(manage.py shell).\n"
+    "This is a read-only shell for this machine's database file. To make changes, use "
+    "`manage.py shell`.\n"
 )
 
 
 class DatabaseClient(client.DatabaseClient):
-    """Django's `dbshell` client, restricted to reading."""
+    """Django's `dbshell` client, restricted to read-only access."""
 
     @classmethod
     def settings_to_cmd_args_env(
@@ -35,14 +35,18 @@ class DatabaseClient(client.DatabaseClient):
         return [args[0], READ_ONLY, *args[1:]], env
 
     def runshell(self, parameters: Iterable[str]) -> None:
-        """Say that the shell is read-only, and start it. Django reports a missing program."""
+        """Print a notice that the shell is read-only, and start the shell."""
+        # If the executable is missing, skip the notice and let Django report the error.
         if shutil.which(self.executable_name):
-            # Standard output may be a pipe that expects rows.
+            # Use stderr, because stdout may be piped to a program that expects query results.
             sys.stderr.write(NOTICE)
-            if others := [each for each in replicated_aliases() if each != self.connection.alias]:
+            current_alias = self.connection.alias
+            other_aliases = [alias for alias in replicated_aliases() if alias != current_alias]
+            if other_aliases:
                 sys.stderr.write(
-                    f"It has only {self.connection.alias!r}. For another database, run for "
-                    f"instance: manage.py dbshell --database {others[-1]}\n"
+                    f"Only the database {current_alias!r} is open. To open another database, use "
+                    "the --database option, for example: "
+                    f"manage.py dbshell --database {other_aliases[-1]}\n"
                 )
             sys.stderr.flush()
         super().runshell(parameters)

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING
 
 from raftdjango.backends.sqlite3 import large_inserts
 from raftdjango.backends.sqlite3.apply_errors import CAME_FIRST, integrity_error, raise_apply_error
-from raftdjango.backends.sqlite3.blind.by_key import answer_insert
+from raftdjango.backends.sqlite3.blind.by_key import set_insert_result
 from raftdjango.backends.sqlite3.cursor import UnexecutedResult
 from raftdjango.backends.sqlite3.modes import Mode
-from raftdjango.backends.sqlite3.planner import Place, Unexecuted
+from raftdjango.backends.sqlite3.planner import BlindPlan, WriteContext
 from raftdjango.client import LockedOut
 from raftdjango.conf import get_settings
 from raftdjango.entries import ApplyResultKind, BlindInsert, ChangeWhere, Reads, WriteSet
@@ -81,8 +81,8 @@ class Committer:
         if not statement.parsed.table:
             return False
         version = self.schema_version()
-        plan = self.executor.planner.plan(statement, Place.ALONE)
-        if not isinstance(plan, Unexecuted):
+        plan = self.executor.planner.plan(statement, WriteContext.AUTOCOMMIT)
+        if not isinstance(plan, BlindPlan):
             return False
         first = plan.operations[0]
         outcome = self._propose_alone(WriteSet(version, plan.operations), first)
@@ -103,14 +103,14 @@ class Committer:
             return False
         raise_apply_error(outcome)
         if isinstance(first, BlindInsert):
-            answer_insert(statement, self.local.capture.spec(first.table.name), first, verdict)
+            set_insert_result(statement, self.local.capture.spec(first.table.name), first, verdict)
         else:
             statement.cursor.answer_unexecuted(UnexecutedResult(verdict.row_count))
         return True
 
     def schema_version(self) -> int:
         """Bring the descriptions of the tables up to date, and return their version."""
-        return self.local.capture.follow_version(self.local.snapshot().schema_version)
+        return self.local.capture.sync_schema_version(self.local.snapshot().schema_version)
 
     def _propose_alone(self, write_set: WriteSet, first: Operation) -> Outcome | None:
         """Return the outcome, or None if another transaction's lock has kept the write out."""
@@ -144,8 +144,8 @@ class Committer:
         executor, parsed = self.executor, statement.parsed
         if parsed.keyword == "DELETE" and parsed.table and self.begins_implicit_block():
             executor.follow_schema(needs_lock=True)
-            plan = executor.planner.plan(statement, Place.FIRST)
-            if isinstance(plan, Unexecuted):
+            plan = executor.planner.plan(statement, WriteContext.FIRST_IN_DELETE)
+            if isinstance(plan, BlindPlan):
                 statement.cursor.answer_unexecuted(UnexecutedResult(plan.row_count))
                 executor.remember(statement)
                 executor.close_local()
@@ -184,7 +184,7 @@ class Committer:
             executor.prepare()
         journal = self.local.capture.read_journal()
         alone = progress.autocommit_statement
-        if not progress.was_in_pieces and large_inserts.fits(
+        if not progress.was_in_pieces and large_inserts.should_stage(
             self.local, self.proposer, [alone] if alone else progress.history.steps, journal
         ):
             executor.close_local()
@@ -192,7 +192,7 @@ class Committer:
                 return self._commit_in_pieces(journal)
             executor.prepare()  # Without a lease of its keys, the insert is sent whole.
             journal = self.local.capture.read_journal()
-        if self.local.capture.has_kept_orphan(journal):
+        if self.local.capture.has_reassigned_orphan(journal):
             raise integrity_error(_NO_PARENT)
         write_set = self.collect(journal)
         executor.close_local()

@@ -1,10 +1,10 @@
-"""Django's SQL compilers, with three additions.
+"""Django's SQL compilers, extended in three ways.
 
-* An INSERT has a parameter for an automatic key. It is NULL at first, and a replay gives the key
-  that SQLite chose.
-* `Now()` in a write becomes a value, so that the write can be sent unexecuted, and is the same in a
-  replay.
-* `select_for_update()` locks rows: see `row_locks.py`.
+* An INSERT includes a parameter for the auto-increment primary key. The parameter is NULL on the
+  first execution, and a replay passes the key that SQLite generated.
+* `Now()` in a write is replaced with the current time, so that the statement can be a blind write
+  and has the same effect in a replay.
+* `select_for_update()` locks rows. See `row_locks.py`.
 """
 
 from __future__ import annotations
@@ -39,129 +39,146 @@ __all__ = [
     "SQLUpdateCompiler",
 ]
 
-ORDINARY_KEYS = frozenset({AutoField, BigAutoField, SmallAutoField})
-_PLAIN = frozenset({type(None), bool, int, float, str, bytes, Decimal})
-_PLACEHOLDER_HOOKS = ("get_placeholder", "get_placeholder_sql")  # Django 6.1 has renamed it.
-_NOW = "STRFTIME('%%Y-%%m-%%d %%H:%%M:%%f', 'NOW')"
-"""Django's SQL for `Now()`."""
-_OPAQUE = (Func, Subquery, Query)
-"""Inside these nodes the time becomes a literal and not a parameter: a function's template may
-repeat an argument, and a subquery has a compiler of its own.
+BUILTIN_AUTO_FIELDS = frozenset({AutoField, BigAutoField, SmallAutoField})
+_PLAIN_TYPES = frozenset({type(None), bool, int, float, str, bytes, Decimal})
+_PLACEHOLDER_HOOKS = ("get_placeholder", "get_placeholder_sql")  # Renamed in Django 6.1.
+_NOW_SQL = "STRFTIME('%%Y-%%m-%%d %%H:%%M:%%f', 'NOW')"
+"""The SQL that Django generates for `Now()`."""
+_OPAQUE_NODES = (Func, Subquery, Query)
+"""Expression types in which a nested `Now()` is replaced with a literal instead of a parameter.
+
+A function's template may repeat an argument, and a subquery uses a separate compiler.
 """
 
 
 class _NowAsValue:
-    """Compiles `Now()` in a write to the present time."""
+    """A compiler mixin that replaces `Now()` with the current time."""
 
-    _is_inside = False
+    _in_opaque_node = False
 
     @cached_property
-    def _present_time(self) -> str:
-        """The present time, read once, since SQLite also gives a whole statement one time."""
-        return str(evaluate(_NOW % ()))
+    def _current_time(self) -> str:
+        """The current time, cached because SQLite also uses one time for the whole statement."""
+        return str(evaluate(_NOW_SQL % ()))
 
     def compile(self, node: Any) -> Any:
-        """Compile an expression, and replace `Now()` in it by the present time."""
-        if self._is_inside or not isinstance(node, _OPAQUE):
+        """Compile an expression, replacing any `Now()` in it with the current time."""
+        if self._in_opaque_node or not isinstance(node, _OPAQUE_NODES):
             return super().compile(node)  # type: ignore[misc]
-        self._is_inside = True
+        self._in_opaque_node = True
         try:
             sql, parameters = super().compile(node)  # type: ignore[misc]
         finally:
-            self._is_inside = False
-        if sql == _NOW:
-            return "%s", [self._present_time]
-        return (sql.replace(_NOW, f"'{self._present_time}'") if _NOW in sql else sql), parameters
+            self._in_opaque_node = False
+        if sql == _NOW_SQL:
+            return "%s", [self._current_time]
+        if _NOW_SQL in sql:
+            sql = sql.replace(_NOW_SQL, f"'{self._current_time}'")
+        return sql, parameters
 
 
 class SQLInsertCompiler(_NowAsValue, compiler.SQLInsertCompiler):
-    """Compiles INSERTs, with a parameter for each automatic key."""
+    """An INSERT compiler that adds a parameter for each row's auto-increment primary key."""
 
     connection: Any
     query: Any
     _key_field: Any = None
-    """The auto field whose values SQLite chooses. The compiler appends it to the query's fields."""
-    _made: Any = None
-    key_places: Sequence[int] = ()
-    """The positions of the keys among the parameters of the SQL that was compiled last."""
+    """The auto field whose values SQLite generates. It is appended to the query's fields."""
+    _precompiled_sql: Any = None
+    key_positions: Sequence[int] = ()
+    """The positions of the primary key parameters in the most recently compiled statement."""
 
     def execute_sql(self, returning_fields: Any = None) -> Any:  # type: ignore[override]
-        """Insert the rows, and tell the transaction which keys SQLite has chosen for them."""
+        """Insert the rows, and report the generated primary keys to the transaction."""
         if is_shard(self.connection.alias):
             check_insert(self.query, self.connection.alias)
         self.connection.ensure_connection()
         transaction = replication_of(self.connection).transaction
         insert = partial(super().execute_sql, returning_fields)
-        self._key_field = self._field_without_key() if transaction.committer.pins_keys else None
+        self._key_field = self._omitted_auto_field() if transaction.committer.pins_keys else None
         if self._key_field is None:
             return insert()
         self.query.fields = [*self.query.fields, self._key_field]
-        # Compile while the transaction can still yield, since the fields' `pre_save()` may take
-        # long.
+        # Compile now, while the transaction can still yield the write lock, because the fields'
+        # `pre_save()` methods may be slow.
         self.returning_fields = returning_fields
-        self._made = self.as_sql()
+        self._precompiled_sql = self.as_sql()
         return transaction.keeping_keys(insert, self._returned_keys)
 
     def _returned_keys(self, rows: Sequence[Sequence[Any]]) -> ReturnedKeys:
-        field, returned = self._key_field, list(self.returning_fields or ())
-        # The project's row factory may return any object.
-        rows = [row for row in rows if isinstance(row, (tuple, list))]
-        keys = [row[place] for place, each in enumerate(returned) if each is field for row in rows]
-        if type(field) not in ORDINARY_KEYS:
-            keys = [field.get_db_prep_value(key, self.connection) for key in keys]
-        places = self.key_places
-        by_place = zip(places, keys, strict=True) if len(keys) == len(places) else ()
-        return ReturnedKeys(
-            self._made[-1][0], strip_quotes(self.query.get_meta().db_table), by_place
-        )
+        keys = self._extract_keys(rows)
+        positions = self.key_positions
+        keys_by_position = zip(positions, keys, strict=True) if len(keys) == len(positions) else ()
+        sql = self._precompiled_sql[-1][0]
+        return ReturnedKeys(sql, strip_quotes(self.query.get_meta().db_table), keys_by_position)
 
-    def _field_without_key(self) -> Any:
-        """Return the auto field whose values this statement leaves to SQLite, if there is one."""
+    def _extract_keys(self, rows: Sequence[Sequence[Any]]) -> list[Any]:
+        """Return the generated primary keys in the result rows, as database values."""
+        key_field = self._key_field
+        # A custom row factory may return rows of any type.
+        rows = [row for row in rows if isinstance(row, (tuple, list))]
+        keys = []
+        for column, field in enumerate(self.returning_fields or ()):
+            if field is key_field:
+                keys += [row[column] for row in rows]
+        if type(key_field) not in BUILTIN_AUTO_FIELDS:
+            keys = [key_field.get_db_prep_value(key, self.connection) for key in keys]
+        return keys
+
+    def _omitted_auto_field(self) -> Any:
+        """Return the model's auto field if this statement lets SQLite generate its values."""
         field = self.query.model._meta.concrete_model._meta.auto_field
         if field is None or id(field) in map(id, self.query.fields):
             return None
-        # A subclass may store something else, which SQLite does not count up.
-        ordinary = type(field) in ORDINARY_KEYS or field.db_type(self.connection) == "integer"
-        return field if ordinary else None
+        # A subclass may use a different column type, which SQLite does not auto-increment.
+        if type(field) in BUILTIN_AUTO_FIELDS or field.db_type(self.connection) == "integer":
+            return field
+        return None
 
     def as_sql(self) -> Any:  # type: ignore[override]
-        """Return the SQL, which `execute_sql` or `BulkCreate` may have compiled in advance."""
-        return self._made or self.connection.ops.bulk.sql_of(self, super().as_sql)
+        """Return the SQL, which `execute_sql()` or `BulkCreate` may have compiled in advance."""
+        return self._precompiled_sql or self.connection.ops.bulk.sql_for_batch(self, super().as_sql)
 
     def pre_save_val(self, field: Any, obj: Any) -> Any:
-        """Return a field's value. A `db_default` with `Now()` is written out, to become a value."""
+        """Return the value to insert for a field.
+
+        A `db_default` that contains `Now()` is inlined, so that `compile()` can replace the time.
+        """
         value = super().pre_save_val(field, obj)
-        is_default = type(value) is expressions.DatabaseDefault
-        if is_default and hasattr(default := field.db_default, "flatten"):
-            return default if Now in map(type, default.flatten()) else value
+        if type(value) is expressions.DatabaseDefault:
+            default = field.db_default
+            if hasattr(default, "flatten") and Now in map(type, default.flatten()):
+                return default
         return value
 
     def assemble_as_sql(self, fields: Any, value_rows: Any) -> Any:
-        """Return placeholders and parameters, with NULL for each key that SQLite chooses."""
+        """Return the placeholders and parameters, using NULL for each key that SQLite generates."""
         if self._key_field is None:
             return super().assemble_as_sql(fields, value_rows)
         assert fields[-1] is self._key_field
         rows: Any = [[*row[:-1], None] for row in value_rows]
         placeholders: Any = [("%s",) * len(fields)] * len(rows)
-        # Django's method takes a sixth of `bulk_create()`'s time, so plain values go past it.
+        # Django's implementation accounts for a sixth of the time spent in `bulk_create()`, so skip
+        # it if all values are plain.
         has_hooks = any(any(map(hasattr, fields, repeat(name))) for name in _PLACEHOLDER_HOOKS)
-        if has_hooks or not _PLAIN.issuperset(map(type, chain.from_iterable(rows))):
+        if has_hooks or not _PLAIN_TYPES.issuperset(map(type, chain.from_iterable(rows))):
             placeholders, rows = super().assemble_as_sql(fields, rows)
-        self.key_places = [end - 1 for end in accumulate(map(len, rows))]
+        self.key_positions = [end - 1 for end in accumulate(map(len, rows))]
         return placeholders, rows
 
 
 class SQLUpdateCompiler(_NowAsValue, compiler.SQLUpdateCompiler):
-    """Compiles UPDATEs, with a value in place of `Now()`."""
+    """An UPDATE compiler that replaces `Now()` with the current time."""
 
     query: Any
 
     def as_sql(self) -> Any:  # type: ignore[override]
-        """Return the SQL. In a shard, refuse the objects and keys of another."""
-        if is_shard(alias := self.connection.alias):
+        """Return the SQL. On a shard, reject objects and primary keys from other shards."""
+        alias = self.connection.alias
+        if is_shard(alias):
             check_update(self.query, alias)
         return super().as_sql()
 
 
 class SQLDeleteCompiler(_NowAsValue, compiler.SQLDeleteCompiler):
-    """Compiles DELETEs, with a value in place of `Now()`."""
+    """A DELETE compiler that replaces `Now()` with the current time."""

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
     from raftdjango.backends.sqlite3.cursor import UserStatement
     from raftdjango.backends.sqlite3.local_transaction import LocalTransaction, Snapshot
-    from raftdjango.backends.sqlite3.planner import Unexecuted
+    from raftdjango.backends.sqlite3.planner import BlindPlan
     from raftdjango.backends.sqlite3.proposer import Proposer
     from raftdjango.backends.sqlite3.write_lock import WriteLock
     from raftdjango.entries import LockedRow
@@ -58,7 +58,7 @@ class Progress:
     history: History = field(default_factory=History)
     is_caught_up: bool = False
     """Whether the local transaction has executed the whole history. If not, call `catch_up`."""
-    unexecuted: Unexecuted | None = None
+    unexecuted: BlindPlan | None = None
     """The plan of the transaction's only statement, until `catch_up` executes that statement."""
     autocommit_statement: UserStatement | None = None
     """The statement, if it is a transaction of its own. Its answer is given after the commit."""
@@ -152,8 +152,8 @@ class Executor:
         """Execute a write. If that makes the transaction too large, end all of it."""
         bytes_max = self.proposer.client.transaction_bytes_max
         try:
-            size_checks.refuse_huge_value(statement, self.local, bytes_max)
-            size_checks.refuse_huge_select(statement, self.local, bytes_max)
+            size_checks.check_value_sizes(statement, self.local, bytes_max)
+            size_checks.check_insert_select_size(statement, self.local, bytes_max)
             self.packer.run(partial(execute_write, self.local, statement, self.planner))
         except TransactionTooLarge as error:
             self._abort(error)
@@ -167,7 +167,7 @@ class Executor:
     def note_savepoint(self, kind: Kind, name: str) -> bool:
         is_known = self.progress.history.note_savepoint(kind, name)
         if is_known and kind is Kind.ROLLBACK_TO:
-            self.local.capture.undone()
+            self.local.capture.sync_after_rollback()
         return is_known
 
     def remember(self, statement: UserStatement, error: Exception | None = None) -> None:

@@ -59,12 +59,12 @@ class ChunkedCursor(SQLiteCursorWrapper):
 
     def _guarded(self, execute: Callable[[str, Any], Any], query: str, params: Any) -> Self:
         guard: Any = self.connection.guard
-        guard.forget()
+        guard.reset()
         try:
             execute(query, params)
         except sqlite3.Error as error:
-            if guard.refusal is not None:
-                raise guard.refusal from error
+            if guard.error is not None:
+                raise guard.error from error
             raise
         return self
 

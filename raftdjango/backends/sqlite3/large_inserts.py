@@ -1,12 +1,12 @@
-"""Sends the rows of a large insert in pieces, so that other writes get in between.
+"""Replicate a large insert in chunks, so that other writes can be committed in between.
 
-Each piece is an entry that stages rows on every node (`applier/staging.py`). The write-set then
-names the pieces, and SQLite copies all their rows into the table, or none. Afterwards the worker
-has the pieces deleted.
+Each chunk is a log entry that stages rows on every node (`applier/staging.py`). The final write-set
+references the chunks, and SQLite copies all of their rows into the table atomically. The
+application process then proposes deleting the staged chunks.
 
-Only a transaction that has read nothing and only inserts is sent this way, since constraints alone
-decide whether it may commit. It reserves its keys and gives the write lock back before it sends the
-first piece.
+Only a transaction that inserts rows without reading anything is replicated this way, because
+constraints alone determine whether it can commit. The transaction reserves its primary keys and
+releases the write lock before it sends the first chunk.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, NamedTuple, cast
 
 from django.db import DatabaseError
 
-from raftdjango.backends.sqlite3.blind.by_key import read_insert
+from raftdjango.backends.sqlite3.blind.by_key import parse_insert
 from raftdjango.backends.sqlite3.capture.triggers import RAW_TEXT
 from raftdjango.client import proposal_ids
 from raftdjango.conf import get_settings
@@ -49,45 +49,44 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.proposer import Proposer
     from raftdjango.entries import Operation, Row
 
-PIECE_BYTES, PIECE_ROWS = 2 * 1024 * 1024, 10_000
-"""A piece ends with the row that reaches this many bytes, or this many rows."""
-PIECES_MIN = 3
-"""Rows that would fill fewer pieces stay in the write-set, since staging writes each row twice."""
-UNSTAGED_AT_ONCE = 3
-"""One entry deletes so many pieces, since deleting is quicker than storing."""
-UNSTAGE_S = 5.0
-"""How long a worker waits for its pieces to be deleted. The applier prunes any that are left."""
+CHUNK_BYTES = 2 * 1024 * 1024
+"""Target size of a chunk. The row that reaches this size is the last row of the chunk."""
+CHUNK_ROWS = 10_000
+"""Maximum number of rows in a chunk."""
+CHUNKS_MIN = 3
+"""Minimum number of chunks for staging to be worthwhile, since it writes each row twice."""
+UNSTAGE_BATCH_CHUNKS = 3
+"""Number of chunks to delete per log entry. Deleting a chunk is faster than storing it."""
+UNSTAGE_TIMEOUT_S = 5.0
+"""Timeout for deleting staged chunks. The applier eventually prunes any chunks that remain."""
 
 
-def is_large(rows: int, size: int) -> bool:
-    """Return whether so many rows, of `size` bytes together, may fill enough pieces."""
-    return rows >= PIECES_MIN and max(rows / PIECE_ROWS, size / PIECE_BYTES) > PIECES_MIN - 1
+def is_large(row_count: int, size: int) -> bool:
+    """Return whether `row_count` rows totaling `size` bytes may fill `CHUNKS_MIN` chunks."""
+    if row_count < CHUNKS_MIN:
+        return False
+    return max(row_count / CHUNK_ROWS, size / CHUNK_BYTES) > CHUNKS_MIN - 1
 
 
-def fits(
+def should_stage(
     local: LocalTransaction,
     proposer: Proposer,
     statements: Sequence[UserStatement | HistoryStep],
     journal: Journal,
 ) -> bool:
-    """Return whether the transaction is large, has read nothing, and only inserts."""
-    rows = journal.length
-    if rows < PIECES_MIN or proposer.fence:
-        return False  # A migration's lock may run out between the pieces.
-    size = 0
-    for each in statements:
-        if each.kind in {Kind.SAVEPOINT, Kind.RELEASE}:
-            continue
-        insert = read_insert(each.sql) if type(each.params) is tuple else None
-        spec = None if insert is None else local.spec(insert.table)
-        if insert is None or spec is None or spec.resolves_conflicts:
-            return False
-        if spec.name.lower() in local.capture.project.tables:
-            return False
-        rows, size = rows - insert.rows, size + size_of(each.params)
+    """Return whether the transaction is large, only inserts rows, and has not read anything."""
+    if journal.length < CHUNKS_MIN:
+        return False
+    if proposer.fence:
+        return False  # The migration lock could expire between two chunks.
+    totals = _measure_inserts(local, statements)
+    if totals is None:
+        return False
+    row_count, size = totals
+    if row_count != journal.length:
+        return False  # A failed INSERT counts as a read, because it reveals a conflicting row.
     return (
-        not rows  # A failed INSERT is a read: it has shown that a row is in the way.
-        and is_large(journal.length, size)
+        is_large(row_count, size)
         and (None, RAW_TEXT) not in journal.origins()
         and size < STAGED_BYTES_MAX
         and local.capture.foreign_keys_enabled()
@@ -95,77 +94,106 @@ def fits(
     )
 
 
+def _measure_inserts(
+    local: LocalTransaction, statements: Sequence[UserStatement | HistoryStep]
+) -> tuple[int, int] | None:
+    """Return the total row count and size of the INSERTs, or None if they cannot all be staged."""
+    row_count = 0
+    size = 0
+    for statement in statements:
+        if statement.kind in {Kind.SAVEPOINT, Kind.RELEASE}:
+            continue
+        insert = parse_insert(statement.sql) if type(statement.params) is tuple else None
+        if insert is None:
+            return None
+        spec = local.spec(insert.table)
+        if spec is None or spec.resolves_conflicts:
+            return None
+        if spec.name.lower() in local.capture.project.tables:
+            return None
+        row_count += insert.row_count
+        size += size_of(statement.params)
+    return row_count, size
+
+
 class InsertChunk(NamedTuple):
-    """The rows of one `Stage`. They stay encoded until it is sent, which takes less memory."""
+    """The rows of one `Stage` command, kept encoded until they are sent to save memory."""
 
     first: int
+    """The id under which the first row is staged. The other rows have consecutive ids."""
     length: int
     data: bytes
 
 
 @contextmanager
 def staged(proposer: Proposer, inserts: Sequence[Operation]) -> Iterator[Sequence[Operation]]:
-    """Keep the rows staged on every node, and yield the operations that insert them."""
-    # TRANSACTION_BYTES_MAX limits all rows together, so this raises before a piece is sent.
+    """Stage the rows on every node, yield the operations that insert them, and then clean up."""
+    # TRANSACTION_BYTES_MAX applies to the whole transaction. Encoding it enforces that limit before
+    # any chunk is sent.
     proposer.encode(WriteSet(0, inserts), proposal_ids.next())
-    pieces: list[InsertChunk] = []
-    rest = collect_operations(
-        _split(cast("Sequence[Insert]", inserts), pieces), proposer.client.format_version()
+    chunks: list[InsertChunk] = []
+    operations = collect_operations(
+        _split(cast("Sequence[Insert]", inserts), chunks), proposer.client.format_version()
     )
     try:
-        stage(proposer, pieces)
-        yield rest
+        stage(proposer, chunks)
+        yield operations
     finally:
-        unstage(proposer, pieces)
+        unstage(proposer, chunks)
 
 
-def _split(inserts: Sequence[Insert], pieces: list[InsertChunk]) -> Iterator[Operation]:
-    """Fill `pieces`, and yield the operations of the write-set that names them."""
+def _split(inserts: Sequence[Insert], chunks: list[InsertChunk]) -> Iterator[Operation]:
+    """Append the chunks to be staged to `chunks`, and yield the final write-set's operations."""
     first = secrets.randbits(62)
-    for table, run in groupby(inserts, attrgetter("table")):
-        cut = list(_cut((each.row for each in run), first))
-        if len(cut) < PIECES_MIN or len(table.columns) > STAGED_COLUMNS_MAX:
-            for piece in cut:
-                yield from (Insert(table, row) for row in iterate_rows(piece.data, COLUMNS_MAX))
+    for table, table_inserts in groupby(inserts, attrgetter("table")):
+        table_chunks = list(_make_chunks((insert.row for insert in table_inserts), first))
+        if len(table_chunks) < CHUNKS_MIN or len(table.columns) > STAGED_COLUMNS_MAX:
+            for chunk in table_chunks:
+                yield from (Insert(table, row) for row in iterate_rows(chunk.data, COLUMNS_MAX))
         else:
-            pieces += cut
-            count = sum(piece.length for piece in cut)
-            # One statement copies all pieces. With one each, SQLite would journal the index pages
-            # each time.
-            yield InsertStaged(table, first, count)
-            first += count
+            chunks += table_chunks
+            row_count = sum(chunk.length for chunk in table_chunks)
+            # Copy all chunks with a single statement. With one statement per chunk, SQLite would
+            # journal the index pages again for each chunk.
+            yield InsertStaged(table, first, row_count)
+            first += row_count
 
 
-def _cut(rows: Iterable[Row], first: int) -> Iterator[InsertChunk]:
-    data, length = bytearray(), 0
+def _make_chunks(rows: Iterable[Row], first: int) -> Iterator[InsertChunk]:
+    data = bytearray()
+    length = 0
     for row in rows:
         data += pack_row(row)
         length += 1
-        if len(data) >= PIECE_BYTES or length == PIECE_ROWS:
+        if len(data) >= CHUNK_BYTES or length == CHUNK_ROWS:
             yield InsertChunk(first, length, bytes(data))
-            data, first, length = bytearray(), first + length, 0
+            first += length
+            data = bytearray()
+            length = 0
     if length:
         yield InsertChunk(first, length, bytes(data))
 
 
-def stage(proposer: Proposer, pieces: Sequence[InsertChunk]) -> None:
-    """Have every node store the pieces. If this raises, the transaction has written nothing."""
-    for number, piece in enumerate(pieces, 1):
-        body = Stage(piece.first, unpack_rows(piece.data, STAGED_COLUMNS_MAX))
+def stage(proposer: Proposer, chunks: Sequence[InsertChunk]) -> None:
+    """Stage the chunks on every node. If this fails, the transaction has not written anything."""
+    for number, chunk in enumerate(chunks, 1):
+        body = Stage(chunk.first, unpack_rows(chunk.data, STAGED_COLUMNS_MAX))
         try:
-            verdict = proposer.propose_aside(body, get_settings().commit_timeout_s)
+            result = proposer.propose_aside(body, get_settings().commit_timeout_s)
         except CommitUncertain as error:
             raise ClusterUnavailable(
-                f"Nothing was written: the cluster did not confirm piece {number} of {len(pieces)} of a "
-                "large transaction in time. Check `manage.py raftctl status`, then run it again."
+                f"Nothing was written: the cluster did not confirm chunk {number} of {len(chunks)} "
+                "of a large transaction before the timeout. Check `manage.py raftctl status`, then "
+                "retry the transaction."
             ) from error
-        if verdict.kind is not ApplyResultKind.APPLIED:
-            raise TransactionConflict(verdict.message)
+        if result.kind is not ApplyResultKind.APPLIED:
+            raise TransactionConflict(result.message)
 
 
-def unstage(proposer: Proposer, pieces: Sequence[InsertChunk]) -> None:
-    """Have the pieces deleted. Errors are ignored, so that none hides the commit's own outcome."""
+def unstage(proposer: Proposer, chunks: Sequence[InsertChunk]) -> None:
+    """Delete the staged chunks. Errors are ignored so that they don't mask the commit's outcome."""
     with suppress(DatabaseError):
-        for at in range(0, len(pieces), UNSTAGED_AT_ONCE):
-            count = sum(piece.length for piece in pieces[at : at + UNSTAGED_AT_ONCE])
-            proposer.propose_aside(Unstage(pieces[at].first, count), UNSTAGE_S)
+        for start in range(0, len(chunks), UNSTAGE_BATCH_CHUNKS):
+            batch = chunks[start : start + UNSTAGE_BATCH_CHUNKS]
+            row_count = sum(chunk.length for chunk in batch)
+            proposer.propose_aside(Unstage(batch[0].first, row_count), UNSTAGE_TIMEOUT_S)

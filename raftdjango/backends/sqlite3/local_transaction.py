@@ -57,7 +57,7 @@ class LocalTransaction:
         """`set_up` is called for a database that no raftnode has set up, and may start one."""
         self._set_up = set_up
         self.capture, self.connection, self.guard = capture, capture.connection, capture.guard
-        self.explainer = Explainer(capture.explained, capture.guard)
+        self.explainer = Explainer(capture.explain, capture.guard)
         self.timeout_s = self._busy_timeout_ms() / 1000
         """The database's `OPTIONS["timeout"]`."""
         self.state = LocalState.IDLE
@@ -120,7 +120,7 @@ class LocalTransaction:
         connection.unguarded(f"PRAGMA busy_timeout = {int(1000 * wait_s)}")
         try:
             while True:
-                capture.renew()
+                capture.prepare_journal()
                 connection.unguarded("BEGIN IMMEDIATE")
                 if capture.is_current:
                     break
@@ -155,8 +155,8 @@ class LocalTransaction:
             if connection.may_have_spilled:
                 connection.unguarded(NEVER_SPILL)
                 connection.may_have_spilled = False
-            capture.undone()
-            capture.forget_statements()
+            capture.sync_after_rollback()
+            capture.invalidate_statement_cache()
             self.state = (
                 LocalState.IDLE
             )  # Only now, so that a close which is broken off is repeated.
@@ -218,23 +218,23 @@ class LocalTransaction:
     def _try(self, execute: Callable[[], Any]) -> str | None:
         """Execute the statement, or return a table that it would write without capture triggers."""
         guard = self.guard
-        guard.forget()
+        guard.reset()
         try:
             self._is_running = True
             execute()
         except sqlite3.Error as error:
             if self._interrupts:
                 raise Interrupted from error
-            if guard.refusal is not None:
-                raise guard.refusal from error
-            if guard.missing is None:
+            if guard.error is not None:
+                raise guard.error from error
+            if guard.missing_table is None:
                 raise
             if self.state is not LocalState.WRITING:
                 raise NotReplicable(
-                    f'Not replicable: the write of "{guard.missing}" was not '
+                    f'Not replicable: the write of "{guard.missing_table}" was not '
                     "recognised as one in this statement."
                 ) from error
-            return guard.missing
+            return guard.missing_table
         finally:
             self._is_running = False
             with self._interrupting:  # No interrupt may hit the backend's next statement.

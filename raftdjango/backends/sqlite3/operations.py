@@ -1,4 +1,4 @@
-"""Django's `DatabaseOperations` for a replicated connection, and the batches of `bulk_create()`."""
+"""`DatabaseOperations` for replicated connections, and batch compilation for `bulk_create()`."""
 
 from __future__ import annotations
 
@@ -7,9 +7,13 @@ from typing import TYPE_CHECKING, Any
 
 from django.db.backends.sqlite3 import operations as sqlite3
 
-from raftdjango.backends.sqlite3.blind.by_key import read_insert
+from raftdjango.backends.sqlite3.blind.by_key import parse_insert
 from raftdjango.backends.sqlite3.replication import replication_of
-from raftdjango.backends.sqlite3.shard_limits import automatic_keys, check_homes, homes_of
+from raftdjango.backends.sqlite3.shard_limits import (
+    auto_increment_range,
+    check_same_shard,
+    shards_of_objects,
+)
 from raftdjango.conf import is_shard
 from raftdjango.exceptions import TransactionTooLarge
 from raftdjango.sql.values import size_of
@@ -20,105 +24,124 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.compiler import SQLInsertCompiler
 
 OBJECTS_UNDER_LOCK_MAX = 1_000
-"""Compiling the SQL of fewer objects takes less time than queueing for the write lock again."""
+"""Maximum number of objects whose SQL is compiled without yielding the write lock.
+
+For fewer objects, compiling is faster than waiting to reacquire the lock.
+"""
 
 
 class BulkCreate:
-    """Compiles all INSERTs of one `bulk_create()` before the first takes the write lock.
+    """Compiles all batches of a `bulk_create()` call before the first one acquires the write lock.
 
-    Other transactions then do not wait for the compiling, and a call that is too large for one
-    entry is refused before it has locked anything.
+    This way, other transactions do not have to wait for the compilation, and a call that is too
+    large for a log entry is rejected before it locks anything.
     """
 
     def __init__(self, objs: Sequence[Any] = ()) -> None:
         self._objs = objs
-        self._made: list[tuple[Any, Any, Sequence[int]]] = []
-        """The first object, SQL and `key_places` of each remaining batch, in reverse order."""
+        self._batches: list[tuple[Any, Any, Sequence[int]]] = []
+        """The first object, SQL and `key_positions` of each remaining batch, in reverse order."""
 
-    def sql_of(self, compiler: SQLInsertCompiler, make: Callable[[], Any]) -> Any:
-        """Return the SQL of the compiler's batch. `make` compiles the compiler's
-        present objects."""
+    def sql_for_batch(self, compiler: SQLInsertCompiler, compile_sql: Callable[[], Any]) -> Any:
+        """Return the SQL for the compiler's current batch.
+
+        `compile_sql` must compile the objects that are in `compiler.query.objs` when it is called.
+        """
         batch = compiler.query.objs
         if len(batch) < 2:
-            return make()  # An object that is saved by itself may have changed since.
+            # A single object may be a later `save()`, and may have changed since `bulk_create()`.
+            return compile_sql()
         if self._objs and batch[0] is self._objs[0]:
-            objs, self._objs = self._objs, ()
+            objs = self._objs
+            self._objs = ()
             try:
-                self._make_all(compiler, make, objs)
+                self._compile_batches(compiler, compile_sql, objs)
             finally:
                 compiler.query.objs = batch
-        if not self._made or self._made[-1][0] is not batch[0]:
-            return make()
-        _, sql, compiler.key_places = self._made.pop()
+        if not self._batches or self._batches[-1][0] is not batch[0]:
+            return compile_sql()
+        _, sql, compiler.key_positions = self._batches.pop()
         return sql
 
-    def _make_all(
-        self, compiler: SQLInsertCompiler, make: Callable[[], Any], objs: Sequence[Any]
+    def _compile_batches(
+        self, compiler: SQLInsertCompiler, compile_sql: Callable[[], Any], objs: Sequence[Any]
     ) -> None:
-        replication, query = replication_of(compiler.connection), compiler.query
-        is_alone = replication.transaction.committer.begins_implicit_block()
-        if is_alone and len(objs) > OBJECTS_UNDER_LOCK_MAX:
-            replication.transaction.yield_lock()  # In the mode IMMEDIATE it has the lock already.
-        # Rows that are ignored, or undone by a transaction around the call, do not count.
-        counts = is_alone and query.on_conflict is None
-        made, size, step, most = [], 0, len(query.objs), replication.client.transaction_bytes_max
-        for start in range(0, len(objs) - 1, step):  # `sql_of` compiles a single object itself.
-            query.objs = objs[start : start + step]
-            sql = make()
-            made.append((objs[start], sql, compiler.key_places))
-            size += size_of(sql[0][1]) if counts and read_insert(sql[0][0]) else 0
+        replication = replication_of(compiler.connection)
+        query = compiler.query
+        is_own_transaction = replication.transaction.committer.begins_implicit_block()
+        if is_own_transaction and len(objs) > OBJECTS_UNDER_LOCK_MAX:
+            # In IMMEDIATE mode, the transaction already holds the write lock.
+            replication.transaction.yield_lock()
+        # The size cannot be predicted if rows may be skipped on conflict or rolled back by an
+        # enclosing transaction.
+        checks_size = is_own_transaction and query.on_conflict is None
+        bytes_max = replication.client.transaction_bytes_max
+        batch_size = len(query.objs)
+        batches = []
+        size = 0
+        # A final batch of a single object is not precompiled. See `sql_for_batch()`.
+        for start in range(0, len(objs) - 1, batch_size):
+            query.objs = objs[start : start + batch_size]
+            sql = compile_sql()
+            batches.append((objs[start], sql, compiler.key_positions))
+            if checks_size and parse_insert(sql[0][0]):
+                size += size_of(sql[0][1])
             if (
-                size > most
+                size > bytes_max
                 and query.get_meta().db_table.lower() not in replication.capture.project.tables
             ):
                 raise TransactionTooLarge(
-                    f"The first {start + len(query.objs):,} of {len(objs):,} objects come to "
-                    f"more than RAFTDJANGO['TRANSACTION_BYTES_MAX'], which is {most:,}. Nothing was "
-                    "written. Split them among several calls of bulk_create()."
+                    f"The first {start + len(query.objs):,} of {len(objs):,} objects already "
+                    f"exceed RAFTDJANGO['TRANSACTION_BYTES_MAX'] ({bytes_max:,} bytes). Nothing "
+                    "was written. Split the objects across several bulk_create() calls."
                 )
-        self._made = made[::-1]
+        self._batches = batches[::-1]
 
 
 class DatabaseOperations(sqlite3.DatabaseOperations):
-    """Django's operations for SQLite, for a replicated connection."""
+    """Django's SQLite operations, adapted for a replicated connection."""
 
     compiler_module = "raftdjango.backends.sqlite3.compiler"
     bulk = BulkCreate()
 
     def for_update_sql(self, *args: Any, **kwargs: Any) -> str:
-        """Return no clause, since SQLite has none. The compiler locks the rows instead."""
+        """Return an empty string, because SQLite has no FOR UPDATE. The compiler locks the rows."""
         return ""
 
     def bulk_batch_size(self, fields: Any, objs: Any) -> int:
-        """Return how many rows fit into one INSERT, given that each has a parameter for its key.
+        """Return the maximum rows per INSERT, allowing for one primary key parameter per row.
 
-        This is also the only place where the backend sees all objects of a `bulk_create()` or a
-        `bulk_update()`.
+        This is also the only hook through which the backend receives all the objects of a
+        `bulk_create()` or `bulk_update()` call.
         """
-        if is_shard(alias := self.connection.alias):
-            saved = (each for each in objs if getattr(each, "pk", None) is not None)
-            check_homes(homes_of(saved), alias)
+        alias = self.connection.alias
+        if is_shard(alias):
+            saved_objs = (obj for obj in objs if getattr(obj, "pk", None) is not None)
+            check_same_shard(shards_of_objects(saved_objs), alias)
         size: int = super().bulk_batch_size(fields, objs)
         self.connection.ensure_connection()
         parameters_max: int = self.connection.connection.getlimit(
             driver.SQLITE_LIMIT_VARIABLE_NUMBER
         )
         size = min(size, parameters_max // (len(fields) + 1))
-        # `bulk_update()` and `delete()` call this too, with field names or with one field.
-        inserts = len(fields) > 1 and not isinstance(fields[0], str)
-        self.bulk = BulkCreate(objs if inserts else ())
+        # `bulk_update()` and `delete()` also call this method, but they pass field names or a
+        # single field.
+        is_bulk_create = len(fields) > 1 and not isinstance(fields[0], str)
+        self.bulk = BulkCreate(objs if is_bulk_create else ())
         return size
 
     def sequence_reset_by_name_sql(self, style: Any, sequences: Any) -> list[str]:
-        """Return the SQL that resets counters, in a shard to the start of its range."""
+        """Return the SQL to reset sequences. On a shard, they restart at the shard's key range."""
         alias = self.connection.alias
         if not (sequences and is_shard(alias)):
             return super().sequence_reset_by_name_sql(style, sequences)
-        tables = ", ".join("'" + each["table"].replace("'", "''") + "'" for each in sequences)
-        start = automatic_keys(alias).start
+        tables = ", ".join(
+            "'" + sequence["table"].replace("'", "''") + "'" for sequence in sequences
+        )
+        start = auto_increment_range(alias).start
         return [f"UPDATE sqlite_sequence SET seq = {start} WHERE name IN ({tables});"]
 
     def execute_sql_flush(self, sql_list: Any) -> None:
-        """Replicate a flush as its statements, so that the deleted rows need not be sent."""
+        """Replicate a flush as SQL, so that the deleted rows do not have to be sent."""
         with replication_of(self.connection).as_statements():
             super().execute_sql_flush(sql_list)

@@ -1,15 +1,17 @@
-"""Decides how a write travels to the other nodes. There are three plans:
+"""Decide how to replicate each write. There are three plans:
 
-* **Captured rows.** The worker executes the statement under the write lock, and triggers record the
-  rows that it changes. This is the usual plan. `capture/packing.py` and `large_inserts.py` are
-  encodings for many rows.
-* **Unexecuted.** The appliers execute an operation at its place in the log (`blind/`). Outside of
-  transactions that needs no lock, and a large `delete()` need not send its rows.
-* **SQL.** The worker executes the statement, and every node executes it again. This is for what
-  triggers cannot capture, and for a migration's large updates (`backfills.py`).
+* **Captured rows.** The application process executes the statement under the write lock, and
+  triggers record the changed rows. This is the usual plan. `capture/packing.py` and
+  `large_inserts.py` handle transactions with many rows.
+* **Blind write.** Only the appliers execute the write, when they apply its entry (`blind/`).
+  Outside a transaction this requires no lock, and a large `delete()` does not have to send its
+  rows.
+* **SQL.** The application process executes the statement, and every node executes it again. This
+  plan is used for changes that triggers cannot capture, and for large updates in migrations
+  (`backfills.py`).
 
-The planner reads the SQL that reaches the cursor, so code that wraps Django's compilers or cursors
-sees every statement, whatever its plan is.
+The planner works on the SQL that reaches the cursor, so code that wraps Django's compilers or
+cursors sees every statement, regardless of its plan.
 """
 
 from __future__ import annotations
@@ -35,112 +37,142 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.proposer import Proposer
     from raftdjango.entries import ChangeWhere, Operation, Row
 
-SQLITES_OWN = frozenset({"count", "coalesce", "ifnull", "nullif", "binary", "nocase", "rtrim"})
-"""The functions and collations that a condition may use, if the project has not replaced them."""
+ALLOWED_BUILTINS = frozenset({"count", "coalesce", "ifnull", "nullif", "binary", "nocase", "rtrim"})
+"""The functions and collations that a blind write may use, unless the project overrides them."""
 COMPILED_MAX = 256
+"""Maximum number of statements to remember as having compiled successfully."""
 DELETED_ROWS_MIN = 500
-"""A `delete()` of fewer rows is executed and captured like any other statement."""
+"""Minimum number of rows for a `delete()` to be a blind write. Smaller deletes are captured."""
 
 
-class Place(Enum):
-    """Where a write stands, which decides what plans are open to it."""
+class WriteContext(Enum):
+    """The context in which a write is executed, which determines the available plans."""
 
-    ALONE = "outside of transactions, and without the write lock"
-    FIRST = "first in the block that `delete()` opens, under the write lock"
-    INSIDE = "in a local transaction that writes"
+    AUTOCOMMIT = "outside a transaction, without the write lock"
+    FIRST_IN_DELETE = "first statement in the transaction of a `delete()`, under the write lock"
+    TRANSACTION = "in a local write transaction"
 
 
-class Executed(Enum):
-    """The two plans by which the worker executes a write."""
+class ExecutedPlan(Enum):
+    """The two plans in which the application process executes the write itself."""
 
     ROWS = "captured rows"
     SQL = "SQL"
 
 
-class Unexecuted(NamedTuple):
-    """The plan by which only the appliers execute a write."""
+class BlindPlan(NamedTuple):
+    """The plan in which only the appliers execute the write."""
 
     operations: tuple[Operation, ...]
     row_count: int = -1
-    """How many rows it will change, if the worker has counted them."""
+    """The number of rows that the write will change, or -1 if they have not been counted."""
 
 
 class Planner:
-    """Plans the writes of one connection."""
+    """Chooses the plan for each write on one connection."""
 
     def __init__(self, local: LocalTransaction, proposer: Proposer) -> None:
         self._local = local
         self._capture = local.capture
         self._proposer = proposer
         self._compiled: set[str] = set()
-        """The latest statements of `ChangeWhere` operations that SQLite has accepted."""
+        """The SQL of recent `ChangeWhere` operations that SQLite compiled successfully."""
 
-    def plan(self, statement: UserStatement, place: Place) -> Executed | Unexecuted:
-        """Return the plan of a write that stands at this place."""
+    def plan(self, statement: UserStatement, context: WriteContext) -> ExecutedPlan | BlindPlan:
+        """Return the plan for a write in the given context."""
         if not statement.is_of_rows:
-            return Executed.SQL
-        if place is Place.INSIDE:
-            is_large = self._local.is_migrating and is_backfill(self._local, statement)
-            return Executed.SQL if is_large else Executed.ROWS
-        is_described = place is Place.ALONE or self._capture.is_current
-        if not is_described or (spec := self._target_table(statement)) is None:
-            return Executed.ROWS
+            return ExecutedPlan.SQL
+        if context is WriteContext.TRANSACTION:
+            if self._local.is_migrating and is_backfill(self._local, statement):
+                return ExecutedPlan.SQL
+            return ExecutedPlan.ROWS
+        blind_plan = self._plan_blind_write(statement, context)
+        return ExecutedPlan.ROWS if blind_plan is None else blind_plan
+
+    def _plan_blind_write(
+        self, statement: UserStatement, context: WriteContext
+    ) -> BlindPlan | None:
+        if context is not WriteContext.AUTOCOMMIT and not self._capture.is_current:
+            return None
+        spec = self._target_table(statement)
+        if spec is None:
+            return None
         try:
             values = bound_row(statement.params)
         except NotBindable:
-            return Executed.ROWS
-        plan = self._large_delete if place is Place.FIRST else self._alone
-        return plan(spec, statement.sql, values) or Executed.ROWS
-
-    def _alone(self, spec: TableSpec, sql: str, values: Row) -> Unexecuted | None:
-        if sql.startswith("INSERT"):
-            if (insert := by_key.read_insert(sql)) is None:
-                return None
-            is_large = large_inserts.is_large(insert.rows, size_of(values))
-            rows = None if is_large else by_key.inserts(spec, insert, values)
-            return None if rows is None else Unexecuted(rows)
-        change = by_key.change_by_key(spec, sql, values) or self._by_condition(spec, sql, values)
-        if change is None or (type(change) is BlindUpdate and self._may_keep_orphan(spec, change)):
             return None
-        return Unexecuted((change,))
+        if context is WriteContext.FIRST_IN_DELETE:
+            return self._plan_large_delete(spec, statement.sql, values)
+        if statement.sql.startswith("INSERT"):
+            return self._plan_insert(spec, statement.sql, values)
+        return self._plan_update_or_delete(spec, statement.sql, values)
 
-    def _may_keep_orphan(self, spec: TableSpec, update: BlindUpdate) -> bool:
-        """Return whether it assigns a violated foreign key, which appliers check only if changed."""
+    def _plan_insert(self, spec: TableSpec, sql: str, values: Row) -> BlindPlan | None:
+        insert = by_key.parse_insert(sql)
+        if insert is None or large_inserts.is_large(insert.row_count, size_of(values)):
+            return None
+        operations = by_key.inserts(spec, insert, values)
+        return None if operations is None else BlindPlan(operations)
+
+    def _plan_update_or_delete(self, spec: TableSpec, sql: str, values: Row) -> BlindPlan | None:
+        change = by_key.change_by_key(spec, sql, values) or self._by_condition(spec, sql, values)
+        if change is None:
+            return None
+        if type(change) is BlindUpdate and self._may_reassign_orphan(spec, change):
+            return None
+        return BlindPlan((change,))
+
+    def _may_reassign_orphan(self, spec: TableSpec, update: BlindUpdate) -> bool:
+        """Return whether the update assigns a foreign key that may already be violated.
+
+        SQLite would reject such an update, but the applier checks only foreign keys that change.
+        """
         assigned = dict(update.changes).keys()
-        conditions = [sql for at, sql in spec.orphan_conditions if not assigned.isdisjoint(at)]
+        conditions = [
+            condition
+            for positions, condition in spec.orphan_conditions
+            if not assigned.isdisjoint(positions)
+        ]
         if not conditions:
             return False
-        key, keys = quote(spec.table.columns[spec.table.key[0]]), [each for (each,) in update.keys]
-        rows = f"main.{quote(spec.name)} WHERE {key} IN ({', '.join('?' * len(keys))})"
+        key_column = quote(spec.table.columns[spec.table.key[0]])
+        keys = [key for (key,) in update.keys]
+        rows = f"main.{quote(spec.name)} WHERE {key_column} IN ({', '.join('?' * len(keys))})"
         sql = f"SELECT 1 FROM {rows} AND ({' OR '.join(conditions)})"
         try:
             return bool(self._local.connection.rows(sql, keys))
         except sqlite3.Error:
-            return True  # The schema has just been changed.
+            return True  # The schema was changed concurrently.
 
-    def _large_delete(self, spec: TableSpec, sql: str, values: Row) -> Unexecuted | None:
-        """Count the rows of a DELETE. Return None if they are few, or if deleting them could fail."""
-        local, change = self._local, self._by_condition(spec, sql, values)
+    def _plan_large_delete(self, spec: TableSpec, sql: str, values: Row) -> BlindPlan | None:
+        """Count the rows of a DELETE and plan it as a blind write.
+
+        Return None if the statement matches too few rows or if deleting them could fail.
+        """
+        local = self._local
+        change = self._by_condition(spec, sql, values)
         if change is None:
             return None
         rows = f"FROM {quote(change.table.name)} {change.sql}"
-        count = f"SELECT count(*) FROM (SELECT 1 {rows} LIMIT ?)"
-        for most in (DELETED_ROWS_MIN, -1):
-            ((found,),) = local.connection.rows(count, (*change.parameters, most))
-            if found < DELETED_ROWS_MIN:
+        count_sql = f"SELECT count(*) FROM (SELECT 1 {rows} LIMIT ?)"
+        # Count up to the threshold first, and then without a limit.
+        for limit in (DELETED_ROWS_MIN, -1):
+            ((row_count,),) = local.connection.rows(count_sql, (*change.parameters, limit))
+            if row_count < DELETED_ROWS_MIN:
                 return None
         program = local.explainer.program(f"DELETE {rows}", change.parameters)
-        checks_at_once = any(
+        has_immediate_checks = any(
             opcode == "FkCounter" and not deferred for _, opcode, deferred, *_ in program
         )
-        children = foreign_keys(local.connection, parent=change.table.name)
-        if checks_at_once or any(each.on_delete != "NO ACTION" for each in children):
+        incoming_keys = foreign_keys(local.connection, parent=change.table.name)
+        if has_immediate_checks or any(key.on_delete != "NO ACTION" for key in incoming_keys):
             return None
-        return Unexecuted((change,), found)
+        return BlindPlan((change,), row_count)
 
     def _target_table(self, statement: UserStatement) -> TableSpec | None:
-        """Return the statement's table, if the appliers would write it just as SQLite does."""
-        verb, name = statement.parsed.keyword, statement.parsed.table
+        """Return the spec of the statement's table, or None if a blind write is not possible."""
+        keyword = statement.parsed.keyword
+        name = statement.parsed.table
         if not name or statement.many or type(statement.params) is not tuple:
             return None
         if (
@@ -148,49 +180,57 @@ class Planner:
             or self._proposer.client.format_version() < WHERE_FORMAT_VERSION
         ):
             return None
-        tables = self._capture.derived  # A change of the schema empties it.
-        if (verb, name) not in tables:
-            tables[verb, name] = self._read_table(verb, name)
-        spec: TableSpec | None = tables[verb, name]
+        cache = self._capture.derived  # This cache is cleared when the schema changes.
+        if (keyword, name) not in cache:
+            cache[keyword, name] = self._read_eligible_spec(keyword, name)
+        spec: TableSpec | None = cache[keyword, name]
         return spec
 
-    def _read_table(self, verb: str, name: str) -> TableSpec | None:
-        spec, project = self._local.spec(name), self._capture.project
+    def _read_eligible_spec(self, keyword: str, name: str) -> TableSpec | None:
+        """Return the table's spec if a blind write has the same effect as local execution."""
+        spec = self._local.spec(name)
+        project = self._capture.project
         if spec is None or spec.resolves_conflicts or spec.name in project.uncaptured:
             return None
         if name.lower().startswith((PREFIX, "sqlite_")):
             return None
-        # The project's triggers must fire once, in the worker.
-        if name.lower() in project.tables or (
-            verb != "INSERT" and project.tables and project.has_actions
-        ):
+        # User-defined triggers must fire exactly once, in the application process.
+        may_cascade_to_trigger = keyword != "INSERT" and project.tables and project.has_actions
+        if name.lower() in project.tables or may_cascade_to_trigger:
             return None
+        return None if self._may_call_python(keyword, name, spec) else spec
+
+    def _may_call_python(self, keyword: str, name: str, spec: TableSpec) -> bool:
+        """Return whether writing to the table may call an SQL function implemented in Python.
+
+        If such a function hangs or fails, it must affect only one application process rather than
+        every node. Column defaults need not be checked, because `blind/by_key.py` allows only
+        constant defaults.
+        """
         columns = list(spec.positions)
-        whole = {
+        sample_sql = {
             "INSERT": f"INSERT INTO {quote(name)} VALUES ({', '.join('?' * len(columns))})",
             "UPDATE": f"UPDATE {quote(name)} SET {' = ?, '.join(columns)} = ?",
             "DELETE": f"DELETE FROM {quote(name)} WHERE ?",
-        }[verb]
-        parameters = [None] * (1 if verb == "DELETE" else len(columns))
-        explainer, functions = self._local.explainer, self._local.connection.made_by_user
-        # A Python function that hangs or fails must do so in one worker, and not in every node.
-        # Defaults that call one never run in the appliers: see `blind/by_key.py`.
+        }[keyword]
+        parameters = [None] * (1 if keyword == "DELETE" else len(columns))
+        functions = self._local.connection.made_by_user
         try:
-            return None if explainer.calls_python(whole, parameters, functions) else spec
+            return self._local.explainer.calls_python(sample_sql, parameters, functions)
         except sqlite3.Error:
-            return None  # Executing it will show the error.
+            return True  # Fall back to local execution, which will report the error.
 
     def _by_condition(self, spec: TableSpec, sql: str, values: Row) -> ChangeWhere | None:
         change = change_where(spec, sql, values)
-        if change is None or self._local.connection.overrides(SQLITES_OWN):
+        if change is None or self._local.connection.overrides(ALLOWED_BUILTINS):
             return None
-        # SQL that is nested too deeply for SQLite would stop the nodes.
+        # Compile the statement first. SQL that exceeds SQLite's nesting limit would halt the nodes.
         sql = f"{'UPDATE' if change.columns else 'DELETE FROM'} {quote(spec.name)} {change.sql}"
         if sql not in self._compiled:
             try:
                 self._local.explainer.program(sql, change.parameters)
             except sqlite3.Error:
-                return None  # Executing it will show the error, if it has one as it was written.
+                return None  # Local execution will report any error in the original statement.
             if len(self._compiled) >= COMPILED_MAX:
                 self._compiled.clear()
             self._compiled.add(sql)

@@ -103,7 +103,7 @@ class Reusable:
             return False
         if local.connection.total_changes != self._changes:
             try:
-                local.capture.forget_last_write()
+                local.capture.reset_last_write()
             except sqlite3.Error:
                 return False
             self._changes = local.connection.total_changes

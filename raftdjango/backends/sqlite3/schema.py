@@ -1,6 +1,7 @@
-"""The schema editor of migrations. Its DDL, and the rows that it copies, are replicated as SQL.
+"""The schema editor for migrations, which replicates DDL and table copies as SQL.
 
-These statements and the captured rows of `RunPython` form one entry for each transaction.
+Each transaction produces one log entry, which contains these statements along with any rows
+captured from `RunPython` operations.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from django.db.backends.sqlite3 import schema
 from django.db.transaction import atomic
 
 from raftdjango.backends.sqlite3.replication import replication_of
-from raftdjango.backends.sqlite3.shard_limits import automatic_keys
+from raftdjango.backends.sqlite3.shard_limits import auto_increment_range
 from raftdjango.conf import is_shard
 
 if TYPE_CHECKING:
@@ -22,32 +23,37 @@ if TYPE_CHECKING:
 
 
 class DatabaseSchemaEditor(schema.DatabaseSchemaEditor):
-    """Django's schema editor for SQLite, on a replicated connection."""
+    """Django's SQLite schema editor, adapted for a replicated connection."""
 
     def create_model(self, model: Any) -> None:
-        """Create a table, also for a rebuild. In a shard, it counts in the shard's range."""
+        """Create a table. On a shard, start its sequence at the shard's key range.
+
+        Django also calls this method when it rebuilds a table.
+        """
         super().create_model(model)
-        if is_shard(alias := self.connection.alias) and model._meta.auto_field is not None:
+        alias = self.connection.alias
+        if is_shard(alias) and model._meta.auto_field is not None:
             self.execute(
                 "INSERT INTO sqlite_sequence (name, seq) VALUES (%s, %s)",
-                (utils.strip_quotes(model._meta.db_table), automatic_keys(alias).start),
+                (utils.strip_quotes(model._meta.db_table), auto_increment_range(alias).start),
             )
 
     def _remake_table(self, *args: Any, **kwargs: Any) -> None:
-        """Rebuild a table. Every node has its rows, so only the SQL that copies them is sent."""
-        with self._copying():
+        """Rebuild a table. Only the SQL is replicated, because every node already has the rows."""
+        with self._table_rebuild():
             super()._remake_table(*args, **kwargs)  # type: ignore[misc]
 
     def _alter_many_to_many(self, *args: Any, **kwargs: Any) -> None:
-        """Alter a many-to-many table, and replicate the copying of its rows as SQL."""
-        with self._copying():
+        """Alter a many-to-many table, replicating the statements that copy its rows as SQL."""
+        with self._table_rebuild():
             super()._alter_many_to_many(*args, **kwargs)  # type: ignore[misc]
 
     @contextmanager
-    def _copying(self) -> Iterator[None]:
-        """Send the statements inside as SQL, and in one transaction even with `atomic = False`.
+    def _table_rebuild(self) -> Iterator[None]:
+        """Replicate the enclosed statements as SQL, in one transaction even if `atomic = False`.
 
-        Otherwise what the site writes between the copy and the DROP would be lost.
+        Without a transaction, any rows written between copying and dropping the old table would be
+        lost.
         """
         connection = self.connection
         with ExitStack() as stack:
@@ -63,10 +69,11 @@ class DatabaseSchemaEditor(schema.DatabaseSchemaEditor):
         exc_value: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        """Commit the migration, and clean up if that fails.
+        """Commit the migration, and clean up if the commit fails.
 
-        Django would leave its `atomic()` block open and foreign keys off. A replicated commit can
-        fail where a local one would not, and an open transaction holds the write lock.
+        On failure, Django would leave its `atomic()` block open and foreign key checks disabled.
+        This matters here because a replicated commit can fail where a local commit would not, and
+        an open transaction holds the write lock.
         """
         try:
             super().__exit__(exc_type, exc_value, traceback)

@@ -1,8 +1,8 @@
-"""Refuses two kinds of writes that would fill the memory before a capture trigger sees them.
+"""Reject oversized writes that could exhaust memory before a capture trigger fires.
 
-SQLite makes several copies of a value on its way into a table. And if a table has triggers, SQLite
-keeps all rows of an INSERT ... SELECT in a temporary table before it inserts the first.
-`capture/packing.py` refuses everything else that is too large.
+There are two such cases. First, SQLite makes several copies of a value while storing it. Second, if
+a table has triggers, SQLite buffers all rows of an INSERT ... SELECT in a temporary table before it
+inserts any of them. All other oversized writes are rejected by `capture/packing.py`.
 """
 
 from __future__ import annotations
@@ -18,101 +18,153 @@ from raftdjango.sql.quoting import quote
 from raftdjango.sql.tokenizer import QUOTED_NAME_PATTERN, tokenize
 
 if TYPE_CHECKING:
+    from collections.abc import Container
+
     from raftdjango.backends.sqlite3.cursor import UserStatement
     from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
     from raftdjango.sql.tokenizer import Token
 
 TEXT_FACTOR = 3
-"""As a text, a number takes at most so many times the bytes that it takes in an entry."""
-_WITH_VALUES = re.compile(rf'UPDATE|DELETE|INSERT INTO {QUOTED_NAME_PATTERN} \([\w", ]*\) VALUES')
-"""How Django begins its writes, none of which is an INSERT ... SELECT."""
-_INSERTING_ALL = (["INSERT"], ["REPLACE"], ["INSERT", "OR", "REPLACE"], ["INSERT", "OR", "ABORT"])
+"""Maximum ratio between a number's size as text and its encoded size in a log entry."""
+_ORM_WRITE = re.compile(rf'UPDATE|DELETE|INSERT INTO {QUOTED_NAME_PATTERN} \([\w", ]*\) VALUES')
+"""Matches the start of the writes that Django generates, which are never INSERT ... SELECT."""
+_INSERT_ALL_KEYWORDS = (
+    ["INSERT"],
+    ["REPLACE"],
+    ["INSERT", "OR", "REPLACE"],
+    ["INSERT", "OR", "ABORT"],
+)
+"""The forms of INSERT that never skip a row."""
 
 
-def refuse_huge_value(statement: UserStatement, local: LocalTransaction, bytes_max: int) -> None:
-    """Raise `TransactionTooLarge` if a parameter of a write is too large for any entry."""
-    # A write in another spelling than Django's is refused once it has stored the value.
-    table = statement.parsed.table if statement.parsed.keyword != "DELETE" else ""
-    for value in statement.params if table and type(statement.params) is tuple else ():
-        is_huge = (type(value) is str or type(value) is bytes) and len(value) > bytes_max
-        if is_huge and not _may_be_stored(local, table, len(value)):
+def check_value_sizes(statement: UserStatement, local: LocalTransaction, bytes_max: int) -> None:
+    """Raise `TransactionTooLarge` if a single parameter of a write is too large for a log entry."""
+    # `parsed.table` is set only for SQL in the form that Django generates. Other statements are
+    # rejected later, after they have stored the value locally.
+    table = statement.parsed.table
+    if not table or statement.parsed.keyword == "DELETE" or type(statement.params) is not tuple:
+        return
+    for value in statement.params:
+        is_too_large = (type(value) is str or type(value) is bytes) and len(value) > bytes_max
+        if is_too_large and not _has_value_of_length(local, table, len(value)):
             raise too_large(bytes_max)
 
 
-def _may_be_stored(local: LocalTransaction, table: str, length: int) -> bool:
-    """Return whether the table has such a long value, which `save()` may write back unchanged."""
+def _has_value_of_length(local: LocalTransaction, table: str, length: int) -> bool:
+    """Return whether the table already contains a value of at least this length.
+
+    If it does, `save()` may be writing that value back unchanged, which adds nothing to the entry.
+    """
     spec = local.spec(table)
     if spec is None:
         return False
-    lengths = ", ".join(f"length(CAST({quote(each)} AS BLOB)) >= ?1" for each in spec.table.columns)
-    sql = f"SELECT 1 FROM main.{quote(spec.name)} WHERE 1 IN ({lengths}) LIMIT 1"
+    conditions = ", ".join(
+        f"length(CAST({quote(column)} AS BLOB)) >= ?1" for column in spec.table.columns
+    )
+    sql = f"SELECT 1 FROM main.{quote(spec.name)} WHERE 1 IN ({conditions}) LIMIT 1"
     return bool(local.connection.rows(sql, (length,)))
 
 
 class _InsertSelect(NamedTuple):
-    """The parts of an INSERT ... SELECT that stores every row of its query."""
+    """The parts of an INSERT ... SELECT that inserts every row returned by its query."""
 
     prefix: str
-    """The WITH clause before INSERT, if there is one."""
+    """The WITH clause that precedes INSERT, if any."""
     table: str
     query: str
 
 
-def refuse_huge_select(statement: UserStatement, local: LocalTransaction, bytes_max: int) -> None:
-    """Raise `TransactionTooLarge` if the rows of an INSERT ... SELECT are far too large.
+def check_insert_select_size(
+    statement: UserStatement, local: LocalTransaction, bytes_max: int
+) -> None:
+    """Raise `TransactionTooLarge` if the rows of an INSERT ... SELECT far exceed the size limit.
 
-    This executes the query once more, keeps none of its rows, and stops when they are too many.
+    This executes the query an extra time without storing its rows, and stops at the limit.
     """
-    if _WITH_VALUES.match(statement.sql) or statement.many or not statement.is_of_rows:
+    if _ORM_WRITE.match(statement.sql) or statement.many or not statement.is_of_rows:
         return
-    insert = _read_insert_select(statement.driver_sql())
-    spec = insert and local.spec(insert.table)
-    if (
-        not insert
-        or not spec
-        or spec.resolves_conflicts  # This and a trigger may ignore rows.
-        or spec.name.lower() in local.capture.project.tables
-        or local.connection.only_here(statement.sql)  # The project's function may count its calls.
-    ):
+    insert = _parse_insert_select(statement.driver_sql())
+    if insert is None or _may_skip_rows(local, insert.table):
         return
-
-    def measure() -> None:
-        left, params = TEXT_FACTOR * bytes_max, statement.params or ()
-        with closing(sqlite3.Cursor(local.connection)) as cursor:
-            cursor.execute(f"{insert.prefix} SELECT * FROM ({insert.query}) LIMIT 0", params)
-            columns = [f"c{at}" for at in range(len(cursor.description))]
-            size = " + ".join(f"ifnull(length(CAST({each} AS BLOB)), 0)" for each in columns)
-            sql = (
-                f"{insert.prefix} SELECT * FROM (WITH raftdjango_source ({', '.join(columns)})"
-                f" AS ({insert.query}) SELECT {size} + {len(columns)} FROM raftdjango_source)"
-            )
-            for (row_bytes,) in cursor.execute(sql, params):
-                if (left := left - row_bytes) < 0:
-                    raise too_large(bytes_max)
-
+    if local.connection.only_here(statement.sql):
+        return  # A user-defined function may have side effects, so it must not be called twice.
     with local.trial():
-        local.run(measure)
+        local.run(lambda: _measure_query(statement, local, insert, bytes_max))
+
+
+def _may_skip_rows(local: LocalTransaction, table: str) -> bool:
+    """Return whether an ON CONFLICT clause or a trigger on the table could skip inserted rows."""
+    spec = local.spec(table)
+    if spec is None:
+        return True  # Nothing is known about a table that cannot be replicated.
+    return spec.resolves_conflicts or spec.name.lower() in local.capture.project.tables
+
+
+def _measure_query(
+    statement: UserStatement, local: LocalTransaction, insert: _InsertSelect, bytes_max: int
+) -> None:
+    remaining_bytes = TEXT_FACTOR * bytes_max
+    params = statement.params or ()
+    with closing(sqlite3.Cursor(local.connection)) as cursor:
+        cursor.execute(f"{insert.prefix} SELECT * FROM ({insert.query}) LIMIT 0", params)
+        columns = [f"c{position}" for position in range(len(cursor.description))]
+        size = " + ".join(f"ifnull(length(CAST({column} AS BLOB)), 0)" for column in columns)
+        sql = (
+            f"{insert.prefix} SELECT * FROM (WITH raftdjango_source ({', '.join(columns)})"
+            f" AS ({insert.query}) SELECT {size} + {len(columns)} FROM raftdjango_source)"
+        )
+        for (row_bytes,) in cursor.execute(sql, params):
+            remaining_bytes -= row_bytes
+            if remaining_bytes < 0:
+                raise too_large(bytes_max)
 
 
 @lru_cache(maxsize=256)
-def _read_insert_select(sql: str) -> _InsertSelect | None:
-    """Return the statement's parts, or None if it is of another kind or may ignore rows."""
-    outer: list[Token] = []  # Of each part in parentheses, this gets only the closing one.
-    depth = 0
-    for token in tokenize(sql):
-        depth += (token.symbol == "(") - (token.symbol == ")")
-        if depth == 0:
-            outer.append(token)
-    words = [token.symbol for token in outer]
-    # A query with GROUP BY may take long for few rows, so it is not executed twice.
+def _parse_insert_select(sql: str) -> _InsertSelect | None:
+    """Parse an INSERT ... SELECT. Return None for other statements, or if rows may be skipped."""
+    tokens = _top_level_tokens(sql)
+    words = [token.symbol for token in tokens]
+    # A query with GROUP BY can be slow even if it returns few rows, so avoid executing it twice.
     if "INTO" not in words or "SELECT" not in words or {"CONFLICT", "GROUP"} & set(words):
         return None
     into = words.index("INTO")
-    verb = next((at for at in range(into) if words[at] in {"INSERT", "REPLACE"}), into)
-    name = into + (3 if words[into + 2 : into + 3] == ["."] else 1)
-    first = name + 1 + (words[name + 1 : name + 2] == [")"])
-    if words[verb:into] not in _INSERTING_ALL or not {"SELECT", "WITH"} & {*words[first:][:1]}:
+    insert_start = _find_word(words[:into], {"INSERT", "REPLACE"})
+    if words[insert_start:into] not in _INSERT_ALL_KEYWORDS:
         return None
-    end = next((at for at, word in enumerate(words) if word in {"RETURNING", ";"}), len(words))
-    query = sql[outer[first].start : outer[end - 1].end]
-    return _InsertSelect(sql[: outer[verb].start], outer[name].unquoted, query)
+    table_index = into + 1
+    if _word_at(words, table_index + 1) == ".":
+        table_index += 2  # Skip the schema name.
+    query_start = table_index + 1
+    if _word_at(words, query_start) == ")":
+        query_start += 1  # Skip the column list.
+    if _word_at(words, query_start) not in {"SELECT", "WITH"}:
+        return None
+    query_end = _find_word(words, {"RETURNING", ";"})
+    return _InsertSelect(
+        prefix=sql[: tokens[insert_start].start],
+        table=tokens[table_index].unquoted,
+        query=sql[tokens[query_start].start : tokens[query_end - 1].end],
+    )
+
+
+def _top_level_tokens(sql: str) -> list[Token]:
+    """Tokenize the SQL, reducing each parenthesized group to its closing parenthesis."""
+    tokens = []
+    depth = 0
+    for token in tokenize(sql):
+        if token.symbol == "(":
+            depth += 1
+        elif token.symbol == ")":
+            depth -= 1
+        if depth == 0:
+            tokens.append(token)
+    return tokens
+
+
+def _find_word(words: list[str], candidates: Container[str]) -> int:
+    """Return the index of the first word that is in `candidates`, or `len(words)` if none is."""
+    return next((index for index, word in enumerate(words) if word in candidates), len(words))
+
+
+def _word_at(words: list[str], index: int) -> str | None:
+    return words[index] if index < len(words) else None

@@ -142,9 +142,11 @@ class Transaction:
             return
         local = self.local
         if kind is not Kind.READ and kind is not Kind.WRITE:
-            unsupported.refuse_unreplicable(statement, django, in_transaction=self.is_open)
+            unsupported.check_replicable(statement, django, in_transaction=self.is_open)
             may_wait = local.state is not LocalState.WRITING  # A writer keeps the applier waiting.
-            unsupported.refuse_early_trigger(statement, self.executor.proposer, may_wait=may_wait)
+            unsupported.check_triggers_supported(
+                statement, self.executor.proposer, may_wait=may_wait
+            )
         try:
             self._dispatch(statement)
         except (sqlite3.Error, MemoryError) as error:
@@ -170,7 +172,7 @@ class Transaction:
     def _write_in_autocommit(self, statement: UserStatement) -> None:
         """Have the committer write at once, or else commit a transaction of this one statement."""
         bytes_max = self.executor.proposer.client.transaction_bytes_max
-        size_checks.refuse_huge_value(statement, self.local, bytes_max)
+        size_checks.check_value_sizes(statement, self.local, bytes_max)
         if self.committer.write_alone(statement):
             return
         progress = self.executor.start(self.django.next_mode(None))

@@ -1,6 +1,7 @@
-"""Refuses statements that cannot be replicated, by their kind, before SQLite sees them.
+"""Reject the kinds of statements that cannot be replicated, before they reach SQLite.
 
-`capture/guard.py` refuses what only shows when SQLite compiles a statement.
+Problems that only become apparent when SQLite compiles a statement are detected by
+`capture/guard.py`.
 """
 
 from __future__ import annotations
@@ -17,41 +18,49 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.proposer import Proposer
 
 
-def refuse_unreplicable(
+def check_replicable(
     statement: UserStatement, django: DjangoState, *, in_transaction: bool
 ) -> None:
-    """Refuse a statement that would bypass replication, or that a replay could not repeat."""
-    kind, word = statement.kind, statement.parsed.keyword
+    """Raise `NotReplicable` if the statement would bypass replication or break a replay."""
+    kind = statement.kind
+    keyword = statement.parsed.keyword
     if kind is Kind.UNSUPPORTED:
-        way = " Run `manage.py raftctl vacuum` on each machine." if word == "VACUUM" else ""
-        raise NotReplicable(
-            f"Not replicable: {word} would work on this machine's database file alone.{way}"
+        message = (
+            f"{keyword} is not supported on a replicated database, because it would affect only "
+            "this machine's database file."
         )
+        if keyword == "VACUUM":
+            message += " Run `manage.py raftctl vacuum` on each machine instead."
+        raise NotReplicable(message)
     if kind is Kind.TRANSACTION:
         raise NotReplicable(
-            f"Not replicable: {word} in SQL would go around replication. "
-            "Use django.db.transaction (atomic(), commit(), rollback())."
+            f"Executing {keyword} as raw SQL would bypass replication. Use atomic(), commit() or "
+            "rollback() from django.db.transaction instead."
         )
     if kind in SAVEPOINTS and django.wrapper.autocommit:
         raise NotReplicable(
-            "Not replicable: a savepoint outside a transaction would be a transaction of its "
-            "own. Use django.db.transaction.atomic()."
+            "Savepoints are not supported outside a transaction on a replicated database, because "
+            "they would start a transaction implicitly. Use django.db.transaction.atomic() instead."
         )
     if kind is Kind.PRAGMA and in_transaction and "case_sensitive_like" in statement.sql.lower():
         raise NotReplicable(
-            "Not replicable: PRAGMA case_sensitive_like inside a transaction would have other rows found by the "
-            "statements before it, should they be run again. Set it outside."
+            "PRAGMA case_sensitive_like cannot be set inside a transaction, because earlier "
+            "statements could match different rows if the transaction is replayed. Set it outside "
+            "the transaction."
         )
 
 
-def refuse_early_trigger(statement: UserStatement, proposer: Proposer, *, may_wait: bool) -> None:
-    """Refuse to create a trigger or a full-text table before every node supports these."""
-    if statement.parsed.name in {"TRIGGER", "VIRTUAL"}:
-        if may_wait:
-            proposer.await_level(project_triggers.FORMAT_VERSION)
-        if proposer.client.format_version() < project_triggers.FORMAT_VERSION:
-            raise NotReplicable(
-                "Not replicable yet: triggers and full-text tables need all nodes to know them, and one is "
-                "of an earlier release or has been down since the upgrade. Upgrade or start "
-                "it, then run this again."
-            )
+def check_triggers_supported(
+    statement: UserStatement, proposer: Proposer, *, may_wait: bool
+) -> None:
+    """Reject the creation of a trigger or full-text table unless all nodes support them."""
+    if statement.parsed.name not in {"TRIGGER", "VIRTUAL"}:
+        return
+    if may_wait:
+        proposer.await_level(project_triggers.FORMAT_VERSION)
+    if proposer.client.format_version() < project_triggers.FORMAT_VERSION:
+        raise NotReplicable(
+            "Triggers and full-text tables cannot be created until all nodes support them. At "
+            "least one node is running an earlier release or has been down since the upgrade. "
+            "Upgrade or start that node, then try again."
+        )

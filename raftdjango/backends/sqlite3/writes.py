@@ -1,4 +1,4 @@
-"""Executes a write locally so that it can be replicated, as its changed rows or as its SQL."""
+"""Execute a write locally and record it in the journal, either as changed rows or as SQL."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Any
 
 from raftdjango.backends.sqlite3.capture.guard import WritesVirtualTable
 from raftdjango.backends.sqlite3.capture.journal import new_pins
-from raftdjango.backends.sqlite3.capture.project_triggers import replicable
+from raftdjango.backends.sqlite3.capture.project_triggers import make_replicable
 from raftdjango.backends.sqlite3.cursor import UserStatement
 from raftdjango.backends.sqlite3.parameters import positional
-from raftdjango.backends.sqlite3.planner import Executed, Place
+from raftdjango.backends.sqlite3.planner import ExecutedPlan, WriteContext
 from raftdjango.exceptions import NotReplicable
 from raftdjango.sql.classify import Kind
 from raftdjango.sql.pinning import nondeterminism_reason
@@ -22,77 +22,95 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
     from raftdjango.backends.sqlite3.planner import Planner
 
-OWN_SAVEPOINT = "raftdjango_statement"
+STATEMENT_SAVEPOINT = "raftdjango_statement"
 
 
 def execute_write(local: LocalTransaction, statement: UserStatement, planner: Planner) -> None:
-    """Execute a write in the local transaction, and leave what it does in the journal."""
-    if planner.plan(statement, Place.INSIDE) is Executed.ROWS:
+    """Execute a write in the local transaction and record its effects in the journal."""
+    if planner.plan(statement, WriteContext.TRANSACTION) is ExecutedPlan.ROWS:
         local.capture.prepare_triggers_for_capture(statement.sql)
-        with suppress(WritesVirtualTable):  # Only SQLite's compiler finds that out.
+        # A write to a virtual table is only detected when SQLite compiles the statement. In that
+        # case, fall back to replicating the statement as SQL.
+        with suppress(WritesVirtualTable):
             local.run(statement.run)
             return
     try:
-        _as_statement(local, statement)
+        _execute_as_sql(local, statement)
     finally:
         if statement.is_of_rows:
-            local.capture.forget_statements()  # The guard has to see this SQL again next time.
+            # The guard must check this statement again the next time it is executed.
+            local.capture.invalidate_statement_cache()
 
 
-def _as_statement(local: LocalTransaction, given: UserStatement) -> None:
-    """Execute a write that is replicated as SQL, with the time and random numbers of its entry."""
-    capture, sql = local.capture, given.sql
-    if given.parsed.name == "TRIGGER":
-        sql = replicable(local.connection, sql, virtual_tables(local.connection))
-    elif reason := nondeterminism_reason(sql) or local.connection.only_here(sql):
-        raise NotReplicable(f"Not replicable: {reason.removesuffix('.')}. The statement was: {sql}")
+def _execute_as_sql(local: LocalTransaction, original: UserStatement) -> None:
+    """Execute a write that is replicated as SQL, using the time and random seed of its entry."""
+    capture = local.capture
+    sql = _replicable_sql(local, original)
     capture.prepare_triggers_for_statement()
     capture.drop_triggers()
     local.allow_spill()
     pins = new_pins()
-    done: list[Any] = []
+    executed_params: list[Any] = []
 
-    def each_execution() -> Iterator[Any]:
-        for params in given.params:
+    def track_executions() -> Iterator[Any]:
+        for params in original.params:
             yield params
-            done.append(params)
+            executed_params.append(params)
 
-    params = each_execution() if given.many else given.params
+    params = track_executions() if original.many else original.params
     statement = UserStatement(
-        given.cursor, sql, params, many=given.many, as_statement=given.as_statement
+        original.cursor, sql, params, many=original.many, as_statement=original.as_statement
     )
     try:
         with capture.guard.as_statement(), capture.pinning.pinned(pins):
-            _run_whole(local, statement)
-        done += [] if given.many else [params]
+            _run_and_check_new_tables(local, statement)
+        if not original.many:
+            executed_params.append(params)
     finally:
         capture.schema_changed()
-        # An executemany() that fails keeps what it has done, unless SQLite has rolled everything back.
-        for params in done if local.connection.in_transaction else ():
-            capture.note_statement(*positional(sql, params, given.cursor.convert_query), pins)
+        # If executemany() fails, its completed executions remain in effect and must be replicated,
+        # unless SQLite has rolled back the whole transaction.
+        if local.connection.in_transaction:
+            convert_query = original.cursor.convert_query
+            for params in executed_params:
+                capture.record_statement(*positional(sql, params, convert_query), pins)
 
 
-def _run_whole(local: LocalTransaction, statement: UserStatement) -> None:
-    """Run a statement, and undo it if it has created a table whose rows could not be replicated.
+def _replicable_sql(local: LocalTransaction, statement: UserStatement) -> str:
+    """Return the SQL to execute on every node, or raise `NotReplicable`."""
+    sql = statement.sql
+    if statement.parsed.name == "TRIGGER":
+        return make_replicable(local.connection, sql, virtual_tables(local.connection))
+    reason = nondeterminism_reason(sql) or local.connection.only_here(sql)
+    if reason:
+        raise NotReplicable(
+            f"This statement cannot be replicated. {reason} The statement was: {sql}"
+        )
+    return sql
 
-    The schema editor is exempt: to change a primary key, it copies through a table that has none.
+
+def _run_and_check_new_tables(local: LocalTransaction, statement: UserStatement) -> None:
+    """Execute a statement, and roll it back if it creates a table that cannot be replicated.
+
+    The schema editor is exempt, because it changes a primary key by copying the rows through an
+    intermediate table that has no primary key.
     """
     if statement.kind is not Kind.SCHEMA or statement.as_statement:
         local.run(statement.run)
         return
-    _own_savepoint(local, "SAVEPOINT")
+    _run_savepoint_command(local, "SAVEPOINT")
     try:
         local.run(statement.run)
         local.capture.schema_changed()
-        for table in local.guard.created:
+        for table in local.guard.created_tables:
             local.capture.spec(table)
     except BaseException:
-        _own_savepoint(local, "ROLLBACK TO")
+        _run_savepoint_command(local, "ROLLBACK TO")
         raise
     finally:
-        _own_savepoint(local, "RELEASE")
+        _run_savepoint_command(local, "RELEASE")
 
 
-def _own_savepoint(local: LocalTransaction, verb: str) -> None:
-    if local.connection.in_transaction:  # Otherwise SQLite has undone everything.
-        local.connection.unguarded(f"{verb} {OWN_SAVEPOINT}")
+def _run_savepoint_command(local: LocalTransaction, command: str) -> None:
+    if local.connection.in_transaction:  # SQLite may have rolled back the whole transaction.
+        local.connection.unguarded(f"{command} {STATEMENT_SAVEPOINT}")

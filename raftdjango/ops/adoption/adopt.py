@@ -17,7 +17,7 @@ from django.utils.translation import gettext
 
 from raftdjango.applier import copy_database, open_for_editing, remove_database
 from raftdjango.applier.restoring import match_page_size
-from raftdjango.backends.sqlite3.capture.project_triggers import replicable
+from raftdjango.backends.sqlite3.capture.project_triggers import make_replicable
 from raftdjango.backends.sqlite3.capture.table_specs import read_spec
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import database_path
@@ -244,7 +244,7 @@ def _adapt_triggers(
 
     def rewrite(sql: str) -> str:
         try:
-            return replicable(worker, sql, virtual)
+            return make_replicable(worker, sql, virtual)
         except NotReplicable as refusal:
             refused.append(_bare_reason(refusal))
             return sql

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftdjango.applier import open_for_editing
-from raftdjango.backends.sqlite3.capture.project_triggers import as_declared
+from raftdjango.backends.sqlite3.capture.project_triggers import restore_original_trigger
 from raftdjango.ops.restore.database_mark import mark
 from raftdjango.sql.computed_indexes import reindex
 from raftdjango.sql.estimates import ProgressEstimator
@@ -51,7 +51,7 @@ def make_ordinary(connection: sqlite3.Connection) -> None:
     if group := _group_name(connection):
         mark(connection, group)
     _raise_sequences(connection)
-    rewrite_triggers(connection, as_declared)
+    rewrite_triggers(connection, restore_original_trigger)
     for name in TABLES:
         connection.execute(f"DROP TABLE IF EXISTS main.{name}")
     connection.execute("COMMIT")

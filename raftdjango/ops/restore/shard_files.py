@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from django.utils.translation import gettext
 
 from raftdjango.applier import open_database
-from raftdjango.backends.sqlite3.shard_limits import automatic_keys
+from raftdjango.backends.sqlite3.shard_limits import auto_increment_range
 from raftdjango.conf import database_path
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore.preview import table_changes
@@ -31,7 +31,7 @@ def check_is_of_shard(alias: str, new: Path) -> None:
             "SELECT ifnull(max(CAST(seq AS INTEGER)), 0) FROM sqlite_sequence"
             " WHERE name = 'django_migrations'"
         ).fetchall()
-    home = next((shard for shard in shards if counter in automatic_keys(shard)), None)
+    home = next((shard for shard in shards if counter in auto_increment_range(shard)), None)
     if home not in {None, alias}:
         raise OperationAborted(
             gettext("Nothing was changed, since the file is of %(home)s. Add: --database %(home)s")

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from raftdjango.applier import EnvironmentFault
 from raftdjango.applier.digests import tables_digest, user_tables
-from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION, MEET_CONDITION
+from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION, INSERT_MARKER_SQL
 from raftdjango.entries import ApplyResultKind, BlindDelete, BlindUpdate, Insert, Table
 from tests.raftdjango.applier.replica import Replica
 
@@ -58,7 +58,7 @@ def test_what_travels_as_rows_is_done_once(replica):
 def test_a_worker_has_them_fire(replica):
     node = replica(*SCHEMA)
     node.connection.execute("BEGIN")
-    node.connection.execute(MEET_CONDITION)
+    node.connection.execute(INSERT_MARKER_SQL)
     node.connection.execute("INSERT INTO item VALUES (1, 'a')")
     assert node.select("SELECT body FROM audit") == [("a",)]
     node.connection.execute("ROLLBACK")

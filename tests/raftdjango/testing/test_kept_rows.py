@@ -70,7 +70,7 @@ class TestKept(TestCase):
 
     def test_what_cannot_be_replicated_is_refused(self) -> None:
         for sql in ("DELETE FROM raftdjango_outcome", "INSERT INTO sqlite_master VALUES (1)"):
-            with pytest.raises(Exception, match=r"Not replicable|may not be modified"):
+            with pytest.raises(Exception, match=r"reserved for internal|may not be modified"):
                 raw(sql)
         with connection.replication.as_statements():
             raw("CREATE TABLE keyless (name TEXT)")

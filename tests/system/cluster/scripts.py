@@ -249,7 +249,7 @@ def bulk(prefix: str, rows: int, size: int) -> None:
     )
 
 
-@mock.patch.object(large_inserts, "PIECES_MIN", 10**9)
+@mock.patch.object(large_inserts, "CHUNKS_MIN", 10**9)
 @atomic_retry
 def large_block(name: str, notes: int, size: int) -> None:
     """One entry of a little more than `notes * size` bytes."""

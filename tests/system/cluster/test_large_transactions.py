@@ -50,7 +50,7 @@ def prepared(cluster: Cluster, kind: str, *arguments: int, memory: int) -> Worke
 def test_what_is_too_large_is_refused_before_memory_runs_out(shared, kind, rows, size):
     worker = prepared(shared, kind, rows, size, memory=120 * MIB)
     before = worker.call("count_rows")
-    with pytest.raises(WorkerError, match=r"TransactionTooLarge: .*has grown beyond"):
+    with pytest.raises(WorkerError, match=r"TransactionTooLarge: .*transaction exceeds"):
         worker.call("run")
     assert worker.call("count_rows") == before
 

@@ -80,7 +80,7 @@ def work(conditions: dict[str, Any], name: str, journal: str, until: float) -> N
         # Small inserts travel in pieces too; but not where keys have to be in commit order.
         nullcontext()
         if round_.faults == "none"
-        else mock.patch.object(large_inserts, "PIECE_ROWS", 25),
+        else mock.patch.object(large_inserts, "CHUNK_ROWS", 25),
         closing(sqlite3.connect(file, uri=True)) as local,
         open(journal, "a", buffering=1) as lines,  # noqa: PTH123
     ):

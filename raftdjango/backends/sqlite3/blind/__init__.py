@@ -1,6 +1,7 @@
-"""Turns writes into operations that the appliers execute, so that the worker does not have to.
+"""Convert writes to operations that the appliers execute on behalf of the application process.
 
-Such a write is called blind, because the worker sends it without having read the rows. Wherever a
-function of this package returns None, the worker executes the statement and sends its rows instead.
-The parameters that these functions get are those that the driver would bind.
+Such a write is called blind because the application process proposes it without executing it or
+reading the affected rows. If a statement cannot be converted, the functions in this package return
+None, and the application process executes the statement and replicates the changed rows instead.
+Parameters must be passed to these functions in the form in which the driver would bind them.
 """

@@ -1,1 +1,1 @@
-"""Records what a worker's transaction changes, and turns that into a write-set's operations."""
+"""Capture the rows that a transaction changes and convert them to write-set operations."""

@@ -1,7 +1,8 @@
-"""Works out which columns each UPDATE in the journal has assigned, for `UPDATE OF` triggers.
+"""Determine which columns each UPDATE in the journal assigned, for `UPDATE OF` triggers.
 
-SQLite fires the capture triggers of one row together, but in no defined order. So a row's
-`ASSIGNED` notes may come before or after its images. The next `UPDATE_BEGINS` ends them.
+SQLite fires all capture triggers for a row together, but in an undefined order. The `ASSIGNED`
+records of an update can therefore appear before or after its old and new row images. They all
+appear before the next `UPDATE_BEGINS` record.
 """
 
 from __future__ import annotations
@@ -25,37 +26,46 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.capture.triggers import JournalRow
     from raftdjango.entries import Row
 
+    _GatheredRow = tuple[int | None, str, Row | list[int]]
+
 
 def gather_assigned_columns(
     rows: Sequence[JournalRow], specs: Mapping[int, TableSpec]
 ) -> Sequence[JournalRow]:
-    """Return the rows with one `ASSIGNED` row before each update, which lists its columns."""
+    """Return the journal with each update preceded by one `ASSIGNED` row that lists its columns."""
     if not any(spec.database_has_triggers for spec in specs.values()):
         return rows
-    found: list[tuple[int | None, str, Row | list[int]]] = []
+    return [(number, op, tuple(values)) for number, op, values in _gather(rows, specs)]
+
+
+def _gather(rows: Sequence[JournalRow], specs: Mapping[int, TableSpec]) -> list[_GatheredRow]:
+    gathered: list[_GatheredRow] = []
     assigned: defaultdict[tuple[int, Row], list[int]] = defaultdict(list)
-    replacing: Counter[tuple[int, Row]] = Counter()
+    pending_replaces: Counter[tuple[int, Row]] = Counter()
     for number, op, values in rows:
         if not number:
-            found.append((number, op, values))
+            gathered.append((number, op, values))
             continue
         table = specs[number].table
-        row = number, table.key_of(values)
+        row_id = (number, table.key_of(values))
         if op == UPDATE_BEGINS:
             assigned = defaultdict(list)
         elif op == UPDATE_BEGINS + REPLACING:
-            replacing[row] += 1
+            pending_replaces[row_id] += 1
         elif op.startswith(ASSIGNED):
-            assigned[row].append(int(op[1:]))
-        elif op == DELETED and replacing[row]:
+            assigned[row_id].append(int(op[1:]))
+        elif op == DELETED and pending_replaces[row_id]:
             raise NotReplicable(
-                f'Not replicable: an update of "{table.name}" replaces a '
-                "row whose deletion deletes the "
-                "updated row itself. Delete the row in its way first."
+                f'An update of the table "{table.name}" cannot be replicated. It replaces a '
+                "conflicting row, and deleting that row also deletes the row being updated. "
+                "Delete the conflicting row first."
             )
+        elif op == OLD:
+            if pending_replaces[row_id] > 0:
+                pending_replaces[row_id] -= 1
+            # The list is not copied, because later `ASSIGNED` records may still extend it.
+            gathered.append((number, ASSIGNED, assigned[row_id]))
+            gathered.append((number, op, values))
         else:
-            if op == OLD:
-                replacing[row] -= replacing[row] > 0
-                found.append((number, ASSIGNED, assigned[row]))
-            found.append((number, op, values))
-    return [(number, op, tuple(values)) for number, op, values in found]
+            gathered.append((number, op, values))
+    return gathered

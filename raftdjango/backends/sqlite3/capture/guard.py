@@ -1,10 +1,11 @@
-"""The SQLite authorizer of a worker's connection, which sees each statement as it is compiled.
+"""The SQLite authorizer for an application process's connection.
 
-The guard refuses SQL that would bypass replication. It also reports each table that a statement
-would write without capture triggers, cascades included, so that the caller can install them.
+SQLite calls the authorizer, or guard, while it compiles a statement. The guard rejects SQL that
+would bypass replication. It also reports any table without capture triggers that the statement
+would write to, even through a cascade, so that the caller can install the triggers and retry.
 
-A statement from the driver's cache is not compiled again, so the guard does not see it.
-`Capture.forbid_changes()` and `Capture.forget_statements()` stop such statements.
+Statements in the driver's cache are not recompiled, so they bypass the guard.
+`Capture.forbid_changes()` and `Capture.invalidate_statement_cache()` close that gap.
 """
 
 from __future__ import annotations
@@ -29,14 +30,14 @@ if TYPE_CHECKING:
 
 JOURNAL = "raftdjango_journal"
 
-_READS = frozenset(
+_READ_ACTIONS = frozenset(
     {sqlite3.SQLITE_READ, sqlite3.SQLITE_SELECT, sqlite3.SQLITE_FUNCTION, sqlite3.SQLITE_RECURSIVE}
 )
-_CATALOGUES = frozenset(
+_CATALOG_TABLES = frozenset(
     {"sqlite_master", "sqlite_schema", "sqlite_temp_master", "sqlite_temp_schema"}
 )
-_ROWS = frozenset({sqlite3.SQLITE_INSERT, sqlite3.SQLITE_UPDATE, sqlite3.SQLITE_DELETE})
-_SCHEMA = {
+_WRITE_ACTIONS = frozenset({sqlite3.SQLITE_INSERT, sqlite3.SQLITE_UPDATE, sqlite3.SQLITE_DELETE})
+_SCHEMA_ACTIONS = {
     sqlite3.SQLITE_CREATE_INDEX,
     sqlite3.SQLITE_CREATE_TABLE,
     sqlite3.SQLITE_CREATE_TRIGGER,
@@ -51,110 +52,122 @@ _SCHEMA = {
     sqlite3.SQLITE_REINDEX,
     sqlite3.SQLITE_ANALYZE,
 }
-_MAINTENANCE = {sqlite3.SQLITE_REINDEX, sqlite3.SQLITE_ANALYZE}
-"""These change no rows, and without a name they cover every table, even the system tables."""
-_REFUSED = {
-    sqlite3.SQLITE_ATTACH: "ATTACH and VACUUM work on this machine's file alone",
-    sqlite3.SQLITE_DETACH: "DETACH works on this machine's connection alone",
+_MAINTENANCE_ACTIONS = {sqlite3.SQLITE_REINDEX, sqlite3.SQLITE_ANALYZE}
+"""Actions that are allowed even on raftdjango's system tables.
+
+REINDEX and ANALYZE do not modify rows, and they process every table when given no argument.
+"""
+_UNSUPPORTED_ACTION_MESSAGES = {
+    sqlite3.SQLITE_ATTACH: (
+        "ATTACH and VACUUM are not supported on a replicated database, because they would affect "
+        "only this machine's database file."
+    ),
+    sqlite3.SQLITE_DETACH: (
+        "DETACH is not supported on a replicated database, because it would affect only this "
+        "machine's connection."
+    ),
     sqlite3.SQLITE_CREATE_TEMP_TABLE: (
-        "a temporary table does not outlive the transaction that replicates; use a database "
-        "that is not replicated"
+        "Temporary tables are not supported on a replicated database, because they would be lost "
+        "at the end of the transaction. Use a database that is not replicated."
     ),
 }
+_UNSUPPORTED_DEFAULT_MESSAGE = "This operation is not supported on a replicated database."
 
 
 class WritesVirtualTable(NotReplicable):
-    """The statement writes a virtual table, so it must be replicated as a statement."""
+    """The statement writes to a virtual table, so it must be replicated as SQL."""
 
 
 class Guard:
-    """The authorizer callback, with the state that it decides by and its findings."""
+    """The authorizer callback, its state, and its findings about the last statement."""
 
     def __init__(self, captured: Mapping[str, Table], lock: AbstractContextManager[Any]) -> None:
         self._captured = captured
         self._lock = lock
-        self._unlocked = 0
-        self._statements = 0
+        self._unlocked_depth = 0
+        self._as_statement_depth = 0
         self.is_executing = False
-        """Whether a statement of Django's cursors is running, which may change rows."""
-        self.keeps_rows = False
-        """Whether the write needs no capture triggers. Its tables must still be replicable."""
-        self.replicable: set[str] = set()
-        """The tables that were found replicable while `keeps_rows` was set."""
+        """Whether a Django cursor is currently executing a statement that may change rows."""
+        self.skips_capture = False
+        """Whether writes are allowed without capture triggers, if the table is replicable."""
+        self.replicable_tables: set[str] = set()
+        """The tables that were verified to be replicable while `skips_capture` was set."""
         self.transaction_open = False
-        """Whether the backend has a transaction open, which allows savepoints and writes."""
+        """Whether the backend has an open transaction, which savepoints and writes require."""
         self.compiled_uncaptured_write = False
-        """Whether a write was compiled that no capture trigger would stop if it ran again."""
-        self.missing: str | None = None
-        """A table without capture triggers that the last statement wanted to write."""
-        self.refusal: NotReplicable | None = None
-        """The error for the last statement, if the guard refused it."""
-        self.created: list[str] = []
-        """The tables that the last statement creates."""
+        """Whether the statement cache may contain a write that fires no capture trigger."""
+        self.missing_table: str | None = None
+        """The table that the last statement tried to write to, if it has no capture triggers."""
+        self.error: NotReplicable | None = None
+        """The error to raise if the guard rejected the last statement."""
+        self.created_tables: list[str] = []
+        """The tables created by the last statement."""
         self.project = ProjectTriggers()
         """The project's triggers and virtual tables, as of the last write."""
-        self.may_lack_foreign_keys = True
-        """Whether foreign keys may have been switched off since this was set to False."""
+        self.foreign_keys_may_be_off = True
+        """Whether foreign key enforcement may have been disabled since it was last checked."""
         self.has_set_pragma = False
-        """Whether the project has set anything by a PRAGMA since this was set to False."""
+        """Whether the project has changed a PRAGMA setting since this flag was last cleared."""
         self.has_like_pragma = False
         """Whether the project has executed `PRAGMA case_sensitive_like`."""
         self.wants_recursion = False
-        """Whether the project has switched `PRAGMA recursive_triggers` on."""
+        """Whether the project has explicitly enabled `PRAGMA recursive_triggers`."""
         self.is_recursive = True
-        """Whether `PRAGMA recursive_triggers` is on now."""
+        """Whether `PRAGMA recursive_triggers` is currently enabled."""
         self.replace_clause: str | None = None
-        """The conflict clause of a write whose replaced rows the capture triggers cannot see.
+        """The current write's conflict clause, if capture triggers cannot see the rows it replaces.
 
-        It is " OR REPLACE", or "" if only a table declares REPLACE. For other writes it is None.
+        The value is " OR REPLACE" if the statement specifies REPLACE, "" if only a table definition
+        does, and None for all other writes.
         """
         self.observer: Callable[..., None] | None = None
-        """A function that receives the arguments of every call of the authorizer."""
+        """An optional callback that receives the arguments of every authorizer call."""
 
     @property
     def expects_changes(self) -> bool:
-        """Whether rows may be changed now, or the guard will refuse the change anyway."""
-        return self.is_executing or self._unlocked > 0 or not self.transaction_open
+        """Whether row changes are currently either expected or certain to be rejected."""
+        return self.is_executing or self._unlocked_depth > 0 or not self.transaction_open
 
     def unlocked(self) -> Self:
-        """Return a context manager that allows everything, for the backend's own statements.
+        """Return a reentrant context manager that disables all checks, for internal statements.
 
-        It can be nested. The guard is its own context manager to save time on this hot path.
+        The guard acts as its own context manager to minimize overhead on this hot path.
         """
         return self
 
     def __enter__(self) -> None:
-        self._lock.__enter__()  # The watchdog's thread also enters here.
-        self._unlocked += 1
+        self._lock.__enter__()  # The watchdog thread uses this context manager too.
+        self._unlocked_depth += 1
 
     def __exit__(self, *error: object) -> None:
-        self._unlocked -= 1
+        self._unlocked_depth -= 1
         self._lock.__exit__(None, None, None)
 
     @contextmanager
     def as_statement(self) -> Iterator[None]:
-        """Enclose a statement that every node executes. It may be DDL, and is not captured."""
+        """Allow DDL and uncaptured writes, for a statement that is replicated as SQL."""
         self.compiled_uncaptured_write = True
-        self._statements += 1
+        self._as_statement_depth += 1
         try:
             yield
         finally:
-            self._statements -= 1
+            self._as_statement_depth -= 1
 
     @contextmanager
     def uncaptured(self) -> Iterator[None]:
-        """Enclose a write that is not captured, because its rows stay in the local transaction."""
-        self.compiled_uncaptured_write = self.keeps_rows = True
+        """Allow writes without capture triggers, for rows that stay in the local transaction."""
+        self.compiled_uncaptured_write = True
+        self.skips_capture = True
         try:
             yield
         finally:
-            self.keeps_rows = False
+            self.skips_capture = False
 
-    def forget(self) -> None:
-        """Clear the findings about the last statement."""
-        self.missing = None
-        self.refusal = None
-        self.created.clear()
+    def reset(self) -> None:
+        """Clear the information recorded about the last statement."""
+        self.missing_table = None
+        self.error = None
+        self.created_tables.clear()
 
     def __call__(
         self,
@@ -164,114 +177,148 @@ class Guard:
         database: str | None,
         trigger: str | None,
     ) -> int:
-        """Allow, ignore or deny an action. `sqlite3_set_authorizer()` documents the arguments."""
+        """Allow, ignore or deny an action. See `sqlite3_set_authorizer()` for the arguments."""
         if self.observer is not None:
             self.observer(action, first, second, database, trigger)
-        if action in _READS or self._unlocked:
+        if action in _READ_ACTIONS or self._unlocked_depth:
             return sqlite3.SQLITE_OK
-        if action in _ROWS:
+        if action in _WRITE_ACTIONS:
+            table = first or ""
             if second == "ROWID" and database == "main":
-                return self._rowid(first or "")
-            return self._rows(first or "", database, trigger)
+                return self._authorize_rowid_update(table)
+            return self._authorize_write(table, database, trigger)
+        return self._authorize_other_action(action, first or "", second)
+
+    def _authorize_other_action(self, action: int, first: str, second: str | None) -> int:
+        """Authorize an action that neither reads nor writes rows."""
         if action == sqlite3.SQLITE_SAVEPOINT and self.transaction_open:
             return sqlite3.SQLITE_OK
         if action == sqlite3.SQLITE_PRAGMA:
-            return self._pragma((first or "").lower(), second)
-        if action in _SCHEMA and self._statements:
-            return self._schema(action, first or "", second or "")
+            return self._authorize_pragma(first.lower(), second)
+        if action in _SCHEMA_ACTIONS and self._as_statement_depth:
+            return self._authorize_schema_change(action, first, second or "")
         if action in {sqlite3.SQLITE_TRANSACTION, sqlite3.SQLITE_SAVEPOINT}:
-            return self._refuse(
-                f"{first} in SQL would go around replication; use django.db.transaction"
+            return self._deny(
+                f"Executing {first} as raw SQL would bypass replication. "
+                "Use django.db.transaction instead."
             )
-        return self._refuse(_REFUSED.get(action, "this connection may not do that"))
+        return self._deny(_UNSUPPORTED_ACTION_MESSAGES.get(action, _UNSUPPORTED_DEFAULT_MESSAGE))
 
-    def _schema(self, action: int, name: str, second: str) -> int:
+    def _authorize_schema_change(self, action: int, name: str, second: str) -> int:
         if analyzes_own_table(action, name):
             return sqlite3.SQLITE_IGNORE
-        if name.lower().startswith(PREFIX) and action not in _MAINTENANCE:
-            return self._refuse(f"{name} belongs to raftdjango itself")
+        if name.lower().startswith(PREFIX) and action not in _MAINTENANCE_ACTIONS:
+            return self._deny(f'The name "{name}" is reserved for internal use by raftdjango.')
         if action == sqlite3.SQLITE_CREATE_TRIGGER and second.lower().startswith(PREFIX):
-            return self._refuse(f"{second} belongs to raftdjango itself")
+            return self._deny(
+                f'Cannot create a trigger on the table "{second}", which is reserved for internal '
+                "use by raftdjango."
+            )
         if action == sqlite3.SQLITE_CREATE_VTABLE and second.lower() not in MODULES:
-            return self._refuse(
-                f'the virtual table "{name}" of the module "{second}" may not be '
-                "the same on every node. Keep it in a database that is not replicated"
+            return self._deny(
+                f'The virtual table "{name}" cannot be replicated, because the module "{second}" '
+                "may behave differently on each node. Create the table in a database that is not "
+                "replicated."
             )
         if action == sqlite3.SQLITE_CREATE_TABLE and not name.startswith("sqlite_"):
-            self.created.append(name)
+            self.created_tables.append(name)
         return sqlite3.SQLITE_OK
 
-    def _rowid(self, table: str) -> int:
-        """Decide an update of "ROWID", which is the hidden rowid or a column of that name."""
+    def _authorize_rowid_update(self, table: str) -> int:
+        """Authorize an update of "ROWID", which may be the hidden rowid or an ordinary column."""
         if table not in self._captured or "ROWID" in self._captured[table].columns:
-            return self._rows(table, "main", None)
-        return self._refuse(
-            f'the rowid of "{table}" is not its primary key, and each machine has its own. '
-            "Change the key instead"
+            return self._authorize_write(table, "main", None)
+        return self._deny(
+            f'The rowid of the table "{table}" cannot be updated, because it is not the primary '
+            "key and may differ between machines. Update the primary key instead."
         )
 
-    def _rows(self, table: str, database: str | None, trigger: str | None) -> int:
-        if table in _CATALOGUES:
-            # SQLite also reports this for table-valued functions. Allowing it is safe: DDL has its
-            # own actions, and a direct write needs PRAGMA writable_schema.
+    def _authorize_write(self, table: str, database: str | None, trigger: str | None) -> int:
+        if table in _CATALOG_TABLES:
+            # SQLite also reports a catalog write when a table-valued function is used. Allowing it
+            # is safe, because DDL is authorized separately and direct writes to the catalog
+            # require PRAGMA writable_schema.
             return sqlite3.SQLITE_OK
         if database == "temp":
-            # Only the capture triggers may write a temporary table.
+            # The only permitted temporary writes are those of the capture triggers to the journal.
             if table == JOURNAL and trigger is not None:
                 return sqlite3.SQLITE_OK
-            return self._refuse("temporary tables are not replicated")
+            return self._deny("Writes to temporary tables cannot be replicated.")
         if table.lower().startswith(PREFIX):
-            return self._refuse(f"{table} belongs to raftdjango itself and is written by its node")
+            return self._deny(
+                f'The table "{table}" is reserved for internal use by raftdjango. Only the '
+                "raftnode may write to it."
+            )
         if not self.transaction_open:
-            return self._refuse(f"{table} would be written outside a replicated transaction")
-        kept = self.replicable if self.keeps_rows else ()
-        if self._statements or table in self._captured or table in kept:
+            return self._deny(
+                f'Cannot write to the table "{table}" outside a replicated transaction.'
+            )
+        if self._as_statement_depth or table in self._captured:
+            return sqlite3.SQLITE_OK
+        return self._authorize_uncaptured_write(table, trigger)
+
+    def _authorize_uncaptured_write(self, table: str, trigger: str | None) -> int:
+        """Authorize a write to a table that has no capture triggers."""
+        if self.skips_capture and table in self.replicable_tables:
             return sqlite3.SQLITE_OK
         if table in self.project.uncaptured:
-            return self._uncaptured(table, trigger)
+            return self._authorize_view_or_virtual_write(table, trigger)
         if table == "sqlite_sequence":
-            return self._refuse(
-                "sqlite_sequence is written together with something else; to reset a sequence, "
-                "begin the statement with UPDATE, DELETE FROM or INSERT INTO sqlite_sequence"
+            return self._deny(
+                "This statement writes to sqlite_sequence in a way that cannot be replicated. To "
+                "reset a sequence, use a separate statement that begins with UPDATE "
+                "sqlite_sequence, DELETE FROM sqlite_sequence or INSERT INTO sqlite_sequence."
             )
         if table.startswith("sqlite_"):
-            return self._refuse(f"{table} is SQLite's own")
-        self.missing = table
+            return self._deny(f'Writes to SQLite\'s internal table "{table}" cannot be replicated.')
+        self.missing_table = table
         return sqlite3.SQLITE_DENY
 
-    def _uncaptured(self, table: str, trigger: str | None) -> int:
-        """Decide a write to a view, a virtual table or a shadow table.
+    def _authorize_view_or_virtual_write(self, table: str, trigger: str | None) -> int:
+        """Authorize a write to a view, a virtual table or a shadow table.
 
-        The tables behind a view are captured. A virtual table must be written on every node, by a
-        trigger or by a replicated statement.
+        A write to a view is captured in the underlying tables. A write to a virtual table must be
+        executed on every node, either by a trigger or by a statement that is replicated as SQL.
         """
         if table not in self.project.virtual or trigger in self.project.unconditional:
             return sqlite3.SQLITE_OK
         if trigger is not None:
-            return self._refuse(
-                f'the trigger "{trigger}" writes "{table}", which was made '
-                "after it. Make the trigger anew"
+            return self._deny(
+                f'The trigger "{trigger}" writes to the virtual table "{table}", which was created '
+                "after the trigger. Drop the trigger and create it again."
             )
-        if self.keeps_rows:
+        if self.skips_capture:
             return sqlite3.SQLITE_OK
-        self.refusal = WritesVirtualTable(
-            f'Not replicable: the write of "{table}" was not recognised as one in this statement.'
+        self.error = WritesVirtualTable(
+            f'This statement cannot be replicated, because its write to the virtual table "{table}"'
+            " was not recognized."
         )
         return sqlite3.SQLITE_DENY
 
-    def _pragma(self, name: str, argument: str | None) -> int:
+    def _authorize_pragma(self, name: str, argument: str | None) -> int:
         if pragmas.is_allowed(name, argument):
-            # SQLite recompiles these pragmas each time, so the driver's cache cannot hide one.
-            self.may_lack_foreign_keys |= name == "foreign_keys" and argument is not None
-            self.has_set_pragma |= pragmas.is_setting(name, argument)
-            self.has_like_pragma |= name == "case_sensitive_like"
-            if name == "recursive_triggers" and argument is not None:
-                self.wants_recursion = self.is_recursive = True
+            self._record_pragma(name, argument)
             return sqlite3.SQLITE_OK
         if pragmas.is_ignored(name):
             return sqlite3.SQLITE_IGNORE
-        return self._refuse(f"PRAGMA {name} would change this machine's database alone")
+        return self._deny(
+            f"PRAGMA {name} cannot be set on a replicated database, because the change would "
+            "affect only this machine."
+        )
 
-    def _refuse(self, reason: str) -> int:
-        self.refusal = NotReplicable(f"Not replicable: {reason}.")
+    def _record_pragma(self, name: str, argument: str | None) -> None:
+        # SQLite recompiles these pragmas on every execution, so the guard sees them even when they
+        # come from the driver's statement cache.
+        if name == "foreign_keys" and argument is not None:
+            self.foreign_keys_may_be_off = True
+        if pragmas.is_setting(name, argument):
+            self.has_set_pragma = True
+        if name == "case_sensitive_like":
+            self.has_like_pragma = True
+        if name == "recursive_triggers" and argument is not None:
+            self.wants_recursion = True
+            self.is_recursive = True
+
+    def _deny(self, message: str) -> int:
+        self.error = NotReplicable(message)
         return sqlite3.SQLITE_DENY

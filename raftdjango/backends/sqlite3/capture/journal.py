@@ -1,7 +1,7 @@
-"""Turns the rows of the journal into the operations of a write-set, in their original order.
+"""Convert journal rows to write-set operations, preserving their order.
 
-Nothing is compacted or reordered, because another order may violate a constraint, as when two rows
-swap unique values. `self_references.py` makes the only exception.
+Operations are never compacted or reordered, because a different order could violate a constraint,
+for example when two rows swap unique values. The only exception is in `self_references.py`.
 """
 
 from __future__ import annotations
@@ -46,77 +46,118 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.capture.table_specs import TableSpec
     from raftdjango.backends.sqlite3.capture.triggers import Capture, Journal
 
+_CHANGE_OPS = frozenset({INSERTED, NEW, DELETED})
+"""The kinds of journal rows that complete a row change and therefore produce an operation."""
+
 
 def operations(journal: Journal) -> Iterator[Operation]:
-    """Yield the operations of the journal's rows that are not packed."""
+    """Yield the operations for the journal rows that have not been packed."""
     old: Row = ()
     assigned: Row = ()
-    conflict: str | None = None
-    change: Insert | Update | Delete
-    rows = gather_assigned_columns(journal.entries, journal.specs)
+    conflict_clause: str | None = None
+    rows = gather_assigned_columns(journal.rows, journal.specs)
     for number, op, values in merge_self_updates(rows, journal.specs):
         if op == STATEMENT:
-            sql, parameters, seed, now = values[:4]
-            assert isinstance(parameters, bytes) and isinstance(seed, bytes)
-            yield Statement(str(sql), unpack_row(parameters), Pins(seed, str(now)))
+            yield _decode_statement(values)
             continue
         assert number is not None
-        table = journal.specs[number].table
-        row = values[: len(table.columns)]
-        if op == INSERTED:
-            _key(table, row)
-            change = Insert(table, row)
-        elif op == NEW:
-            change = _update(journal.specs[number], old, row, assigned)
-        elif op == DELETED:
-            change = Delete(table, _key(table, row), row_digest(row))
-        else:
-            old = row if op == OLD else old
-            assigned = values if op == ASSIGNED else assigned
-            conflict = str(values[0]) if op == REPLACING else conflict
-            continue
-        if conflict is not None or (journal.has_raw_text and RawText in map(type, old + row)):
-            yield row_statement(change, conflict or "", new_pins())
-        else:
-            yield change
-        old, conflict = (), None
+        spec = journal.specs[number]
+        row = values[: len(spec.table.columns)]
+        if op in _CHANGE_OPS:
+            change = _row_change(spec, op, old, row, assigned)
+            if conflict_clause is None and not journal.has_raw_text:
+                yield change
+            else:
+                yield _as_sql_if_needed(change, conflict_clause, old + row)
+            old = ()
+            conflict_clause = None
+        elif op == OLD:
+            old = row
+        elif op == ASSIGNED:
+            assigned = values
+        elif op == REPLACING:
+            conflict_clause = str(values[0])
+
+
+def _decode_statement(values: Row) -> Statement:
+    sql, parameters, seed, now = values[:4]
+    assert isinstance(parameters, bytes) and isinstance(seed, bytes)
+    return Statement(str(sql), unpack_row(parameters), Pins(seed, str(now)))
+
+
+def _row_change(
+    spec: TableSpec, op: str, old: Row, row: Row, assigned: Row
+) -> Insert | Update | Delete:
+    table = spec.table
+    if op == INSERTED:
+        _require_key(table, row)
+        return Insert(table, row)
+    if op == NEW:
+        return _build_update(spec, old, row, assigned)
+    return Delete(table, _require_key(table, row), row_digest(row))
+
+
+def _as_sql_if_needed(
+    change: Insert | Update | Delete, conflict_clause: str | None, values: Row
+) -> Operation:
+    """Convert the change to SQL if it may replace rows or contains text that is not valid UTF-8."""
+    if conflict_clause is not None or RawText in map(type, values):
+        return row_statement(change, conflict_clause or "", new_pins())
+    return change
 
 
 def changed_rows(capture: Capture, after: int, tables: Container[str]) -> list[LockedRow]:
-    """Return the rows of these tables that were updated or deleted after journal row `after`.
+    """Return the rows of `tables` that were updated or deleted after journal row number `after`.
 
-    After a large statement, the result may also have rows that were changed just before it.
+    If a large statement caused the journal to be packed, the result may also include rows that
+    were changed shortly before that statement.
     """
     journal = capture.read(after)
-    packed = PackedOperations([each.part for each in journal.packed], journal.positions)
-    return [
-        LockedRow(each.table.name, each.key)
-        for each in packed
-        if isinstance(each, Update | Delete) and each.table.name in tables
-    ] + [
-        LockedRow(table.name, table.key_of(values))
-        for number, op, values in journal.entries
-        if op in {OLD, DELETED} and (table := capture.specs[number or 0].table).name in tables
-        if RawText not in map(type, table.key_of(values))
+    packed = PackedOperations([rows.part for rows in journal.packed], journal.positions)
+    packed_changes = [
+        LockedRow(operation.table.name, operation.key)
+        for operation in packed
+        if isinstance(operation, Update | Delete) and operation.table.name in tables
     ]
+    return packed_changes + _unpacked_changed_rows(journal, tables)
 
 
-def _update(spec: TableSpec, old: Row, new: Row, assigned: Row) -> Update:
-    """Return an `Update` that fires the same triggers on the nodes as it did in the worker.
+def _unpacked_changed_rows(journal: Journal, tables: Container[str]) -> list[LockedRow]:
+    changed = []
+    for number, op, values in journal.rows:
+        if op not in {OLD, DELETED}:
+            continue
+        assert number is not None
+        table = journal.specs[number].table
+        if table.name in tables:
+            key = table.key_of(values)
+            if RawText not in map(type, key):
+                changed.append(LockedRow(table.name, key))
+    return changed
 
-    An `Update` without changes only has the row's before-image checked.
+
+def _build_update(spec: TableSpec, old: Row, new: Row, assigned: Row) -> Update:
+    """Return an `Update` that fires the same triggers on every node as the original update did.
+
+    If an `Update` contains no changes, the applier only checks the row's before-image.
     """
-    table, changes = spec.table, changes_between(old, new)
-    _key(table, new)
+    table = spec.table
+    changes = changes_between(old, new)
+    _require_key(table, new)
     if spec.update_of is not None:
-        positions = {at for at, _ in changes} | spec.update_of.intersection(assigned)
-        others = [at for at in (*table.key, *range(len(new))) if at not in spec.update_of]
-        changes = tuple((at, new[at]) for at in sorted(positions) or others[:1])
-    return Update(table, _key(table, old), row_digest(old), changes)
+        positions = {position for position, _ in changes} | spec.update_of.intersection(assigned)
+        if not positions:
+            # Assign one column that no `UPDATE OF` trigger lists, so that only the triggers
+            # without a column list fire.
+            candidates = (*table.key, *range(len(new)))
+            unlisted = [position for position in candidates if position not in spec.update_of]
+            positions = set(unlisted[:1])
+        changes = tuple((position, new[position]) for position in sorted(positions))
+    return Update(table, _require_key(table, old), row_digest(old), changes)
 
 
 def changes_between(old: Row, new: Row) -> tuple[tuple[int, Value], ...]:
-    """Return the position and new value of each column whose stored value differs."""
+    """Return the position and new value of each column whose stored value has changed."""
     return tuple(
         (position, value)
         for position, (before, value) in enumerate(zip(old, new, strict=True))
@@ -127,17 +168,18 @@ def changes_between(old: Row, new: Row) -> tuple[tuple[int, Value], ...]:
     )
 
 
-def _key(table: Table, row: Row) -> Row:
+def _require_key(table: Table, row: Row) -> Row:
+    """Return the row's primary key. Raise `NotReplicable` if the key contains NULL."""
     key = table.key_of(row)
     if None in key:
         raise NotReplicable(
-            f'Not replicable: a row of "{table.name}" has NULL in its primary key, so that nothing '
-            "names it. Give the key a value."
+            f'A row of the table "{table.name}" cannot be replicated, because it has NULL in its '
+            "primary key. Provide a value for every primary key column."
         )
     return key
 
 
 def new_pins() -> Pins:
-    """Return fresh values for `random()` and `'now'` in a replicated statement."""
+    """Return a new random seed and the current time, for a statement that is replicated as SQL."""
     now = dt.datetime.now(dt.UTC).strftime("%Y-%m-%d %H:%M:%S.%f")[:-3]
     return Pins(os.urandom(16), now)

@@ -1,9 +1,9 @@
-"""Encodes the journal as it grows, and so refuses a transaction as soon as it is too large.
+"""Encode the journal incrementally, so that an oversized transaction is rejected early.
 
-The journal holds whole rows, two for each update, and may be far larger than the entry. So the
-capture triggers call the `Packer` now and then, also in the middle of a statement. It replaces the
-journal's rows by their operations as the entry will carry them, and adds up the sizes. A small
-transaction never gets that far.
+The journal stores complete rows, two per update, and can be much larger than the resulting log
+entry. The capture triggers therefore call the `Packer` periodically, even in the middle of a
+statement. The packer replaces the journal rows with their encoded operations, in the format of the
+log entry, and tracks the total size. Small transactions are never packed.
 """
 
 from __future__ import annotations
@@ -29,21 +29,24 @@ if TYPE_CHECKING:
     from raftdjango.entries.packed import Part
 
 UNPACKED_BYTES_MAX = 1024 * 1024
-"""The journal is packed once it has grown by so much, or by a quarter of a smaller size limit."""
+"""Maximum number of bytes by which the journal may grow before it is packed.
+
+A quarter of `TRANSACTION_BYTES_MAX` is used instead if that is smaller.
+"""
 
 
 class PackingFailed(Exception):
-    """The transaction must end: it is too large, or its journal may lack rows."""
+    """The transaction must be aborted because it is too large or its journal may be incomplete."""
 
     def __init__(self, cause: BaseException) -> None:
         self.cause = cause
 
 
 def too_large(bytes_max: int) -> TransactionTooLarge:
-    """Return the error for a transaction that is refused before its commit."""
+    """Return the error for a transaction that exceeds the size limit before it is committed."""
     return TransactionTooLarge(
-        f"The transaction has grown beyond RAFTDJANGO['TRANSACTION_BYTES_MAX'], which is "
-        f"{bytes_max:,}. Nothing was written. Split it into several."
+        f"The transaction exceeds RAFTDJANGO['TRANSACTION_BYTES_MAX'] ({bytes_max:,} bytes). "
+        "Nothing was written. Split it into several smaller transactions."
     )
 
 
@@ -53,26 +56,29 @@ class Packer:
     def __init__(self, capture: Capture, client: Callable[[], NodeClient]) -> None:
         self._capture = capture
         self._client = client
-        self._is_writing = self._is_packing = False
+        self._is_writing = False
+        self._is_packing = False
         self.failure: BaseException | None = None
-        """The error with which `run()` is to end. The driver would swallow it if it were raised."""
+        """The packing error to report from `run()`. The driver discards errors from callbacks."""
         self._is_large = False
         self._earlier_rows = 0
-        """How many rows earlier statements have written. Only a large transaction counts them."""
+        """Number of journal rows from previous statements. Tracked only in large transactions."""
         self._measured: tuple[int, int] | None = None
-        """The last row that was measured but stays unpacked for now, and the entry's size then."""
-        looks = _looks(weakref.proxy(self))  # SQLite's reference must not keep the connection.
-        next(looks)
-        capture.on_growth = looks.__next__
+        """The last journal row that was measured but not packed, and the entry size up to it."""
+        # Use a weak reference so that SQLite's callback does not keep the connection alive.
+        checks = _growth_checks(weakref.proxy(self))
+        next(checks)
+        capture.on_growth = checks.__next__
 
     def run(self, write: Callable[[], None]) -> None:
-        """Execute a write, and pack what it captures. This may raise `PackingFailed`."""
-        if self._is_packing:  # Only a signal handler gets here.
+        """Execute a write and pack the captured rows. Raise `PackingFailed` if packing fails."""
+        if self._is_packing:  # Only a signal handler can start a write during packing.
             raise OperationalError(INTERRUPTED)
-        if self._is_writing:  # One of the project's SQL functions writes.
+        if self._is_writing:  # This is a nested write from a user-defined SQL function.
             write()
             return
-        self._measured = self.failure = None
+        self._measured = None
+        self.failure = None
         if self._is_large:
             self._earlier_rows = self._capture.length()
             self._is_large = self._earlier_rows > 0
@@ -84,36 +90,38 @@ class Packer:
                 raise
         finally:
             self._is_writing = False
-            failure, self.failure = self.failure, None
+            failure = self.failure
+            self.failure = None
         if failure is not None:
             raise PackingFailed(failure)
 
     def operations(self, journal: Journal) -> Sequence[Operation]:
-        """Return all operations of a transaction's journal."""
-        rest = tuple(operations(journal))
+        """Return all operations in the journal, both packed and unpacked."""
+        unpacked = tuple(operations(journal))
         if not journal.packed:
-            return rest
+            return unpacked
         positions = dict(journal.positions)
-        last = pack(rest, positions, self._client().format_version())
-        return PackedOperations([*[each.part for each in journal.packed], last], positions)
+        last_part = pack(unpacked, positions, self._client().format_version())
+        return PackedOperations([*[rows.part for rows in journal.packed], last_part], positions)
 
-    def look(self) -> None:
-        """Pack the journal if that is due.
+    def check_growth(self) -> None:
+        """Pack the journal if it has grown enough since the last time.
 
-        The triggers call this. SQLite restores `last_insert_rowid()` and `changes()` after a
-        trigger, so the project's SQL does not notice the packing.
+        This is called from the capture triggers. SQLite restores `last_insert_rowid()` and
+        `changes()` when a trigger ends, so packing is invisible to the project's SQL.
         """
         if not self._is_writing:
-            return  # In a `TestCase`, the triggers also fire for rows that stay.
+            return  # In a `TestCase`, the triggers also fire for rows that are never replicated.
         try:
             self._is_packing = True
-            step = min(UNPACKED_BYTES_MAX, self._client().transaction_bytes_max // 4)
-            if self._capture.has_grown_by(step):
+            threshold = min(UNPACKED_BYTES_MAX, self._client().transaction_bytes_max // 4)
+            if self._capture.has_grown_by(threshold):
                 self._pack_or_measure()
         finally:
             self._is_packing = False
 
     def _pack_or_measure(self) -> None:
+        """Pack the new rows, or only check their size if the statement may still affect them."""
         capture = self._capture
         if self._earlier_rows and self._measured is None:
             self._pack(capture.read(until=self._earlier_rows))
@@ -122,42 +130,51 @@ class Packer:
         journal = capture.read(after)
         if self._measured is None and not self._may_be_rewritten(journal):
             self._pack(journal)
-        else:
-            size = size or journal.packed_bytes
-            self._measured = capture.length(), size + len(self._encode(journal, size).data)
+            return
+        if size == 0:
+            size = journal.packed_bytes
+        self._measured = (capture.length(), size + len(self._encode(journal, size).data))
 
     def _pack(self, journal: Journal) -> None:
-        if journal.entries:
-            part = self._encode(journal, journal.packed_bytes)
-            size = journal.packed_bytes + len(part.data)
-            rows = PackedRows(part, journal.length, size, frozenset(journal.origins(packed=False)))
-            self._capture.replace_rows([*journal.packed, rows])
+        if not journal.rows:
+            return
+        part = self._encode(journal, journal.packed_bytes)
+        packed_rows = PackedRows(
+            part=part,
+            last_seq=journal.length,
+            cumulative_bytes=journal.packed_bytes + len(part.data),
+            origins=frozenset(journal.origins(packed=False)),
+        )
+        self._capture.replace_rows([*journal.packed, packed_rows])
 
-    def _encode(self, journal: Journal, size: int) -> Part:
-        """Encode the unpacked rows, unless they are too large together with `size` bytes."""
+    def _encode(self, journal: Journal, preceding_bytes: int) -> Part:
+        """Encode the unpacked rows. Raise `TransactionTooLarge` if the entry exceeds the limit."""
         client = self._client()
         part = pack(tuple(operations(journal)), self._capture.positions, client.format_version())
-        if size + len(part.data) > client.transaction_bytes_max:
+        if preceding_bytes + len(part.data) > client.transaction_bytes_max:
             raise too_large(client.transaction_bytes_max)
         return part
 
     def _may_be_rewritten(self, journal: Journal) -> bool:
-        """Return whether the meaning of these rows may depend on the rest of their statement.
+        """Return whether the operations for these rows may depend on the rest of the statement.
 
-        `assigned_columns.py` and `self_references.py` relate the rows of one update to each other.
+        `assigned_columns.py` and `self_references.py` combine several journal rows that belong to
+        the same update, so such rows cannot be packed until the statement has finished.
         """
-        return self._capture.guard.replace_clause is not None or any(
-            spec.has_actions or spec.update_of is not None
-            for number in {at for at, op, _ in journal.entries if op not in {INSERTED, DELETED}}
-            if (spec := journal.specs.get(number or 0))
-        )
+        if self._capture.guard.replace_clause is not None:
+            return True
+        numbers = {number for number, op, _ in journal.rows if op not in {INSERTED, DELETED}}
+        specs = [journal.specs[number] for number in numbers if number in journal.specs]
+        return any(spec.has_actions or spec.update_of is not None for spec in specs)
 
 
-def _looks(packer: Packer) -> Iterator[bool]:
-    """Call `look()` for each item that is taken, and yield whether it has failed.
+def _growth_checks(packer: Packer) -> Iterator[bool]:
+    """Call `check_growth()` on each iteration, and yield whether the call failed.
 
-    A signal that arrives while SQLite works is handled at Python's next instruction. In a function
-    that would be before its `try`, so the driver would swallow the handler's exception.
+    This is a generator so that execution always resumes inside the `try` block. A signal that
+    arrives while SQLite is running is handled at the next Python instruction. In a regular
+    function, that instruction would precede the `try` block, and the driver would discard any
+    exception raised by the signal handler.
     """
     has_failed = False
     while True:
@@ -165,8 +182,9 @@ def _looks(packer: Packer) -> Iterator[bool]:
             while True:
                 yield has_failed
                 has_failed = False
-                packer.look()
+                packer.check_growth()
         except GeneratorExit:
             return
         except BaseException as error:
-            packer.failure, has_failed = error, True
+            packer.failure = error
+            has_failed = True

@@ -1,8 +1,9 @@
-"""Decides whether a PRAGMA on a worker's connection is allowed, ignored or refused.
+"""Decide whether to allow, ignore or reject a PRAGMA on an application process's connection.
 
-A PRAGMA is allowed if it affects only the connection, or sets a value that is set already. One that
-controls how the file is stored is the raftnode's business, so it is ignored and logged once. Any
-other could make this machine's data or schema differ, and is refused.
+A PRAGMA is allowed if it affects only the connection or sets a value that is already in effect. A
+PRAGMA that controls how the file is stored is ignored with a one-time warning, because the raftnode
+manages the file. Any other PRAGMA is rejected, because it could make this machine's data or schema
+diverge.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ _QUERIES = frozenset(
         "table_xinfo",
     }
 )
-"""Their argument says what to look at."""
+"""Read-only pragmas, whose argument specifies what to inspect rather than a value to set."""
 _CONNECTION_ONLY = frozenset(
     {
         "analysis_limit",
@@ -51,7 +52,8 @@ _CONNECTION_ONLY = frozenset(
         "wal_autocheckpoint",
     }
 )
-_ON, _OFF = frozenset({"1", "on", "yes", "true"}), frozenset({"0", "off", "no", "false"})
+_ON = frozenset({"1", "on", "yes", "true"})
+_OFF = frozenset({"0", "off", "no", "false"})
 _CURRENT_VALUES = {
     "cache_spill": _OFF,
     "encoding": frozenset({"utf-8", "utf8"}),
@@ -60,46 +62,48 @@ _CURRENT_VALUES = {
     "legacy_alter_table": _OFF,
     "locking_mode": frozenset({"normal"}),
     "recursive_triggers": _ON,
-    # OFF is missing, because the last connection to close copies the WAL into the file.
+    # OFF is not allowed, because the last connection to close checkpoints the WAL into the file.
     "synchronous": frozenset({"1", "normal", "2", "full", "3", "extra"}),
-    # Any other value makes SQLite drop all temporary tables, including the journal.
+    # Changing temp_store would make SQLite drop all temporary tables, including the journal.
     "temp_store": frozenset({"2", "memory"}),
     "writable_schema": _OFF,
 }
-_VACUUM = "To give free pages back, run manage.py raftctl vacuum on each machine"
-_IGNORED = {
-    "auto_vacuum": _VACUUM,
-    "cache_spill": "Connections keep the pages that a transaction changes in memory",
-    "encoding": "The raftnode made the file with UTF-8",
-    "incremental_vacuum": _VACUUM,
-    "journal_mode": "The raftnode keeps the file in WAL mode",
-    "locking_mode": "The raftnode has to write to the file, too",
-    "optimize": "Run ANALYZE instead, which is replicated",
-    "page_size": "The file keeps the size of pages with which it was made",
-    "secure_delete": "Only the raftnode deletes anything from the file",
-    "synchronous": "The raftnode writes the file, and syncs it when that is due",
-    "temp_store": "Connections keep temporary tables in memory",
-    "wal_checkpoint": "The raftnode does it when that is due",
+_VACUUM_HINT = "To reclaim free pages, run `manage.py raftctl vacuum` on each machine."
+_IGNORED_HINTS = {
+    "auto_vacuum": _VACUUM_HINT,
+    "cache_spill": "Connections keep a transaction's modified pages in memory.",
+    "encoding": "The raftnode created the database file with UTF-8 encoding.",
+    "incremental_vacuum": _VACUUM_HINT,
+    "journal_mode": "The raftnode keeps the database in WAL mode.",
+    "locking_mode": "The raftnode also needs write access to the database file.",
+    "optimize": "Run ANALYZE instead, which is replicated.",
+    "page_size": "The page size is fixed when the database file is created.",
+    "secure_delete": "Only the raftnode deletes data from the database file.",
+    "synchronous": "The raftnode writes the database file and syncs it to disk as needed.",
+    "temp_store": "Connections keep temporary tables in memory.",
+    "wal_checkpoint": "The raftnode runs checkpoints automatically.",
 }
-_ACT_WITHOUT_ARGUMENT = frozenset({"incremental_vacuum", "optimize", "wal_checkpoint"})
+"""The pragmas that are ignored, each with an explanation to include in the warning."""
+_COMMANDS = frozenset({"incremental_vacuum", "optimize", "wal_checkpoint"})
+"""Pragmas that modify the database file even when they are executed without an argument."""
 
 
 def is_allowed(name: str, argument: str | None) -> bool:
     """Return whether SQLite may execute the PRAGMA."""
     if argument is None:
-        return name not in _ACT_WITHOUT_ARGUMENT
+        return name not in _COMMANDS
     value = argument.strip("'\"").lower()
     return name in _QUERIES or name in _CONNECTION_ONLY or value in _CURRENT_VALUES.get(name, ())
 
 
 def is_setting(name: str, argument: str | None) -> bool:
-    """Return whether an allowed PRAGMA may change something on the connection."""
+    """Return whether an allowed PRAGMA may change a connection setting."""
     return argument is not None and name not in _QUERIES
 
 
 def is_ignored(name: str) -> bool:
-    """Return whether the PRAGMA is to be ignored, and log a warning the first time."""
-    if name not in _IGNORED:
+    """Return whether to ignore the PRAGMA. Log a warning the first time it is ignored."""
+    if name not in _IGNORED_HINTS:
         return False
     _warn_once(name)
     return True
@@ -107,4 +111,6 @@ def is_ignored(name: str) -> bool:
 
 @cache
 def _warn_once(name: str) -> None:
-    logger.warning("PRAGMA %s had no effect on a replicated database. %s.", name, _IGNORED[name])
+    logger.warning(
+        "PRAGMA %s has no effect on a replicated database. %s", name, _IGNORED_HINTS[name]
+    )

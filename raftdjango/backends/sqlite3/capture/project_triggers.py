@@ -1,12 +1,13 @@
-"""Makes the project's own triggers take effect exactly once in each database.
+"""Ensure that user-defined triggers take effect exactly once in each node's database.
 
-A trigger that writes ordinary tables fires only in the worker. Its changes are captured and travel
-as rows, so the applier must not fire it again. For that the trigger gets a condition, which holds
-only while a marker row exists. The worker inserts the row before it writes, and rolls it back.
+A trigger that writes to ordinary tables fires only in the application process. Its changes are
+captured and replicated as rows, so it must not fire again in the applier. To prevent that, a WHEN
+condition is added to the trigger that is true only while a marker row exists. The application
+process inserts the marker row before it writes, and the row is rolled back with the transaction.
 
-A trigger that writes only full-text tables fires on every node, because such writes cannot be
-captured. So does a trigger that only checks rows, because a check that passes in the worker may
-fail at the entry's place in the log.
+A trigger that writes only to full-text tables fires on every node, because such writes cannot be
+captured. A trigger that only validates rows also fires on every node, because a check that passes
+in the application process may fail when the entry is applied.
 """
 
 from __future__ import annotations
@@ -24,72 +25,101 @@ from raftdjango.sql.virtual_tables import shadow_tables, virtual_tables
 
 if TYPE_CHECKING:
     import sqlite3
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Sequence
 
     from raftdjango.backends.sqlite3.connection import LockedConnection
+    from raftdjango.sql.schema import SchemaObject
 
 FORMAT_VERSION = 2
-"""The cluster level from which all nodes can apply writes to tables with triggers."""
+"""The first format version in which all nodes can apply writes to tables that have triggers."""
 CONDITION = "EXISTS (SELECT 1 FROM raftdjango_lock WHERE name = 'worker')"
-"""Holds only in a worker's transaction. Existing schemas contain this text, so never change it."""
-MEET_CONDITION = (
+"""The trigger condition that is true only in an application process's transaction.
+
+This text is stored in the schemas of existing databases, so it must never change.
+"""
+INSERT_MARKER_SQL = (
     "INSERT OR IGNORE INTO main.raftdjango_lock (name, holder, until_ms) VALUES ('worker', x'', 0)"
 )
-END_CONDITION = "DELETE FROM main.raftdjango_lock WHERE name = 'worker'"
+DELETE_MARKER_SQL = "DELETE FROM main.raftdjango_lock WHERE name = 'worker'"
 
-_ACTIONS = ("ON UPDATE CASCADE", "ON UPDATE SET", "ON DELETE CASCADE", "ON DELETE SET")
+_FOREIGN_KEY_ACTIONS = ("ON UPDATE CASCADE", "ON UPDATE SET", "ON DELETE CASCADE", "ON DELETE SET")
 _QUOTE = re.compile("[\"'`]")
 
 
 @dataclass(frozen=True, slots=True)
 class ProjectTriggers:
-    """A summary of the triggers and virtual tables of a database."""
+    """A summary of the user-defined triggers and virtual tables in a database."""
 
     tables: frozenset[str] = frozenset()
-    """The lower-case names of the tables and views that have triggers."""
+    """The lowercase names of the tables and views that have triggers."""
     conditional: bool = False
-    """Whether some trigger fires only in workers."""
+    """Whether at least one trigger fires only in application processes."""
     unconditional: frozenset[str] = frozenset()
     """The names of the triggers that fire on every node."""
     has_actions: bool = False
-    """Whether foreign keys may change rows in tables that a statement does not name."""
+    """Whether foreign key actions can change rows in tables that a statement does not mention."""
     has_replace_clause: bool = False
-    """Whether some table declares ON CONFLICT REPLACE."""
+    """Whether any table declares ON CONFLICT REPLACE."""
     virtual: frozenset[str] = frozenset()
     uncaptured: frozenset[str] = frozenset()
     """The virtual tables, their shadow tables, and the views that have INSTEAD OF triggers."""
     shadow_table_pattern: re.Pattern[str] | None = None
 
     def may_fire(self, sql: str) -> bool:
-        """Return whether the write may reach a table that has triggers."""
+        """Return whether the statement may write to a table that has triggers."""
         text = sql.lower()
+        # Quote characters in a name may be escaped in SQL, so match only the text before them.
         return any(self.has_actions or _QUOTE.split(name)[0] in text for name in self.tables)
 
 
 def read_triggers(connection: sqlite3.Connection) -> ProjectTriggers:
-    """Summarize the triggers and virtual tables of a database."""
-    triggers, virtual = objects(connection, "trigger"), virtual_tables(connection)
+    """Return a summary of the triggers and virtual tables in a database."""
+    triggers = objects(connection, "trigger")
+    virtual = virtual_tables(connection)
     if not triggers and not virtual:
         return ProjectTriggers()
-    declared = objects(connection, "table", "view")
+    relations = objects(connection, "table", "view")
     tables = frozenset(trigger.table.lower() for trigger in triggers)
-    views = {each.name for each in declared if each.type == "view" and each.name.lower() in tables}
-    shadows = shadow_tables(virtual).intersection(each.name for each in declared)
-    pattern = rf"(?<!\w)(?:{'|'.join(map(re.escape, sorted(shadows)))})(?!\w)"
+    shadows = shadow_tables(virtual).intersection(relation.name for relation in relations)
     return ProjectTriggers(
         tables=tables,
         conditional=any(CONDITION in trigger.sql for trigger in triggers),
-        unconditional=frozenset(each.name for each in triggers if CONDITION not in each.sql),
-        has_actions=any(each.declares(action) for each in declared for action in _ACTIONS),
-        has_replace_clause=any(replaces_rows(each.sql) for each in declared),
+        unconditional=frozenset(
+            trigger.name for trigger in triggers if CONDITION not in trigger.sql
+        ),
+        has_actions=_has_foreign_key_actions(relations),
+        has_replace_clause=any(replaces_rows(relation.sql) for relation in relations),
         virtual=virtual,
-        uncaptured=virtual | shadows | views,
-        shadow_table_pattern=re.compile(pattern, re.IGNORECASE) if shadows else None,
+        uncaptured=virtual | shadows | _views_with_triggers(relations, tables),
+        shadow_table_pattern=_name_pattern(shadows),
     )
 
 
+def _has_foreign_key_actions(relations: Sequence[SchemaObject]) -> bool:
+    return any(
+        relation.declares(action) for relation in relations for action in _FOREIGN_KEY_ACTIONS
+    )
+
+
+def _views_with_triggers(
+    relations: Sequence[SchemaObject], trigger_tables: frozenset[str]
+) -> set[str]:
+    return {
+        relation.name
+        for relation in relations
+        if relation.type == "view" and relation.name.lower() in trigger_tables
+    }
+
+
+def _name_pattern(names: frozenset[str]) -> re.Pattern[str] | None:
+    """Return a pattern that matches any of the names as a whole word, or None if there are none."""
+    if not names:
+        return None
+    return re.compile(rf"(?<!\w)(?:{'|'.join(map(re.escape, sorted(names)))})(?!\w)", re.IGNORECASE)
+
+
 def replaces_rows(sql: str) -> bool:
-    """Return whether a write, trigger or table resolves conflicts with REPLACE."""
+    """Return whether a statement, trigger or table definition resolves conflicts with REPLACE."""
     if "replace" not in sql.lower():
         return False
     words = ["", *(token.symbol for token in tokenize(sql)), ""]
@@ -99,63 +129,97 @@ def replaces_rows(sql: str) -> bool:
     )
 
 
-def replicable(worker: LockedConnection, sql: str, virtual: Iterable[str]) -> str:
-    """Return a CREATE TRIGGER in the form that can be replicated, or raise `NotReplicable`.
+def make_replicable(connection: LockedConnection, sql: str, virtual: Iterable[str]) -> str:
+    """Rewrite a CREATE TRIGGER statement for replication, or raise `NotReplicable`.
 
-    `virtual` names the virtual tables of the database.
+    `virtual` contains the names of the database's virtual tables.
     """
     trigger = CreateTrigger(sql)
     virtual = {name.lower() for name in virtual}
-    indexed = [name for name in trigger.written_tables if name in virtual]
-    ordinary = [name for name in trigger.written_tables if name not in virtual]
-    reason = _why_nondeterministic(trigger, worker.made_by_user)
-    refused = f'Not replicable: the trigger "{trigger.name}"'
-    if indexed and ordinary:
-        raise NotReplicable(
-            f'{refused} writes "{indexed[0]}", which every node does for itself, and '
-            f'"{ordinary[0]}", whose rows are replicated. Make two triggers of it.'
-        )
-    if indexed and reason:
-        raise NotReplicable(
-            f'{refused} writes "{indexed[0]}" on every node: {reason.removesuffix(".")}. Keep the value in a '
-            "column, and have the trigger take it from there."
-        )
-    if indexed and trigger.is_instead_of:
-        raise NotReplicable(
-            f'{refused} writes "{indexed[0]}" instead of a view, and no row would fire it on the '
-            "nodes. Put it on the table behind the view."
-        )
-    if indexed or not (ordinary or reason):
+    virtual_targets = [name for name in trigger.written_tables if name in virtual]
+    ordinary_targets = [name for name in trigger.written_tables if name not in virtual]
+    nondeterminism = _describe_nondeterminism(trigger, connection.made_by_user)
+    if virtual_targets:
+        _check_virtual_table_trigger(trigger, virtual_targets[0], ordinary_targets, nondeterminism)
         return sql
-    if reason := nondeterminism_reason(sql, in_time_zone=True) or worker.only_here(sql):
-        raise NotReplicable(f"{refused}: {reason.removesuffix('.')}.")
-    if replaces_rows(sql):
-        raise NotReplicable(
-            f"{refused} replaces rows, and nothing would tell which ones were deleted for that. "
-            "Use INSERT ... ON CONFLICT (...) DO UPDATE."
-        )
+    if not ordinary_targets and nondeterminism is None:
+        return sql  # The trigger only validates rows, so it can fire on every node.
+    _check_conditional_trigger(connection, trigger.name, sql)
     return trigger.with_condition(CONDITION)
 
 
-def as_declared(sql: str) -> str:
-    """Return a CREATE TRIGGER as the project wrote it, for a database that leaves the cluster."""
+def _check_virtual_table_trigger(
+    trigger: CreateTrigger,
+    virtual_table: str,
+    ordinary_tables: Sequence[str],
+    nondeterminism: str | None,
+) -> None:
+    """Raise `NotReplicable` unless a trigger that writes to a virtual table can fire everywhere."""
+    if ordinary_tables:
+        raise NotReplicable(
+            f'The trigger "{trigger.name}" cannot be replicated, because it writes to both the '
+            f'virtual table "{virtual_table}", which each node updates separately, and the table '
+            f'"{ordinary_tables[0]}", whose rows are replicated. Split it into two triggers.'
+        )
+    if nondeterminism is not None:
+        raise NotReplicable(
+            f'The trigger "{trigger.name}" cannot be replicated, because it writes to the virtual '
+            f'table "{virtual_table}" on every node but is not deterministic. {nondeterminism} '
+            "Store the value in a column and make the trigger read it from there."
+        )
+    if trigger.is_instead_of:
+        raise NotReplicable(
+            f'The INSTEAD OF trigger "{trigger.name}" cannot be replicated, because it writes to '
+            f'the virtual table "{virtual_table}" and no replicated row would fire it on the '
+            "nodes. Define the trigger on the view's underlying table instead."
+        )
+
+
+def _check_conditional_trigger(connection: LockedConnection, name: str, sql: str) -> None:
+    """Raise `NotReplicable` if a trigger that fires only in application processes is unsafe."""
+    reason = nondeterminism_reason(sql, in_time_zone=True) or connection.only_here(sql)
+    if reason:
+        raise NotReplicable(f'The trigger "{name}" cannot be replicated. {reason}')
+    if replaces_rows(sql):
+        raise NotReplicable(
+            f'The trigger "{name}" cannot be replicated, because it uses REPLACE, which deletes '
+            "rows in a way that cannot be captured. Use INSERT ... ON CONFLICT (...) DO UPDATE "
+            "instead."
+        )
+
+
+def restore_original_trigger(sql: str) -> str:
+    """Remove `CONDITION` from a CREATE TRIGGER statement, for use without raftdjango."""
     return CreateTrigger(sql).without_condition(CONDITION) if CONDITION in sql else sql
 
 
-def _why_nondeterministic(trigger: CreateTrigger, python_functions: set[str]) -> str | None:
-    """Return why the trigger might act differently on another node, or None if it cannot."""
-    if reason := nondeterminism_reason(trigger.sql):
+def _describe_nondeterminism(trigger: CreateTrigger, python_functions: set[str]) -> str | None:
+    """Explain why the trigger might behave differently on another node, or return None."""
+    reason = nondeterminism_reason(trigger.sql) or _describe_nondeterministic_call(
+        trigger, python_functions
+    )
+    if reason:
         return reason
+    for token in trigger.tokens:
+        if token.symbol in {"CURRENT_TIMESTAMP", "CURRENT_DATE", "CURRENT_TIME"}:
+            return f"The value of {token.symbol} may differ between nodes."
+        if token.symbol in {"ROLLBACK", "FAIL"}:
+            return (
+                f"The effect of {token.symbol} may differ between nodes, because it depends on "
+                "which entries a node applies in the same transaction."
+            )
+    return None
+
+
+def _describe_nondeterministic_call(
+    trigger: CreateTrigger, python_functions: set[str]
+) -> str | None:
     for token, is_collation in functions_and_collations(trigger.sql):
         name = token.unquoted.lower()
         if name in TIME_AND_RANDOM_FUNCTIONS and not is_collation:
-            return f"{name}() may give something else there"
+            return f"The function {name}() may return a different value on each node."
         if name in python_functions:
-            return f"{f'the collation {name}' if is_collation else f'{name}()'} is not SQLite's own"
-    for token in trigger.tokens:
-        if token.symbol in {"CURRENT_TIMESTAMP", "CURRENT_DATE", "CURRENT_TIME"}:
-            return f"{token.symbol.lower()} is another one there"
-        # The effect of these two would depend on which entries a node applies in one transaction.
-        if token.symbol in {"ROLLBACK", "FAIL"}:
-            return "what it undoes beside its own statement would differ there"
+            if is_collation:
+                return f"The collation {name} is not built into SQLite."
+            return f"The function {name}() is not built into SQLite."
     return None

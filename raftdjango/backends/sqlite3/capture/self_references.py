@@ -1,9 +1,10 @@
-"""Repairs the journal where a foreign key's action changed a row during that row's own update.
+"""Repair the journal when a foreign key action changes a row while that row is being updated.
 
-The capture trigger of an update fires after the actions that the update causes. If a row refers to
-its own key, the journal therefore has the action's update before the update that caused it.
-Likewise, UPDATE OR REPLACE reads its row before it deletes the conflicting rows, whose actions may
-change that row. In both cases the applier would reject the before-images.
+The capture trigger for an update fires after any foreign key actions that the update causes. If a
+row references its own primary key, the journal therefore lists the action's update before the
+update that caused it. Similarly, UPDATE OR REPLACE reads the target row before it deletes the
+conflicting rows, and those deletions can cause actions that change the target row. In both cases,
+the recorded before-images would not match and the applier would reject the entry.
 """
 
 from __future__ import annotations
@@ -33,21 +34,23 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class _Update:
-    number: int
+    spec_number: int
     table: Table
     old: Row
     new: Row
     captured_old: Row
-    """The old row as the trigger saw it, which `old` may correct."""
+    """The old row as recorded by the capture trigger, before any correction to `old`."""
 
 
 def merge_self_updates(
     rows: Sequence[JournalRow], specs: Mapping[int, TableSpec]
 ) -> Sequence[JournalRow]:
-    """Return the journal such that each update starts from the row that the last one left."""
+    """Rewrite the journal so that each update of a row starts from the previous update's result."""
     if not any(spec.has_actions for spec in specs.values()):
         return rows
-    return list(_Merger(specs).merged(rows))
+    merger = _Merger(specs)
+    merger.add_rows(rows)
+    return list(merger.merged_rows())
 
 
 class _Merger:
@@ -55,9 +58,9 @@ class _Merger:
         self._specs = specs
         self._steps: list[JournalRow | _Update] = []
         self._images: dict[Identity, Row | None] = {}
-        """Each row as the steps so far have left it, or None if it was deleted."""
+        """The state of each row after the steps so far, or None if the row has been deleted."""
 
-    def merged(self, rows: Sequence[JournalRow]) -> Iterator[JournalRow]:
+    def add_rows(self, rows: Sequence[JournalRow]) -> None:
         old: Row = ()
         for number, op, values in rows:
             if op == STATEMENT:
@@ -70,79 +73,96 @@ class _Merger:
             if op == OLD:
                 old = row
             elif op == NEW:
-                self._updated(_Update(number, spec.table, old, row, captured_old=old))
+                self._add_update(_Update(number, spec.table, old, row, captured_old=old))
             else:
                 self._steps.append((number, op, values))
-                if op == MOVES_TO:  # The conflicting row is deleted without a journal row.
-                    self._images.pop(_identity(spec.table, row), None)
-                elif op in {INSERTED, DELETED}:
-                    self._images[_identity(spec.table, row)] = row if op == INSERTED else None
+                self._track_image(spec.table, op, row)
+
+    def merged_rows(self) -> Iterator[JournalRow]:
         for step in self._steps:
             if isinstance(step, _Update):
-                yield step.number, OLD, step.old
-                yield step.number, NEW, step.new
+                yield step.spec_number, OLD, step.old
+                yield step.spec_number, NEW, step.new
             else:
                 yield step
 
-    def _updated(self, update: _Update) -> None:
-        at, to = _identity(update.table, update.old), _identity(update.table, update.new)
-        known = self._images.get(at)
-        stale = at in self._images and (known is None or not _same(known, update.old))
-        if stale or (to != at and self._images.get(to) is not None):
-            start = self._first_consequence(update)
-            first = None if start is None else self._steps[start]
-            if isinstance(first, _Update) and _identity(update.table, first.captured_old) == at:
-                update.old = update.captured_old if first.old is first.captured_old else first.old
-            elif known is not None:
-                update.old = known
-            if start is not None:
-                self._merge(update, start)
+    def _track_image(self, table: Table, op: str, row: Row) -> None:
+        if op == MOVES_TO:
+            # Any row that already has this key is deleted without a record in the journal.
+            self._images.pop(_identity(table, row), None)
+        elif op == INSERTED:
+            self._images[_identity(table, row)] = row
+        elif op == DELETED:
+            self._images[_identity(table, row)] = None
+
+    def _add_update(self, update: _Update) -> None:
+        source = _identity(update.table, update.old)
+        target = _identity(update.table, update.new)
+        image = self._images.get(source)
+        is_stale = source in self._images and (image is None or not _same_row(image, update.old))
+        if is_stale or (target != source and self._images.get(target) is not None):
+            self._repair(update, source, image)
         self._steps.append(update)
-        self._images[at] = None
+        self._images[source] = None
+        # A repair may have changed `update.new`, so `target` cannot be reused here.
         self._images[_identity(update.table, update.new)] = update.new
 
+    def _repair(self, update: _Update, source: Identity, image: Row | None) -> None:
+        """Correct the old row of an update, and merge in the earlier steps that it caused."""
+        start = self._first_consequence(update)
+        first = None if start is None else self._steps[start]
+        if isinstance(first, _Update) and _identity(update.table, first.captured_old) == source:
+            was_corrected = first.old is not first.captured_old
+            update.old = first.old if was_corrected else update.captured_old
+        elif image is not None:
+            update.old = image
+        if start is not None:
+            self._merge(update, start)
+
     def _first_consequence(self, update: _Update) -> int | None:
-        """Return the position of the first earlier step that this update has caused, if any."""
-        found, first = None, update.new
-        for position in range(len(self._steps) - 1, -1, -1):
-            step = self._steps[position]
+        """Return the index of the earliest recorded step that this update caused, if any."""
+        first_index = None
+        first_old = update.new
+        for index in range(len(self._steps) - 1, -1, -1):
+            step = self._steps[index]
             if not isinstance(step, _Update):
                 continue
-            if found is not None and not _results_in(step, update.table, first):
+            if first_index is not None and not _results_in(step, update.table, first_old):
                 continue
             if _starts_from(step, update.table, update.new):
-                found, first = position, step.captured_old
-        return found
+                first_index = index
+                first_old = step.captured_old
+        return first_index
 
     def _merge(self, update: _Update, start: int) -> None:
-        """Merge an update and the steps that it caused into one update.
+        """Merge an update and the steps that it caused into a single update.
 
-        Two updates in the right order would not do: if SQLite's own actions are on when the entry
-        is applied, the first update would already carry out the second.
+        Reordering the updates would not be enough. If foreign key actions are enabled when the
+        entry is applied, the first update would already perform the second.
         """
-        kept: list[JournalRow | _Update] = []
-        seen_as = update.new
+        remaining: list[JournalRow | _Update] = []
+        current_row = update.new
         for step in self._steps[start:]:
-            if isinstance(step, _Update) and _starts_from(step, update.table, seen_as):
+            if isinstance(step, _Update) and _starts_from(step, update.table, current_row):
                 self._images.pop(_identity(step.table, step.captured_old), None)
-                seen_as = step.new
+                current_row = step.new
             else:
-                kept.append(step)
-        update.new = seen_as
-        self._steps[start:] = kept
+                remaining.append(step)
+        update.new = current_row
+        self._steps[start:] = remaining
 
 
 def _starts_from(step: _Update, table: Table, row: Row) -> bool:
-    return step.table.name == table.name and _same(step.captured_old, row)
+    return step.table.name == table.name and _same_row(step.captured_old, row)
 
 
 def _results_in(step: _Update, table: Table, row: Row) -> bool:
-    return step.table.name == table.name and _same(step.new, row)
+    return step.table.name == table.name and _same_row(step.new, row)
 
 
 def _identity(table: Table, row: Row) -> Identity:
     return table.name, table.key_of(row)
 
 
-def _same(one: Row, other: Row) -> bool:
-    return one == other and row_digest(one) == row_digest(other)
+def _same_row(left: Row, right: Row) -> bool:
+    return left == right and row_digest(left) == row_digest(right)

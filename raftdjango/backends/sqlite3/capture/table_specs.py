@@ -1,4 +1,4 @@
-"""Describes a table as the worker needs it to capture its rows or to send writes unexecuted."""
+"""Read the table metadata that is needed to capture rows and to plan blind writes."""
 
 from __future__ import annotations
 
@@ -19,114 +19,169 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class TableSpec:
-    """The facts about one table. Columns are given by their positions in `table.columns`."""
+    """Metadata about one table. Columns are identified by their positions in `table.columns`."""
 
     table: Table
     positions: Mapping[str, int]
-    """The position of each column, by its quoted name."""
+    """The position of each column, keyed by its quoted name."""
     autoincrement: bool
     rowid_key: str | None
-    """The name of the INTEGER PRIMARY KEY column, whose values SQLite may choose."""
+    """The name of the INTEGER PRIMARY KEY column, whose values SQLite can generate."""
     types: Mapping[str, str]
-    """The declared type of each column in upper case, generated columns included."""
+    """The declared type of each column in uppercase, including generated columns."""
     defaults: Mapping[str, str]
     """The SQL text of each column's default value."""
     has_actions: bool
-    """Whether foreign keys or triggers may change a row while a statement is changing it."""
+    """Whether foreign key actions or triggers can change a row while it is being updated."""
     unique_columns: frozenset[int]
-    """The columns whose values can make a row violate a unique constraint."""
+    """The columns whose values can cause a unique constraint violation."""
     resolves_conflicts: bool
     """Whether a constraint may have its own ON CONFLICT clause, which the applier overrides."""
     numeric: frozenset[int]
-    """The columns in which SQLite converts a text that looks like a number."""
+    """The columns with numeric affinity, in which SQLite converts numeric text to a number."""
     real: frozenset[int]
-    """The numeric columns in which SQLite converts integers to floats."""
+    """The columns with REAL affinity, in which SQLite converts integers to floats."""
     database_has_triggers: bool
     update_of: frozenset[int] | None
-    """The columns in `UPDATE OF` lists, or None if no UPDATE trigger fires on every node."""
+    """The columns in the `UPDATE OF` lists of the triggers that fire on every node.
+
+    This is None if the table has no UPDATE trigger that fires on every node.
+    """
     orphan_conditions: Sequence[tuple[tuple[int, ...], str]]
-    """The columns of each foreign key, and an SQL condition for the rows that seem to violate it."""
+    """For each foreign key, its columns and an SQL condition that matches suspected orphan rows."""
 
     @property
     def name(self) -> str:
-        """The table's name as it was declared."""
+        """The table's name as declared in the schema."""
         return self.table.name
 
 
 def read_spec(connection: sqlite3.Connection, name: str) -> TableSpec:
     """Return the spec of a table, or raise `NotReplicable` if its rows cannot be replicated."""
-    found = schema.find_table_or_view(connection, name)
-    if found is None:
-        raise NotReplicable(f'Not replicable: there is no table "{name}" in the database.')
-    name = found.name
-    if found.type == "view":
-        raise NotReplicable(f'Not replicable: "{name}" is a view; write the tables behind it.')
-    if found.is_virtual_table:
-        raise NotReplicable(
-            f'Not replicable: "{name}" is a virtual table, whose rows do not travel.'
-        )
-    table = schema.describe(connection, found)
+    declaration = _find_ordinary_table(connection, name)
+    name = declaration.name
+    table = schema.describe(connection, declaration)
     if not table.key:
         raise NotReplicable(
-            f'Not replicable: the table "{name}" has no primary key, so that its rows have no '
-            "name that is the same on every node. Declare one."
+            f'The table "{name}" has no primary key, which replication requires to identify the '
+            "same row on every node. Add a primary key to the table."
         )
-    columns, triggers = table.column_names, schema.objects(connection, "trigger")
-    affinities = list(enumerate(column.affinity for column in table.columns))
+    columns = table.column_names
+    triggers = schema.objects(connection, "trigger")
     return TableSpec(
         table=Table(name, columns, table.key),
-        positions={quote(column): at for at, column in enumerate(columns)},
+        positions={quote(column): position for position, column in enumerate(columns)},
         autoincrement=table.has_autoincrement,
         rowid_key=table.integer_key,
         types={column.name: column.type for column in table.all_columns},
-        defaults={each.name: each.default for each in table.columns if each.default is not None},
-        has_actions=found.declares("ON UPDATE")
-        or found.declares("ON DELETE")
-        or any(CONDITION in trigger.sql for trigger in triggers),
+        defaults={
+            column.name: column.default for column in table.columns if column.default is not None
+        },
+        has_actions=_has_actions(declaration, triggers),
         unique_columns=frozenset([*table.key, *_unique_columns(connection, name, columns)]),
         resolves_conflicts=table.has_conflict_clause,
-        numeric=frozenset(at for at, affinity in affinities if affinity not in {"TEXT", "BLOB"}),
-        real=frozenset(at for at, affinity in affinities if affinity == "REAL"),
+        numeric=_numeric_columns(table),
+        real=_real_columns(table),
         database_has_triggers=bool(triggers),
-        update_of=_update_of(triggers, name, columns),
-        orphan_conditions=[] if found.declares("WITHOUT ROWID") else [*_orphans(connection, table)],
+        update_of=_update_of_columns(triggers, name, columns),
+        orphan_conditions=(
+            [] if declaration.declares("WITHOUT ROWID") else _orphan_conditions(connection, table)
+        ),
     )
 
 
-def _orphans(
+def _find_ordinary_table(connection: sqlite3.Connection, name: str) -> schema.SchemaObject:
+    declaration = schema.find_table_or_view(connection, name)
+    if declaration is None:
+        raise NotReplicable(f'The table "{name}" does not exist in the replicated database.')
+    if declaration.type == "view":
+        raise NotReplicable(
+            f'Writes to the view "{declaration.name}" cannot be replicated. Write to its '
+            "underlying tables instead."
+        )
+    if declaration.is_virtual_table:
+        raise NotReplicable(
+            f'The rows of the virtual table "{declaration.name}" cannot be replicated.'
+        )
+    return declaration
+
+
+def _has_actions(declaration: schema.SchemaObject, triggers: list[schema.SchemaObject]) -> bool:
+    if declaration.declares("ON UPDATE") or declaration.declares("ON DELETE"):
+        return True
+    return any(CONDITION in trigger.sql for trigger in triggers)
+
+
+def _numeric_columns(table: schema.TableDefinition) -> frozenset[int]:
+    return frozenset(
+        position
+        for position, column in enumerate(table.columns)
+        if column.affinity not in {"TEXT", "BLOB"}
+    )
+
+
+def _real_columns(table: schema.TableDefinition) -> frozenset[int]:
+    return frozenset(
+        position for position, column in enumerate(table.columns) if column.affinity == "REAL"
+    )
+
+
+def _orphan_conditions(
     connection: sqlite3.Connection, table: schema.TableDefinition
-) -> Iterator[tuple[tuple[int, ...], str]]:
-    """Yield the `orphan_conditions` of the foreign keys between stored columns that exist."""
+) -> list[tuple[tuple[int, ...], str]]:
+    """Return `TableSpec.orphan_conditions`, for foreign keys between existing stored columns."""
+    conditions = []
     for key in schema.foreign_keys(connection, child=table.name):
         parent = schema.read_table(connection, key.parent)
-        if parent is None or not {*key.parent_columns} <= {*parent.column_names}:
+        if parent is None or not set(key.parent_columns) <= set(parent.column_names):
             continue
-        theirs = key.parent_columns or parent.key_names
-        if len(theirs) == len(key.columns) and {*key.columns} <= {*table.column_names}:
-            ours = [f"{quote(table.name)}.{quote(column)}" for column in key.columns]
-            same = [f"raftdjango_p.{quote(a)} = +{b}" for a, b in zip(theirs, ours, strict=True)]
-            parents = f"main.{quote(parent.name)} AS raftdjango_p WHERE {' AND '.join(same)}"
-            sql = f"{' NOT NULL AND '.join(ours)} NOT NULL AND NOT EXISTS (SELECT 1 FROM {parents})"
-            yield tuple(map(table.column_names.index, key.columns)), sql
+        parent_columns = key.parent_columns or parent.key_names
+        if len(parent_columns) == len(key.columns) and set(key.columns) <= set(table.column_names):
+            sql = _orphan_sql(table.name, key.columns, parent.name, parent_columns)
+            conditions.append((tuple(map(table.column_names.index, key.columns)), sql))
+    return conditions
+
+
+def _orphan_sql(
+    child: str, child_columns: Sequence[str], parent: str, parent_columns: Sequence[str]
+) -> str:
+    """Return an SQL condition that is true if a row's foreign key has no matching parent row."""
+    references = [f"{quote(child)}.{quote(column)}" for column in child_columns]
+    matches = [
+        f"raftdjango_p.{quote(parent_column)} = +{reference}"
+        for parent_column, reference in zip(parent_columns, references, strict=True)
+    ]
+    parents = f"main.{quote(parent)} AS raftdjango_p WHERE {' AND '.join(matches)}"
+    return f"{' NOT NULL AND '.join(references)} NOT NULL AND NOT EXISTS (SELECT 1 FROM {parents})"
 
 
 def _unique_columns(
     connection: sqlite3.Connection, table: str, columns: Sequence[str]
 ) -> Iterator[int]:
-    """Yield the columns of unique indexes. A partial or expression index may use any column."""
+    """Yield the positions of the columns that unique indexes depend on.
+
+    A partial index or an expression index is assumed to depend on all columns.
+    """
     for index in schema.unique_indexes(connection, table):
         is_plain = not index.is_partial and set(index.columns) <= set(columns)
         yield from map(columns.index, index.columns if is_plain else columns)
 
 
-def _update_of(
+def _update_of_columns(
     triggers: list[schema.SchemaObject], table: str, columns: Sequence[str]
 ) -> frozenset[int] | None:
-    lists = [
-        names
-        for each in triggers
-        if schema.fold_case(each.table) == schema.fold_case(table) and CONDITION not in each.sql
-        if (names := CreateTrigger(each.sql).update_of) is not None
-    ]
-    named = (at for names in lists for at, column in enumerate(columns) if column.lower() in names)
-    return frozenset(named) if lists else None
+    column_lists = []
+    for trigger in triggers:
+        is_on_table = schema.fold_case(trigger.table) == schema.fold_case(table)
+        if is_on_table and CONDITION not in trigger.sql:
+            names = CreateTrigger(trigger.sql).update_of
+            if names is not None:
+                column_lists.append(names)
+    if not column_lists:
+        return None
+    return frozenset(
+        position
+        for names in column_lists
+        for position, column in enumerate(columns)
+        if column.lower() in names
+    )

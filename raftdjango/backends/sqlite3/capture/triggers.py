@@ -1,11 +1,12 @@
-"""Captures every changed row of a connection in a journal, by means of TEMP triggers.
+"""Record every row that a connection changes in a journal, using TEMP triggers.
 
-The journal is a TEMP table, so a rollback, a savepoint or a failed statement undoes it along with
-the rows. TEMP triggers belong to their connection, so the applier never fires them and the database
-file does not contain them.
+The journal is a TEMP table, so its rows are undone together with the changes they describe when a
+transaction or savepoint is rolled back or a statement fails. TEMP triggers are private to their
+connection, so they never fire in the applier and are not stored in the database file.
 
-Each journal row also violates a deferred foreign key. SQLite therefore refuses a COMMIT, or the
-RELEASE of an outermost savepoint, on a connection that has changed a row.
+Each journal row deliberately violates a deferred foreign key constraint. As a result, once a
+connection has changed a row, SQLite rejects any COMMIT and any RELEASE of an outermost savepoint.
+This guarantees that captured changes are never committed directly to the local file.
 """
 
 from __future__ import annotations
@@ -23,8 +24,8 @@ from django.utils.functional import cached_property
 
 from raftdjango.backends.sqlite3.capture.guard import JOURNAL, Guard
 from raftdjango.backends.sqlite3.capture.project_triggers import (
-    END_CONDITION,
-    MEET_CONDITION,
+    DELETE_MARKER_SQL,
+    INSERT_MARKER_SQL,
     ProjectTriggers,
     read_triggers,
     replaces_rows,
@@ -46,92 +47,123 @@ if TYPE_CHECKING:
     from raftdjango.entries.packed import Part
 
     JournalRow = tuple[int | None, str, Row]
-    """The number of the table's spec, the kind of the row, and its values."""
+    """A journal row, consisting of the table's spec number, the kind of row, and the values."""
 
-PARENT = "raftdjango_journal_parent"
+JOURNAL_PARENT = "raftdjango_journal_parent"
+"""The empty table referenced by the journal's deliberately violated foreign key."""
 TRIGGER_PREFIX = "raftdjango_capture_"
 _RELOAD = "raftdjango_reload"
-_COOKIE = "PRAGMA main.schema_version"
-"""SQLite's schema counter, which has a meaning only on this machine."""
+_SCHEMA_COOKIE_SQL = "PRAGMA main.schema_version"
+"""The query for SQLite's schema cookie, which is not comparable between machines."""
 WIDTH_MIN = 32
+"""Initial number of value columns in the journal. More are added for wider tables."""
+_METADATA_COLUMNS = 4
+"""Number of journal columns that precede the values: `seq`, `spec`, `op` and `guard`."""
+_STATEMENT_WIDTH = 4
+"""Number of value columns that a `STATEMENT` row uses."""
 TRIGGER_DEPTH = 1_000
-"""SQLite's default limit of nested triggers."""
+"""SQLite's default limit on the nesting depth of triggers."""
 KEPT_TABLES_MAX = 24
-"""The most tables that keep their capture triggers between transactions. Many triggers are slow."""
+"""Maximum number of tables that keep their capture triggers between transactions.
 
-# The kinds of journal rows. An update is an OLD row followed by a NEW row.
-INSERTED, OLD, NEW, DELETED, STATEMENT = "I", "O", "N", "D", "S"
-# These hold only a key: its row's update begins, assigns a column, or moves a row to this key.
-UPDATE_BEGINS, ASSIGNED, MOVES_TO = "B", "A", "E"
+The number is limited because a connection with many triggers is slow.
+"""
+
+# The kinds of journal rows, as stored in the `op` column. An update is recorded as an OLD row
+# followed by a NEW row.
+INSERTED = "I"
+OLD = "O"
+NEW = "N"
+DELETED = "D"
+STATEMENT = "S"
+UPDATE_BEGINS = "B"
+"""Marks the start of an update of the row with the recorded primary key."""
+ASSIGNED = "A"
+"""Records that an update assigned a column. The column's position is appended to this letter."""
+MOVES_TO = "E"
+"""Records the new primary key of an update that may replace another row with that key."""
 REPLACING = "R"
-"""The next change may have replaced rows that the journal lacks. Its conflict clause is noted."""
+"""Records the conflict clause of the next change, which may have replaced uncaptured rows."""
 ORPHAN = "K"
-"""An update has assigned a foreign key its own value, whose parent seems to be missing.
+"""Records that an update assigned a foreign key its current value, which appears to be dangling.
 
-The row's rowid follows this letter, so that the origins of packed rows keep it.
+The rowid is appended to this letter so that `PackedRows.origins` preserves it after packing.
 """
 RAW_TEXT = "T"
-"""No row is of this kind. Among the origins of rows it stands for text that is not valid UTF-8."""
-_CONFLICT = "raftdjango_conflict"
-"""The name of the SQL function that gives the capture triggers this conflict clause."""
+"""A pseudo-kind that `Journal.origins()` reports if the journal contains invalid UTF-8 text."""
 PACKED = "P"
-"""Only the first row can be of this kind. It stands for so many items of `Capture._packed`."""
-_GROWN = "raftdjango_grown"
-"""The name of the SQL function by which the capture triggers call `Capture.on_growth`."""
-LOOK_ROWS, LOOK_BYTES = 509, 8 * 1024
-"""The triggers call it after so many journal rows, and after a row with a value of this size.
+"""A placeholder for packed rows, which stores the number of valid items in `Capture._packed`.
 
-The number is a prime, so that changes of two or three journal rows each cannot always skip it.
+Only the first row of the journal can be of this kind.
 """
+
+_CONFLICT_FUNCTION = "raftdjango_conflict"
+"""The name of the SQL function through which the capture triggers read `Guard.replace_clause`."""
+_GROWTH_FUNCTION = "raftdjango_grown"
+"""The name of the SQL function through which the capture triggers call `Capture.on_growth`."""
+GROWTH_CHECK_ROWS = 509
+"""Number of journal rows between calls to `Capture.on_growth`.
+
+The number is prime so that changes that write two or three journal rows each cannot skip all of
+its multiples.
+"""
+GROWTH_CHECK_BYTES = 8 * 1024
+"""Capturing a value larger than this many bytes causes an immediate call to `Capture.on_growth`."""
 _SHORT_TYPES = re.compile("INT|REAL|FLOA|DOUB|BOOL|DATE|TIME|DECIMAL")
-"""The triggers do not measure values in columns of such types."""
+"""Column types whose values are assumed to be small, so the triggers do not check their size."""
 
 
 class PackedRows(NamedTuple):
-    """Consecutive journal rows that `packing.py` has replaced by their encoded operations."""
+    """Consecutive journal rows that `packing.py` has replaced with their encoded operations."""
 
     part: Part
-    last: int
-    """The number of the last row."""
-    size: int
-    """The bytes of this part and of all before it."""
+    last_seq: int
+    """The sequence number of the last journal row in this part."""
+    cumulative_bytes: int
+    """The total size of this part and all preceding parts."""
     origins: frozenset[tuple[int | None, str]]
-    """What `Journal.origins()` gave for them."""
+    """The result of `Journal.origins()` for these rows before they were packed."""
 
 
 class Journal(NamedTuple):
-    """A copy of a transaction's journal, which stays valid after the rollback."""
+    """An in-memory copy of a transaction's journal, which remains valid after the rollback."""
 
-    entries: Sequence[JournalRow]
-    """The rows that follow the packed ones."""
+    rows: Sequence[JournalRow]
+    """The rows that have not been packed. They follow the packed rows in the journal."""
     specs: dict[int, TableSpec]
     has_raw_text: bool = False
     packed: Sequence[PackedRows] = ()
     positions: Mapping[Table, int] = {}
-    """The numbers by which the packed rows refer to their tables."""
+    """The index by which the packed operations refer to each table."""
     foreign_keys_hold: bool | None = None
-    """The result of the worker's own check of foreign keys, or None if the applier checks them."""
+    """The result of the local foreign key check, or None if the check is left to the applier."""
 
     @property
     def length(self) -> int:
-        """The number of rows, including the packed ones."""
-        return len(self.entries) + (self.packed[-1].last if self.packed else 0)
+        """The total number of rows, including packed rows."""
+        return len(self.rows) + (self.packed[-1].last_seq if self.packed else 0)
 
     @property
     def packed_bytes(self) -> int:
-        """The size that the packed rows have in the entry."""
-        return self.packed[-1].size if self.packed else 0
+        """The encoded size of the packed rows in the log entry."""
+        return self.packed[-1].cumulative_bytes if self.packed else 0
 
     def origins(self, *, packed: bool = True) -> set[tuple[int | None, str]]:
-        """Return the distinct pairs of spec number and kind among all rows, or the unpacked ones."""
-        found = {(number, op) for number, op, _ in self.entries}
+        """Return the distinct (spec number, kind) pairs that occur in the journal.
+
+        Packed rows are included unless `packed` is false.
+        """
+        origins = {(number, op) for number, op, _ in self.rows}
         if self.has_raw_text:
-            found.add((None, RAW_TEXT))
-        return found.union(*[each.origins for each in self.packed if packed])
+            origins.add((None, RAW_TEXT))
+        if packed:
+            for packed_rows in self.packed:
+                origins.update(packed_rows.origins)
+        return origins
 
     @property
     def needs_no_foreign_keys(self) -> bool:
-        """Whether foreign keys were checked here and all their actions were captured."""
+        """Whether foreign keys were checked locally and all their actions were captured."""
         return bool(self.foreign_keys_hold) and all(op != STATEMENT for _, op in self.origins())
 
 
@@ -141,216 +173,226 @@ class Capture:
     def __init__(self, connection: LockedConnection) -> None:
         self.connection = connection
         self.installed: dict[str, Table] = {}
-        """The tables that have capture triggers now. The guard lets only these be written."""
+        """The tables that currently have capture triggers, which the guard requires for writes."""
         self.guard = Guard(self.installed, connection.lock)
         self.specs: dict[int, TableSpec] = {}
-        """The specs by the number in journal rows. A migration gives a table several specs."""
+        """Table specs keyed by spec number. A table can have several specs during a migration."""
         self._spec_cache: dict[str, TableSpec] = {}
         self._version: int | None = None
-        """A replicated schema version that no spec is older than, or None if not yet known."""
+        """A lower bound on the replicated schema version of the specs, or None if unknown."""
         self.derived: dict[Hashable, Any] = {}
-        """What others have derived from specs. It is cleared when the schema may have changed."""
+        """A cache for values derived from specs, cleared whenever the schema may have changed."""
         self.on_growth: Callable[[], bool] = bool
-        """Called now and then while the journal grows. If it returns True, the statement fails."""
+        """Called periodically as the journal grows. Returning True aborts the current statement."""
         self.positions: dict[Table, int] = {}
-        """The numbers by which this transaction's packed rows refer to their tables."""
+        """The index by which this transaction's packed operations refer to each table."""
         self._packed: Sequence[PackedRows] = ()
-        """After a rollback to a savepoint, the journal counts only the first of these."""
+        """The packed rows. After a rollback to a savepoint, only a prefix may still be valid."""
         self._used_bytes = 0
         self._project: ProjectTriggers | None = None
         self._recently_written: dict[str, None] = {}
         self._width = WIDTH_MIN
-        self._cookie: list[Any] = []
+        self._schema_cookie: list[Any] = []
         self._changed_in_transaction = False
         self._has_journal = False
-        self._made_triggers = False
-        self._numbers = count(1)
+        self._has_created_triggers = False
+        self._spec_numbers = count(1)
 
     @cached_property
     def pinning(self) -> Pinning:
-        """The replacements that make `random()` and `'now'` give the values of an entry."""
+        """The SQL function overrides that make `random()` and `'now'` deterministic."""
         return Pinning(self.connection)
 
     def _create_journal(self) -> None:
-        """Create the journal. This waits until it is needed, since most connections only read."""
+        """Create the journal. This is done lazily because most connections only read."""
         columns = ", ".join(f"c{position}" for position in range(self._width))
-        # A bound method or closure would keep the connection alive.
-        conflict = partial(getattr, self.guard, "replace_clause")
-        grown = partial(methodcaller("on_growth"), weakref.proxy(self))
+        # A bound method or a closure would keep the connection alive.
+        get_clause = partial(getattr, self.guard, "replace_clause")
+        on_growth = partial(methodcaller("on_growth"), weakref.proxy(self))
         with self.connection.lock:
-            # The driver's own method is called, so that this is not taken for a project's function.
-            sqlite3.Connection.create_function(self.connection, _CONFLICT, 0, conflict)
-            sqlite3.Connection.create_function(self.connection, _GROWN, 0, grown)
+            # Call the base class method so that these functions are not tracked as user-defined.
+            sqlite3.Connection.create_function(self.connection, _CONFLICT_FUNCTION, 0, get_clause)
+            sqlite3.Connection.create_function(self.connection, _GROWTH_FUNCTION, 0, on_growth)
         self.connection.unguarded(
-            # Some builds overwrite deleted values. In a worker that only fills memory with zeros.
+            # Some SQLite builds zero out deleted data by default. That is wasted work on this
+            # connection, whose changes stay in memory.
             "PRAGMA secure_delete = OFF",
-            f"CREATE TEMP TABLE {PARENT} (id INTEGER PRIMARY KEY)",
+            f"CREATE TEMP TABLE {JOURNAL_PARENT} (id INTEGER PRIMARY KEY)",
             f"CREATE TEMP TABLE {JOURNAL} (seq INTEGER PRIMARY KEY, spec INTEGER, op,"
-            f" guard INTEGER REFERENCES {PARENT} (id) DEFERRABLE INITIALLY DEFERRED, {columns})",
+            f" guard INTEGER REFERENCES {JOURNAL_PARENT} (id) DEFERRABLE INITIALLY DEFERRED,"
+            f" {columns})",
         )
         self._has_journal = True
 
-    # -- between transactions -------------------------------------------------------------------
+    # -- Between transactions -------------------------------------------------------------------
 
     def allow_changes(self) -> None:
-        """Let statements change captured tables. The transaction must hold the write lock."""
+        """Allow statements to change captured tables. The transaction must hold the write lock."""
         self._set_trigger_depth(TRIGGER_DEPTH)
 
     def forbid_changes(self) -> None:
-        """Make every statement fail that would fire a trigger, including a capture trigger.
+        """Make any statement fail if it would fire a trigger, including a capture trigger.
 
-        SQLite checks this limit at run time, so statements from the driver's cache fail too.
-        `PRAGMA query_only` would recompile every statement, which costs several times its
-        execution.
+        This sets the trigger depth limit to zero. SQLite checks the limit at run time, so it also
+        applies to statements from the driver's cache. `PRAGMA query_only` is not used because it
+        forces every statement to be recompiled, which takes several times as long as executing it.
         """
         self._set_trigger_depth(0)
 
-    def explained(self, sql: str, parameters: Sequence[Value]) -> list[Any]:
-        """Return the rows of an EXPLAIN, also while changes are forbidden.
+    def explain(self, sql: str, parameters: Sequence[Value]) -> list[Any]:
+        """Execute an EXPLAIN statement and return its rows, even while changes are forbidden.
 
-        Newer versions of SQLite check the depth of triggers as soon as they compile a statement.
+        The trigger depth limit is lifted temporarily, because newer versions of SQLite also check
+        it at compile time.
         """
         with self.connection.lock:
-            depth = self._set_trigger_depth(TRIGGER_DEPTH)
+            previous_depth = self._set_trigger_depth(TRIGGER_DEPTH)
             try:
                 return self.connection.rows(sql, parameters)
             finally:
-                self._set_trigger_depth(depth)
+                self._set_trigger_depth(previous_depth)
 
     def _set_trigger_depth(self, depth: int) -> int:
-        # The backend's subclass of the connection refuses this limit to the project's code.
+        # Call the base class method, because `LockedConnection` does not allow changing this limit.
         limit = sqlite3.SQLITE_LIMIT_TRIGGER_DEPTH
         return sqlite3.Connection.setlimit(self.connection, limit, depth)
 
-    def forget_statements(self) -> None:
-        """Have SQLite recompile all statements if the guard has let an uncaptured write pass.
+    def invalidate_statement_cache(self) -> None:
+        """Force SQLite to recompile all statements if the guard has allowed an uncaptured write.
 
-        No trigger would stop that write if it came again from the driver's cache.
+        Otherwise, the write could be executed again from the driver's cache, bypassing both the
+        guard and the capture triggers.
         """
         if self.guard.compiled_uncaptured_write:
             self.guard.compiled_uncaptured_write = False
             self.connection.unguarded("PRAGMA query_only = OFF")
 
-    def forget_last_write(self) -> None:
-        """Have `last_insert_rowid()` and `changes()` give 0, as they do on a new connection."""
-        clear = f"DELETE FROM temp.{PARENT}"
-        self.connection.unguarded(f"INSERT INTO temp.{PARENT} VALUES (0)", clear, clear)
+    def reset_last_write(self) -> None:
+        """Reset `last_insert_rowid()` and `changes()` to 0, as on a new connection."""
+        clear = f"DELETE FROM temp.{JOURNAL_PARENT}"
+        self.connection.unguarded(f"INSERT INTO temp.{JOURNAL_PARENT} VALUES (0)", clear, clear)
 
     def foreign_keys_enabled(self) -> bool:
-        """Return whether `PRAGMA foreign_keys` is on."""
+        """Return whether `PRAGMA foreign_keys` is enabled."""
         guard = self.guard
-        if guard.may_lack_foreign_keys:
-            guard.may_lack_foreign_keys = not self.connection.rows("PRAGMA foreign_keys")[0][0]
-        return not guard.may_lack_foreign_keys
+        if guard.foreign_keys_may_be_off:
+            guard.foreign_keys_may_be_off = not self.connection.rows("PRAGMA foreign_keys")[0][0]
+        return not guard.foreign_keys_may_be_off
 
-    # -- the schema -----------------------------------------------------------------------------
+    # -- Schema changes -------------------------------------------------------------------------
 
     @property
     def is_current(self) -> bool:
-        """Whether the triggers and specs were made for the schema of the current snapshot."""
-        return self.connection.rows(_COOKIE) == self._cookie
+        """Whether the triggers and specs match the schema of the current snapshot."""
+        return self.connection.rows(_SCHEMA_COOKIE_SQL) == self._schema_cookie
 
     def follow_schema(self) -> None:
-        """Drop triggers and specs if the schema has changed. Call this outside a transaction."""
+        """Drop all triggers and specs if the schema has changed. Call outside a transaction."""
         if not self.is_current:
-            self._forget_schema()
+            self._reset_schema_state()
 
-    def renew(self) -> None:
-        """Create the journal, and triggers for recently written tables, outside a transaction.
+    def prepare_journal(self) -> None:
+        """Create the journal and the capture triggers for recently written tables.
 
-        Otherwise its rollback would remove them.
+        Call this outside a transaction, so that the next rollback does not remove them.
         """
         if self._has_journal and not self._recently_written:
             return
         self.follow_schema()
         if not self._has_journal:
             self._create_journal()
-        wanted = [name for name in self._recently_written if name not in self.installed]
+        missing_tables = [name for name in self._recently_written if name not in self.installed]
         self._recently_written.clear()
-        for name in wanted[: max(0, KEPT_TABLES_MAX - len(self.installed))]:
+        for name in missing_tables[: max(0, KEPT_TABLES_MAX - len(self.installed))]:
             with suppress(NotReplicable):  # The table's creation may have been rolled back.
                 self._create_triggers(self.spec(name))
         self._changed_in_transaction = False
 
-    def _forget_schema(self) -> None:
-        """Drop all triggers and specs, after another connection has changed the schema.
+    def _reset_schema_state(self) -> None:
+        """Drop all triggers and specs, for example after another connection changed the schema.
 
-        DROP TRIGGER cannot find a TEMP trigger whose table was dropped or renamed elsewhere. So the
-        triggers are deleted from the catalogue directly.
+        DROP TRIGGER cannot find a TEMP trigger whose table was dropped or renamed by another
+        connection, so the triggers are deleted directly from the catalog.
         """
-        if self._made_triggers:
+        if self._has_created_triggers:
             self.connection.unguarded(
                 "PRAGMA writable_schema = ON",
                 "DELETE FROM temp.sqlite_master WHERE type = 'trigger'",
                 "PRAGMA writable_schema = OFF",
                 f"SAVEPOINT {_RELOAD}",
             )
-            # SQLite reads its catalogue anew when DDL is undone. `writable_schema = RESET` would
-            # say that more clearly, but old versions ignore it.
+            # Rolling back DDL forces SQLite to reload the catalog. `PRAGMA writable_schema = RESET`
+            # would be more explicit, but older versions of SQLite ignore it.
             try:
                 self.connection.unguarded(f"CREATE TEMP TABLE {_RELOAD} (nothing_at_all)")
             finally:
                 self.connection.unguarded(f"ROLLBACK TO {_RELOAD}", f"RELEASE {_RELOAD}")
-            self._made_triggers = False
+            self._has_created_triggers = False
         self.installed.clear()
         self.specs.clear()
-        self._forget_specs()
+        self._clear_spec_cache()
         self._recently_written.clear()
-        self._cookie = self.connection.rows(_COOKIE)
+        self._schema_cookie = self.connection.rows(_SCHEMA_COOKIE_SQL)
 
-    def set_temp_store(self, place: str) -> None:
-        """Keep temporary data in "MEMORY" or in a "FILE". SQLite drops journal and triggers."""
-        self._forget_schema()
-        self.connection.unguarded(f"PRAGMA temp_store = {place}")
-        self._has_journal, self._width = False, WIDTH_MIN
+    def set_temp_store(self, storage: str) -> None:
+        """Set `PRAGMA temp_store` to "MEMORY" or "FILE". This drops the journal and triggers."""
+        self._reset_schema_state()
+        self.connection.unguarded(f"PRAGMA temp_store = {storage}")
+        self._has_journal = False
+        self._width = WIDTH_MIN
 
-    def _forget_specs(self) -> None:
+    def _clear_spec_cache(self) -> None:
         self._spec_cache.clear()
         self._project = None
-        self.guard.replicable.clear()
+        self.guard.replicable_tables.clear()
         self.derived.clear()
         self._version = None
 
-    def follow_version(self, version: int) -> int:
-        """Make sure that no spec is older than this replicated schema version, and return it.
+    def sync_schema_version(self, version: int) -> int:
+        """Ensure that no spec is older than the given replicated schema version, and return it.
 
         Call this outside a transaction, after reading the version. A spec may then be newer than
-        the version, which the applier rejects as a conflict, but it is never older.
+        the version, but that is safe because the applier rejects such a write as a conflict.
         """
         if version != self._version:
             self.follow_schema()
             self._version = version
         return version
 
-    # -- triggers -------------------------------------------------------------------------------
+    # -- Capture triggers -----------------------------------------------------------------------
 
     def spec(self, name: str) -> TableSpec:
-        """Return the table's spec under the current schema, or raise `NotReplicable`."""
+        """Return the table's spec for the current schema, or raise `NotReplicable`."""
         spec = self._spec_cache.get(name)
         if spec is None:
-            with self.connection.lock:  # The watchdog must not roll back between the queries.
+            with self.connection.lock:  # Prevent the watchdog from rolling back between queries.
                 self.connection.refuse_own_functions(name)
-                spec = self._spec_cache[name] = read_spec(self.connection, name)
+                spec = read_spec(self.connection, name)
+                self._spec_cache[name] = spec
         return spec
 
     def install(self, name: str) -> None:
-        """Start capturing a table in the open transaction, unless the guard is `uncaptured()`."""
+        """Start capturing changes to a table in the open transaction.
+
+        Inside `Guard.uncaptured()`, only verify that the table is replicable.
+        """
         spec = self.spec(name)
-        if self.guard.keeps_rows:
-            self.guard.replicable.add(spec.name)
+        if self.guard.skips_capture:
+            self.guard.replicable_tables.add(spec.name)
             return
         self._changed_in_transaction = True
         self._create_triggers(spec)
         self._recently_written[name] = None
 
     def _create_triggers(self, spec: TableSpec) -> None:
-        """Create the table's triggers, and give the journal at least as many value columns."""
+        """Create the capture triggers for a table, adding columns to the journal if necessary."""
         while self._width < len(spec.table.columns):
             self.connection.unguarded(f"ALTER TABLE temp.{JOURNAL} ADD COLUMN c{self._width}")
             self._width += 1
-        number = next(self._numbers)
-        self.specs[number], self._made_triggers = spec, True
-        for name, (event, body) in _triggers(number, spec).items():
+        number = next(self._spec_numbers)
+        self.specs[number] = spec
+        self._has_created_triggers = True
+        for name, (event, body) in _TriggerBuilder(number, spec).build().items():
             self.connection.unguarded(
                 f"CREATE TEMP TRIGGER {TRIGGER_PREFIX}{number}_{name} {event}"
                 f" ON main.{quote(spec.name)} BEGIN {body} END"
@@ -358,7 +400,7 @@ class Capture:
         self.installed[spec.name] = spec.table
 
     def drop_triggers(self) -> None:
-        """Drop the capture triggers before DDL, which would rename, orphan or trip over them."""
+        """Drop the capture triggers before DDL, which could rewrite, orphan or fail on them."""
         self.schema_changed()
         if self.installed:
             names = schema.names(self.connection, "trigger", database="temp")
@@ -366,27 +408,28 @@ class Capture:
             self.installed.clear()
 
     def schema_changed(self) -> None:
-        """Forget the specs after DDL in the open transaction."""
-        self._forget_specs()
+        """Invalidate the cached specs after DDL in the open transaction."""
+        self._clear_spec_cache()
         self._changed_in_transaction = True
 
-    def undone(self) -> None:
-        """After ROLLBACK or ROLLBACK TO, find out which triggers and journal columns remain."""
+    def sync_after_rollback(self) -> None:
+        """Determine which triggers and journal columns survived a full or partial rollback."""
         self._used_bytes = 0
         if not self.connection.in_transaction:
-            self._packed, self.positions = (), {}
+            self._packed = ()
+            self.positions = {}
         if not self._changed_in_transaction:
             return
-        self._forget_specs()
+        self._clear_spec_cache()
         self.installed.clear()
         for name in schema.names(self.connection, "trigger", database="temp"):
-            number = re.fullmatch(rf"{TRIGGER_PREFIX}(\d+)_insert", name)
-            if number:
-                spec = self.specs[int(number[1])]
+            match = re.fullmatch(rf"{TRIGGER_PREFIX}(\d+)_insert", name)
+            if match:
+                spec = self.specs[int(match[1])]
                 self.installed[spec.name] = spec.table
         if self._has_journal:
-            journal = self.connection.execute(f"SELECT * FROM temp.{JOURNAL}")
-            self._width = len(journal.description) - 4
+            cursor = self.connection.execute(f"SELECT * FROM temp.{JOURNAL}")
+            self._width = len(cursor.description) - _METADATA_COLUMNS
         if not self.connection.in_transaction:
             self._changed_in_transaction = False
             self.specs = {
@@ -395,199 +438,276 @@ class Capture:
                 if self.installed.get(spec.name) is spec.table
             }
 
-    # -- the project's own triggers --------------------------------------------------------------
+    # -- User-defined triggers ------------------------------------------------------------------
 
     @property
     def project(self) -> ProjectTriggers:
-        """The project's triggers and virtual tables under the current schema."""
+        """The project's triggers and virtual tables in the current schema."""
         if self._project is None:
             with self.connection.lock:
-                self._project = self.guard.project = read_triggers(self.connection)
+                self._project = read_triggers(self.connection)
+                self.guard.project = self._project
         return self._project
 
     def prepare_triggers_for_capture(self, sql: str) -> None:
-        """Set up the project's triggers for a write whose rows are captured."""
-        project, guard = self.project, self.guard
-        if project.shadow_table_pattern and (shadow := project.shadow_table_pattern.search(sql)):
+        """Configure the project's triggers for a write whose rows will be captured."""
+        project = self.project
+        if project.shadow_table_pattern and (match := project.shadow_table_pattern.search(sql)):
             raise NotReplicable(
-                f'Not replicable: "{shadow[0]}" belongs to a virtual table. Write that one.'
+                f'The table "{match[0]}" is a shadow table of a virtual table and cannot be used '
+                "in a replicated write. Write to the virtual table instead."
             )
         if project.conditional:
-            self.connection.unguarded(MEET_CONDITION)
-        # Triggers see the rows that a REPLACE deletes only if `recursive_triggers` is on. Capture
-        # triggers need to see them, but the project's must not, as on stock SQLite. If both kinds
-        # may fire, recursion stays off and each node does the REPLACE itself.
-        recursive, guard.replace_clause = not project.tables or guard.wants_recursion, None
-        if not recursive and ((is_explicit := replaces_rows(sql)) or project.has_replace_clause):
-            recursive = not project.may_fire(sql)
-            guard.replace_clause = None if recursive else " OR REPLACE" if is_explicit else ""
-        if recursive is not guard.is_recursive:
-            self._set_recursion(on=recursive)
+            self.connection.unguarded(INSERT_MARKER_SQL)
+        self._prepare_for_replace(project, sql)
 
-    def _set_recursion(self, *, on: bool) -> None:
-        self.connection.unguarded(f"PRAGMA recursive_triggers = {int(on)}")
-        self.guard.is_recursive = on
+    def _prepare_for_replace(self, project: ProjectTriggers, sql: str) -> None:
+        """Decide how to replicate any rows that the statement deletes through REPLACE.
+
+        Such deletions fire triggers only if `recursive_triggers` is enabled. The capture triggers
+        need to see them, but the project's triggers must not, to match plain SQLite. If both kinds
+        of trigger may fire, recursion stays disabled and each node performs the REPLACE itself.
+        """
+        guard = self.guard
+        guard.replace_clause = None
+        recursive = not project.tables or guard.wants_recursion
+        if not recursive:
+            is_explicit = replaces_rows(sql)
+            if is_explicit or project.has_replace_clause:
+                if project.may_fire(sql):
+                    guard.replace_clause = " OR REPLACE" if is_explicit else ""
+                else:
+                    recursive = True
+        if recursive is not guard.is_recursive:
+            self._set_recursion(enabled=recursive)
+
+    def _set_recursion(self, *, enabled: bool) -> None:
+        self.connection.unguarded(f"PRAGMA recursive_triggers = {int(enabled)}")
+        self.guard.is_recursive = enabled
 
     def prepare_triggers_for_statement(self) -> None:
-        """Let only those of the project's triggers fire that fire on every node."""
+        """Disable the project's conditional triggers for a statement that is replicated as SQL."""
         self.guard.replace_clause = None
         if self.project.tables and self.guard.is_recursive:
-            self._set_recursion(on=False)
+            self._set_recursion(enabled=False)
         if self.project.conditional:
-            self.connection.unguarded(END_CONDITION)
+            self.connection.unguarded(DELETE_MARKER_SQL)
 
-    # -- the journal ----------------------------------------------------------------------------
+    # -- The journal ----------------------------------------------------------------------------
 
-    def note_statement(self, sql: str, parameters: Sequence[Value], pins: Pins) -> None:
-        """Append a statement that every node will execute."""
+    def record_statement(self, sql: str, parameters: Sequence[Value], pins: Pins) -> None:
+        """Append an SQL statement to the journal, to be executed on every node."""
         self.connection.unguarded(
             f"INSERT INTO temp.{JOURNAL} (spec, op, guard, c0, c1, c2, c3)"
             f" VALUES (0, '{STATEMENT}', 1, ?, ?, ?, ?)",
             parameters=(sql, pack_row(parameters), pins.random_seed, pins.now),
         )
         if self.on_growth():
-            raise sqlite3.OperationalError(_GROWN)
+            raise sqlite3.OperationalError(_GROWTH_FUNCTION)
 
     def length(self) -> int:
-        """Return the number of journal rows. They are numbered from 1, and packed ones count."""
+        """Return the number of journal rows, including packed rows. Rows are numbered from 1."""
         if not self._has_journal:
             return 0
         return self.connection.rows(f"SELECT max(seq) FROM temp.{JOURNAL}")[0][0] or 0
 
     def has_grown_by(self, size: int) -> bool:
         """Return whether the journal has grown by `size` bytes since this last returned True."""
-        pages, free, page_size = (
+        pages, free_pages, page_size = (
             self.connection.rows(f"PRAGMA temp.{name}")[0][0]
             for name in ("page_count", "freelist_count", "page_size")
         )
-        used = (pages - free) * page_size
-        has_grown = bool(used >= self._used_bytes + size)
-        self._used_bytes = used if has_grown else min(used, self._used_bytes)
+        used_bytes = (pages - free_pages) * page_size
+        has_grown = bool(used_bytes >= self._used_bytes + size)
+        self._used_bytes = used_bytes if has_grown else min(used_bytes, self._used_bytes)
         return has_grown
 
     def replace_rows(self, packed: Sequence[PackedRows]) -> None:
-        """Delete the rows that are now packed. If this raises, the transaction must end."""
-        self._packed, self._used_bytes = packed, 0
+        """Replace the journal rows that have been packed with a single `PACKED` row.
+
+        If this method raises an exception, the transaction must be aborted.
+        """
+        self._packed = packed
+        self._used_bytes = 0
         self.connection.unguarded(
             f"DELETE FROM temp.{JOURNAL} WHERE seq <= ?",
             f"INSERT INTO temp.{JOURNAL} (seq, spec, op, guard, c0)"
             f" VALUES (?, 0, '{PACKED}', 1, {len(packed)})",
-            parameters=(packed[-1].last,),
+            parameters=(packed[-1].last_seq,),
         )
 
     def read_journal(self) -> Journal:
-        """Return a copy of the journal for the commit, whose foreign keys it may have checked."""
+        """Return a copy of the journal to commit, checking foreign keys if the applier cannot."""
         journal = self.read()
         origins = journal.origins()
-        as_sql = {op for _, op in origins} & {REPLACING, STATEMENT, RAW_TEXT}
-        if not (as_sql and self.foreign_keys_enabled()):
+        sql_ops = {op for _, op in origins} & {REPLACING, STATEMENT, RAW_TEXT}
+        if not (sql_ops and self.foreign_keys_enabled()):
             return journal
-        written = {self.specs[number].name.lower() for number, _ in origins if number}
-        return journal._replace(foreign_keys_hold=self._foreign_keys_hold(written))
+        written_tables = {self.specs[number].name.lower() for number, _ in origins if number}
+        return journal._replace(foreign_keys_hold=self._foreign_keys_hold(written_tables))
 
-    def _foreign_keys_hold(self, written: set[str]) -> bool | None:
-        """Check the foreign keys from and to these tables, or return None if the applier can.
+    def _foreign_keys_hold(self, written_tables: set[str]) -> bool | None:
+        """Check the foreign keys from and to the given tables. Return None if the applier will.
 
-        For statements the applier relies on SQLite's own checks. But if any foreign key has an
-        ON UPDATE action, it defers these checks and then drops them.
+        For SQL statements, the applier relies on SQLite's own foreign key checks. However, if any
+        foreign key has an ON UPDATE action, the applier defers those checks and then discards them.
         """
         keys = schema.foreign_keys(self.connection)
         if not any(key.on_update in schema.ROW_CHANGING_ACTIONS for key in keys):
             return None
-        children = {key.child for key in keys if written & {key.child.lower(), key.parent.lower()}}
+        children = {
+            key.child for key in keys if written_tables & {key.child.lower(), key.parent.lower()}
+        }
         return not any(schema.orphans(self.connection, name) for name in children)
 
-    def has_kept_orphan(self, journal: Journal) -> bool:
-        """Return whether SQLite finds a parent missing for a row that is noted as `ORPHAN`.
+    def has_reassigned_orphan(self, journal: Journal) -> bool:
+        """Return whether any row recorded as `ORPHAN` really violates a foreign key.
 
-        SQLite checks each foreign key that an update assigns. The applier checks only changed ones.
+        SQLite checks every foreign key that an update assigns, whereas the applier checks only the
+        foreign keys whose values changed.
         """
-        noted = {
-            (self.specs[at].name, op) for at, op in journal.origins() if at and op[0] == ORPHAN
+        suspects = {
+            (self.specs[number].name, op)
+            for number, op in journal.origins()
+            if number and op[0] == ORPHAN
         }
         return any(
-            (table, f"{ORPHAN}{rowid}") in noted
-            for table in {table for table, _ in noted}
+            (table, f"{ORPHAN}{rowid}") in suspects
+            for table in {table for table, _ in suspects}
             if self.foreign_keys_enabled() and schema.has_table(self.connection, table)
             for rowid in schema.orphans(self.connection, table)
         )
 
     def read(self, after: int = 0, until: int = INTEGER_MAX) -> Journal:
-        """Return a copy of the rows with these numbers. Packed ones may include earlier rows."""
+        """Return a copy of the journal rows numbered from `after + 1` through `until`.
+
+        Packed parts cannot be split, so they may include earlier rows.
+        """
         if not self._has_journal:
             return Journal([], {})
-        # The journal has at least `WIDTH_MIN` columns, and fetching unused ones is slow.
-        width = max([4, *[len(spec.table.columns) for spec in self.specs.values()]])
-        columns = ", ".join([f"c{position}" for position in range(min(width, self._width))])
-        sql = (
-            f"SELECT spec, op, {columns} FROM temp.{JOURNAL} WHERE seq BETWEEN ? AND ? ORDER BY seq"
-        )
+        sql = self._select_rows_sql()
         with self.connection.lock:
-            rows, is_raw = read_any_text(
+            records, has_raw_text = read_any_text(
                 self.connection, lambda: self.connection.rows(sql, (after + 1, until))
             )
-        packed = self._packed[: rows.pop(0)[2]] if rows and rows[0][1] == PACKED else ()
+        packed: Sequence[PackedRows] = ()
+        if records and records[0][1] == PACKED:
+            part_count = records.pop(0)[2]
+            packed = self._packed[:part_count]
         if after:
-            packed = [each for each in packed if each.last > after]
-        entries = [(row[0], row[1], row[2:]) for row in rows]
-        return Journal(entries, dict(self.specs), is_raw, packed, self.positions)
+            packed = [packed_rows for packed_rows in packed if packed_rows.last_seq > after]
+        rows = [(record[0], record[1], record[2:]) for record in records]
+        return Journal(rows, dict(self.specs), has_raw_text, packed, self.positions)
+
+    def _select_rows_sql(self) -> str:
+        # Select only the value columns that are in use. The journal has at least `WIDTH_MIN`
+        # columns, and fetching all of them is slow.
+        width = max([_STATEMENT_WIDTH, *[len(spec.table.columns) for spec in self.specs.values()]])
+        columns = ", ".join([f"c{position}" for position in range(min(width, self._width))])
+        return (
+            f"SELECT spec, op, {columns} FROM temp.{JOURNAL} WHERE seq BETWEEN ? AND ? ORDER BY seq"
+        )
 
     def clear(self) -> None:
-        """Empty the journal without a rollback."""
+        """Empty the journal without rolling back the transaction."""
         if self._has_journal:
             self.connection.unguarded(f"DELETE FROM temp.{JOURNAL}")
 
 
-def _triggers(number: int, spec: TableSpec) -> dict[str, tuple[str, str]]:
-    """Return the event and body of each capture trigger of a table, by the suffix of its name."""
-    table = spec.table
+class _TriggerBuilder:
+    """Generates the SQL for the capture triggers of one table."""
 
-    def note(op: str, values: dict[int, str], where: str = "") -> str:
-        names, row = ", ".join(f"c{at}" for at in values), ", ".join(values.values())
-        row = f"{number}, '{op}', 1, {row}"
-        source = f"SELECT {row} WHERE {where}" if where else f"VALUES ({row})"
+    def __init__(self, number: int, spec: TableSpec) -> None:
+        self._number = number
+        self._spec = spec
+        self._table = spec.table
+        self._old = self._column_references("OLD")
+        self._new = self._column_references("NEW")
+        self._old_key = {position: self._old[position] for position in spec.table.key}
+        self._new_key = {position: self._new[position] for position in spec.table.key}
+
+    def build(self) -> dict[str, tuple[str, str]]:
+        """Return the event and body of each trigger, keyed by the suffix of the trigger's name."""
+        old = self._old
+        new = self._new
+        record_clause, before_update = self._replace_statements()
+        if self._spec.update_of:
+            before_update += self._record(UPDATE_BEGINS, self._old_key)
+        after_insert = record_clause + self._record(INSERTED, new) + self._check_growth(new)
+        after_update = record_clause + self._record(OLD, old) + self._record(NEW, new)
+        triggers = {
+            "insert": ("AFTER INSERT", after_insert),
+            "update": ("AFTER UPDATE", after_update + self._check_growth(old, new)),
+            "delete": ("AFTER DELETE", self._record(DELETED, old) + self._check_growth(old)),
+        }
+        if before_update:
+            triggers["begin"] = ("BEFORE UPDATE", before_update)
+        for position in self._spec.update_of or ():
+            triggers[f"of_{position}"] = (
+                f"AFTER UPDATE OF {quote(self._table.columns[position])}",
+                self._record(f"{ASSIGNED}{position}", self._old_key),
+            )
+        for index, (positions, is_orphan) in enumerate(self._spec.orphan_conditions):
+            triggers[f"orphan_{index}"] = self._orphan_trigger(positions, is_orphan)
+        return triggers
+
+    def _column_references(self, image: str) -> dict[int, str]:
+        columns = enumerate(self._table.columns)
+        return {position: f"{image}.{quote(column)}" for position, column in columns}
+
+    def _record(self, op: str, values: dict[int, str], where: str | None = None) -> str:
+        """Return a statement that appends a row to the journal, optionally under a condition."""
+        names = ", ".join(f"c{position}" for position in values)
+        row = f"{self._number}, '{op}', 1, {', '.join(values.values())}"
+        source = f"VALUES ({row})" if where is None else f"SELECT {row} WHERE {where}"
         return f"INSERT INTO {JOURNAL} (spec, op, guard, {names}) {source};"
 
-    def look(*images: dict[int, str]) -> str:
-        long = [
-            at for at, name in enumerate(table.columns) if not _SHORT_TYPES.search(spec.types[name])
+    def _check_growth(self, *images: dict[int, str]) -> str:
+        """Return a statement that calls `Capture.on_growth` when a size check is due."""
+        long_columns = [
+            position
+            for position, name in enumerate(self._table.columns)
+            if not _SHORT_TYPES.search(self._spec.types[name])
         ]
-        conditions = [f"last_insert_rowid() % {LOOK_ROWS} = 0"] + [
-            f"length(CAST({image[at]} AS BLOB)) > {LOOK_BYTES}" for image in images for at in long
+        conditions = [f"last_insert_rowid() % {GROWTH_CHECK_ROWS} = 0"]
+        conditions += [
+            f"length(CAST({image[position]} AS BLOB)) > {GROWTH_CHECK_BYTES}"
+            for image in images
+            for position in long_columns
         ]
-        # A list has no limit of depth, which a chain of ORs would pass in a wide table.
+        # Use IN because a chain of ORs would exceed SQLite's expression depth limit on wide tables.
         is_due = f"1 IN ({', '.join(conditions)})"
-        return f"SELECT RAISE(ABORT, '{_GROWN}') WHERE CASE WHEN {is_due} THEN {_GROWN}() END;"
-
-    old, new = (
-        {at: f"{image}.{quote(column)}" for at, column in enumerate(table.columns)}
-        for image in ("OLD", "NEW")
-    )
-    old_key, new_key = ({at: image[at] for at in table.key} for image in (old, new))
-    clause = before = ""
-    if spec.database_has_triggers:
-        unseen = f"{_CONFLICT}() NOT NULL" if spec.resolves_conflicts else f"{_CONFLICT}() != ''"
-        moves = " OR ".join(f"{old[at]} IS NOT {new[at]}" for at in table.key)
-        clause = note(REPLACING, {0: f"{_CONFLICT}()"}, unseen)
-        before = note(UPDATE_BEGINS + REPLACING, old_key, unseen)
-        before += note(MOVES_TO, new_key, f"{unseen} AND ({moves})")
-    triggers = {
-        "insert": ("AFTER INSERT", clause + note(INSERTED, new) + look(new)),
-        "update": ("AFTER UPDATE", clause + note(OLD, old) + note(NEW, new) + look(old, new)),
-        "delete": ("AFTER DELETE", note(DELETED, old) + look(old)),
-        "begin": (
-            "BEFORE UPDATE",
-            before + (note(UPDATE_BEGINS, old_key) if spec.update_of else ""),
-        ),
-    }
-    for at in spec.update_of or ():
-        event = f"AFTER UPDATE OF {quote(table.columns[at])}"
-        triggers[f"of_{at}"] = event, note(f"{ASSIGNED}{at}", old_key)
-    for key, (positions, is_orphan) in enumerate(spec.orphan_conditions):
-        is_kept = " AND ".join(f"{old[at]} IS {new[at]}" for at in positions)
-        triggers[f"orphan_{key}"] = (
-            f"AFTER UPDATE OF {', '.join(quote(table.columns[at]) for at in positions)}",
-            f"INSERT INTO {JOURNAL} (spec, op, guard) SELECT {number}, '{ORPHAN}' || _rowid_, 1 FROM"
-            f" main.{quote(table.name)} WHERE _rowid_ = NEW._rowid_ AND {is_kept} AND {is_orphan};",
+        return (
+            f"SELECT RAISE(ABORT, '{_GROWTH_FUNCTION}')"
+            f" WHERE CASE WHEN {is_due} THEN {_GROWTH_FUNCTION}() END;"
         )
-    return {name: trigger for name, trigger in triggers.items() if trigger[1]}
+
+    def _replace_statements(self) -> tuple[str, str]:
+        """Return the SQL that records a REPLACE whose deletions cannot be captured.
+
+        The first string runs after an insert or update, and the second runs before an update.
+        """
+        if not self._spec.database_has_triggers:
+            return "", ""
+        clause = f"{_CONFLICT_FUNCTION}()"
+        may_replace = f"{clause} NOT NULL" if self._spec.resolves_conflicts else f"{clause} != ''"
+        key_changed = " OR ".join(
+            f"{self._old[position]} IS NOT {self._new[position]}" for position in self._table.key
+        )
+        record_clause = self._record(REPLACING, {0: clause}, may_replace)
+        before_update = self._record(UPDATE_BEGINS + REPLACING, self._old_key, may_replace)
+        before_update += self._record(MOVES_TO, self._new_key, f"{may_replace} AND ({key_changed})")
+        return record_clause, before_update
+
+    def _orphan_trigger(self, positions: tuple[int, ...], is_orphan: str) -> tuple[str, str]:
+        """Return the event and body of the trigger that records `ORPHAN` rows for a foreign key."""
+        columns = ", ".join(quote(self._table.columns[position]) for position in positions)
+        is_unchanged = " AND ".join(
+            f"{self._old[position]} IS {self._new[position]}" for position in positions
+        )
+        body = (
+            f"INSERT INTO {JOURNAL} (spec, op, guard)"
+            f" SELECT {self._number}, '{ORPHAN}' || _rowid_, 1 FROM main.{quote(self._table.name)}"
+            f" WHERE _rowid_ = NEW._rowid_ AND {is_unchanged} AND {is_orphan};"
+        )
+        return f"AFTER UPDATE OF {columns}", body

@@ -59,10 +59,10 @@ def test_dbshell_reads_beside_a_running_node(node: OneNode) -> None:
     assert done.returncode == 0, done.stderr
     assert done.stdout.splitlines() == ["id|text", "1|kept"]
     assert done.stderr.splitlines() == [
-        "This shell is read-only and shows this machine's database: writes go through Django "
-        "(manage.py shell).",
-        "It has only 'default'. For another database, run for instance: manage.py dbshell "
-        "--database files",
+        "This is a read-only shell for this machine's database file. To make changes, use "
+        "`manage.py shell`.",
+        "Only the database 'default' is open. To open another database, use the --database "
+        "option, for example: manage.py dbshell --database files",
     ]
 
 

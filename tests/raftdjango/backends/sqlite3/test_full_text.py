@@ -88,7 +88,7 @@ class TestIndexOfATable(ProjectTriggers):
 
     def test_writes_to_shadow_tables_are_refused(self) -> None:
         for sql in ("DELETE FROM found_data", 'UPDATE "found_config" SET v = 1'):
-            with pytest.raises(NotReplicable, match=r"found_.*Write that one"):
+            with pytest.raises(NotReplicable, match=r"found_.*Write to the virtual table"):
                 raw(sql)
 
 

@@ -23,7 +23,7 @@ pytestmark = committed
 
 @pytest.fixture(autouse=True)
 def _small_pieces(monkeypatch):
-    monkeypatch.setattr(large_inserts, "PIECE_ROWS", 3)
+    monkeypatch.setattr(large_inserts, "CHUNK_ROWS", 3)
 
 
 @pytest.fixture
@@ -89,9 +89,9 @@ def test_one_statement_of_many_short_rows_travels_in_pieces(proposed):
 
 
 def test_long_rows_make_short_pieces(monkeypatch):
-    monkeypatch.setattr(large_inserts, "PIECE_BYTES", 100)
+    monkeypatch.setattr(large_inserts, "CHUNK_BYTES", 100)
     rows = tuple(("x" * length,) for length in (200, 60, 60, 1, 1, 1, 1))
-    assert [piece.length for piece in large_inserts._cut(rows, 0)] == [1, 2, 3, 1]
+    assert [piece.length for piece in large_inserts._make_chunks(rows, 0)] == [1, 2, 3, 1]
 
 
 def test_an_insert_that_ignores_conflicts_travels_whole(proposed):
@@ -135,7 +135,7 @@ def test_a_missing_parent_is_no_conflict(proposed):
 def test_doubt_about_a_piece_is_no_doubt_about_the_transaction(after_first):
     seen = []
     after_first(Stage, lambda: (elsewhere(lambda: seen.append(staged_rows())), uncertain()))
-    with recording() as record, pytest.raises(ClusterUnavailable, match="piece 1 of 5"):
+    with recording() as record, pytest.raises(ClusterUnavailable, match="chunk 1 of 5"):
         create()
     assert seen == [staged_rows() + 3]
     assert not record.may_have_written

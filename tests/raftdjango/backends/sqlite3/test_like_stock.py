@@ -205,7 +205,7 @@ def test_an_update_that_deletes_its_own_row_is_refused() -> None:
     raw("CREATE TABLE item (id INTEGER PRIMARY KEY, a UNIQUE, b REFERENCES item ON DELETE CASCADE)")
     for sql in (SCHEMA[1], ON_DELETE[0], "INSERT INTO item VALUES (1, 'x', NULL), (2, 'y', 1)"):
         raw(sql)
-    with pytest.raises(NotReplicable, match="Delete the row in its way first"):
+    with pytest.raises(NotReplicable, match="Delete the conflicting row first"):
         raw("UPDATE OR REPLACE item SET a = 'x' WHERE id = 2")
     assert raw("SELECT id FROM item ORDER BY id") == [(1,), (2,)]
 

@@ -77,7 +77,7 @@ def journal_bytes():
 @pytest.mark.parametrize("size", [100, 10_000])
 def test_one_statement_is_stopped_at_the_limit(counted, block, size):
     insert_texts(3000, "NULL")
-    with pytest.raises(TransactionTooLarge, match=r"grown beyond.*65,536"), block():
+    with pytest.raises(TransactionTooLarge, match=r"transaction exceeds.*65,536"), block():
         raw(f"UPDATE backend_reading SET text = hex(zeroblob({size // 2})) || counted(id)")
     assert LIMIT * 0.8 < len(counted) * (size + 25) < LIMIT * 2
     assert not Reading.objects.filter(text__isnull=False).exists()
@@ -174,7 +174,7 @@ def test_packing_adds_next_to_nothing_to_the_entry(monkeypatch, sent):
 
     monkeypatch.setattr(InProcessClient, "transaction_bytes_max", 2 * LIMIT)
     packed = size_of_entry()
-    monkeypatch.setattr(packing.Packer, "look", lambda self: None)
+    monkeypatch.setattr(packing.Packer, "check_growth", lambda self: None)
     assert LIMIT < packed < size_of_entry() * 1.005
 
 
@@ -217,10 +217,10 @@ def test_a_row_that_refers_to_itself_is_packed_with_its_cascade(monkeypatch):
 
 def test_sql_does_not_notice_the_packing():
     with transaction.atomic():
-        insert_texts(4 * triggers.LOOK_ROWS, "NULL")
+        insert_texts(4 * triggers.GROWTH_CHECK_ROWS, "NULL")
         assert connection.replication.capture.read().packed
         assert select("SELECT changes(), last_insert_rowid() - max(id) FROM backend_reading") == [
-            (4 * triggers.LOOK_ROWS, 0)
+            (4 * triggers.GROWTH_CHECK_ROWS, 0)
         ]
         ada = create("ada")
         raw("UPDATE backend_reading SET number = 1 WHERE id % 2")

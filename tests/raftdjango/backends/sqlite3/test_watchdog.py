@@ -27,7 +27,7 @@ CATALOGUE_IS_READ = "FROM main.sqlite_master WHERE name"
 
 
 def forget_tables() -> None:
-    connection.replication.capture._forget_specs()
+    connection.replication.capture._clear_spec_cache()
 
 
 class TestTakenAway(TransactionTestCase):

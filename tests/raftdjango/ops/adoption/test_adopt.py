@@ -77,11 +77,11 @@ def test_all_reasons_are_told_at_once(tmp_path: Path) -> None:
     before = source.read_bytes()
     message = refusal(source)
     for reason in [
-        'the table "legacy" has no primary key',
+        'The table "legacy" has no primary key',
         "raftdjango_mine begins with raftdjango_",
         "2 rows of the table loose have NULL",
         "place uses the module rtree",
-        'the trigger "now" replaces rows',
+        'The trigger "now" cannot be replicated, because it uses REPLACE',
         "loud: the function shout()",
     ]:
         assert reason in message

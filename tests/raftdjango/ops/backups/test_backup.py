@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from raftdjango.applier import open_database
-from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION, as_declared
+from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION, restore_original_trigger
 from raftdjango.ops.backups import backup, plain_sqlite
 from raftdjango.ops.backups.backup import back_up
 from raftdjango.ops.errors import OperationAborted
@@ -47,8 +47,8 @@ def test_a_backup_is_an_ordinary_database(database: Path, tmp_path: Path) -> Non
 def test_triggers_are_as_the_project_declared_them(when: str) -> None:
     declared = SQL.format(when)
     assert CONDITION in (replicated := CreateTrigger(declared).with_condition(CONDITION))
-    assert as_declared(replicated).split() == declared.split()
-    assert as_declared(declared) == declared
+    assert restore_original_trigger(replicated).split() == declared.split()
+    assert restore_original_trigger(declared) == declared
 
 
 @pytest.mark.parametrize(

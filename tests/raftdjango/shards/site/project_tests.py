@@ -134,7 +134,7 @@ class Routing(TestCase):
         with shard("b"):
             other = Order.objects.create(tenant="b")
             assert (order.line_set.count(), user.order_set.count()) == (1, 0)
-            with self.assertRaisesMessage(ValueError, "is of 'shard_0'"):
+            with self.assertRaisesMessage(ValueError, "belongs to 'shard_0'"):
                 Line.objects.create(order=order)
             assert not Line.objects.exists()
         self.assertRaises(ValueError, setattr, order.line_set.get(), "order", other)
@@ -184,7 +184,7 @@ class Routing(TestCase):
             lambda: lines.bulk_create([Line(order=order)]),
         ):
             with (
-                self.assertRaisesMessage(ValueError, "shop.Order is of 'shard_1'"),
+                self.assertRaisesMessage(ValueError, "shop.Order instance belongs to 'shard_1'"),
                 transaction.atomic(using="shard_0"),
             ):
                 mistake()
@@ -206,11 +206,11 @@ class Routing(TestCase):
                 (Order.objects.create, Order.objects.update), (other.pk, 2e12)
             ):
                 with (
-                    self.assertRaisesMessage(ValueError, "among those of another shard"),
+                    self.assertRaisesMessage(ValueError, "in the range of another shard"),
                     transaction.atomic(using="shard_0"),
                 ):
                     write(id=key)
-        with shard("b"), self.assertRaisesMessage(ValueError, "among those of another shard"):
+        with shard("b"), self.assertRaisesMessage(ValueError, "in the range of another shard"):
             Order.objects.update_or_create(pk=mine.pk)
 
     def test_a_data_migration_has_run_in_each_shard(self) -> None:

@@ -75,7 +75,7 @@ class Relations(Filled):
             with self.assertNumQueries(0, using=alias), self.assertNumQueries(0):
                 assert (len(again.notes.all()), again.user) == (1, self.user)
             with (
-                self.assertRaisesMessage(ValueError, "shop.Order is of 'shard_0'"),
+                self.assertRaisesMessage(ValueError, "shop.Order instance belongs to 'shard_0'"),
                 transaction.atomic(using=alias),
             ):
                 Note.objects.create(target=self.orders[0])
@@ -245,14 +245,16 @@ class Commands(TransactionTestCase):
                 (Tenant.objects.using("shard_0").create, "tenants.Tenant"),
                 (lambda: Label.objects.using("default").update(name=""), "shop.Label"),
             ):
-                with self.assertRaisesRegex(OperationalError, f"needs {model}.* between a shard"):
+                with self.assertRaisesRegex(
+                    OperationalError, f"uses {model}.* cannot span a shard"
+                ):
                     query()
             users = list(User.objects.filter(username="boss").values_list("pk", flat=True))
             assert Order.objects.filter(user__in=users).count() == 2
         with transaction.atomic(using="shard_0"):
             connections["shard_0"].cursor().execute("DROP TABLE shop_line")
             lines = Line.objects.using("shard_0")
-            self.assertRaisesMessage(OperationalError, "lacks a migration", lines.count)
+            self.assertRaisesMessage(OperationalError, "has unapplied migrations", lines.count)
             transaction.set_rollback(True, using="shard_0")
 
     def test_commands_say_what_they_leave_out(self) -> None:

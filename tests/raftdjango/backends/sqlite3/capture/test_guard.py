@@ -51,7 +51,7 @@ class TestCommitIsRefused(TransactionTestCase):
             transaction.set_rollback(True)
         driver = connection.connection
         capture = connection.replication.capture
-        capture.renew()  # and are kept
+        capture.prepare_journal()  # and are kept
         try:
             with capture.guard.unlocked():
                 driver.execute("SAVEPOINT outermost")
@@ -161,7 +161,7 @@ class TestRefused(TransactionTestCase):
         self.assert_refused("ATTACH ':memory:' AS mine", "ATTACH")
         self.assert_refused("DETACH mine")
         self.assert_refused("VACUUM", "Run `manage.py raftctl vacuum` on each machine")
-        self.assert_refused("/* nightly */ vacuum;", "VACUUM would work.* raftctl vacuum")
+        self.assert_refused("/* nightly */ vacuum;", "VACUUM is not supported.* raftctl vacuum")
 
     def test_pragmas_that_write(self) -> None:
         for pragma in (
@@ -187,7 +187,7 @@ class TestRefused(TransactionTestCase):
         self.assert_refused("DELETE FROM temp.raftdjango_journal")
 
     def test_temporary_tables_are_refused(self) -> None:
-        self.assert_refused("CREATE TEMP TABLE mine (id INTEGER PRIMARY KEY)", "temporary")
+        self.assert_refused("CREATE TEMP TABLE mine (id INTEGER PRIMARY KEY)", "Temporary tables")
 
     def test_virtual_tables_are_refused(self) -> None:
         self.assert_refused("CREATE VIRTUAL TABLE sizes USING dbstat", "dbstat")
@@ -200,7 +200,7 @@ class TestRefused(TransactionTestCase):
             raw("INSERT INTO named VALUES ('a')")
             raw("INSERT INTO numbered VALUES (1, 1)")
             for name in ("rowid", "oid", "_rowid_"):
-                self.assert_refused(f"UPDATE named SET {name} = 9", "rowid of .named.")
+                self.assert_refused(f"UPDATE named SET {name} = 9", "rowid of the table .named.")
             raw('UPDATE numbered SET "ROWID" = 2, oid = 3')
             assert elsewhere(lambda: raw("SELECT * FROM numbered")) == [(3, 2)]
         finally:
@@ -249,7 +249,7 @@ class TestNotReplicableTables(TransactionTestCase):
 
     def test_none_is_made_without_a_primary_key(self) -> None:
         for sql in ("CREATE TABLE keyless (a, b)", "CREATE TABLE keyless AS SELECT 1 AS a"):
-            self.refused(sql, '"keyless" has no primary key.*Declare one')
+            self.refused(sql, '"keyless" has no primary key.*Add a primary key')
         with transaction.atomic():
             with pytest.raises(NotReplicable):
                 raw("CREATE TABLE keyless (a)")

@@ -111,4 +111,4 @@ def test_init_command_is_under_guard_too(caplog: pytest.LogCaptureFixture) -> No
     finally:
         options["init_command"] = before
         connection.close()
-    assert "journal_mode had no effect" in caplog.text
+    assert "journal_mode has no effect" in caplog.text

@@ -291,17 +291,19 @@ class TestRefused(ProjectTriggers):
 
     def test_chance_and_time_in_an_index(self) -> None:
         for value in ("random()", "datetime('now')", "CURRENT_TIMESTAMP", "REGEXP('a', NEW.name)"):
-            self.refused(f"INSERT INTO found (name) VALUES ({value})", "Keep the value in a column")
+            self.refused(
+                f"INSERT INTO found (name) VALUES ({value})", "Store the value in a column"
+            )
 
     def test_an_index_and_other_rows(self) -> None:
         self.refused(
             "INSERT INTO found (name) VALUES (NEW.name); UPDATE OR IGNORE backend_tag SET slug = 'x'",
-            'writes "found".*"backend_tag".*Make two triggers',
+            'virtual table "found".*"backend_tag".*Split it into two triggers',
         )
 
     def test_an_index_instead_of_a_view(self) -> None:
         raw("CREATE VIEW names AS SELECT name FROM backend_account")
-        with pytest.raises(NotReplicable, match=r'"mine".*behind the view'):
+        with pytest.raises(NotReplicable, match=r'"mine".*underlying table'):
             raw(
                 "CREATE TRIGGER mine INSTEAD OF INSERT ON names BEGIN"
                 " INSERT INTO found VALUES (NEW.name); END"
@@ -325,7 +327,7 @@ class TestRefused(ProjectTriggers):
             " INSERT INTO later (name) VALUES (NEW.name); END"
         )
         raw("CREATE VIRTUAL TABLE later USING fts5 (name)")
-        with pytest.raises(NotReplicable, match=r'"early" writes "later".*Make the trigger anew'):
+        with pytest.raises(NotReplicable, match=r'"early" writes to .*"later".*create it again'):
             Account.objects.create(name="ada")
 
 
@@ -472,5 +474,7 @@ class TestAsStockSqlite(ProjectTriggers):
             found = failure(lambda: raw(sql))
             transaction.set_rollback(bool(found)) if in_block else None
         # A write to a view without a trigger fails in both, but with different messages.
-        both_refuse_view = "is a view" in found and "is a view" in expected
+        both_refuse_view = (
+            "is a view" in found or "Writes to the view" in found
+        ) and "is a view" in expected
         assert found == expected or both_refuse_view, (found, expected, sql, triggers)

@@ -1,7 +1,8 @@
-"""`python -m raftdjango COMMAND`: runs an operator's command even if `manage.py` cannot start.
+"""Entry point for `python -m raftdjango COMMAND`, which works even if `manage.py` fails to start.
 
-Django imports the package of each app and applies `LOGGING` before raftdjango can intervene. This
-entry point skips the apps that cannot be imported, and ignores `LOGGING`.
+With `manage.py`, Django imports every app's package and applies `LOGGING` before raftdjango can
+intercept errors. This entry point runs an operator command without applying `LOGGING`, and skips
+any apps that cannot be imported.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from raftdjango.patches.commands import OPERATOR_COMMANDS, command_class
 
 
 def main() -> None:
-    """Load as much of the project as possible, and run the command."""
+    """Load as much of the project as possible and run the command."""
     if not isolation.begin():
         sys.exit(f"Usage: python -m raftdjango {{{','.join(OPERATOR_COMMANDS)}}} [options]")
     parser = CommandParser(add_help=False, allow_abbrev=False, called_from_command_line=True)
@@ -27,13 +28,15 @@ def main() -> None:
     parser.add_argument("--pythonpath")
     handle_default_options(parser.parse_known_args(sys.argv[2:])[0])
     try:
-        entries = settings.INSTALLED_APPS
+        installed_apps = settings.INSTALLED_APPS
     except ImproperlyConfigured as error:
-        sys.exit(f"{error}\nName the project's settings, for example: --settings mysite.settings")
-    apps.populate([entry for entry in entries if _can_import(entry)])
-    command_class("raftdjango", sys.argv[1])().run_from_argv(
-        ["python -m raftdjango", *sys.argv[1:]]
-    )
+        sys.exit(
+            f"{error}\nSpecify the project's settings module, for example: "
+            "--settings mysite.settings"
+        )
+    apps.populate([entry for entry in installed_apps if _can_import(entry)])
+    command = command_class("raftdjango", sys.argv[1])()
+    command.run_from_argv(["python -m raftdjango", *sys.argv[1:]])
 
 
 def _can_import(entry: str) -> bool:

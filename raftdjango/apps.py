@@ -1,4 +1,4 @@
-"""The configuration of the Django app."""
+"""Django app configuration for raftdjango."""
 
 from __future__ import annotations
 
@@ -10,9 +10,11 @@ from raftdjango.management.isolation import isolation
 
 
 class RaftDjangoConfig(AppConfig):
-    """Registers checks and signal receivers. It starts no thread and opens no socket.
+    """App configuration that registers raftdjango's system checks and signal receivers.
 
-    In the raftnode and in the operator's commands, it also guards the loading of the other apps.
+    Loading the app does not start any threads or open any sockets. In the raftnode and in operator
+    commands, this class also guards the loading of other apps so that a broken app cannot prevent
+    the command from running.
     """
 
     name = "raftdjango"
@@ -20,15 +22,15 @@ class RaftDjangoConfig(AppConfig):
     default_auto_field = "django.db.models.BigAutoField"
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        """Guard the models of the apps that are listed earlier, which Django imports before ours."""
+        """Guard the model imports of apps that precede raftdjango in `INSTALLED_APPS`."""
         super().__init__(*args, **kwargs)
         if isolation.begin():
-            # Django has not reached the later apps yet.
+            # At this point, the registry contains only the apps listed before raftdjango.
             for config in getattr(apps, "app_configs", {}).values():
                 isolation.guard_models(config)
 
     def import_models(self) -> None:
-        """Guard the models of the apps that are listed later, and every `ready()`."""
+        """Guard the model imports of the remaining apps, and the `ready()` method of every app."""
         super().import_models()
         if isolation.command is not None:
             configs = list(apps.get_app_configs())
@@ -38,7 +40,7 @@ class RaftDjangoConfig(AppConfig):
                 isolation.guard_ready(config)
 
     def ready(self) -> None:
-        """Register the system checks, and make the patches of Django that the project needs."""
+        """Register the system checks and apply the Django patches that the project needs."""
         import raftdjango.checks  # noqa: F401
         from raftdjango.patches.table import patch_django
 

@@ -1,7 +1,8 @@
-"""Reads the setting `RAFTDJANGO`, and the replicated aliases of `DATABASES`.
+"""Access to the `RAFTDJANGO` setting and to the replicated databases in `DATABASES`.
 
-`get_settings()` caches its result until `setting_changed` is sent. It raises `ImproperlyConfigured`
-at the first mistake that it meets; `raftdjango.checks` validates all values.
+`get_settings()` caches its result until the `setting_changed` signal is sent. It raises
+`ImproperlyConfigured` on the first error it finds and does not validate individual values. Full
+validation is done by `raftdjango.checks`.
 """
 
 from __future__ import annotations
@@ -25,89 +26,100 @@ from raftdjango.fileio.permissions import SAME_USER_ADVICE, first_inaccessible, 
 ENGINE = "raftdjango.backends.sqlite3"
 NODE_ID_VARIABLE = "RAFTDJANGO_NODE_ID"
 SHARDED_APPS = "SHARDED_APPS"
-"""The key by which `shard_databases()` marks a shard in `DATABASES`."""
+"""The key that `shard_databases()` adds to a `DATABASES` entry to mark it as a shard."""
 DEFAULT_URL = "http://127.0.0.1:7001"
 
 
 @dataclass(frozen=True)
 class Settings:
-    """`RAFTDJANGO` with its defaults filled in. The field names are the keys in lower case."""
+    """The `RAFTDJANGO` setting with defaults applied. Field names are the lowercased keys."""
 
     node_id: str = "n1"
-    """This machine's name: among `nodes` for a member, and any other for a replica."""
+    """This machine's node id. A member's id is listed in `nodes`, but a replica's id is not."""
     nodes: dict[str, str] = field(default_factory=dict)
-    """The URL of each node, by id. Only a new cluster takes its members from here."""
+    """Maps node ids to URLs. This determines the membership only when a new cluster is formed."""
     listen: str = ""
-    """The `host:port` to bind. The default is the host and port of this node's own URL."""
+    """The `host:port` to listen on. Defaults to the host and port of this node's URL."""
     secret: str = ""
-    """The key that signs messages between nodes, required unless every address is loopback."""
+    """The key used to sign messages between nodes. Required unless all addresses are loopback."""
     secret_fallbacks: tuple[str, ...] = ()
-    """Keys that are accepted but never sign, so that the secret can change while nodes run."""
+    """Additional keys used only to verify messages, for rotating the secret without downtime."""
     ca_file: str = ""
-    """A file of the authorities to trust for `https` addresses. The default is certifi's."""
+    """Path to the CA certificates to trust for `https` addresses. Defaults to certifi's bundle."""
     cert_file: str = ""
-    """The certificate with which this node speaks TLS, if its own address is an `https` one."""
+    """Path to this node's TLS certificate, which is used if the node has an `https` address."""
     key_file: str = ""
-    """The private key of that certificate. The default is to find it in `cert_file`."""
+    """Path to the TLS certificate's private key. By default, the key is read from `cert_file`."""
     monitoring_token: str = ""
-    """The bearer token that may read this node's metrics and status."""
+    """The bearer token that grants read access to this node's metrics and status."""
     data_dir: Path = Path("raft")
-    """The folder for logs and sockets, by default `raft` beside the first replicated database."""
+    """The directory for Raft logs and sockets.
+
+    Defaults to a directory named `raft` next to the first replicated database's file.
+    """
     commit_timeout_s: float = 10.0
-    """How long a write waits for its outcome."""
+    """Maximum time that a write waits for its outcome."""
     election_timeout_ms: int = 1000
-    """A node campaigns after a random time without a leader, between this and twice this."""
+    """Minimum time without a leader before a node starts an election.
+
+    The actual timeout is chosen at random between this value and twice this value.
+    """
     heartbeat_ms: int = 150
     transaction_bytes_max: int = 64 * 1024 * 1024
-    """The size of the largest entry. A larger commit raises `TransactionTooLarge`."""
+    """Maximum size of a log entry. Committing a larger transaction raises `TransactionTooLarge`."""
     lock_yield_ms: int = 200
-    """How long the holder of the write lock may be idle: see `backends/sqlite3/write_lock.py`."""
+    """How long a transaction may be idle before it yields the write lock to waiting transactions.
+
+    See `backends/sqlite3/write_lock.py` for the exact rules.
+    """
     default_consistency: str = "local"
-    """The consistency level of reads that choose none: see `raftdjango.consistency`."""
+    """The consistency level for reads that do not specify one. See `raftdjango.consistency`."""
     verify_hours: float = 24.0
-    """The time between two comparisons of the nodes' databases. 0 means only on request."""
+    """Interval between automatic comparisons of the nodes' databases, or 0 to disable them."""
     auto_resync: bool = False
-    """Whether a node whose database differs copies another member's without being asked."""
+    """Whether a node automatically resyncs from another member when its database has diverged."""
     archive: str | Path = ""
-    """The folder, or the alias in `STORAGES`, in which every moment of the databases is kept."""
+    """The directory or `STORAGES` alias that holds the archive for point-in-time recovery."""
     archive_days: float = 7.0
-    """How far back the archive reaches."""
+    """Retention period of the archive."""
 
     @property
     def url(self) -> str:
-        """This member's own URL. A replica is not among `nodes`, and has none here."""
+        """This member's URL. Not available on replicas, which are not listed in `nodes`."""
         if self.node_id not in self.nodes:
             raise ImproperlyConfigured(
-                f"RAFTDJANGO['NODE_ID'] is {self.node_id!r}, which is not among NODES: "
-                f"{', '.join(sorted(self.nodes))}."
+                f"RAFTDJANGO['NODE_ID'] is {self.node_id!r}, which is not listed in NODES "
+                f"({', '.join(sorted(self.nodes))})."
             )
         return self.nodes[self.node_id]
 
     @property
-    def speaks_tls(self) -> bool:
-        """Whether the raftnode itself speaks TLS, and not a proxy in front of it."""
+    def serves_tls(self) -> bool:
+        """Whether the raftnode terminates TLS itself, as opposed to using a proxy or plain HTTP."""
         return bool(self.cert_file) and urlsplit(self.url).scheme == "https"
 
     @property
     def listen_address(self) -> tuple[str, int]:
-        """The host and port to bind."""
+        """The host and port that the raftnode listens on."""
         parts = urlsplit(f"//{self.listen}" if self.listen else self.url)
-        return parts.hostname or "127.0.0.1", 7001 if parts.port is None else parts.port
+        host = parts.hostname or "127.0.0.1"
+        port = 7001 if parts.port is None else parts.port
+        return host, port
 
     def group_dir(self, group: str) -> Path:
         """Return the directory that holds a group's log and socket."""
         return self.data_dir / group
 
     def socket_path(self, group: str) -> Path:
-        """Return the path of a group's worker socket."""
+        """Return the path of a group's application socket."""
         return self.group_dir(group) / layout.SOCKET
 
 
-KEYS = tuple(f.name.upper() for f in fields(Settings))
+KEYS = tuple(setting.name.upper() for setting in fields(Settings))
 
 
 def raw_settings() -> dict[str, Any]:
-    """Return `settings.RAFTDJANGO` as the user wrote it."""
+    """Return `settings.RAFTDJANGO` without applying defaults."""
     raw = getattr(django_settings, "RAFTDJANGO", None) or {}
     if not isinstance(raw, dict):
         raise ImproperlyConfigured("RAFTDJANGO must be a dictionary.")
@@ -115,7 +127,7 @@ def raw_settings() -> dict[str, Any]:
 
 
 def lists_several_nodes() -> bool:
-    """Return whether `NODES` has more than one node. Wrong settings count as one node."""
+    """Return whether `NODES` lists more than one node, or False if it is missing or invalid."""
     try:
         return len(raw_settings()["NODES"]) > 1
     except (ImproperlyConfigured, KeyError, TypeError):
@@ -132,73 +144,88 @@ def replicated_aliases() -> list[str]:
 
 
 def is_shard(alias: str) -> bool:
-    """Return whether an alias is that of a shard."""
+    """Return whether a database alias refers to a shard."""
     return SHARDED_APPS in django_settings.DATABASES.get(alias, ())
 
 
 def group_of(alias: str) -> str:
-    """Return the name of an alias' Raft group: `OPTIONS["raft"]["group"]`, or else the alias."""
+    """Return a database's Raft group name, which defaults to its alias."""
     options: dict[str, Any] = django_settings.DATABASES[alias].get("OPTIONS") or {}  # type: ignore[assignment]
     return str((options.get("raft") or {}).get("group", alias))
 
 
-def raftctl(verb: str, database: str | Path) -> str:
-    """Return the command that an advice names for a group, or for the database in a file."""
-    alias = next(
-        (each for each in replicated_aliases() if database in {group_of(each), _path(each)}),
-        database if isinstance(database, str) else "default",
-    )
+def raftctl(subcommand: str, database: str | Path) -> str:
+    """Return a `raftctl` command line to suggest in a message.
+
+    `database` is either a group name or the path of a database file.
+    """
+    alias = _find_alias(database)
     option = "" if alias == "default" else f" --database {shlex.quote(alias)}"
-    return f"manage.py raftctl {verb}{option}"
+    return f"manage.py raftctl {subcommand}{option}"
 
 
-def _path(alias: str) -> Path:
+def _find_alias(database: str | Path) -> str:
+    """Return the alias for a group name or file path, or a best guess if no database matches."""
+    for alias in replicated_aliases():
+        if database in {group_of(alias), _unchecked_path(alias)}:
+            return alias
+    return database if isinstance(database, str) else "default"
+
+
+def _unchecked_path(alias: str) -> Path:
     return Path(str(django_settings.DATABASES[alias].get("NAME"))).absolute()
 
 
 def database_path(alias: str) -> Path:
-    """Return the absolute path of an alias' database file on this machine."""
+    """Return the absolute path of a database's file on this machine."""
     name = str(django_settings.DATABASES[alias].get("NAME") or "")
     if not name:
         raise ImproperlyConfigured(
-            f"DATABASES[{alias!r}]['NAME'] is missing: a replicated database is a file. "
-            f'Name one, such as BASE_DIR / "{alias}.sqlite3".'
+            f"DATABASES[{alias!r}]['NAME'] is missing. A replicated database must be stored in a "
+            f'file. Set NAME to a file path, such as BASE_DIR / "{alias}.sqlite3".'
         )
     return Path(name).absolute()
 
 
 def how_to_add_database(alias: str) -> str:
-    """Advise a file beside the main one: `BASE_DIR` may be read-only, or shared by several nodes."""
+    """Return instructions for adding a replicated database to `DATABASES`.
+
+    The suggested file is next to the default database rather than in `BASE_DIR`, which may be
+    read-only or shared by several nodes.
+    """
     name = f'Path(DATABASES["default"]["NAME"]).with_name("{alias}.sqlite3")'
-    return f'Add: DATABASES["{alias}"] = {{"ENGINE": "{ENGINE}", "NAME": {name}}}'
+    return (
+        "Add the following to your settings: "
+        f'DATABASES["{alias}"] = {{"ENGINE": "{ENGINE}", "NAME": {name}}}'
+    )
 
 
-def database_folder_problem(alias: str, path: Path) -> str:
-    """Return a message if the database's folder is missing or this process cannot use its file.
+def database_directory_problem(alias: str, path: Path) -> str | None:
+    """Return an error message if a database's file is inaccessible or its directory is missing.
 
-    Return an empty string if all is well.
+    Return None if there is no such problem.
     """
     if inaccessible := first_inaccessible(path):
         return (
-            f"The file of DATABASES[{alias!r}] cannot be used. "
+            f"The database file for DATABASES[{alias!r}] cannot be used. "
             f"{inaccessible_reason(inaccessible)} {SAME_USER_ADVICE}"
         )
     if path.parent.is_dir():
-        return ""
+        return None
     return (
-        f"The folder of DATABASES[{alias!r}]['NAME'] does not exist: {path.parent}. "
-        "Make it, or correct NAME."
+        f"The directory for DATABASES[{alias!r}]['NAME'] does not exist: {path.parent}. "
+        "Create the directory or correct NAME."
     )
 
 
 @lru_cache(maxsize=1)
 def get_settings() -> Settings:
-    """Return the current settings."""
+    """Return the parsed `RAFTDJANGO` setting."""
     raw = {str(key).lower(): value for key, value in raw_settings().items()}
-    if unknown := sorted(set(raw) - {f.name for f in fields(Settings)}):
-        names = ", ".join(name.upper() for name in unknown)
+    if unknown_keys := sorted(set(raw) - {setting.name for setting in fields(Settings)}):
+        names = ", ".join(name.upper() for name in unknown_keys)
         raise ImproperlyConfigured(
-            f"RAFTDJANGO has unknown keys: {names}. Known: {', '.join(KEYS)}."
+            f"RAFTDJANGO has unknown keys: {names}. Valid keys are: {', '.join(KEYS)}."
         )
     raw.setdefault("node_id", os.environ.get(NODE_ID_VARIABLE) or "n1")
     raw["nodes"] = dict(raw.get("nodes") or {raw["node_id"]: DEFAULT_URL})

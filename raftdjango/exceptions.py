@@ -1,6 +1,7 @@
-"""The errors of replicated reads and writes. All are subclasses of `django.db.OperationalError`.
+"""Exceptions raised by replicated reads and writes.
 
-A violated constraint raises `django.db.IntegrityError`, as in any Django project.
+All of these exceptions are subclasses of `django.db.OperationalError`. Ordinary constraint
+violations raise `django.db.IntegrityError`, as in any Django project.
 """
 
 from __future__ import annotations
@@ -31,11 +32,14 @@ __all__ = [
 
 
 class ReplicationError(OperationalError):
-    """The base class of all errors that raftdjango raises for a read or a write."""
+    """Base class for all errors that raftdjango raises when reading or writing data."""
 
 
 class TransactionConflict(ReplicationError):
-    """Another transaction changed what this one had read. Nothing was written; run it again."""
+    """Another transaction modified data that this transaction had read.
+
+    Nothing was written, so it is safe to retry the transaction.
+    """
 
     def __init__(
         self,
@@ -49,34 +53,35 @@ class TransactionConflict(ReplicationError):
         super().__init__(message)
         self.table = table
         self.key = key
-        """The changed row's primary key as it is stored, with one value for each column."""
+        """The stored primary key of the conflicting row, with one value per key column."""
         self.log_index = log_index
-        """A database that has applied this index shows the other transaction's change."""
+        """The log index that a node must apply before the conflicting change is visible there."""
         self.stale_read = stale_read
-        """Whether a replay has found that an answer had changed."""
+        """Whether a query returned a different result when the transaction was replayed."""
 
     @property
     def model(self) -> str | None:
-        """The changed row's model as `app_label.Model`, or None if that is unknown."""
+        """The conflicting row's model as `app_label.Model`, or None if the model is unknown."""
         return model_label(self.table)
 
 
 class ConstraintConflict(TransactionConflict, IntegrityError):
-    """A constraint held in the local transaction, but another transaction's write now violates it.
+    """The transaction satisfied a constraint locally but violates it after a concurrent write.
 
-    This is also an `IntegrityError`, so `get_or_create()` handles it. `atomic_retry` retries it.
+    This exception is also an `IntegrityError`, so `get_or_create()` handles it. Like any other
+    conflict, it causes `atomic_retry` to retry the transaction.
     """
 
 
 class ClusterUnavailable(ReplicationError):
-    """No majority answered, or the write lock was not granted, in time. Nothing was written."""
+    """The operation timed out waiting for a majority or the write lock. Nothing was written."""
 
     _reason: tuple[str, bool] | None = None
-    """See `failure_reason` in `client/interface.py`."""
+    """The reason for the failure, and whether it includes a remedy. See `failure_reason`."""
 
 
 class CommitUncertain(ReplicationError):
-    """The deadline passed after the write had left this machine. It may or may not be applied."""
+    """The write timed out after it was sent to the cluster, so it may or may not be applied."""
 
     def __init__(
         self,
@@ -85,10 +90,13 @@ class CommitUncertain(ReplicationError):
         *,
         resolver: Callable[[float], bool | None] | None = None,
     ) -> None:
-        # Pickle and others copy an exception by its arguments, so the token has to be one.
+        # Include the token in `args` because pickle and other serializers rebuild an exception from
+        # its arguments.
         super().__init__(message, token)
         self.token = token
-        """A text that names the write, for `raftdjango.transaction.resolve()` in another process.
+        """A string that identifies the write.
+
+        Pass it to `raftdjango.transaction.resolve()` to determine the outcome in another process.
         """
         self._resolver = resolver
 
@@ -96,7 +104,7 @@ class CommitUncertain(ReplicationError):
         return str(self.args[0])
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle the error without its resolver, which belongs to this process's connection."""
+        """Pickle the error without its resolver, which is tied to a local connection."""
         return type(self), self.args, {**vars(self), "_resolver": None}
 
     def resolve(self, timeout_s: float = 30.0) -> bool | None:
@@ -109,40 +117,41 @@ class CommitUncertain(ReplicationError):
 
 
 def resolve_token(token: str, timeout_s: float) -> bool | None:
-    """Ask this machine's raftnode what became of the write that a `CommitUncertain` names."""
-    uncertain = CommitToken.parse(token)
-    replication = getattr(connections[uncertain.alias], "replication", None)
+    """Query the local raftnode for the outcome of the write that a commit token identifies."""
+    commit_token = CommitToken.parse(token)
+    replication = getattr(connections[commit_token.alias], "replication", None)
     if replication is None:
         raise ValueError(
-            f"The token names the database {uncertain.alias!r}, which is not replicated here."
+            f"The token refers to database {commit_token.alias!r}, which is not replicated "
+            "according to this process's settings."
         )
-    made: bool | None = replication.client.resolve(uncertain, timeout_s=timeout_s)
-    return made
+    was_applied: bool | None = replication.client.resolve(commit_token, timeout_s=timeout_s)
+    return was_applied
 
 
 class TransactionTooLarge(ReplicationError):
-    """The transaction's entry exceeds `TRANSACTION_BYTES_MAX`. Nothing was written."""
+    """The transaction's log entry exceeds `TRANSACTION_BYTES_MAX`. Nothing was written."""
 
 
 class MigrationLockLost(ReplicationError):
-    """This command's migration lock ran out, and another `migrate` has taken it.
+    """The migration lock expired and was acquired by another `migrate` command.
 
-    The transaction wrote nothing. The other command may have applied the same migrations, so
-    `migrate` has to start again and make a new plan.
+    Nothing was written. The other command may have applied the same migrations, so `migrate` must
+    start over with a new migration plan.
     """
 
 
 class NotReplicable(ReplicationError):
-    """A statement or table cannot be replicated. The message names it, and says what to do."""
+    """A statement or table cannot be replicated. The message explains how to fix this."""
 
 
 class LockLost(ReplicationError):
-    """A named lock ran out, and another process may have it. The transaction is rolled back."""
+    """A named lock expired and may be held by another process. The transaction is rolled back."""
 
 
 class LockNotAcquired(ReplicationError):
-    """Another process still had the named lock when the timeout ended."""
+    """The timeout expired while another process was still holding the named lock."""
 
 
 class ChangesLost(ReplicationError):
-    """`watch()` was to yield changes that were never recorded, or are no longer kept."""
+    """The changes requested from `watch()` were never recorded or are no longer retained."""

@@ -1,12 +1,11 @@
-"""`ReplicatedModel` for projects, and the models of raftdjango's own tables.
+"""The `ReplicatedModel` base class, and models for raftdjango's own tables.
 
-Each `SystemTableModel` gives read access to a system table. Only the applier creates, upgrades and
-writes these tables, while it applies log entries, so they are equal on all nodes at the same
-applied index. The models are unmanaged. Every replicated database has the tables: choose one with
-`.using(alias)`.
+Subclasses of `SystemTableModel` are unmanaged models that provide read-only access to the system
+tables. Only the applier creates, upgrades and writes to these tables, and it does so while applying
+log entries, so their contents are identical on all nodes at the same applied index. Every
+replicated database has its own system tables. Use `.using(alias)` to select the database.
 
-`NamedLock`, `LockPlace` and `JobRun` are ordinary models, which raftdjango writes as any project
-would.
+`NamedLock`, `LockPlace` and `JobRun` are ordinary models that raftdjango writes through the ORM.
 """
 
 from __future__ import annotations
@@ -22,43 +21,43 @@ __all__ = ["ReplicatedModel"]
 
 
 class ReplicatedModel(models.Model):
-    """The base class of models that live in a replicated database while `default` is a plain one.
+    """Base class for replicated models in a project whose `default` database is not replicated.
 
-    It needs `raftdjango.routers.ReplicatedRouter` in `DATABASE_ROUTERS`. If `default` itself is
-    replicated, all models are, and they do not need this base class.
+    This class requires `raftdjango.routers.ReplicatedRouter` in `DATABASE_ROUTERS`. If `default` is
+    replicated, all models in it are replicated automatically and do not need this base class.
     """
 
     replicated_alias: ClassVar[str] = ""
-    """The alias that stores the rows. The default is the first replicated alias of `DATABASES`."""
+    """Alias of the model's database. Defaults to the first replicated database in `DATABASES`."""
 
     class Meta:
         abstract = True
 
 
 class ReadOnly(TypeError):
-    """Code tried to write to a system table through its model."""
+    """Raised on an attempt to write to a system table through its model."""
 
     def __init__(self, model: type[models.Model]) -> None:
         super().__init__(
-            f"{model.__name__} is read-only: the table {model._meta.db_table} is written by the "
-            "applier alone. To change the cluster, use manage.py raftctl."
+            f"{model.__name__} is read-only because {model._meta.db_table} is a system table "
+            "managed by raftdjango. To make changes to the cluster, use 'manage.py raftctl'."
         )
 
 
 class ReadOnlyQuerySet(models.QuerySet[Any]):
-    """A queryset whose writing methods all raise `ReadOnly`."""
+    """A queryset that raises `ReadOnly` for all write operations."""
 
-    def _refuse(self, *args: Any, **kwargs: Any) -> NoReturn:
+    def _reject_write(self, *args: Any, **kwargs: Any) -> NoReturn:
         raise ReadOnly(self.model)
 
-    create = get_or_create = update_or_create = _refuse
-    bulk_create = bulk_update = update = delete = _refuse
-    acreate = aget_or_create = aupdate_or_create = _refuse
-    abulk_create = abulk_update = aupdate = adelete = _refuse
+    create = get_or_create = update_or_create = _reject_write
+    bulk_create = bulk_update = update = delete = _reject_write
+    acreate = aget_or_create = aupdate_or_create = _reject_write
+    abulk_create = abulk_update = aupdate = adelete = _reject_write
 
 
 class SystemTableModel(InternalModel):
-    """The base class of the read-only models of the system tables."""
+    """Base class for the read-only models that represent system tables."""
 
     objects: ClassVar[Any] = ReadOnlyQuerySet.as_manager()
 
@@ -75,7 +74,7 @@ class SystemTableModel(InternalModel):
 
 
 class State(SystemTableModel):
-    """The one row that says which cluster the database belongs to, and its applied index."""
+    """A single-row table that stores the database's cluster id and applied index."""
 
     id = models.PositiveSmallIntegerField(primary_key=True)
     format = models.PositiveIntegerField(_("format"))
@@ -96,7 +95,7 @@ class State(SystemTableModel):
 
 
 class Outcome(SystemTableModel):
-    """The verdict on a proposal, which is kept while a worker may send the proposal again."""
+    """The apply result of a proposal, retained for as long as the proposal may be retried."""
 
     proposal_id = models.BinaryField(_("proposal id"), primary_key=True)
     expires_at_ms = models.PositiveBigIntegerField(_("expires at"))
@@ -113,7 +112,7 @@ class Outcome(SystemTableModel):
 
 
 class Member(SystemTableModel):
-    """A node of the cluster, with its address and the incarnation of its data directory."""
+    """A cluster member, with its address and the incarnation of its data directory."""
 
     node_id = models.TextField(_("node"), primary_key=True)
     url = models.TextField(_("address"))
@@ -129,7 +128,7 @@ class Member(SystemTableModel):
 
 
 class Key(SystemTableModel):
-    """The lowest automatic key of a table that no worker has reserved yet."""
+    """The lowest auto-increment primary key of a table that has not been reserved yet."""
 
     table_name = models.TextField(_("table"), primary_key=True)
     next_key = models.PositiveBigIntegerField(_("next key"))
@@ -144,7 +143,7 @@ class Key(SystemTableModel):
 
 
 class Lock(SystemTableModel):
-    """A lock that log entries take and release, such as the lock of `migrate`."""
+    """A lock that is acquired and released through log entries, such as the migration lock."""
 
     name = models.TextField(_("name"), primary_key=True)
     holder = models.BinaryField(_("holder"))
@@ -160,7 +159,7 @@ class Lock(SystemTableModel):
 
 
 class Change(SystemTableModel):
-    """The log index of the last change to a table since the last change of the schema."""
+    """The log index of a table's most recent write since the last schema change."""
 
     name = models.TextField(_("table"), primary_key=True)
     log_index = models.PositiveBigIntegerField(_("log index"))
@@ -175,13 +174,13 @@ class Change(SystemTableModel):
 
 
 class NamedLock(InternalModel, ReplicatedModel):
-    """A lock of `raftdjango.locks`, with the last token that was issued for it."""
+    """A named lock used by `raftdjango.locks`, with the most recent token issued for it."""
 
     name = models.CharField(_("name"), max_length=200, primary_key=True)
     last_token = models.PositiveBigIntegerField(_("last token"), default=0)
 
     class Meta:
-        db_table = "raft_named_lock"  # The prefix "raftdjango_" is for system tables.
+        db_table = "raft_named_lock"  # The prefix "raftdjango_" is reserved for system tables.
         default_permissions = ()
         verbose_name = _("named lock")
         verbose_name_plural = _("named locks")
@@ -191,15 +190,15 @@ class NamedLock(InternalModel, ReplicatedModel):
 
 
 class LockPlace(InternalModel, ReplicatedModel):
-    """A process that holds a named lock or waits for it. The lowest token holds the lock."""
+    """An entry in a named lock's queue. The entry with the lowest token holds the lock."""
 
     lock = models.ForeignKey(NamedLock, models.CASCADE, verbose_name=_("lock"))
     token = models.PositiveBigIntegerField(_("token"))
     holder = models.TextField(_("holder"))
     renewed_ms = models.PositiveBigIntegerField(_("renewed at"))
-    """The cluster time of the last renewal."""
+    """The cluster time at which the lease was last renewed."""
     lease_ms = models.PositiveBigIntegerField(_("lease"))
-    """Other processes may delete the row if it has not been renewed for this long."""
+    """Lease duration. Other processes may delete the row if it is not renewed within this time."""
 
     class Meta:
         db_table = "raft_lock_place"
@@ -215,14 +214,14 @@ class LockPlace(InternalModel, ReplicatedModel):
 
 
 class JobRun(InternalModel, ReplicatedModel):
-    """One machine's claim to run a job of `manage.py raftonce` for one due time."""
+    """A machine's claim on one scheduled run of a `manage.py raftonce` job."""
 
     job = models.CharField(_("job"), max_length=100, db_index=True)
     started_ms = models.BigIntegerField(_("started at"))
-    """The Unix time at which the command was started, by the clock of its own machine."""
+    """The Unix time at which the command started, according to the clock of its machine."""
     machine = models.TextField(_("machine"))
     exit_status = models.IntegerField(_("exit status"), null=True)
-    """None while the job runs, and if its end could not be recorded."""
+    """The job's exit status, or None if it is still running or the status could not be recorded."""
 
     class Meta:
         db_table = "raft_job_run"
@@ -235,7 +234,7 @@ class JobRun(InternalModel, ReplicatedModel):
 
 
 class Cluster(models.Model):
-    """A model without a table, which gives the admin's cluster page its permissions and link."""
+    """A model without a table that provides the permissions and admin link for the cluster page."""
 
     class Meta:
         managed = False

@@ -1,4 +1,4 @@
-"""`ReplicatedRouter`, for projects that replicate only some of their models."""
+"""Database router for projects that replicate only some of their models."""
 
 from __future__ import annotations
 
@@ -17,49 +17,53 @@ __all__ = ["ReplicatedRouter"]
 
 
 def replicated_alias_of(model: type[Model]) -> str | None:
-    """Return the alias that stores a `ReplicatedModel` or a system table, or None for other models.
+    """Return the database alias for a `ReplicatedModel` or system table, or None for other models.
 
-    The automatic table of a many-to-many field is stored with the model that declares the field.
+    An auto-created many-to-many table uses the same database as the model that declares the field.
     """
     owner = model._meta.auto_created or model
     if not isinstance(owner, type) or not issubclass(owner, ReplicatedModel | SystemTableModel):
         return None
     aliases = replicated_aliases()
-    chosen = str(getattr(owner, "replicated_alias", "")) or (aliases[0] if aliases else "")
-    return chosen or None
+    alias = str(getattr(owner, "replicated_alias", ""))
+    if not alias and aliases:
+        alias = aliases[0]
+    return alias or None
 
 
 class ReplicatedRouter:
-    """Routes each `ReplicatedModel` to its replicated alias, and keeps other models out of it.
+    """Database router that sends each `ReplicatedModel` to its replicated database.
 
-    If `default` itself is replicated, the router has no opinion about other models.
+    Other models are not migrated in replicated databases, except for `default` if it is replicated.
     """
 
     dumped_alias = ""
-    """The alias of a backup file while `dumpdata` reads replicated models from it."""
+    """Alias of the backup file that `dumpdata` is currently reading, or an empty string."""
 
     def db_for_read(self, model: type[Model], **hints: Any) -> str | None:
-        # While a backup is dumped, related rows have to come from the backup as well.
+        # When dumping a backup, related objects must also be read from the backup.
         return None if self.dumped_alias else replicated_alias_of(model)
 
     def db_for_write(self, model: type[Model], **hints: Any) -> str | None:
         return replicated_alias_of(model)
 
     def allow_relation(self, obj1: Model, obj2: Model, **hints: Any) -> bool | None:
-        """Forbid relations between a replicated model and a model of another database."""
-        first, second = replicated_alias_of(type(obj1)), replicated_alias_of(type(obj2))
-        if first is None and second is None:
+        """Forbid relations between a replicated model and a model in another database."""
+        alias1 = replicated_alias_of(type(obj1))
+        alias2 = replicated_alias_of(type(obj2))
+        if alias1 is None and alias2 is None:
             return None
-        return (first or DEFAULT_DB_ALIAS) == (second or DEFAULT_DB_ALIAS)
+        return (alias1 or DEFAULT_DB_ALIAS) == (alias2 or DEFAULT_DB_ALIAS)
 
     def allow_migrate(
         self, db: str, app_label: str, model_name: str | None = None, **hints: Any
     ) -> bool | None:
-        """Allow a model's table only in the database that stores its rows."""
+        """Allow a model to be migrated only in the database that it is routed to."""
         if model_name is None:
             return None
         try:
-            # The model in `hints` is a historical one, which has lost its abstract base classes.
+            # Look up the current model because the historical model in `hints` does not inherit
+            # from abstract base classes such as `ReplicatedModel`.
             alias = replicated_alias_of(apps.get_model(app_label, model_name))
         except LookupError:
             return None

@@ -21,7 +21,7 @@ from celery import Task
 
 from raftdjango.conf import is_shard
 from raftdjango.events.sources import Source
-from raftdjango.shards.current import inside
+from raftdjango.shards.current import using_shard
 from raftdjango.shards.databases import all_shards, is_sharded
 from raftdjango.system_tables.events import Position
 
@@ -119,7 +119,7 @@ class ChangeTask(NamedTuple):
         identity = repr((*listener.key, change.index, change.action, pk))
         kwargs = {"action": change.action, "pk": pk, "index": change.index}
         alias = listener.source.alias
-        with inside(alias if is_shard(alias) else None):
+        with using_shard(alias if is_shard(alias) else None):
             listener.task.apply_async(
                 kwargs={**kwargs, "model": str(listener.source)},
                 task_id=str(uuid5(NAMESPACE_URL, identity)),

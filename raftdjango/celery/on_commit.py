@@ -51,13 +51,13 @@ def after_commits(send: Callable[[], object], aliases: Collection[str]) -> None:
 
     `send` runs in the shard that is current when this function is called.
     """
-    shard = current.chosen()
+    shard = current.chosen_shard()
     uncommitted = set(aliases)
 
     def mark_committed(alias: str) -> None:
         uncommitted.discard(alias)
         if not uncommitted:
-            with current.inside(shard):
+            with current.using_shard(shard):
                 send()
 
     for alias in aliases:

@@ -91,15 +91,15 @@ def _apply_message(
     message: Message, app: Celery, apply: Callable[[Signature], None] = apply_signature
 ) -> None:
     serialized = loads(message.signature)  # type: ignore[no-untyped-call]
-    with current.inside(serialized.pop(SHARD_KEY, None)):
+    with current.using_shard(serialized.pop(SHARD_KEY, None)):
         apply(Signature.from_dict(serialized, app=app))
 
 
 def _shard_in_transaction() -> str | None:
     """Return the alias of a shard with an open transaction, preferring the current shard."""
     shards = [alias for alias in open_transactions() if is_shard(alias)]
-    if current.chosen() in shards:
-        return current.chosen()
+    if current.chosen_shard() in shards:
+        return current.chosen_shard()
     return shards[0] if shards else None
 
 
@@ -109,7 +109,7 @@ def build_message(signature: Signature) -> tuple[Message, AsyncResult]:
     _use_absolute_times(signature.options)
     result = signature.freeze()
     name = signature.get("task") or type(signature).__name__
-    if shard := current.chosen():
+    if shard := current.chosen_shard():
         signature[SHARD_KEY] = shard
     serialized = dumps(signature)  # type: ignore[no-untyped-call]
     return Message(task=name, task_id=result.id, signature=serialized), result

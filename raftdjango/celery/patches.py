@@ -192,7 +192,7 @@ def patch_celery() -> None:
 def _patch_once(feature: CeleryFeature) -> None:
     if feature not in patched and not feature.missing():
         patched.add(feature)
-        feature.make_patches()
+        feature.apply_patches()
 
 
 class RequireInternals(bootsteps.Step):  # type: ignore[misc]

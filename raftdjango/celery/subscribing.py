@@ -25,7 +25,7 @@ from raftdjango.celery.shards import HEADER as SHARD_HEADER
 from raftdjango.conf import replicated_aliases
 from raftdjango.entries import EVENTS_FORMAT_VERSION
 from raftdjango.events.sources import local_database
-from raftdjango.shards.current import inside
+from raftdjango.shards.current import using_shard
 from raftdjango.system_tables.events import LEASE_MS, WATCHERS, last_changed, read_subscriptions
 
 if TYPE_CHECKING:
@@ -164,7 +164,7 @@ def return_to_outbox(message: Any, name: str, **kwargs: Any) -> None:
     route = {key: message.delivery_info.get(key) for key in ("exchange", "routing_key")}
     options = {**route, "task_id": kwargs["id"], "headers": {HEADER: True}}
     task = signature(name, args, task_kwargs, options)
-    with inside(message.headers.get(SHARD_HEADER)):
+    with using_shard(message.headers.get(SHARD_HEADER)):
         row, _ = build_message(task)
         row.error = UNKNOWN_TASK_ERROR
         try:

@@ -25,7 +25,7 @@ from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.celery.event_loops import outside_event_loop
 from raftdjango.client.own_writes import last_write_index
 from raftdjango.conf import get_settings, is_shard, replicated_aliases
-from raftdjango.shards.current import chosen
+from raftdjango.shards.current import chosen_shard
 from raftdjango.transaction.waiting import applied_index, wait_applied
 
 logger = logging.getLogger("raftdjango.celery")
@@ -55,7 +55,7 @@ def _may_have_been_used(alias: str) -> bool:
     """
     return (
         not is_shard(alias)
-        or alias == chosen()
+        or alias == chosen_shard()
         or connections[alias].connection is not None
         or last_write_index(alias) > 0
     )

@@ -1,10 +1,10 @@
-"""Checks the setting `ARCHIVE`."""
+"""System checks for the `ARCHIVE` setting."""
 
 from __future__ import annotations
 
 import os
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.core.checks import CheckMessage, Tags, register
 from django.core.files.storage import FileSystemStorage
@@ -23,33 +23,64 @@ from raftdjango.fileio.locations import (
 )
 from raftdjango.fileio.privacy import PUBLIC_STORAGES, exposure_reason, privacy_advice
 
+if TYPE_CHECKING:
+    from django.core.files.storage import Storage
+
+    from raftdjango.fileio.locations import Location
+
 
 @register(Tags.compatibility)
 def check_archive(**kwargs: Any) -> list[CheckMessage]:
-    """Check that the archive's place is private and fit, without calling it (E018, W005, W006)."""
-    if not (where := LenientSettings().valid.get("ARCHIVE")):
+    """Check that the archive location is private and usable (E018, W005, W006).
+
+    This check makes no requests to a remote storage.
+    """
+    archive = LenientSettings().valid.get("ARCHIVE")
+    if not archive:
         return []
-    hint = "Name a private folder by its absolute path, or an alias of its own in STORAGES."
+    hint = (
+        "Set ARCHIVE to the absolute path of a private directory, or to the alias of a dedicated "
+        "storage in STORAGES."
+    )
     try:
-        storage = get_storage(where) if is_alias(where) else FileSystemStorage(where)
-        if exposure_reason(storage) and where not in PUBLIC_STORAGES:
+        storage = get_storage(archive) if is_alias(archive) else FileSystemStorage(archive)
+        if exposure_reason(storage) and archive not in PUBLIC_STORAGES:
             hint = privacy_advice(storage)
-        place = open_private_location(where)
-    except ArchiveError as refusal:
-        return [error("E018", f"RAFTDJANGO['ARCHIVE'] cannot be used. {refusal}", hint)]
+        location = open_private_location(archive)
+    except ArchiveError as exc:
+        return [error("E018", f"RAFTDJANGO['ARCHIVE'] cannot be used. {exc}", hint)]
+    return _check_group_directories(storage) or _check_usable(storage, location)
+
+
+def _check_group_directories(storage: Storage) -> list[CheckMessage]:
+    """Report the first database whose subdirectory in the archive would be public.
+
+    Each subdirectory is named after the database's group, so a database named "media" can end up
+    in `MEDIA_ROOT` even if the archive's root directory is private.
+    """
     for alias in replicated_aliases():
-        # A database that is named "media" has a folder of that name in the archive.
-        with suppress(AttributeError):  # Its OPTIONS are wrong, which another check reports.
+        # Malformed OPTIONS cause an AttributeError. They are reported as E017.
+        with suppress(AttributeError):
             if reason := exposure_reason(storage, group_of(alias)):
-                message = f"RAFTDJANGO['ARCHIVE'] cannot be used for {alias!r}. {reason}"
+                message = f"RAFTDJANGO['ARCHIVE'] cannot be used for database {alias!r}. {reason}"
                 return [error("E018", message, privacy_advice(storage))]
+    return []
+
+
+def _check_usable(storage: Storage, location: Location) -> list[CheckMessage]:
+    """Warn about an unsafe storage backend, or a directory that is missing or not writable."""
     if reason := unsafe_backend_reason(storage):
-        return [
-            warning("W006", f"RAFTDJANGO['ARCHIVE'] is not safe. {reason}", SAFE_LOCATION_ADVICE)
-        ]
-    if isinstance(place, DirectoryLocation) and not (
-        os.path.isdir(place.root) and os.access(place.root, os.W_OK)  # noqa: PTH112
+        message = f"RAFTDJANGO['ARCHIVE'] uses an unsafe storage backend. {reason}"
+        return [warning("W006", message, SAFE_LOCATION_ADVICE)]
+    if isinstance(location, DirectoryLocation) and not (
+        os.path.isdir(location.root) and os.access(location.root, os.W_OK)  # noqa: PTH112
     ):
-        message = f"RAFTDJANGO['ARCHIVE'] is no folder that this user can write to: {place.root}."
-        return [warning("W005", message, "Make it, or mount it. Until then nothing is archived.")]
+        return [
+            warning(
+                "W005",
+                f"RAFTDJANGO['ARCHIVE'] refers to {location.root}, which is not a directory that "
+                "the current user can write to.",
+                "Create or mount the directory. Nothing will be archived until it is writable.",
+            )
+        ]
     return []

@@ -1,4 +1,4 @@
-"""Reports management commands of other apps that cannot be combined with raftdjango's."""
+"""System checks for other apps' management commands that conflict with raftdjango's."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raftdjango.patches.commands import (
     OPERATOR_COMMANDS,
     command_class,
     extends_django,
-    other_app_with,
+    find_other_app,
 )
 
 if TYPE_CHECKING:
@@ -23,52 +23,70 @@ if TYPE_CHECKING:
 
 @register("raftdjango")
 def check_commands(**kwargs: Any) -> list[CheckMessage]:
-    """Name each command that clashes with one of Django's (W095) or of the operator's (W096)."""
+    """Warn about commands that conflict with an extended (W095) or operator (W096) command."""
     if not replicated_aliases():
         return []
-    found = []
+    messages = []
     for name, own_app in EXTENDED_COMMANDS.items():
-        other = other_app_with(name) if apps.is_installed(own_app) else None
-        if other is not None and (clash := _clash(name, other)) is not None:
-            found.append(clash)
+        if not apps.is_installed(own_app):
+            continue
+        other_app = find_other_app(name)
+        if other_app is not None and (conflict := _check_override(name, other_app)) is not None:
+            messages.append(conflict)
     for name in OPERATOR_COMMANDS:
-        if (other := other_app_with(name)) is not None:
+        if (other_app := find_other_app(name)) is not None:
             message = (
-                f"The command {name} of {other} is ignored, because raftdjango needs its name."
+                f"The {name} command in {other_app!r} is ignored because that name is reserved by "
+                "raftdjango."
             )
-            found.append(warning("W096", message, f"Rename the command of {other}."))
-    return found
+            messages.append(warning("W096", message, f"Rename the command in {other_app!r}."))
+    return messages
 
 
-def _clash(name: str, other: str) -> CheckMessage | None:
+def _check_override(name: str, other_app: str) -> CheckMessage | None:
+    """Return a warning if an app's command cannot be combined with raftdjango's version of it."""
     try:
-        kind = command_class(other, name)
-        if not extends_django(kind, name):
-            return _not_a_subclass(name, other)
-        parser = kind().create_parser("manage.py", name)
-    except Exception as error:  # A check must not stop the commands that do not use this class.
-        message = f"The command {name} of {other} cannot be loaded: {error!r}."
-        return warning("W095", message, f"Fix that error. Until then, manage.py {name} fails.")
+        other_class = command_class(other_app, name)
+        if not extends_django(other_class, name):
+            return _not_a_subclass_warning(name, other_app)
+        parser = other_class().create_parser("manage.py", name)
+    except Exception as error:  # One broken command must not prevent other commands from running.
+        return warning(
+            "W095",
+            f"The {name} command in {other_app!r} could not be loaded: {error!r}.",
+            f"'manage.py {name}' will fail until this error is fixed.",
+        )
     if name == "flush" and parser.get_default("all_databases") is None:
         return warning(
             "W095",
-            f"The command flush of {other} has its own option --all, which hides raftdjango's.",
-            "Rename that option, or flush each database with --database.",
+            f"The flush command in {other_app!r} defines its own --all option, which overrides "
+            "raftdjango's.",
+            "Rename the option, or flush each database separately with --database.",
         )
     return None
 
 
-def _not_a_subclass(name: str, other: str) -> CheckMessage:
+def _not_a_subclass_warning(name: str, other_app: str) -> CheckMessage:
+    """Return the warning for an app's command that replaces Django's instead of extending it."""
     own_app = EXTENDED_COMMANDS[name]
-    order = [config.name for config in apps.get_app_configs()]
-    hint = f"Derive it from django.core.management.commands.{name}.Command"
-    if order.index(own_app) < order.index(other):
-        effect = f"raftdjango's {name} runs instead of it"
-        hint += ", or rename it."
-    else:
-        effect = f"it runs without the guarantees of raftdjango's {name}"
-        if name == "migrate":
-            effect += ": if several machines run it at once, a migration may be applied twice"
-        hint += f", or list {own_app!r} before {other!r} in INSTALLED_APPS."
-    message = f"The command {name} of {other} is not a subclass of Django's, so {effect}."
-    return warning("W095", message, hint)
+    app_names = [config.name for config in apps.get_app_configs()]
+    base_class = f"django.core.management.commands.{name}.Command"
+    if app_names.index(own_app) < app_names.index(other_app):
+        return warning(
+            "W095",
+            f"The {name} command in {other_app!r} is not a subclass of Django's command, so "
+            f"raftdjango's {name} runs instead of it.",
+            f"Make the command a subclass of {base_class}, or rename it.",
+        )
+    message = (
+        f"The {name} command in {other_app!r} is not a subclass of Django's command, so it runs "
+        "without the safeguards that raftdjango adds."
+    )
+    if name == "migrate":
+        message += " If several machines run it at the same time, a migration may be applied twice."
+    return warning(
+        "W095",
+        message,
+        f"Make the command a subclass of {base_class}, or list {own_app!r} before {other_app!r} "
+        "in INSTALLED_APPS.",
+    )

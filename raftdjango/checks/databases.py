@@ -1,4 +1,4 @@
-"""Checks the files of the replicated databases, and the models in them."""
+"""System checks for the replicated databases' files and models."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from raftdjango.checks.lenient_settings import database_file
 from raftdjango.checks.messages import error, warning
 from raftdjango.client.local_database import adoption_instructions
 from raftdjango.fileio.permissions import first_inaccessible
-from raftdjango.shards.current import inside
+from raftdjango.shards.current import using_shard
 from raftdjango.shards.databases import all_shards, is_sharded
 from raftdjango.system_tables.schema import PREFIX
 
@@ -28,83 +28,112 @@ if TYPE_CHECKING:
     from django.db.models import Model
 
 SQLITE_MIN = (3, 34)
-"""The lowest version on which the tests run."""
-ONLY_AT_RUN_TIME = "A raftnode and its workers need it, not the checks."
+"""The oldest SQLite version that raftdjango is tested with."""
+RUNTIME_ONLY_HINT = (
+    "You can ignore this warning on a machine that runs neither a raftnode nor the application."
+)
 
 
 @register(Tags.models)
 def check_databases(**kwargs: Any) -> list[CheckMessage]:
-    """Check SQLite, files and models (E021-E025, E035, E036, W021, W022, W035, W036)."""
-    with inside(next(iter(all_shards()), None)):  # One shard stands for all.
-        return [*_check_sqlite(), *_check_files(), *_check_reset_db(), *_check_models()]
+    """Check the SQLite version, the database files and the models.
+
+    This covers E021-E025, E035, E036, W021, W022, W035 and W036.
+    """
+    # Routing a sharded model requires a current shard. All shards have the same models, so it is
+    # enough to check the first shard.
+    with using_shard(next(iter(all_shards()), None)):
+        return [*_check_sqlite_version(), *_check_files(), *_check_reset_db(), *_check_models()]
 
 
-def _check_sqlite() -> Iterator[CheckMessage]:
+def _check_sqlite_version() -> Iterator[CheckMessage]:
     if conf.replicated_aliases() and sqlite3.sqlite_version_info < SQLITE_MIN:
-        lowest = ".".join(map(str, SQLITE_MIN))
+        minimum = ".".join(map(str, SQLITE_MIN))
         yield error(
             "E035",
-            f"This Python has SQLite {sqlite3.sqlite_version}, and a replicated database needs "
-            f"{lowest} or newer.",
-            "Upgrade the system's SQLite, or use a Python that brings a newer one.",
+            f"Replicated databases require SQLite {minimum} or later (found "
+            f"{sqlite3.sqlite_version}).",
+            "Upgrade the system's SQLite library, or use a Python build that includes a newer "
+            "version.",
         )
 
 
 def _check_files() -> Iterator[CheckMessage]:
-    seen: dict[str, str] = {}
+    alias_by_path: dict[str, str] = {}
     for alias in conf.replicated_aliases():
         name = database_file(alias)
-        where = f"DATABASES[{alias!r}]['NAME']"
-        remedy = f'Name a file, such as BASE_DIR / "{alias}.sqlite3".'
+        hint = f'Set NAME to a file path, such as BASE_DIR / "{alias}.sqlite3".'
         if not name:
-            yield error("E021", f"{where} is missing: a replicated database is a file.", remedy)
+            yield error(
+                "E021",
+                f"DATABASES[{alias!r}]['NAME'] is missing. A replicated database must be stored "
+                "in a file.",
+                hint,
+            )
         elif name == ":memory:" or name.startswith("file:"):
             yield error(
                 "E022",
-                f"{where} is {name!r}: a replicated database is a file that several processes "
-                "open.",
-                remedy,
+                f"DATABASES[{alias!r}]['NAME'] cannot be {name!r}. A replicated database must be "
+                "a regular file that several processes can open.",
+                hint,
             )
-        elif (path := str(Path(name).absolute())) in seen:
-            message = f"DATABASES[{seen[path]!r}] and DATABASES[{alias!r}] have one file: {path}."
-            yield error("E023", message, "Give each replicated database a file of its own.")
+        elif (path := str(Path(name).absolute())) in alias_by_path:
+            yield error(
+                "E023",
+                f"DATABASES[{alias_by_path[path]!r}] and DATABASES[{alias!r}] use the same file: "
+                f"{path}.",
+                "Use a separate file for each replicated database.",
+            )
         else:
-            seen[path] = alias
-            # These are only warnings, because the checks may run on a machine that is no node.
-            missing = conf.database_folder_problem(alias, Path(path))
-            if missing and first_inaccessible(Path(path)):
-                yield warning("W022", missing, ONLY_AT_RUN_TIME)
-            elif missing:
-                yield warning("W021", missing, ONLY_AT_RUN_TIME)
+            alias_by_path[path] = alias
+            yield from _check_file_access(alias, Path(path))
+
+
+def _check_file_access(alias: str, path: Path) -> Iterator[CheckMessage]:
+    """Warn if a database's file is inaccessible or its directory is missing.
+
+    These are not errors because the checks may run on a machine that is not a node, for example
+    while a container image is being built.
+    """
+    problem = conf.database_directory_problem(alias, path)
+    if problem is None:
+        return
+    if first_inaccessible(path):
+        yield warning("W022", problem, RUNTIME_ONLY_HINT)
+    else:
+        yield warning("W021", problem, RUNTIME_ONLY_HINT)
 
 
 def _check_reset_db() -> Iterator[CheckMessage]:
-    """Without this setting, that command refuses the engine by itself."""
-    name = "DJANGO_EXTENSIONS_RESET_DB_SQLITE_ENGINES"
-    if conf.ENGINE in getattr(settings, name, ()) and conf.replicated_aliases():
+    """Warn if django-extensions is configured to run `reset_db` on replicated databases.
+
+    By default, `reset_db` rejects raftdjango's backend as an unknown engine.
+    """
+    setting = "DJANGO_EXTENSIONS_RESET_DB_SQLITE_ENGINES"
+    if conf.ENGINE in getattr(settings, setting, ()) and conf.replicated_aliases():
         yield warning(
             "W035",
-            "reset_db of django-extensions does not reset a replicated database: it deletes the "
-            "file, which the raftnode makes again with all its rows.",
-            f"Take {conf.ENGINE!r} out of {name}. To delete all rows: manage.py flush",
+            "The reset_db command from django-extensions cannot reset a replicated database. It "
+            "deletes the database file, but the raftnode recreates the file with all its data.",
+            f"Remove {conf.ENGINE!r} from {setting}. To delete all rows, run 'manage.py flush'.",
         )
 
 
 @register("raftdjango")
-def check_contents(**kwargs: Any) -> list[CheckMessage]:
-    """Warn of a database file that has tables but belongs to no cluster (W023).
+def check_unadopted_files(**kwargs: Any) -> list[CheckMessage]:
+    """Warn about database files that contain tables but do not belong to a cluster (W023).
 
-    This check has a tag that `raftnode` does not run, because that command reports the same itself.
+    The `raftnode` command reports this problem itself, so it skips checks with this tag.
     """
-    found = []
+    messages = []
     for alias in conf.replicated_aliases():
         name = database_file(alias)
         if name and name != ":memory:" and not name.startswith("file:"):
-            with suppress(sqlite3.Error):  # The raftnode reports an unreadable file at its start.
+            with suppress(sqlite3.Error):  # The raftnode reports unreadable files on startup.
                 if message := adoption_instructions(Path(name).absolute()):
-                    what, _, remedy = message.partition(" The file was not modified. ")
-                    found.append(warning("W023", what, remedy))
-    return found
+                    problem, _, hint = message.partition(" The file was not modified. ")
+                    messages.append(warning("W023", problem, hint))
+    return messages
 
 
 def _check_models() -> Iterator[CheckMessage]:
@@ -114,69 +143,85 @@ def _check_models() -> Iterator[CheckMessage]:
     for model in apps.get_models(include_auto_created=True):
         if model._meta.app_label == "raftdjango" or model._meta.proxy:
             continue
-        home = router.db_for_write(model)
-        if home in replicated and model._meta.db_table.lower().startswith(PREFIX):
-            yield Error(
-                f"{model._meta.label} has the table {model._meta.db_table!r}; names that begin "
-                f"with {PREFIX!r} are the product's own.",
-                hint="Set another Meta.db_table.",
-                obj=model,
-                id="raftdjango.E025",
-            )
-        if home in replicated:
-            yield from _check_geometry(model, home)
-            yield from _check_generated(model)
-        for field in model._meta.local_fields:
-            target = field.related_model if field.remote_field else None
-            if not isinstance(target, type) or not getattr(field, "db_constraint", False):
-                continue
-            if is_sharded(model) != is_sharded(target):
-                continue  # That is E029.
-            other = router.db_for_write(target)
-            if home != other and {home, other} & replicated:
-                yield Error(
-                    f"{model._meta.label}.{field.name} is a foreign key from the database "
-                    f"{home!r} to {other!r}: {target._meta.label} is not there.",
-                    hint="Keep both models in one database, or set db_constraint=False and "
-                    "look the other row up by its key.",
-                    obj=field,
-                    id="raftdjango.E024",
-                )
+        alias = router.db_for_write(model)
+        if alias in replicated:
+            yield from _check_table_name(model)
+            yield from _check_geometry_fields(model, alias)
+            yield from _check_generated_fields(model)
+        yield from _check_foreign_keys(model, alias, replicated)
 
 
-def _check_generated(model: type[Model]) -> Iterator[CheckMessage]:
+def _check_table_name(model: type[Model]) -> Iterator[CheckMessage]:
+    if model._meta.db_table.lower().startswith(PREFIX):
+        yield Error(
+            f"{model._meta.label} uses the table name {model._meta.db_table!r}, but names that "
+            f"start with {PREFIX!r} are reserved for raftdjango.",
+            hint="Set Meta.db_table to a different name.",
+            obj=model,
+            id="raftdjango.E025",
+        )
+
+
+def _check_foreign_keys(
+    model: type[Model], alias: str, replicated: set[str]
+) -> Iterator[CheckMessage]:
+    """Report foreign key constraints between a replicated database and any other database."""
     for field in model._meta.local_fields:
-        if getattr(field, "generated", False) and _renames_in_other_tables():
+        target = field.related_model if field.remote_field else None
+        if not isinstance(target, type) or not getattr(field, "db_constraint", False):
+            continue
+        if is_sharded(model) != is_sharded(target):
+            continue  # Relations between sharded and unsharded models are reported as E029.
+        target_alias = router.db_for_write(target)
+        if alias != target_alias and {alias, target_alias} & replicated:
+            yield Error(
+                f"{model._meta.label}.{field.name} is a foreign key from database {alias!r} to "
+                f"{target._meta.label} in database {target_alias!r}. Foreign key constraints "
+                "cannot span databases.",
+                hint="Route both models to the same database, or set db_constraint=False and "
+                "look up the related object by its primary key.",
+                obj=field,
+                id="raftdjango.E024",
+            )
+
+
+def _check_generated_fields(model: type[Model]) -> Iterator[CheckMessage]:
+    for field in model._meta.local_fields:
+        if getattr(field, "generated", False) and _has_column_rename_bug():
             yield warning(
                 "W036",
-                f"SQLite {sqlite3.sqlite_version} can damage {model._meta.label}.{field.name}: "
-                "when a column of another table is renamed, it may put the new name into this "
-                "field's expression, and then computes wrong values.",
-                "Upgrade SQLite on all machines before a migration renames a column. A field "
-                "that keeps its old name as db_column renames none.",
+                f"SQLite {sqlite3.sqlite_version} has a bug that can corrupt the generated field "
+                f"{model._meta.label}.{field.name}. Renaming a column in another table may change "
+                "this field's expression, causing it to produce incorrect values.",
+                "Upgrade SQLite on all machines before applying a migration that renames a "
+                "column. To rename a field without renaming its column, set db_column to the old "
+                "name.",
             )
 
 
-def _renames_in_other_tables() -> bool:
-    """Return whether SQLite has this bug. Distributions mend bugs without changing the version."""
+def _has_column_rename_bug() -> bool:
+    """Return whether renaming a column corrupts the generated columns of other tables.
+
+    Test for the bug directly because distributions backport fixes without changing the version
+    number.
+    """
     with suppress(sqlite3.Error), closing(sqlite3.connect(":memory:")) as probe:
         probe.executescript(
             'CREATE TABLE t (a, b AS ("a")); CREATE TABLE u (c); ALTER TABLE u RENAME c TO wrong'
         )
-        return (
-            "wrong" in probe.execute("SELECT sql FROM sqlite_master WHERE name = 't'").fetchone()[0]
-        )
+        table_sql = probe.execute("SELECT sql FROM sqlite_master WHERE name = 't'").fetchone()[0]
+        return "wrong" in table_sql
     return False
 
 
-def _check_geometry(model: type[Model], alias: str) -> Iterator[CheckMessage]:
-    # GeoDjango's fields are told by an attribute, because importing their class needs GDAL.
-    fields = [each for each in model._meta.local_fields if hasattr(each, "geom_type")]
-    if fields and _belongs_on(model, connections[alias]):
+def _check_geometry_fields(model: type[Model], alias: str) -> Iterator[CheckMessage]:
+    # Detect GeoDjango fields by attribute because importing their base class requires GDAL.
+    fields = [field for field in model._meta.local_fields if hasattr(field, "geom_type")]
+    if fields and _meets_db_requirements(model, connections[alias]):
         for field in fields:
             yield Error(
-                f"{model._meta.label}.{field.name} is a field of GeoDjango, and the replicated "
-                f"database {alias!r} has no SpatiaLite.",
+                f"{model._meta.label}.{field.name} is a GeoDjango field, but the replicated "
+                f"database {alias!r} does not support SpatiaLite.",
                 hint="Route the model to a database that is not replicated, or store the "
                 "coordinates in FloatFields or a JSONField.",
                 obj=field,
@@ -184,8 +229,8 @@ def _check_geometry(model: type[Model], alias: str) -> Iterator[CheckMessage]:
             )
 
 
-def _belongs_on(model: type[Model], connection: BaseDatabaseWrapper) -> bool:
-    """Return False for a model that says itself that it is for other kinds of database."""
+def _meets_db_requirements(model: type[Model], connection: BaseDatabaseWrapper) -> bool:
+    """Return whether the connection has the vendor and features that the model requires."""
     options = model._meta
     return options.required_db_vendor in {None, connection.vendor} and all(
         getattr(connection.features, name, False) for name in options.required_db_features

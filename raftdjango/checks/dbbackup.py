@@ -1,4 +1,4 @@
-"""Checks that django-dbbackup is not taken to save more than `default`."""
+"""System check for replicated databases that django-dbbackup would not back up."""
 
 from __future__ import annotations
 
@@ -18,26 +18,30 @@ if TYPE_CHECKING:
 
 @register("raftdjango")
 def check_dbbackup(**kwargs: Any) -> list[CheckMessage]:
-    """For an engine that it does not know, dbbackup calls `dumpdata` without a database (W031)."""
-    mapped = getattr(settings, "DBBACKUP_CONNECTOR_MAPPING", {})
-    if not apps.is_installed("dbbackup") or ENGINE in mapped:
+    """Warn if django-dbbackup would dump `default` instead of a replicated database (W031).
+
+    For engines that it does not recognize, django-dbbackup calls `dumpdata` without specifying a
+    database.
+    """
+    connector_mapping = getattr(settings, "DBBACKUP_CONNECTOR_MAPPING", {})
+    if not apps.is_installed("dbbackup") or ENGINE in connector_mapping:
         return []
     connectors = getattr(settings, "DBBACKUP_CONNECTORS", {})
-    unsaved = [
+    skipped_aliases = [
         alias
         for alias in getattr(settings, "DBBACKUP_DATABASES", settings.DATABASES)
         if alias in replicated_aliases()
         and alias != DEFAULT_DB_ALIAS
         and "CONNECTOR" not in connectors.get(alias, {})
     ]
-    if not unsaved:
+    if not skipped_aliases:
         return []
     return [
         warning(
             "W031",
-            f"django-dbbackup does not save {', '.join(unsaved)}: each file that it writes for "
-            "them is a dump of 'default'.",
-            'Set DBBACKUP_DATABASES = ["default"], and save the whole site with: manage.py raftctl '
-            "backup FOLDER --all",
+            "django-dbbackup cannot back up the following databases and would dump the 'default' "
+            f"database instead: {', '.join(skipped_aliases)}.",
+            'Set DBBACKUP_DATABASES = ["default"], and back up all databases with '
+            "'manage.py raftctl backup DIRECTORY --all'.",
         )
     ]

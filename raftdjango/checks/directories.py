@@ -1,4 +1,4 @@
-"""Checks `DATA_DIR`, and the names of the groups, which become folders in it."""
+"""System checks for `DATA_DIR` and for group names, which are used as its subdirectory names."""
 
 from __future__ import annotations
 
@@ -23,57 +23,66 @@ if TYPE_CHECKING:
 
 
 OPTION_KEYS = {"group"}
-"""The keys that `OPTIONS["raft"]` may have."""
+"""Valid keys in a database's `OPTIONS["raft"]` dictionary."""
 
 
 @register(Tags.compatibility)
-def check_folders(**kwargs: Any) -> list[CheckMessage]:
-    """Check `OPTIONS["raft"]`, the groups' names and `DATA_DIR` (E012-E015, E017)."""
+def check_directories(**kwargs: Any) -> list[CheckMessage]:
+    """Check `OPTIONS["raft"]`, the group names and `DATA_DIR` (E012-E015, E017)."""
     return [*_check_groups(), *_check_data_dir(LenientSettings())]
 
 
-def _options(alias: str) -> tuple[dict[str, Any], bool]:
-    """Return `OPTIONS["raft"]` and True, or `({}, False)` if it is not a dictionary."""
+def _raft_options(alias: str) -> dict[str, Any] | None:
+    """Return a database's `OPTIONS["raft"]`, or None if it or `OPTIONS` is not a dictionary."""
     options: Any = django_settings.DATABASES[alias].get("OPTIONS") or {}
-    raft = options.get("raft") or {} if isinstance(options, dict) else options
-    return (raft, True) if isinstance(raft, dict) else ({}, False)
+    if not isinstance(options, dict):
+        return None
+    raft_options = options.get("raft") or {}
+    return raft_options if isinstance(raft_options, dict) else None
 
 
-def _groups() -> dict[str, str]:
-    return {
-        alias: str(_options(alias)[0].get("group", alias)) for alias in conf.replicated_aliases()
-    }
+def _groups_by_alias() -> dict[str, str]:
+    groups = {}
+    for alias in conf.replicated_aliases():
+        options = _raft_options(alias) or {}
+        groups[alias] = str(options.get("group", alias))
+    return groups
 
 
 def _check_groups() -> Iterator[CheckMessage]:
-    seen: dict[str, str] = {}
-    for alias, group in _groups().items():
-        raft, is_dictionary = _options(alias)
-        where = f"DATABASES[{alias!r}]['OPTIONS']['raft']"
-        if not is_dictionary:
-            yield error("E017", f"{where} must be a dictionary.", 'Such as {"group": "orders"}.')
-        for key in sorted(set(map(str, raft)) - OPTION_KEYS):
+    alias_by_group: dict[str, str] = {}
+    for alias, group in _groups_by_alias().items():
+        options = _raft_options(alias)
+        setting = f"DATABASES[{alias!r}]['OPTIONS']['raft']"
+        if options is None:
+            yield error(
+                "E017", f"{setting} must be a dictionary.", 'Use a value like {"group": "orders"}.'
+            )
+            options = {}
+        for key in sorted(set(map(str, options)) - OPTION_KEYS):
             yield error(
                 "E017",
-                f"{where} has an unknown key: {key!r}.",
-                "Known keys: group. Others belong in RAFTDJANGO.",
+                f"{setting} has an unknown key: {key!r}.",
+                "The only valid key is 'group'. Other options belong in the RAFTDJANGO setting.",
             )
         if not NAME_PATTERN.fullmatch(group):
             yield error(
                 "E015",
-                f"The group of DATABASES[{alias!r}] cannot be named {group!r}.",
-                f"It stands in URLs and paths: {NAME_RULE}. Set {where}['group'].",
+                f"DATABASES[{alias!r}] has an invalid group name: {group!r}.",
+                f"Group names are used in URLs and paths, so they must consist of {NAME_RULE}. "
+                f"Set {setting}['group'] to a valid name.",
             )
-        if (folded := group.lower()) in seen:
-            # Case is folded because some file systems do.
+        # Compare names in lowercase because some file systems are case-insensitive.
+        lowercase_group = group.lower()
+        if lowercase_group in alias_by_group:
             yield error(
                 "E013",
-                f"DATABASES[{seen[folded]!r}] and DATABASES[{alias!r}] have the same group, "
-                f"{group!r}, and so one folder in DATA_DIR.",
-                f"Each replicated database is a group of its own: set {where}['group'].",
+                f"DATABASES[{alias_by_group[lowercase_group]!r}] and DATABASES[{alias!r}] have "
+                f"the same group name, {group!r}, so they would share a directory in DATA_DIR.",
+                f"Set {setting}['group'] to a name that no other replicated database uses.",
             )
         else:
-            seen[folded] = alias
+            alias_by_group[lowercase_group] = alias
 
 
 def _check_data_dir(settings: LenientSettings) -> Iterator[CheckMessage]:
@@ -81,14 +90,20 @@ def _check_data_dir(settings: LenientSettings) -> Iterator[CheckMessage]:
     if data_dir is None:
         return
     if data_dir.exists() and not data_dir.is_dir():
-        message = f"RAFTDJANGO['DATA_DIR'] is not a folder: {data_dir}."
-        yield error("E014", message, "Name a folder that belongs to this node alone.")
-    for group in _groups().values() if IS_UNIX else ():
-        path = data_dir / group / layout.SOCKET
-        if (size := len(os.fsencode(path))) > layout.SOCKET_PATH_BYTES_MAX:
+        yield error(
+            "E014",
+            f"RAFTDJANGO['DATA_DIR'] is not a directory: {data_dir}.",
+            "Set DATA_DIR to a directory that is used only by this node.",
+        )
+    if not IS_UNIX:
+        return
+    for group in _groups_by_alias().values():
+        socket_path = data_dir / group / layout.SOCKET
+        length = len(os.fsencode(socket_path))
+        if length > layout.SOCKET_PATH_BYTES_MAX:
             yield error(
                 "E012",
-                f"RAFTDJANGO['DATA_DIR'] is too deep: the socket {path} would have a name of "
-                f"{size} bytes, and the system takes {layout.SOCKET_PATH_BYTES_MAX}.",
+                f"RAFTDJANGO['DATA_DIR'] is too long. The socket path {socket_path} would be "
+                f"{length} bytes long, but the system limit is {layout.SOCKET_PATH_BYTES_MAX}.",
                 'Set DATA_DIR to a shorter path, such as "/var/lib/raft".',
             )

@@ -1,4 +1,4 @@
-"""Checks that this Django has the internals that `patches/table.py` lists."""
+"""System checks for the Django internals that are listed in `patches/table.py`."""
 
 from __future__ import annotations
 
@@ -16,23 +16,29 @@ if TYPE_CHECKING:
 
 @register(Tags.compatibility)
 def check_django(**kwargs: Any) -> list[CheckMessage]:
-    """Name each feature that is lost (E091, W091), and a Django that is not tested (W092)."""
+    """Report missing Django internals (E091, W091) and untested Django versions (W092)."""
     major, minor = NEWEST_TESTED
-    hint = f'Upgrade raftdjango, or install a Django that it is tested with: pip install "django~={major}.{minor}.0"'
-    found = []
+    hint = (
+        "Upgrade raftdjango, or install a supported version of Django with: "
+        f'pip install "django~={major}.{minor}.0"'
+    )
+    messages = []
     for feature in FEATURES:
         if feature.is_needed() and (missing := feature.missing()):
             names = ", ".join(
                 f"django.{name}".replace(":", ".").replace("#", "'s ") for name in missing
             )
-            lost = f"raftdjango cannot {feature.title}, since this Django lacks {names}."
-            found.append(
-                error("E091", f"{lost} The project could read or store wrong data.", hint)
-                if feature.guards_data
-                else warning("W091", lost, hint)
+            message = (
+                f"raftdjango cannot {feature.title} because the installed version of Django does "
+                f"not provide {names}."
             )
+            if feature.guards_data:
+                message += " As a result, the project could read or store incorrect data."
+                messages.append(error("E091", message, hint))
+            else:
+                messages.append(warning("W091", message, hint))
     if django.VERSION[:2] > NEWEST_TESTED:
-        series = ".".join(map(str, django.VERSION[:2]))
-        untested = f"Django {series} is newer than those that this raftdjango is tested with."
-        found.append(warning("W092", untested, hint))
-    return found
+        version = ".".join(map(str, django.VERSION[:2]))
+        message = f"This version of raftdjango has not been tested with Django {version}."
+        messages.append(warning("W092", message, hint))
+    return messages

@@ -1,4 +1,4 @@
-"""Reads the settings without raising, so that one mistake hides no other from the checks."""
+"""Read settings without raising exceptions, so that the checks can report every error at once."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class LenientSettings:
-    """The setting `RAFTDJANGO`, with the default in the place of each missing or invalid value."""
+    """The `RAFTDJANGO` setting, with defaults substituted for missing or invalid values."""
 
     def __init__(self) -> None:
         raw = getattr(django_settings, "RAFTDJANGO", None)
@@ -31,7 +31,7 @@ class LenientSettings:
             for key, (is_valid, _) in VALIDATORS.items()
             if key in self.raw and is_valid(self.raw[key])
         }
-        """The items of `raw` whose key is known and whose value is valid."""
+        """The subset of `raw` that has known keys and valid values."""
         defaults = conf.Settings()
         self.node_id = str(
             self.valid.get("NODE_ID") or os.environ.get(conf.NODE_ID_VARIABLE) or defaults.node_id
@@ -46,16 +46,16 @@ class LenientSettings:
         self.listen = str(self.valid.get("LISTEN", ""))
 
     def data_dir(self) -> Path | None:
-        """Return `DATA_DIR` or its default, or None if its value is invalid."""
+        """Return the configured or default data directory, or None if `DATA_DIR` is invalid."""
         if "DATA_DIR" in self.raw:
             return Path(self.valid["DATA_DIR"]).absolute() if "DATA_DIR" in self.valid else None
         aliases = [alias for alias in conf.replicated_aliases() if database_file(alias)]
-        return (
-            conf.database_path(aliases[0]).parent / "raft" if aliases else Path("raft").absolute()
-        )
+        if aliases:
+            return conf.database_path(aliases[0]).parent / "raft"
+        return Path("raft").absolute()
 
     def addresses(self) -> Iterator[tuple[str, str]]:
-        """Yield each well-formed address as a pair of its place in the setting and its URL."""
+        """Yield a `(setting name, URL)` pair for each valid address in `NODES` and `LISTEN`."""
         for node_id, url in self.nodes.items():
             if not url_problem(url):
                 yield f"NODES[{node_id!r}]", url
@@ -64,5 +64,5 @@ class LenientSettings:
 
 
 def database_file(alias: str) -> str:
-    """Return the `NAME` of a database as a string, which is empty if `NAME` is missing."""
+    """Return a database's `NAME` as a string, or an empty string if it is not set."""
     return str(django_settings.DATABASES[alias].get("NAME") or "")

@@ -1,4 +1,4 @@
-"""Checks the order of `MIDDLEWARE`."""
+"""System checks for the order of `MIDDLEWARE`."""
 
 from __future__ import annotations
 
@@ -25,61 +25,66 @@ MAY_USE_DATABASE = frozenset(
         "django.middleware.cache.UpdateCacheMiddleware",
     }
 )
-"""Django's own middleware that may use the database, also for sessions and caches. The check knows
-nothing about other middleware.
+"""Built-in Django middleware that may query the database, including through sessions or caches.
+
+Third-party middleware is not checked.
 """
-CSRF = "django.middleware.csrf.CsrfViewMiddleware"
+CSRF_MIDDLEWARE = "django.middleware.csrf.CsrfViewMiddleware"
 
 
 @register(Tags.compatibility)
 def check_middleware(**kwargs: Any) -> list[CheckMessage]:
-    """Warn if `RetryMiddleware` is not last (W061), or `ReadYourWritesMiddleware` late (W062)."""
-    names = list(django_settings.MIDDLEWARE or ())
-    return [*_retry_is_last(names), *_read_your_writes_is_first(names)]
+    """Check the positions of `RetryMiddleware` (W061) and `ReadYourWritesMiddleware` (W062)."""
+    paths = list(django_settings.MIDDLEWARE or ())
+    return [*_check_retry_position(paths), *_check_read_your_writes_position(paths)]
 
 
-def _retry_is_last(names: list[str]) -> list[CheckMessage]:
-    position = position_of(names, RetryMiddleware)
-    if position is None or not (after := names[position + 1 :]):
+def _check_retry_position(paths: list[str]) -> list[CheckMessage]:
+    position = find_middleware(paths, RetryMiddleware)
+    if position is None:
+        return []
+    later_paths = paths[position + 1 :]
+    if not later_paths:
         return []
     return [
         warning(
             "W061",
-            f"{names[position]} is not the last of MIDDLEWARE. It runs {', '.join(after)} again "
-            "with each view, and one of these may answer a conflict before the view can run "
-            "again.",
-            "Move it to the end of MIDDLEWARE.",
+            f"{paths[position]} is not the last entry in MIDDLEWARE. The middleware listed after "
+            f"it ({', '.join(later_paths)}) runs again on every retry, and may turn a conflict "
+            "into a response before the view can be retried.",
+            "Move RetryMiddleware to the end of MIDDLEWARE.",
         )
     ]
 
 
-def _read_your_writes_is_first(names: list[str]) -> list[CheckMessage]:
-    position = position_of(names, ReadYourWritesMiddleware)
+def _check_read_your_writes_position(paths: list[str]) -> list[CheckMessage]:
+    position = find_middleware(paths, ReadYourWritesMiddleware)
     if position is None:
         return []
-    may_use_database = (
-        MAY_USE_DATABASE | {CSRF} if django_settings.CSRF_USE_SESSIONS else MAY_USE_DATABASE
-    )
-    before = [name for name in names[:position] if name in may_use_database]
-    if not before:
+    may_use_database = MAY_USE_DATABASE
+    if django_settings.CSRF_USE_SESSIONS:
+        may_use_database = MAY_USE_DATABASE | {CSRF_MIDDLEWARE}
+    earlier_paths = [path for path in paths[:position] if path in may_use_database]
+    if not earlier_paths:
         return []
     return [
         warning(
             "W062",
-            f"{names[position]} stands behind {', '.join(before)}, which may read older data than "
-            "the user has written, and whose own writes the user's next request may not see.",
-            "Move it to the beginning of MIDDLEWARE.",
+            f"{paths[position]} is listed after middleware that may use the database "
+            f"({', '.join(earlier_paths)}). That middleware may read stale data, and its writes "
+            "may not be visible to the user's next request.",
+            "Move ReadYourWritesMiddleware to the beginning of MIDDLEWARE.",
         )
     ]
 
 
-def position_of(names: list[str], kind: type) -> int | None:
-    """Return the position of a middleware class or of a subclass in `names`, or None."""
-    for position, name in enumerate(names):
+def find_middleware(paths: list[str], middleware_class: type) -> int | None:
+    """Return the index of the first entry that is `middleware_class` or a subclass, or None."""
+    for position, path in enumerate(paths):
         try:
-            found = import_string(name)
-        except Exception:  # noqa: S112 - Django reports it when it loads the middleware.
+            middleware = import_string(path)
+        except Exception:  # noqa: S112 - Django reports the error when it loads the middleware.
             continue
-        if isinstance(found, type) and issubclass(found, kind):
+        if isinstance(middleware, type) and issubclass(middleware, middleware_class):
             return position
     return None

@@ -1,4 +1,4 @@
-"""Says which steps of docs/deployment.md the settings lack."""
+"""Deployment checks for the production settings recommended in docs/deployment.md."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from django.db.models import FileField
 
 from raftdjango.checks.lenient_settings import LenientSettings
 from raftdjango.checks.messages import warning
-from raftdjango.checks.middleware import position_of
+from raftdjango.checks.middleware import find_middleware
 from raftdjango.middleware import ClusterErrorMiddleware, ReadYourWritesMiddleware
 
 if TYPE_CHECKING:
@@ -21,59 +21,70 @@ if TYPE_CHECKING:
 
 @register(Tags.compatibility, deploy=True)
 def check_production(**kwargs: Any) -> list[CheckMessage]:
-    """Warn of what a site in production should have (W051-W055)."""
-    return list(_missing(LenientSettings(), list(django_settings.MIDDLEWARE or ())))
+    """Warn about recommended production settings that are missing (W051-W055)."""
+    return list(_check_recommendations(LenientSettings(), list(django_settings.MIDDLEWARE or ())))
 
 
-def _missing(settings: LenientSettings, middleware: list[str]) -> Iterator[CheckMessage]:
+def _check_recommendations(
+    settings: LenientSettings, middleware: list[str]
+) -> Iterator[CheckMessage]:
     if not settings.raw.get("ARCHIVE"):
         yield warning(
             "W051",
-            "RAFTDJANGO['ARCHIVE'] is not set: after a mistake, or the loss of all disks, the "
-            "writes since the last backup are gone.",
-            "Name a folder or a storage that outlives the machines. See docs/archive.md.",
+            "RAFTDJANGO['ARCHIVE'] is not set. If data is deleted by mistake or all disks fail, "
+            "you will lose every write made since the last backup.",
+            "Set ARCHIVE to a directory or storage that would survive the loss of the cluster's "
+            "machines. See docs/archive.md.",
         )
     if not settings.raw.get("MONITORING_TOKEN"):
         yield warning(
             "W052",
-            "RAFTDJANGO['MONITORING_TOKEN'] is not set: a site that has lost a machine looks well "
-            "until it loses the next, unless something watches the cluster.",
-            "Set it, and let Prometheus scrape the raftnodes. See docs/monitoring.md. If you watch "
-            "manage.py raftctl status --check, silence this check.",
+            "RAFTDJANGO['MONITORING_TOKEN'] is not set. Without monitoring, the failure of one "
+            "machine can go unnoticed until a second failure causes an outage.",
+            "Set MONITORING_TOKEN and configure Prometheus to scrape the raftnodes (see "
+            "docs/monitoring.md). If you monitor the cluster with 'manage.py raftctl status "
+            "--check' instead, you can silence this check.",
         )
-    if position_of(middleware, ClusterErrorMiddleware) is None:
+    if find_middleware(middleware, ClusterErrorMiddleware) is None:
         yield warning(
             "W053",
-            "MIDDLEWARE lacks ClusterErrorMiddleware: during an outage, views that write answer "
-            "with 500, and clients cannot tell whether to try again.",
-            "Add 'raftdjango.middleware.ClusterErrorMiddleware' near its beginning.",
+            "ClusterErrorMiddleware is not in MIDDLEWARE. During an outage, views that write to "
+            "the database will return HTTP 500, and clients will not know whether to retry.",
+            "Add 'raftdjango.middleware.ClusterErrorMiddleware' near the beginning of MIDDLEWARE.",
         )
     if len(settings.nodes) == 1:
         return
-    if position_of(middleware, ReadYourWritesMiddleware) is None:
+    if find_middleware(middleware, ReadYourWritesMiddleware) is None:
         yield warning(
             "W054",
-            "MIDDLEWARE lacks ReadYourWritesMiddleware: if another machine serves a user's next "
-            "request, it may not show what that user has just saved.",
-            "Add 'raftdjango.middleware.ReadYourWritesMiddleware' at its beginning. If each user "
-            "stays on one machine, silence this check.",
+            "ReadYourWritesMiddleware is not in MIDDLEWARE. Users may not see their own changes "
+            "if their next request is served by a different machine.",
+            "Add 'raftdjango.middleware.ReadYourWritesMiddleware' at the beginning of MIDDLEWARE. "
+            "If each user is always served by the same machine, you can silence this check.",
         )
-    if fields := _fields_with_local_files():
+    if field_names := _fields_with_local_files():
         yield warning(
             "W055",
-            f"The files of {', '.join(fields)} are kept in a folder, which is not replicated: "
-            "only the machine that has received an upload has it.",
-            "Use ReplicatedStorage or an object store. See docs/files.md. If all machines share "
-            "that folder, silence this check.",
+            f"Files uploaded to {', '.join(field_names)} are stored in a local directory, which "
+            "is not replicated. Each file will be available only on the machine that received it.",
+            "Use ReplicatedStorage or an object store (see docs/files.md). If all machines share "
+            "the directory, you can silence this check.",
         )
 
 
 def _fields_with_local_files() -> list[str]:
-    def is_local(field: FileField) -> bool:
-        try:
-            return isinstance(field.storage, FileSystemStorage)
-        except Exception:  # This loads the default storage. Its first use will report the error.
-            return False
+    return [
+        str(field)
+        for model in apps.get_models()
+        for field in model._meta.local_fields
+        if isinstance(field, FileField) and _uses_file_system(field)
+    ]
 
-    fields = (field for model in apps.get_models() for field in model._meta.local_fields)
-    return [str(each) for each in fields if isinstance(each, FileField) and is_local(each)]
+
+def _uses_file_system(field: FileField) -> bool:
+    try:
+        return isinstance(field.storage, FileSystemStorage)
+    except Exception:
+        # `isinstance()` loads the lazy default storage, which fails if it is misconfigured. Django
+        # raises the same error when the project first uses the storage.
+        return False

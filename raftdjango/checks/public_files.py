@@ -1,4 +1,4 @@
-"""Checks that `PublicFilesMiddleware` and the `public_prefixes` of the storages fit together."""
+"""System checks for `PublicFilesMiddleware` and the `public_prefixes` storage option."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from django.core.checks import Tags, register
 from django.core.exceptions import ImproperlyConfigured
 
 from raftdjango.checks.messages import error, warning
-from raftdjango.checks.middleware import position_of
+from raftdjango.checks.middleware import find_middleware
 from raftdjango.middleware import PublicFilesMiddleware
 from raftdjango.storage.public import OPTION, PublicPrefixes, aliases_with_public_prefixes
 
@@ -24,15 +24,17 @@ MIDDLEWARE = "raftdjango.middleware.PublicFilesMiddleware"
 
 @register(Tags.compatibility)
 def check_public_files(**kwargs: Any) -> list[CheckMessage]:
-    """Report invalid prefixes (E071, E072), and missing middleware or prefixes (W071, W072)."""
+    """Check that public files are configured correctly (E071, E072, W071, W072)."""
     aliases = aliases_with_public_prefixes()
     messages = [message for alias in aliases for message in _check_storage(alias)]
-    has_middleware = position_of(list(settings.MIDDLEWARE or ()), PublicFilesMiddleware) is not None
+    middleware = list(settings.MIDDLEWARE or ())
+    has_middleware = find_middleware(middleware, PublicFilesMiddleware) is not None
     if aliases and not has_middleware:
         messages.append(
             warning(
                 "W071",
-                f"STORAGES[{aliases[0]!r}] has {OPTION}, but no middleware serves those files.",
+                f"STORAGES[{aliases[0]!r}] sets {OPTION}, but PublicFilesMiddleware is not "
+                "installed to serve the public files.",
                 f"Add {MIDDLEWARE!r} to MIDDLEWARE.",
             )
         )
@@ -40,8 +42,8 @@ def check_public_files(**kwargs: Any) -> list[CheckMessage]:
         messages.append(
             warning(
                 "W072",
-                f"PublicFilesMiddleware serves no files, because no storage has {OPTION}.",
-                f"List the public directories in OPTIONS[{OPTION!r}] of a ReplicatedStorage.",
+                f"PublicFilesMiddleware has no files to serve because no storage sets {OPTION}.",
+                f"List the public directories in a ReplicatedStorage's OPTIONS[{OPTION!r}].",
             )
         )
     return messages
@@ -52,17 +54,18 @@ def _check_storage(alias: str) -> Iterator[CheckMessage]:
     options = config["OPTIONS"]
     try:
         prefixes = PublicPrefixes(options[OPTION])
-    except ImproperlyConfigured as reason:
+    except ImproperlyConfigured as exc:
         yield error(
             "E071",
-            f"STORAGES[{alias!r}] is invalid: {reason}",
-            'List directories without MEDIA_URL and without a leading slash, or "/" for all files.',
+            f"STORAGES[{alias!r}] is invalid: {exc}",
+            "List each directory relative to MEDIA_URL, without a leading slash, or use '/' to "
+            "make all files public.",
         )
         return
     base_url = options.get("base_url") or settings.MEDIA_URL
     if base_url is None or (prefixes.is_whole_storage and urlsplit(base_url).path in {"", "/"}):
         yield error(
             "E072",
-            f"The public files of STORAGES[{alias!r}] have no URL path of their own.",
-            'Set MEDIA_URL, or the base_url of the storage, to a path such as "/media/".',
+            f"STORAGES[{alias!r}] has no dedicated URL path for its public files.",
+            'Set MEDIA_URL or the base_url storage option to a path such as "/media/".',
         )

@@ -1,4 +1,4 @@
-"""Checks the secret, and the settings that matter in production."""
+"""System checks for the cluster secret and for settings that are unsafe in production."""
 
 from __future__ import annotations
 
@@ -18,99 +18,109 @@ if TYPE_CHECKING:
 
 
 SECRET_BYTES_MIN = 16
-HOW_TO_MAKE_ONE = "python -c 'import secrets; print(secrets.token_urlsafe(32))'"
+GENERATION_HINT = (
+    "To generate a secret, run: python -c 'import secrets; print(secrets.token_urlsafe(32))'"
+)
 
 
 @register(Tags.security)
 def check_secret(**kwargs: Any) -> list[CheckMessage]:
-    """Report a missing or short secret, which lets other machines pose as nodes (E041, W046)."""
+    """Report a missing (E041) or short (W046) secret, which lets attackers impersonate a node."""
     settings = LenientSettings()
-    return [*_check_missing(settings), *_check_short(settings)]
+    return [*_check_missing_secret(settings), *_check_short_secrets(settings)]
 
 
-def _check_missing(settings: LenientSettings) -> Iterator[CheckMessage]:
-    if settings.secret or ("SECRET" in settings.raw and "SECRET" not in settings.valid):
+def _check_missing_secret(settings: LenientSettings) -> Iterator[CheckMessage]:
+    if settings.secret:
         return
-    open_to_others = [where for where, url in settings.addresses() if not is_loopback(url)]
-    if open_to_others:
+    if "SECRET" in settings.raw and "SECRET" not in settings.valid:
+        return  # An invalid value is reported as E003.
+    exposed_addresses = [name for name, url in settings.addresses() if not is_loopback(url)]
+    if exposed_addresses:
         yield error(
             "E041",
-            f"RAFTDJANGO['SECRET'] is missing, and {', '.join(open_to_others)} can be reached "
-            "from other machines: any of them could pretend to be a node.",
-            "Set SECRET to the same long random text on every node, from the environment or a "
-            "file. If your settings take it from there already, this process lacks the service's "
-            f"environment (EnvironmentFile of its unit). To make one: {HOW_TO_MAKE_ONE}",
+            f"RAFTDJANGO['SECRET'] is missing, but {', '.join(exposed_addresses)} can be reached "
+            "from other machines. Without a secret, any of those machines can impersonate a node.",
+            "Set SECRET to the same long random string on every node, and load it from an "
+            "environment variable or a file. If your settings already do this, run this command "
+            "with the service's environment (the EnvironmentFile in its systemd unit). "
+            f"{GENERATION_HINT}",
         )
 
 
-def _check_short(settings: LenientSettings) -> Iterator[CheckMessage]:
+def _check_short_secrets(settings: LenientSettings) -> Iterator[CheckMessage]:
     secrets = {
         "SECRET": [settings.secret] if settings.secret else [],
-        # Nodes also accept messages that are signed with a fallback.
+        # Fallback secrets must be just as strong because nodes accept messages signed with them.
         "SECRET_FALLBACKS": settings.valid.get("SECRET_FALLBACKS", []),
     }
     for key, values in secrets.items():
         if any(len(value.encode()) < SECRET_BYTES_MIN for value in values):
             yield warning(
                 "W046",
-                f"RAFTDJANGO[{key!r}] has a secret of less than {SECRET_BYTES_MIN} bytes: one "
-                "signed message is enough to try all such secrets out.",
-                f"Set long random text, the same on every node: {HOW_TO_MAKE_ONE}",
+                f"RAFTDJANGO[{key!r}] contains a secret of less than {SECRET_BYTES_MIN} bytes. An "
+                "attacker who captures one signed message could find the secret by brute force.",
+                f"Use the same long random string on every node. {GENERATION_HINT}",
             )
 
 
 @register(Tags.security, deploy=True)
 def check_deployment(**kwargs: Any) -> list[CheckMessage]:
-    """Warn of settings that are right for development and wrong in production (W041-W045)."""
+    """Warn about settings that are suitable for development but not for production (W041-W045)."""
     settings = LenientSettings()
-    found = []
-    unencrypted = [
-        where
-        for where, url in settings.addresses()
-        if url.startswith("http:") and not is_loopback(url)
-    ]
-    if unencrypted:
-        found.append(
-            warning(
-                "W041",
-                f"Nodes talk over plain HTTP: {', '.join(unencrypted)}. Messages are signed, not "
-                "secret.",
-                "Keep the nodes' addresses on a private network, or use https addresses with "
-                "CERT_FILE. To make certificates: manage.py raftcerts.",
-            )
-        )
-    if len(settings.nodes) % 2 == 0:
-        count = len(settings.nodes)
-        found.append(
+    node_count = len(settings.nodes)
+    messages = list(_check_encryption(settings))
+    if node_count % 2 == 0:
+        messages.append(
             warning(
                 "W042",
-                f"RAFTDJANGO['NODES'] has {count} nodes: {count} survive the loss of "
-                f"{(count - 1) // 2}, as {count - 1} would.",
-                "Have an odd number of nodes: three, or five.",
+                f"RAFTDJANGO['NODES'] lists an even number of nodes. A {node_count}-node cluster "
+                f"tolerates no more failures ({(node_count - 1) // 2}) than a "
+                f"{node_count - 1}-node cluster.",
+                "Use an odd number of nodes, such as three or five.",
             )
         )
     if django_settings.DEBUG:
-        found.append(
+        messages.append(
             warning(
                 "W043",
-                "DEBUG is on: each process keeps every query it makes, and error pages show data.",
+                "DEBUG is set to True. In debug mode, each process keeps its SQL queries in "
+                "memory, and error pages can expose sensitive data.",
                 "Set DEBUG = False on every node.",
             )
         )
     if settings.secret and settings.secret == django_settings.SECRET_KEY:
-        found.append(
+        messages.append(
             warning(
                 "W044",
-                "RAFTDJANGO['SECRET'] is the same as SECRET_KEY: with the one, both are lost.",
-                f"Set it to long random text of its own: {HOW_TO_MAKE_ONE}",
+                "RAFTDJANGO['SECRET'] is the same as SECRET_KEY, so a leak of either one "
+                "compromises both.",
+                f"Set SECRET to a different long random string. {GENERATION_HINT}",
             )
         )
-    if len(settings.nodes) == 1:
-        found.append(
+    if node_count == 1:
+        messages.append(
             warning(
                 "W045",
-                "RAFTDJANGO['NODES'] has one node: nothing is on a second machine.",
-                "List three nodes or more, the same on every machine.",
+                "RAFTDJANGO['NODES'] lists only one node, so the data is not replicated to any "
+                "other machine.",
+                "List at least three nodes, and use the same NODES setting on every machine.",
             )
         )
-    return found
+    return messages
+
+
+def _check_encryption(settings: LenientSettings) -> Iterator[CheckMessage]:
+    unencrypted_addresses = [
+        name
+        for name, url in settings.addresses()
+        if url.startswith("http:") and not is_loopback(url)
+    ]
+    if unencrypted_addresses:
+        yield warning(
+            "W041",
+            f"The following node addresses use plain HTTP: {', '.join(unencrypted_addresses)}. "
+            "Messages sent to these addresses are signed but not encrypted.",
+            "Keep the nodes on a private network, or use https:// addresses and set CERT_FILE. "
+            "To create certificates, run 'manage.py raftcerts'.",
+        )

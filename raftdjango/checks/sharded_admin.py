@@ -1,4 +1,4 @@
-"""Checks that no option of a `ModelAdmin` joins a shard and another database."""
+"""System check for `ModelAdmin` options that would join a shard with another database."""
 
 from __future__ import annotations
 
@@ -8,65 +8,97 @@ from django.apps import apps
 from django.core.checks import CheckMessage, Tags, Warning, register  # noqa: A004
 from django.core.exceptions import FieldDoesNotExist
 
-from raftdjango.shards.databases import all_shards, crosses
+from raftdjango.shards.databases import all_shards, crosses_shard_boundary
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
 
+QUERY_OPTIONS = ("search_fields", "list_filter", "ordering", "list_display", "date_hierarchy")
+"""`ModelAdmin` options that name fields by which the changelist is filtered or sorted."""
+
+
 @register(Tags.admin)
 def check_sharded_admin(**kwargs: Any) -> list[CheckMessage]:
-    """Name the options whose queries would fail (W027)."""
+    """Warn about admin options that require a join between sharded and unsharded models (W027)."""
     if not (all_shards() and apps.is_installed("django.contrib.admin")):
         return []
-    from django.contrib.admin import RelatedOnlyFieldListFilter, sites
+    from django.contrib.admin import sites
 
-    return [
-        Warning(
-            f"{option} has {path!r}, whose query joins a sharded model and one that is not.",
-            hint="Remove it, or keep a copy of that value in this model. A column of "
-            "list_display may stay if sortable_by leaves it out.",
-            obj=type(admin),
-            id="raftdjango.W027",
-        )
-        for site in getattr(sites, "all_sites", ())
-        for model, admin in getattr(site, "_registry", {}).items()
-        for option, path, kind in _paths(admin)
-        if _joins(
+    messages: list[CheckMessage] = []
+    for site in getattr(sites, "all_sites", ()):
+        for model, model_admin in getattr(site, "_registry", {}).items():
+            messages.extend(_check_model_admin(model, model_admin))
+    return messages
+
+
+def _check_model_admin(model: Any, model_admin: Any) -> Iterator[CheckMessage]:
+    from django.contrib.admin import RelatedOnlyFieldListFilter
+
+    for option, path, filter_class in _queried_paths(model_admin):
+        if _joins_across_databases(
             model,
             path.lstrip("-^=@"),
-            sorts=option in {"list_display", "ordering"},
-            nests=kind is RelatedOnlyFieldListFilter,
-        )
-    ]
-
-
-def _paths(admin: Any) -> Iterator[tuple[str, str, object]]:
-    """Yield each option that names a field to query by, that field's path, and a filter's class."""
-    for option in ("search_fields", "list_filter", "ordering", "list_display", "date_hierarchy"):
-        values = getattr(admin, option)
-        for value in values if isinstance(values, list | tuple) else [values]:
-            path, kind = (
-                value if isinstance(value, list | tuple) and len(value) == 2 else (value, None)
+            is_ordering=option in {"list_display", "ordering"},
+            uses_subquery=filter_class is RelatedOnlyFieldListFilter,
+        ):
+            yield Warning(
+                f"The value of {option} includes {path!r}, which requires a join between a "
+                "sharded model and an unsharded model.",
+                hint="Remove the entry, or store a copy of the related value in this model. You "
+                "can keep a list_display column if you exclude it from sortable_by.",
+                obj=type(model_admin),
+                id="raftdjango.W027",
             )
-            is_used = option != "list_display" or admin.sortable_by is None
-            if isinstance(path, str) and (is_used or path in admin.sortable_by):
-                yield option, path, kind
 
 
-def _joins(model: Any, path: str, *, sorts: bool, nests: bool) -> bool:
-    name, _, rest = path.partition("__")
+def _queried_paths(model_admin: Any) -> Iterator[tuple[str, str, object]]:
+    """Yield `(option, field path, filter class)` for each field used to filter or sort.
+
+    The filter class is None unless the entry is a `(path, class)` pair, as in `list_filter`.
+    """
+    for option in QUERY_OPTIONS:
+        value = getattr(model_admin, option)
+        entries = value if isinstance(value, list | tuple) else [value]
+        for entry in entries:
+            if isinstance(entry, list | tuple) and len(entry) == 2:
+                path, filter_class = entry
+            else:
+                path = entry
+                filter_class = None
+            if isinstance(path, str) and _is_queried(model_admin, option, path):
+                yield option, path, filter_class
+
+
+def _is_queried(model_admin: Any, option: str, path: str) -> bool:
+    """Return whether an entry can affect the query. A column does so only if it is sortable."""
+    if option != "list_display" or model_admin.sortable_by is None:
+        return True
+    return path in model_admin.sortable_by
+
+
+def _joins_across_databases(
+    model: Any, path: str, *, is_ordering: bool, uses_subquery: bool
+) -> bool:
+    """Return whether a query on this field path involves both sharded and unsharded tables."""
+    name, _, remaining_path = path.partition("__")
     try:
         field = model._meta.get_field(name)
-    except FieldDoesNotExist:  # It is a lookup, or a method.
+    except FieldDoesNotExist:  # The name refers to a lookup or a method rather than a field.
         return False
-    if not isinstance(other := field.related_model, type):
+    related_model = field.related_model
+    if not isinstance(related_model, type):
         return False
-    if not crosses(field):
-        return _joins(other, rest, sorts=sorts, nests=nests)
-    if nests or not field.concrete:
+    if not crosses_shard_boundary(field):
+        return _joins_across_databases(
+            related_model, remaining_path, is_ordering=is_ordering, uses_subquery=uses_subquery
+        )
+    if uses_subquery or not field.concrete:
         return True
-    meta = other._meta  # type: ignore[attr-defined]
-    if not rest:  # To sort by a relation is to sort as the other model does.
-        return sorts and name == field.name and bool(meta.ordering)
-    return rest.partition("__")[0] not in {"pk", field.target_field.name, *field.get_lookups()}
+    if not remaining_path:
+        # Ordering by a relation uses the related model's default ordering, if it has one.
+        related_options = related_model._meta  # type: ignore[attr-defined]
+        return is_ordering and name == field.name and bool(related_options.ordering)
+    # Filtering on the foreign key's own value does not require a join.
+    next_name = remaining_path.partition("__")[0]
+    return next_name not in {"pk", field.target_field.name, *field.get_lookups()}

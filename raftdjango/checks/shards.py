@@ -1,4 +1,4 @@
-"""Checks the settings and the relations of a project with shards."""
+"""System checks for the settings and model relations of a sharded project."""
 
 from __future__ import annotations
 
@@ -17,81 +17,114 @@ from raftdjango.checks.lenient_settings import database_file
 from raftdjango.checks.messages import error, warning
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import is_shard, replicated_aliases
-from raftdjango.shards.databases import KEYS_ALIAS, all_shards, crosses, is_sharded, sharded_apps
-from raftdjango.shards.keys import SET_UP, is_set_up
+from raftdjango.shards.databases import (
+    KEYS_ALIAS,
+    all_shards,
+    crosses_shard_boundary,
+    is_sharded,
+    sharded_apps,
+)
+from raftdjango.shards.keys import SETUP_HINT, is_set_up
 from raftdjango.system_tables.schema import project_tables_and_views
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
 
 
-MOVE_ROWS = (
-    'Copy the rows into the shards and drop those tables, as "Shard an app that has rows" in the '
-    "manual shows, or take the app out of shard_databases()."
-)
-
-
 @register(Tags.models)
 def check_shards(**kwargs: Any) -> list[CheckMessage]:
-    """Check the shards, if there are any (E026-E029, W024, W026)."""
+    """Check the sharding configuration if the project has shards (E026-E029, W024, W026)."""
     if not all_shards():
         return []
-    return [*_check_settings(), *_check_relations(), *_check_generic(), *_check_targets()]
+    return [
+        *_check_settings(),
+        *_check_relations(),
+        *_check_generic_relations(),
+        *_check_relation_targets(),
+    ]
 
 
 @register("raftdjango")
-def check_left_tables(**kwargs: Any) -> list[CheckMessage]:
-    """Warn of tables that an app has left behind when it was sharded, or ceased to be (W025)."""
-    if not (shards := all_shards()):
+def check_leftover_tables(**kwargs: Any) -> list[CheckMessage]:
+    """Warn about tables left behind after an app was moved into or out of the shards (W025)."""
+    shards = all_shards()
+    if not shards:
         return []
-    found = []
+    messages: list[CheckMessage] = []
     for alias in dict.fromkeys([DEFAULT_DB_ALIAS, *replicated_aliases()]):
-        if alias in shards[1:]:  # The first shard is the oldest.
+        # Only the first shard is checked. It is the oldest, so it has the tables of every app that
+        # has ever been sharded.
+        if alias in shards[1:]:
             continue
-        tables = _tables_of(alias)
-        labels = {
-            model._meta.app_label
-            for model in apps.get_models()
-            if model._meta.managed
-            and not model._meta.proxy
-            and model._meta.db_table in tables
-            and (is_sharded(model) or is_shard(alias))
-            and not router.allow_migrate_model(alias, model)
-        }
-        for label in sorted(labels):
-            what, remedy = (
-                ("is not sharded, but the shards have", "Put it back into shard_databases().")
-                if is_shard(alias)
-                else (f"is sharded, but {alias!r} still has", MOVE_ROWS)
-            )
-            message = f"The app {label!r} {what} its tables. It shows none of the rows in them."
-            found.append(warning("W025", message, remedy))
-    return found
+        labels = sorted(_apps_with_leftover_tables(alias))
+        messages.extend(_leftover_tables_warning(alias, label) for label in labels)
+    return messages
 
 
-def _tables_of(alias: str) -> Collection[str]:
-    """Read the file itself, since a check must not wait for a raftnode."""
-    with suppress(sqlite3.Error), closing(connect_read_only(Path(database_file(alias)))) as file:
-        return project_tables_and_views(file)
+def _apps_with_leftover_tables(alias: str) -> set[str]:
+    """Return the labels of apps that have tables in a database they are no longer routed to."""
+    tables = _table_names(alias)
+    return {
+        model._meta.app_label
+        for model in apps.get_models()
+        if model._meta.managed
+        and not model._meta.proxy
+        and model._meta.db_table in tables
+        and (is_sharded(model) or is_shard(alias))
+        and not router.allow_migrate_model(alias, model)
+    }
+
+
+def _leftover_tables_warning(alias: str, label: str) -> CheckMessage:
+    if is_shard(alias):
+        return warning(
+            "W025",
+            f"The app {label!r} is not sharded, but the shards still contain its tables. The rows "
+            "in those tables are not visible to the app.",
+            "Add the app back to the apps argument of shard_databases().",
+        )
+    return warning(
+        "W025",
+        f"The app {label!r} is sharded, but database {alias!r} still contains its tables. The "
+        "rows in those tables are not visible to the app.",
+        'Copy the rows to the shards and drop the old tables (see "Shard an app that has rows" in '
+        "docs/shards.md), or remove the app from shard_databases().",
+    )
+
+
+def _table_names(alias: str) -> Collection[str]:
+    """Return the names of a database's tables and views.
+
+    Read the SQLite file directly because system checks must not wait for a raftnode.
+    """
+    with (
+        suppress(sqlite3.Error),
+        closing(connect_read_only(Path(database_file(alias)))) as connection,
+    ):
+        return project_tables_and_views(connection)
     return ()
 
 
 def _check_settings() -> Iterator[CheckMessage]:
     if not is_set_up():
-        yield error("E026", "DATABASES has shards, but nothing sends queries to them.", SET_UP)
+        yield error(
+            "E026", "DATABASES contains shards, but sharding is not fully configured.", SETUP_HINT
+        )
     for label in sharded_apps():
         if label not in apps.app_configs or label.startswith("raftdjango"):
             yield error(
                 "E027",
-                f"shard_databases() names {label!r}, which is no label of an app to be sharded.",
-                'Give the labels of installed apps, such as "shop" for "mysite.shop".',
+                f"shard_databases() was given the app label {label!r}, which does not refer to an "
+                "installed app that can be sharded.",
+                'Use the labels of your installed apps, for example "shop" for "mysite.shop".',
             )
-    databases = settings.DATABASES
-    if any(databases.get(each, {}).get("ATOMIC_REQUESTS") for each in (KEYS_ALIAS, *all_shards())):
+    aliases = (KEYS_ALIAS, *all_shards())
+    if any(settings.DATABASES.get(alias, {}).get("ATOMIC_REQUESTS") for alias in aliases):
         yield error(
             "E028",
-            "The shards have ATOMIC_REQUESTS, so each request would lock all of them.",
-            "Remove it, and use transaction.atomic(using=current_shard()) in views.",
+            "ATOMIC_REQUESTS is enabled for the shards, so every request would lock every shard.",
+            "Remove ATOMIC_REQUESTS from the shards' settings, and use "
+            "transaction.atomic(using=current_shard()) in your views instead.",
         )
 
 
@@ -99,48 +132,54 @@ def _check_relations() -> Iterator[CheckMessage]:
     for model in apps.get_models(include_auto_created=True):
         for field in model._meta.local_fields:
             relation: Any = field.remote_field
-            if not crosses(field):
+            if not crosses_shard_boundary(field):
                 continue
             if getattr(field, "db_constraint", False) or relation.on_delete is not DO_NOTHING:
                 yield Error(
-                    f"{model._meta.label}.{field.name} links a sharded model and one that is not. "
-                    "Neither a constraint nor a deletion reaches another database.",
-                    hint="Use a ForeignKey with on_delete=DO_NOTHING and db_constraint=False, also "
-                    "for a content type, or shard both apps.",
+                    f"{model._meta.label}.{field.name} is a relation between a sharded model and "
+                    "an unsharded model. Foreign key constraints and on_delete actions do not "
+                    "work across databases.",
+                    hint="Use a ForeignKey with on_delete=DO_NOTHING and db_constraint=False, or "
+                    "shard both apps. This also applies to foreign keys to ContentType.",
                     obj=field,
                     id="raftdjango.E029",
                 )
 
 
-def _check_generic() -> Iterator[CheckMessage]:
+def _check_generic_relations() -> Iterator[CheckMessage]:
     for model in apps.get_models():
         for field in model._meta.private_fields:
-            if field.one_to_many and crosses(field):
+            if field.one_to_many and crosses_shard_boundary(field):
                 yield Warning(
-                    f"{field} links a sharded model and one that is not, so deleting a "
-                    f"{model._meta.label} fails.",
+                    f"{field} is a generic relation between a sharded model and an unsharded "
+                    f"model, so deleting {model._meta.label} objects will fail.",
                     hint="Shard both apps, or remove the GenericRelation. A GenericForeignKey "
-                    "works without it.",
+                    "does not require a GenericRelation.",
                     obj=field,
                     id="raftdjango.W026",
                 )
 
 
-def _check_targets() -> Iterator[CheckMessage]:
-    """Django prefetches and removes related objects by bare values, which no lookup can check."""
-    targets = {
-        field.target_field: None
+def _check_relation_targets() -> Iterator[CheckMessage]:
+    """Warn about foreign keys that refer to a field whose values are not unique across shards.
+
+    When Django prefetches or removes related objects, it filters by raw field values rather than
+    by model instances, so the shard-aware lookups cannot detect an object from another shard.
+    """
+    target_fields = dict.fromkeys(
+        field.target_field
         for model in apps.get_models(include_auto_created=True)
         for field in model._meta.local_fields
         if isinstance(field, ForeignKey) and isinstance(field.remote_field.model, type)
-    }
-    for field in targets:
+    )
+    for field in target_fields:
         if is_sharded(field.model) and not isinstance(field, AutoField | UUIDField | ForeignKey):
             yield Warning(
-                f"Relations refer to {field}, whose values may repeat in other shards. An object "
-                "of one shard could be taken for that of another.",
-                hint="Refer to an automatic key or a UUID. If a value means the same in all "
-                "shards, add this check to SILENCED_SYSTEM_CHECKS.",
+                f"{field} is the target of a relation, but its values may not be unique across "
+                "shards. An object in one shard could be mistaken for an object in another.",
+                hint="Point the relation at an auto-increment primary key or a UUIDField. If each "
+                "value identifies the same thing in every shard, add this check to "
+                "SILENCED_SYSTEM_CHECKS.",
                 obj=field,
                 id="raftdjango.W024",
             )

@@ -1,8 +1,9 @@
-"""Keeps Django's own SQLite backend from using a cluster's file whose triggers it would not fire.
+"""Detect database files whose triggers would not fire under Django's built-in SQLite backend.
 
-In a cluster's file, a trigger that writes other tables has a condition that holds only for
-raftdjango's backend. If a project merely changes `ENGINE` back, such triggers silently stop firing.
-A system check reports this. Web servers run no checks, so opening the connection fails as well.
+In a cluster's database file, each trigger that writes to other tables is guarded by a condition
+that is true only under raftdjango's backend. If a project simply switches `ENGINE` back to Django's
+backend, these triggers silently stop firing. A system check reports this problem. Because web
+servers do not run system checks, opening a connection to such a file also raises an error.
 """
 
 from __future__ import annotations
@@ -27,14 +28,14 @@ if TYPE_CHECKING:
 
 STOCK_ENGINE = "django.db.backends.sqlite3"
 ADVICE = (
-    f"Set ENGINE to {ENGINE!r} again, run 'manage.py raftctl backup DIRECTORY --all', and use "
-    "the backup as your database. See docs/leaving.md."
+    f"Set ENGINE back to {ENGINE!r}, run 'manage.py raftctl backup DIRECTORY --all', and use the "
+    "backup as your database. See docs/leaving.md."
 )
 
 
 @register(Tags.compatibility)
 def check_stock_engine(**kwargs: Any) -> list[CheckMessage]:
-    """Report each stock SQLite database that has a cluster's triggers (E039)."""
+    """Report plain SQLite databases whose triggers require raftdjango's backend (E039)."""
     messages = []
     for alias, config in settings.DATABASES.items():
         if config.get("ENGINE") != STOCK_ENGINE or _is_replicated(config.get("NAME")):
@@ -46,13 +47,13 @@ def check_stock_engine(**kwargs: Any) -> list[CheckMessage]:
         except sqlite3.Error:
             continue  # The file may not exist yet.
         if triggers:
-            messages.append(error("E039", _describe(alias, triggers), ADVICE))
+            messages.append(error("E039", _error_message(alias, triggers), ADVICE))
     return messages
 
 
 @receiver(connection_created)
 def reject_disabled_triggers(connection: Any, **kwargs: Any) -> None:
-    """Close a stock SQLite connection and raise an error, if its database has a cluster's triggers."""
+    """Reject a new plain SQLite connection if the database's triggers require raftdjango."""
     if connection.vendor != "sqlite" or hasattr(connection, "replication"):
         return
     name = connection.settings_dict["NAME"]
@@ -61,14 +62,18 @@ def reject_disabled_triggers(connection: Any, **kwargs: Any) -> None:
     try:
         triggers = _disabled_triggers(connection.connection)
     except sqlite3.Error:
-        return  # The project's first query will report what is wrong with the file.
+        return  # Let the project's first query report the problem with the file.
     if triggers:
         connection.close()
-        raise ImproperlyConfigured(f"{_describe(connection.alias, triggers)} {ADVICE}")
+        raise ImproperlyConfigured(f"{_error_message(connection.alias, triggers)} {ADVICE}")
 
 
 def _is_replicated(name: object) -> bool:
-    """Return whether a replicated alias has this file too, so that the project has not left."""
+    """Return whether a replicated alias also uses this file.
+
+    If so, the project is still using raftdjango, and the plain alias is not the result of
+    switching `ENGINE` back.
+    """
     names = (settings.DATABASES[alias].get("NAME") for alias in replicated_aliases())
     return str(name) in map(str, names)
 
@@ -81,8 +86,8 @@ def _disabled_triggers(database: sqlite3.Connection) -> list[str]:
     return sorted(name for (name,) in rows)
 
 
-def _describe(alias: str, triggers: list[str]) -> str:
+def _error_message(alias: str, triggers: list[str]) -> str:
     return (
-        f"DATABASES[{alias!r}] uses stock SQLite on a file of a raftdjango cluster, so these "
-        f"triggers would never fire: {', '.join(triggers)}."
+        f"DATABASES[{alias!r}] uses Django's built-in SQLite backend with a file from a raftdjango "
+        f"cluster, so the following triggers would never fire: {', '.join(triggers)}."
     )

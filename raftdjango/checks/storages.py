@@ -1,4 +1,4 @@
-"""Checks that each `ReplicatedStorage` in `STORAGES` has its database."""
+"""System check for the databases that `ReplicatedStorage` uses."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ if TYPE_CHECKING:
 BACKEND = "raftdjango.storage.ReplicatedStorage"
 
 
-def databases_of_storages() -> dict[str, str]:
-    """Return the database of each `ReplicatedStorage`, by its alias in `STORAGES`."""
+def storage_databases() -> dict[str, str]:
+    """Map the alias of each `ReplicatedStorage` in `STORAGES` to the alias of its database."""
     storages: dict[str, Any] = settings.STORAGES
     return {
         alias: (config.get("OPTIONS") or {}).get("database", "files")
@@ -28,14 +28,14 @@ def databases_of_storages() -> dict[str, str]:
 
 @register(Tags.compatibility)
 def check_storages(**kwargs: Any) -> list[CheckMessage]:
-    """Report the storages whose database is missing or not replicated."""
+    """Report storages whose database is missing or not replicated (E031)."""
     return [
         error(
             "E031",
-            f"STORAGES[{alias!r}] keeps its files in the database {database!r}, which is missing "
+            f"STORAGES[{alias!r}] stores its files in database {database!r}, which is missing "
             "or not replicated.",
             how_to_add_database(database),
         )
-        for alias, database in databases_of_storages().items()
+        for alias, database in storage_databases().items()
         if database not in replicated_aliases()
     ]

@@ -1,4 +1,4 @@
-"""Validates single values of the setting `RAFTDJANGO`, such as names and addresses."""
+"""Validators for individual values in the `RAFTDJANGO` setting."""
 
 from __future__ import annotations
 
@@ -6,29 +6,59 @@ import ipaddress
 import os
 import re
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import urlsplit
 
 from raftdjango.client.consistency_levels import LEVEL_SYNTAX, parse_level
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from urllib.parse import SplitResult
 
 NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
-NAME_RULE = "letters, digits, '_', '-' and '.', at most 64, the first a letter or a digit"
+NAME_RULE = (
+    "1 to 64 letters, digits, underscores, hyphens or periods, starting with a letter or digit"
+)
 TOKEN_PATTERN = re.compile(r"[!-~]{16,}")
 MIB = 1024 * 1024
 
 
-def _is_integer(low: int, high: int) -> Callable[[Any], bool]:
-    return lambda value: type(value) is int and low <= value <= high
+class Validator(NamedTuple):
+    """The validation rule for one key of the `RAFTDJANGO` setting."""
+
+    is_valid: Callable[[Any], bool]
+    hint: str
+    """The hint that is shown when the value is invalid."""
 
 
-def _is_text(value: Any) -> bool:
+def _is_integer_between(minimum: int, maximum: int) -> Callable[[Any], bool]:
+    return lambda value: type(value) is int and minimum <= value <= maximum
+
+
+def _is_number(value: Any) -> bool:
+    return type(value) in {int, float}
+
+
+def _is_string(value: Any) -> bool:
     return isinstance(value, str)
 
 
-def _is_level(value: Any) -> bool:
+def _is_path(value: Any) -> bool:
+    return isinstance(value, str | Path)
+
+
+def _is_secret_list(value: Any) -> bool:
+    if not isinstance(value, list | tuple):
+        return False
+    return all(isinstance(secret, str) and secret for secret in value)
+
+
+def _is_empty_or_file(value: Any) -> bool:
+    # Use `os.path.isfile()` because `Path.is_file()` raises if the directory is inaccessible.
+    return value == "" or (_is_path(value) and os.path.isfile(value))  # noqa: PTH113
+
+
+def _is_consistency_level(value: Any) -> bool:
     try:
         parse_level(value)
     except (ValueError, TypeError, AttributeError):
@@ -36,87 +66,108 @@ def _is_level(value: Any) -> bool:
     return True
 
 
-VALIDATORS: dict[str, tuple[Callable[[Any], bool], str]] = {
-    "NODE_ID": (lambda v: _is_text(v) and bool(NAME_PATTERN.fullmatch(v)), f"a name: {NAME_RULE}"),
-    "NODES": (lambda v: isinstance(v, dict), 'a dictionary like {"n1": "http://10.0.0.1:7001"}'),
-    "LISTEN": (_is_text, 'a string like "0.0.0.0:7001"'),
-    "SECRET": (_is_text, "a string"),
-    "SECRET_FALLBACKS": (
-        lambda v: isinstance(v, list | tuple) and all(isinstance(s, str) and s for s in v),
-        "a list of strings",
+VALIDATORS: dict[str, Validator] = {
+    "NODE_ID": Validator(
+        lambda value: _is_string(value) and bool(NAME_PATTERN.fullmatch(value)),
+        f"A node id must consist of {NAME_RULE}.",
     ),
-    "CA_FILE": (
-        # `Path.is_file` raises if this user may not look into the folder.
-        lambda v: v == "" or (isinstance(v, str | Path) and os.path.isfile(v)),  # noqa: PTH113
-        "the path of a file with certificates. Is the file on this machine, in a folder that this "
-        "user may open? If not, copy it there or change the folder's permissions",
+    "NODES": Validator(
+        lambda value: isinstance(value, dict),
+        'The value must be a dictionary, such as {"n1": "http://10.0.0.1:7001"}.',
     ),
-    # Only the raftnode needs these two files, and it refuses to start without them.
-    "CERT_FILE": (lambda v: isinstance(v, str | Path), "a path"),
-    "KEY_FILE": (lambda v: isinstance(v, str | Path), "a path"),
-    "MONITORING_TOKEN": (
-        lambda v: v == "" or (_is_text(v) and bool(TOKEN_PATTERN.fullmatch(v))),
-        "random text of at least 16 ASCII characters, without spaces",
+    "LISTEN": Validator(_is_string, 'The value must be a string, such as "0.0.0.0:7001".'),
+    "SECRET": Validator(_is_string, "The value must be a string."),
+    "SECRET_FALLBACKS": Validator(
+        _is_secret_list, "The value must be a list of non-empty strings."
     ),
-    "DATA_DIR": (lambda v: isinstance(v, str | Path) and str(v) != "", "a path"),
-    "COMMIT_TIMEOUT_S": (
-        lambda v: type(v) in {int, float} and 0 < v <= 3600,
-        "a number of seconds above 0 and at most 3600",
+    "CA_FILE": Validator(
+        _is_empty_or_file,
+        "The value must be the path to a certificate file. Check that the file exists on this "
+        "machine and that the current user has permission to access its directory.",
     ),
-    "ELECTION_TIMEOUT_MS": (_is_integer(10, 600_000), "a whole number of ms from 10 to 600000"),
-    "HEARTBEAT_MS": (_is_integer(1, 600_000), "a whole number of ms from 1 to 600000"),
-    "TRANSACTION_BYTES_MAX": (
-        _is_integer(64 * 1024, 1024 * MIB),
-        "a whole number of bytes from 65536 to 1073741824",
+    # The certificate and key files are not required to exist here because only the raftnode reads
+    # them. The raftnode refuses to start if they are missing.
+    "CERT_FILE": Validator(_is_path, "The value must be a path."),
+    "KEY_FILE": Validator(_is_path, "The value must be a path."),
+    "MONITORING_TOKEN": Validator(
+        lambda value: value == "" or (_is_string(value) and bool(TOKEN_PATTERN.fullmatch(value))),
+        "The value must be a random string of at least 16 ASCII characters, without spaces.",
     ),
-    "LOCK_YIELD_MS": (_is_integer(1, 600_000), "a whole number of ms from 1 to 600000"),
-    "DEFAULT_CONSISTENCY": (_is_level, LEVEL_SYNTAX),
-    "VERIFY_HOURS": (
-        lambda v: type(v) in {int, float} and 0 <= v <= 8784,
-        "a number of hours from 0 to 8784",
+    "DATA_DIR": Validator(
+        lambda value: _is_path(value) and str(value) != "", "The value must be a path."
     ),
-    "AUTO_RESYNC": (lambda v: type(v) is bool, "True or False"),
-    "ARCHIVE": (lambda v: isinstance(v, str | Path), "a folder, or an alias in STORAGES"),
-    "ARCHIVE_DAYS": (
-        lambda v: type(v) in {int, float} and 0 < v <= 36500,
-        "a number of days above 0 and at most 36500",
+    "COMMIT_TIMEOUT_S": Validator(
+        lambda value: _is_number(value) and 0 < value <= 3600,
+        "The value must be a positive number of seconds, no greater than 3600.",
+    ),
+    "ELECTION_TIMEOUT_MS": Validator(
+        _is_integer_between(10, 600_000),
+        "The value must be an integer between 10 and 600000 (milliseconds).",
+    ),
+    "HEARTBEAT_MS": Validator(
+        _is_integer_between(1, 600_000),
+        "The value must be an integer between 1 and 600000 (milliseconds).",
+    ),
+    "TRANSACTION_BYTES_MAX": Validator(
+        _is_integer_between(64 * 1024, 1024 * MIB),
+        "The value must be an integer between 65536 and 1073741824 (bytes).",
+    ),
+    "LOCK_YIELD_MS": Validator(
+        _is_integer_between(1, 600_000),
+        "The value must be an integer between 1 and 600000 (milliseconds).",
+    ),
+    "DEFAULT_CONSISTENCY": Validator(_is_consistency_level, f"The value must be {LEVEL_SYNTAX}."),
+    "VERIFY_HOURS": Validator(
+        lambda value: _is_number(value) and 0 <= value <= 8784,
+        "The value must be a number of hours between 0 and 8784.",
+    ),
+    "AUTO_RESYNC": Validator(lambda value: type(value) is bool, "The value must be True or False."),
+    "ARCHIVE": Validator(
+        _is_path, "The value must be the path to a directory or an alias in STORAGES."
+    ),
+    "ARCHIVE_DAYS": Validator(
+        lambda value: _is_number(value) and 0 < value <= 36500,
+        "The value must be a positive number of days, no greater than 36500.",
     ),
 }
-"""For each key of the setting: a test of its value, and a description of the valid values."""
 
 
-def url_problem(url: Any) -> str:
-    """Return what is wrong with a node's URL, or an empty string."""
+def url_problem(url: Any) -> str | None:
+    """Return a sentence explaining why a node's URL is invalid, or None if it is valid."""
     if not isinstance(url, str):
-        return "it is not a string"
+        return "The address must be a string."
     return _address_problem(url, is_url=True)
 
 
-def listen_problem(listen: str) -> str:
-    """Return what is wrong with the value of `LISTEN`, or an empty string."""
+def listen_problem(listen: str) -> str | None:
+    """Return a sentence explaining why a `LISTEN` value is invalid, or None if it is valid."""
     return _address_problem(f"//{listen}", is_url=False)
 
 
-def _address_problem(address: str, *, is_url: bool) -> str:
+def _address_problem(address: str, *, is_url: bool) -> str | None:
     try:
         parts = urlsplit(address)
         port = parts.port
     except ValueError as error:
-        return str(error)
+        return f"The address could not be parsed: {error}."
     if is_url and parts.scheme not in {"http", "https"}:
-        return "it must begin with http:// or https://"
+        return "The address must begin with http:// or https://."
     if not parts.hostname:
-        return "it has no host"
+        return "The address has no host."
     if not port:
-        return "it has no port"
-    has_path = parts.path and not (is_url and parts.path == "/")
-    if has_path or parts.query or parts.fragment or parts.username:
-        return "it may have nothing but a host and a port"
-    return ""
+        return "The address has no port."
+    if _has_extra_components(parts, allow_trailing_slash=is_url):
+        return "The address must contain only a host and a port."
+    return None
+
+
+def _has_extra_components(parts: SplitResult, *, allow_trailing_slash: bool) -> bool:
+    has_path = parts.path and not (allow_trailing_slash and parts.path == "/")
+    return bool(has_path or parts.query or parts.fragment or parts.username)
 
 
 def is_loopback(url: str) -> bool:
-    """Return whether an address can only be reached from this machine."""
+    """Return whether the URL's host is a loopback address or a localhost name."""
     host = urlsplit(url).hostname or ""
     try:
         return ipaddress.ip_address(host).is_loopback

@@ -25,7 +25,7 @@ from raftdjango.client.interface import unavailable_error
 from raftdjango.client.local_database import adoption_instructions
 from raftdjango.client.lost_database import has_lost_data, is_nearly_empty
 from raftdjango.conf import (
-    database_folder_problem,
+    database_directory_problem,
     database_path,
     get_settings,
     group_of,
@@ -219,7 +219,9 @@ class Starter:
             databases[group_of(alias)] = path
             # Leave unreadable files to the node, which reports them in more detail.
             with suppress(sqlite3.Error):
-                if problem := database_folder_problem(alias, path) or adoption_instructions(path):
+                if problem := database_directory_problem(alias, path) or adoption_instructions(
+                    path
+                ):
                     raise _start_error(problem)
         if self._directory.exists() and self._directory.stat().st_uid != os.geteuid() == 0:
             raise _start_error(

@@ -17,7 +17,7 @@ from django.core.management.base import CommandError
 from django.db import connections
 
 from raftdjango.client.local_database import adoption_instructions
-from raftdjango.conf import database_folder_problem, get_settings, is_shard
+from raftdjango.conf import database_directory_problem, get_settings, is_shard
 from raftdjango.exceptions import (
     ClusterUnavailable,
     CommitUncertain,
@@ -97,7 +97,7 @@ class DatabaseMigration:
         file = Path(connections[self.alias].settings_dict["NAME"])
         # A file that was not adopted keeps the raftnode from starting, so say that instead of
         # timing out.
-        if problem := database_folder_problem(self.alias, file.absolute()) or _not_adopted(file):
+        if problem := database_directory_problem(self.alias, file.absolute()) or _not_adopted(file):
             raise CommandError(problem)
         only_looks = options.get("plan") or options.get("check_unapplied")
         if only_looks and not options.get("prune"):  # Django prunes first.

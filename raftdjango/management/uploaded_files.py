@@ -7,13 +7,13 @@ from typing import Any
 from django.core.management import CommandError
 from django.db import DEFAULT_DB_ALIAS, connections
 
-from raftdjango.checks.storages import databases_of_storages
+from raftdjango.checks.storages import storage_databases
 from raftdjango.storage.tables import CHUNK_TABLE, FILE_TABLE, UNUSED_TABLE
 
 
 def file_databases() -> set[str]:
     """Return the aliases of the databases that hold uploaded files."""
-    return set(databases_of_storages().values())
+    return set(storage_databases().values())
 
 
 def refuse_if_only_files(alias: str, advice: str) -> None:

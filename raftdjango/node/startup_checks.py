@@ -41,7 +41,7 @@ def check_before_writing(settings: Settings, databases: Mapping[str, Path]) -> N
     """Run the read-only startup checks, and raise `StartupError` if any of them fails."""
     check_not_replica(settings.data_dir)
     check_address(settings)
-    if settings.speaks_tls:
+    if settings.serves_tls:
         # Detect unusable certificate files now, before a joining machine becomes a member.
         ServerCertificate(settings)
     for name, database in databases.items():

@@ -1,1 +1,1 @@
-"""What raftdjango changes in Django. `table.py` lists the patches, and makes them."""
+"""Patches that raftdjango applies to Django. They are listed in and applied by `table.py`."""

@@ -1,4 +1,4 @@
-"""Patches Django to say which request, command or task it runs."""
+"""Patches that track which request, management command or task is currently running."""
 
 from __future__ import annotations
 
@@ -17,66 +17,66 @@ if TYPE_CHECKING:
     from django.http import HttpRequest
 
 
-def in_request(get_response: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap `BaseHandler.get_response`."""
+def track_request(get_response: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap `BaseHandler.get_response()` to record the request as the current caller."""
 
     @functools.wraps(get_response)
-    def named(self: BaseHandler, request: HttpRequest) -> Any:
-        outer = current_caller.set(request)
+    def wrapper(self: BaseHandler, request: HttpRequest) -> Any:
+        token = current_caller.set(request)
         try:
             return get_response(self, request)
         finally:
-            current_caller.reset(outer)
+            current_caller.reset(token)
 
-    return named
+    return wrapper
 
 
-def in_async_request(get_response: Callable[..., Awaitable[Any]]) -> Callable[..., Any]:
-    """Wrap `BaseHandler.get_response_async`."""
+def track_async_request(get_response: Callable[..., Awaitable[Any]]) -> Callable[..., Any]:
+    """Wrap `BaseHandler.get_response_async()` to record the request as the current caller."""
 
     @functools.wraps(get_response)
-    async def named(self: BaseHandler, request: HttpRequest) -> Any:
-        outer = current_caller.set(request)
+    async def wrapper(self: BaseHandler, request: HttpRequest) -> Any:
+        token = current_caller.set(request)
         try:
             return await get_response(self, request)
         finally:
-            current_caller.reset(outer)
+            current_caller.reset(token)
 
-    return named
+    return wrapper
 
 
-def in_command(execute: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap `BaseCommand.execute`."""
+def track_command(execute: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap `BaseCommand.execute()` to record the command as the current caller."""
 
     @functools.wraps(execute)
-    def named(self: BaseCommand, /, *args: Any, **options: Any) -> Any:
-        outer = current_caller.set(f"command {type(self).__module__.rpartition('.')[2]}")
+    def wrapper(self: BaseCommand, /, *args: Any, **options: Any) -> Any:
+        token = current_caller.set(f"command {type(self).__module__.rpartition('.')[2]}")
         try:
             return execute(self, *args, **options)
         finally:
-            current_caller.reset(outer)
+            current_caller.reset(token)
 
-    return named
+    return wrapper
 
 
-_around_tasks: ContextVar[tuple[HttpRequest | str | None, ...]] = ContextVar(
+_outer_callers: ContextVar[tuple[HttpRequest | str | None, ...]] = ContextVar(
     "raftdjango_around_tasks", default=()
 )
-"""What was running when each unfinished task of Django's own framework began."""
+"""Stack of callers to restore as the running `django.tasks` tasks finish, innermost last."""
 
 
 def _on_task_started(task_result: Any, **kwargs: Any) -> None:
-    _around_tasks.set((*_around_tasks.get(), current_caller.get()))
+    _outer_callers.set((*_outer_callers.get(), current_caller.get()))
     current_caller.set(f"task {task_result.task.module_path}")
 
 
 def _on_task_finished(**kwargs: Any) -> None:
-    if around := _around_tasks.get():
-        current_caller.set(around[-1])
-        _around_tasks.set(around[:-1])
+    if outer_callers := _outer_callers.get():
+        current_caller.set(outer_callers[-1])
+        _outer_callers.set(outer_callers[:-1])
 
 
-with suppress(ImportError):  # Django has tasks since 6.0.
+with suppress(ImportError):  # The tasks framework was added in Django 6.0.
     from django.tasks import signals  # type: ignore[import-not-found,import-untyped,unused-ignore]
 
     signals.task_started.connect(_on_task_started)

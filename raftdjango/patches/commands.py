@@ -1,13 +1,15 @@
-"""Patches Django so that no guarantee of ours depends on which management command wins.
+"""Patches that combine raftdjango's management commands with other apps' overrides.
 
-Of several commands with the same name, Django runs only the one of the app that is listed first.
-That would silently drop either raftdjango's `migrate`, with its lock, or the other app's. Instead:
+If several apps define a command with the same name, Django runs only the command from the app that
+is listed first in `INSTALLED_APPS`. This would silently disable either the other app's `migrate`
+or raftdjango's, which acquires the migration lock. Two patches ensure that both take effect:
 
-* `choosing_app` loads the other app's class, wherever that app is listed.
-* `adding_guarantees` mixes our class into every instance of Django's command, whatever its name.
+* `prefer_app_command` loads the other app's class regardless of the order of `INSTALLED_APPS`.
+* `mix_in_extensions` mixes raftdjango's class into every instance of Django's command, including
+  subclasses that are registered under a different name.
 
-Our class comes first in the method resolution order, so it also encloses whatever the app's
-`handle()` does. `checks/commands.py` reports the commands that cannot be combined.
+raftdjango's class comes first in the method resolution order, so it wraps everything that the other
+app's `handle()` does. Commands that cannot be combined are reported by `checks/commands.py`.
 """
 
 from __future__ import annotations
@@ -26,73 +28,86 @@ if TYPE_CHECKING:
     from django.core.management.base import BaseCommand
 
 OPERATOR_COMMANDS = ("raftcerts", "raftctl", "raftfiles", "raftnode")
-"""The commands that no other app can replace."""
+"""Commands that other apps cannot override."""
 EXTENDED_COMMANDS = {
     **dict.fromkeys(("dumpdata", "flush", "loaddata", "migrate"), "raftdjango"),
     **dict.fromkeys(("showmigrations", "sqlflush", "sqlmigrate"), "raftdjango.shards"),
 }
-"""The commands of Django that raftdjango extends, each with the app that has the subclass."""
+"""Maps each Django command that raftdjango extends to the app that defines the subclass."""
 
 
-def other_app_with(name: str) -> str | None:
-    """Return the first installed app that has this command and is not one of raftdjango's."""
+def find_other_app(name: str) -> str | None:
+    """Return the first installed app outside raftdjango that defines this command, or None."""
     for config in apps.get_app_configs():
-        is_ours = config.name in EXTENDED_COMMANDS.values()
-        if not is_ours and name in management.find_commands(str(Path(config.path, "management"))):
+        if config.name in EXTENDED_COMMANDS.values():
+            continue
+        if name in management.find_commands(str(Path(config.path, "management"))):
             return config.name
     return None
 
 
 def command_class(app_name: str, name: str) -> type[BaseCommand]:
-    """Import an app's command, and return its class."""
-    kind: type[BaseCommand] = import_module(f"{app_name}.management.commands.{name}").Command
-    return kind
+    """Import an app's management command and return its class."""
+    cls: type[BaseCommand] = import_module(f"{app_name}.management.commands.{name}").Command
+    return cls
 
 
-def extends_django(kind: type[BaseCommand], name: str) -> bool:
-    """Return whether a class derives from Django's command of that name, without importing it."""
+def extends_django(cls: type[BaseCommand], name: str) -> bool:
+    """Return whether a class is, or inherits from, Django's built-in command with this name.
+
+    Module names are compared to avoid importing Django's command.
+    """
     module = f"django.core.management.commands.{name}"
-    return any(base.__module__ == module for base in kind.__mro__)
+    return any(base.__module__ == module for base in cls.__mro__)
 
 
-def choosing_app(load: Callable[[str, str], BaseCommand]) -> Callable[[str, str], BaseCommand]:
-    """Wrap `load_command_class`."""
+def prefer_app_command(
+    load: Callable[[str, str], BaseCommand],
+) -> Callable[[str, str], BaseCommand]:
+    """Wrap `load_command_class()` to prefer another app's subclass of an extended command.
+
+    Operator commands are always loaded from raftdjango.
+    """
 
     @functools.wraps(load)
-    def load_chosen(app_name: str, name: str) -> BaseCommand:
+    def wrapper(app_name: str, name: str) -> BaseCommand:
         if name in OPERATOR_COMMANDS and apps.is_installed("raftdjango"):
             return load("raftdjango", name)
         if app_name == EXTENDED_COMMANDS.get(name):
-            other = other_app_with(name)
-            if other is not None and extends_django(command_class(other, name), name):
-                return load(other, name)
+            other_app = find_other_app(name)
+            if other_app is not None and extends_django(command_class(other_app, name), name):
+                return load(other_app, name)
         return load(app_name, name)
 
-    return load_chosen
+    return wrapper
 
 
-def adding_guarantees(initialize: Callable[..., None]) -> Callable[..., None]:
-    """Wrap `BaseCommand.__init__`."""
+def mix_in_extensions(init: Callable[..., None]) -> Callable[..., None]:
+    """Wrap `BaseCommand.__init__()` to mix raftdjango's subclass into each extended command."""
 
-    @functools.wraps(initialize)
-    def initialize_combined(self: BaseCommand, /, *args: Any, **kwargs: Any) -> None:
-        kind: Any = type(self)
+    @functools.wraps(init)
+    def wrapper(self: BaseCommand, /, *args: Any, **kwargs: Any) -> None:
+        cls: Any = type(self)
         for name, app_name in EXTENDED_COMMANDS.items():
-            if extends_django(kind, name) and apps.is_installed(app_name):
-                kind = self.__class__ = _combined(kind, name)
-        initialize(self, *args, **kwargs)
+            if extends_django(cls, name) and apps.is_installed(app_name):
+                cls = _combined_class(cls, name)
+                self.__class__ = cls
+        init(self, *args, **kwargs)
 
-    return initialize_combined
+    return wrapper
 
 
 @functools.cache
-def _combined(theirs: Any, name: str) -> Any:
-    """Return a class that has the behavior of both `theirs` and our command of that name."""
+def _combined_class(other_class: Any, name: str) -> Any:
+    """Return a class that inherits from both `other_class` and raftdjango's command `name`."""
     module = import_module(f"{EXTENDED_COMMANDS[name]}.management.commands.{name}")
-    ours = module.Command
-    if issubclass(theirs, ours):
-        return theirs
-    if issubclass(ours, theirs):
-        return ours
-    innermost = (module.Innermost,) if hasattr(module, "Innermost") else ()
-    return type(theirs.__name__, (ours, theirs, *innermost), {"__module__": theirs.__module__})
+    own_class = module.Command
+    if issubclass(other_class, own_class):
+        return other_class
+    if issubclass(own_class, other_class):
+        return own_class
+    bases = [own_class, other_class]
+    # The optional `Innermost` class runs between the other app's code and Django's command.
+    if hasattr(module, "Innermost"):
+        bases.append(module.Innermost)
+    return type(other_class.__name__, tuple(bases), {"__module__": other_class.__module__})

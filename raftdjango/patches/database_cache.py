@@ -1,8 +1,9 @@
-"""Patches Django's `DatabaseCache` so that reading through it needs no majority.
+"""Patches that keep `DatabaseCache` reads working while the cluster has no majority.
 
-That cache writes while it reads: `get()` deletes expired entries, and `cache_page` stores each page
-that it has missed. Django already lets a failed `set()` pass, but waits for it, and lets the other
-writes raise. Inside a transaction, any of them would end that transaction.
+Reading from this cache can cause writes: `get()` deletes expired entries, and `cache_page` stores
+the page after every cache miss. Django ignores a failed `set()`, but only after waiting for it to
+fail, and it propagates errors from the other writes. Inside a transaction, any of these failures
+would abort the transaction.
 """
 
 from __future__ import annotations
@@ -28,67 +29,73 @@ _is_reading = ContextVar("raftdjango_cache_is_reading", default=False)
 
 
 def is_replicated() -> bool:
-    """Return whether one of `CACHES` may be a `DatabaseCache` in a replicated database."""
+    """Return whether `CACHES` may contain a `DatabaseCache` that uses a replicated database."""
     return any(map(_may_be_replicated, settings.CACHES.values()))
 
 
 def _may_be_replicated(options: dict[str, Any]) -> bool:
     backend: Any = object
-    with suppress(Exception):  # Django reports such a setting when the cache is used.
+    with suppress(Exception):  # Django reports an invalid BACKEND when the cache is first used.
         backend = import_string(options["BACKEND"])
     if not (isinstance(backend, type) and issubclass(backend, DatabaseCache)):
         return False
     try:
         model = DatabaseCache(options.get("LOCATION", ""), {}).cache_model_class
-        # Django's own `router` may still have the routers from before `override_settings()`.
+        # Create a new router because, during `override_settings()`, the global `router` may still
+        # be using the previous value of DATABASE_ROUTERS.
         return type(router)().db_for_write(model) in replicated_aliases()
-    except Exception:  # A router may be able to answer only during a request.
+    except Exception:  # Some routers work only during a request, so assume a replicated database.
         return True
 
 
 def _is_read_only(cache: DatabaseCache) -> bool:
-    """Return whether this machine's raftnode refuses all writes to the cache's database."""
+    """Return whether the local raftnode is rejecting all writes to the cache's database."""
     alias = router.db_for_write(cache.cache_model_class)
     if alias in replicated_aliases():
         with suppress(ClusterUnavailable):
-            return bool(
-                replication_of(connections[alias]).client.status(timeout_s=0).get("read_only")
-            )
+            status = replication_of(connections[alias]).client.status(timeout_s=0)
+            return bool(status.get("read_only"))
     return False
 
 
-def if_possible(write: Callable[..., bool]) -> Callable[..., bool]:
-    """Wrap a method of the cache so that it returns False if the cluster takes no writes."""
+def best_effort(write: Callable[..., bool]) -> Callable[..., bool]:
+    """Wrap a cache write method to return False if the cluster cannot accept writes."""
 
     @functools.wraps(write)
-    def tried(cache: DatabaseCache, *args: Any, **kwargs: Any) -> bool:
+    def wrapper(cache: DatabaseCache, *args: Any, **kwargs: Any) -> bool:
         with suppress(ClusterUnavailable, CommitUncertain):
-            return not _is_read_only(cache) and write(cache, *args, **kwargs)
+            if not _is_read_only(cache):
+                return write(cache, *args, **kwargs)
         return False
 
-    return tried
+    return wrapper
 
 
-def reading(get_many: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap `get_many()` so that `deleting` can tell its deletions from the project's."""
+def track_reads(get_many: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap `get_many()` to set a flag that distinguishes its deletions from explicit deletions."""
 
     @functools.wraps(get_many)
-    def read(*args: Any, **kwargs: Any) -> Any:
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
         token = _is_reading.set(True)
         try:
             return get_many(*args, **kwargs)
         finally:
             _is_reading.reset(token)
 
-    return read
+    return wrapper
 
 
-def deleting(delete_many: Callable[..., bool]) -> Callable[..., bool]:
-    """Let only the deletion of expired entries fail silently, and not the project's `delete()`."""
-    delete_expired = if_possible(delete_many)
+def best_effort_expiry(delete_many: Callable[..., bool]) -> Callable[..., bool]:
+    """Wrap `_base_delete_many()` to ignore cluster errors when a read deletes expired entries.
+
+    An explicit call to `delete()` still raises these errors.
+    """
+    delete_expired = best_effort(delete_many)
 
     @functools.wraps(delete_many)
-    def delete(cache: DatabaseCache, keys: list[str]) -> bool:
-        return (delete_expired if keys and _is_reading.get() else delete_many)(cache, keys)
+    def wrapper(cache: DatabaseCache, keys: list[str]) -> bool:
+        if keys and _is_reading.get():
+            return delete_expired(cache, keys)
+        return delete_many(cache, keys)
 
-    return delete
+    return wrapper

@@ -1,8 +1,10 @@
-"""Patches Django's request handling for a replicated site.
+"""Patches that adapt Django's request handling to replicated databases.
 
-A failed save of a changed session is answered with 503, `ATOMIC_REQUESTS` defers the write lock for
-GET, HEAD and OPTIONS, and connections are closed after an ASGI request. A request for the admin's
-cluster page reads what this machine has, and does not save its session.
+* If the cluster cannot save a modified session, the response is HTTP 503.
+* With `ATOMIC_REQUESTS`, GET, HEAD and OPTIONS requests defer acquiring the write lock.
+* Replicated connections are closed at the end of each ASGI request.
+* Requests for the admin's cluster page use local reads and do not save the session, so the page
+  remains available during an outage.
 """
 
 from __future__ import annotations
@@ -44,141 +46,148 @@ RETRY_AFTER_S = 5
 SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
 
 
-def saving_sessions(process_response: ProcessResponse) -> ProcessResponse:
-    """Wrap `SessionMiddleware.process_response` to answer 503 if the cluster cannot save a session.
+def handle_session_errors(process_response: ProcessResponse) -> ProcessResponse:
+    """Wrap `SessionMiddleware.process_response()` to return 503 if a session cannot be saved.
 
-    Django takes every database error there for a deleted session, and answers 400. If the save
-    would only have extended the session's expiry, the view's response is returned instead.
+    Django treats any database error during the save as a sign that the session was deleted, and
+    returns 400. This wrapper handles replication errors separately. If the save would only have
+    extended the session's expiry, the error is logged and the view's response is returned.
     """
 
     @functools.wraps(process_response)
-    def answered(
+    def wrapper(
         self: SessionMiddleware, request: HttpRequest, response: HttpResponse
     ) -> HttpResponse:
-        if is_for_cluster_page(request) and _has_the_same_session(request):
+        if is_for_cluster_page(request) and _has_original_session_key(request):
             patch_vary_headers(response, ["Cookie"])
             return response
-        # Saving reads the session too, so ask now whether the request itself has done so.
+        # Read `accessed` before saving the session, because saving also sets this flag.
         was_accessed = hasattr(request, "session") and request.session.accessed
         try:
             return process_response(self, request, response)
         except (SessionInterrupted, UpdateError, ReplicationError) as error:
-            reason = replication_error_behind(error)
-            if reason is None:
+            cause = replication_error_behind(error)
+            if cause is None:
                 raise
         if not was_accessed or _is_session_unchanged(self, request):
-            logger.info("The session's expiry was not extended for %r: %s", request.path, reason)
+            logger.info("Could not extend the session's expiry for %r: %s", request.path, cause)
             patch_vary_headers(response, ["Cookie"])
             return response
         logger.error(
-            "%s is answered 503, since saving its session failed: %s", request.path, reason
+            "Returning 503 for %s because the session could not be saved: %s", request.path, cause
         )
-        return _session_not_saved(request)
+        return _session_not_saved_response(request)
 
-    return answered
+    return wrapper
 
 
-def saving_sessions_in_subclasses(init: Callable[..., None]) -> Callable[..., None]:
-    """Wrap `SessionMiddleware.__init__` to apply `saving_sessions` to a subclass's own method.
+def handle_session_errors_in_subclasses(init: Callable[..., None]) -> Callable[..., None]:
+    """Wrap `SessionMiddleware.__init__()` to apply `handle_session_errors()` to subclasses.
 
-    Some applications override `process_response` and save the session without calling `super()`.
+    This is necessary because some apps override `process_response()` and save the session without
+    calling `super()`.
     """
 
     @functools.wraps(init)
-    def initialize(self: Any, *args: Any, **kwargs: Any) -> None:
+    def wrapper(self: Any, *args: Any, **kwargs: Any) -> None:
         init(self, *args, **kwargs)
         process_response = type(self).process_response
         if process_response is not SessionMiddleware.process_response:
-            self.process_response = MethodType(saving_sessions(process_response), self)
+            self.process_response = MethodType(handle_session_errors(process_response), self)
 
-    return initialize
+    return wrapper
 
 
 def _is_session_unchanged(middleware: SessionMiddleware, request: HttpRequest) -> bool:
-    """Return whether the request's session has the key and the data that are stored.
+    """Return whether the request's session key and data match the stored session.
 
-    The flag `modified` cannot tell. With `SESSION_SAVE_EVERY_REQUEST`, views may rely on changes
-    such as `session["cart"].append(item)`, which do not set it.
+    Checking `session.modified` is not enough. With `SESSION_SAVE_EVERY_REQUEST`, views may rely on
+    in-place changes such as `session["cart"].append(item)`, which do not set that flag.
     """
-    if not _has_the_same_session(request):
+    if not _has_original_session_key(request):
         return False
     session = request.session
     try:
         with local():
-            stored = middleware.SessionStore(session.session_key).load()
-            # The serializer changes some values. For example, JSON turns tuples into lists.
-            return bool(stored == session.decode(session.encode(dict(session.items()))))
+            stored_data = middleware.SessionStore(session.session_key).load()
+            # Round-trip the data before comparing it because serialization changes some values.
+            # For example, JSON turns tuples into lists.
+            return bool(stored_data == session.decode(session.encode(dict(session.items()))))
     except ReplicationError:
         return False
 
 
-def _session_not_saved(request: HttpRequest) -> HttpResponse:
-    """Return a 503 response, which invites a retry unless the view is known to have committed."""
-    written = getattr(request, RECORD_ATTRIBUTE, None)
-    if written is not None and written.committed:
-        text = "Only a part of this was saved. Check which before you send it again."
+def _session_not_saved_response(request: HttpRequest) -> HttpResponse:
+    """Return a 503 response. Suggest a retry unless the view is known to have committed a write."""
+    write_record = getattr(request, RECORD_ATTRIBUTE, None)
+    if write_record is not None and write_record.committed:
+        text = "Only some of your changes were saved. Check what was saved before trying again."
         headers = {}
     else:
-        text = "This site cannot save anything at the moment. Please try again in a few seconds."
+        text = "This site cannot save changes right now. Please try again in a few seconds."
         headers = {"Retry-After": str(RETRY_AFTER_S)}
     return HttpResponse(text, status=503, content_type="text/plain; charset=utf-8", headers=headers)
 
 
-def _has_the_same_session(request: HttpRequest) -> bool:
-    """Return whether the request still has the session that it came with: no login or logout."""
+def _has_original_session_key(request: HttpRequest) -> bool:
+    """Return whether the session key still matches the cookie. Login and logout change the key."""
     key = request.COOKIES.get(settings.SESSION_COOKIE_NAME)
     return key is not None and hasattr(request, "session") and request.session.session_key == key
 
 
-def reading_side_by_side(make_view_atomic: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap `BaseHandler.make_view_atomic` so that safe requests get deferred transactions."""
+def defer_safe_requests(make_view_atomic: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap `BaseHandler.make_view_atomic()` to use deferred transactions for safe HTTP methods."""
 
     @functools.wraps(make_view_atomic)
-    def made(self: BaseHandler, view: Callable[..., Any]) -> Any:
+    def wrapper(self: BaseHandler, view: Callable[..., Any]) -> Any:
         atomic_view = make_view_atomic(self, view)
         if atomic_view is view:
             return view
-        exempt = getattr(view, "_non_atomic_requests", ())
+        exempt_aliases = getattr(view, "_non_atomic_requests", ())
 
         @functools.wraps(atomic_view)
-        def run(request: HttpRequest, /, *args: Any, **kwargs: Any) -> Any:
-            atomic: list[Any] = [
+        def wrapped_view(request: HttpRequest, /, *args: Any, **kwargs: Any) -> Any:
+            aliases = replicated_aliases() if request.method in SAFE_METHODS else ()
+            deferred_connections: list[Any] = [
                 connections[alias]
-                for alias in (replicated_aliases() if request.method in SAFE_METHODS else ())
-                if connections.settings[alias]["ATOMIC_REQUESTS"] and alias not in exempt
+                for alias in aliases
+                if connections.settings[alias]["ATOMIC_REQUESTS"] and alias not in exempt_aliases
             ]
-            for connection in atomic:
+            for connection in deferred_connections:
                 connection.replication.django.serves_safe_request = True
             try:
                 return atomic_view(request, *args, **kwargs)
             finally:
-                for connection in atomic:
+                for connection in deferred_connections:
                     connection.replication.django.serves_safe_request = False
 
-        return run
+        return wrapped_view
 
-    return made
+    return wrapper
 
 
-def reading_locally(get_response: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap `BaseHandler.get_response` or its async twin to exempt the cluster page.
+def serve_cluster_page_locally(get_response: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap `get_response()` or `get_response_async()` to use local reads for the cluster page.
 
-    `DEFAULT_CONSISTENCY` does not apply to that page's request, including its middleware.
+    This overrides `DEFAULT_CONSISTENCY` for the entire request, including its middleware.
     """
-    get_locally = local()(get_response)
+    get_local_response = local()(get_response)
 
     @functools.wraps(get_response)
-    def get(self: BaseHandler, request: HttpRequest) -> Any:
-        return (get_locally if is_for_cluster_page(request) else get_response)(self, request)
+    def wrapper(self: BaseHandler, request: HttpRequest) -> Any:
+        if is_for_cluster_page(request):
+            return get_local_response(self, request)
+        return get_response(self, request)
 
-    return markcoroutinefunction(get) if iscoroutinefunction(get_response) else get
+    return markcoroutinefunction(wrapper) if iscoroutinefunction(get_response) else wrapper
 
 
 @receiver(request_finished)
 def close_after_asgi(sender: Any, **kwargs: Any) -> None:
-    """Close the replicated connections of an ASGI request, whatever `CONN_MAX_AGE` says.
+    """Close replicated connections at the end of an ASGI request, regardless of `CONN_MAX_AGE`.
 
-    Each such request has its own thread, so no later request would use or close these connections.
+    Each ASGI request runs in its own thread, so later requests would never reuse or close these
+    connections.
     """
     if isinstance(sender, type) and issubclass(sender, ASGIHandler):
         aliases = replicated_aliases()

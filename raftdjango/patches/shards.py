@@ -1,6 +1,7 @@
-"""Patches the places where Django, without asking the routers, takes related rows to be together.
+"""Patches for Django code that bypasses the routers and assumes related rows share a database.
 
-Content types stay in one table for the whole site, so an id means the same model in every shard.
+Content types are stored in a single table for the whole site, so a content type id refers to the
+same model in every shard.
 """
 
 from __future__ import annotations
@@ -11,46 +12,71 @@ from typing import TYPE_CHECKING, Any
 from django.db import router
 
 from raftdjango.conf import is_shard
-from raftdjango.shards.databases import crosses, is_sharded
+from raftdjango.shards.databases import crosses_shard_boundary, is_sharded
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 
-def _patch(patch: Callable[..., Any]) -> Callable[[Any], Any]:
-    """Turn a function that gets the original as its first argument into a wrapper of it."""
-    return lambda original: wraps(original)(
-        lambda *args, **kwargs: patch(original, *args, **kwargs)
-    )
+def _as_wrapper(patch: Callable[..., Any]) -> Callable[[Any], Any]:
+    """Convert `patch(original, *args, **kwargs)` into a decorator for the original function."""
+
+    def decorator(original: Any) -> Any:
+        @wraps(original)
+        def wrapper(*args: Any, **kwargs: Any) -> Any:
+            return patch(original, *args, **kwargs)
+
+        return wrapper
+
+    return decorator
 
 
-@_patch
+@_as_wrapper
 def db_manager(original: Any, manager: Any, using: str | None = None, hints: Any = None) -> Any:
-    """Django looks for content types and natural keys in the database of the row that has them."""
-    if using and is_shard(using):
-        is_there = router.allow_migrate_model(using, manager.model._meta.concrete_model)
-        using = using if is_there else None
+    """Fall back to the routers if `using` is a shard that does not contain the manager's model.
+
+    Django looks up content types and natural keys in the database of the row that refers to them.
+    """
+    if (
+        using
+        and is_shard(using)
+        and not router.allow_migrate_model(using, manager.model._meta.concrete_model)
+    ):
+        using = None
     return original(manager, using, hints)
 
 
-@_patch
+@_as_wrapper
 def get_object_for_this_type(
     original: Any, content_type: Any, /, using: str | None = None, **lookups: Any
 ) -> Any:
-    """A `GenericForeignKey` looks for its object in the database of its own row."""
+    """Fall back to the routers if a generic relation links a sharded and an unsharded model.
+
+    `GenericForeignKey` looks up the related object in the database of the row that refers to it.
+    """
     model = content_type.model_class()
     if using and model and is_sharded(model) != is_shard(using):
         using = None
     return original(content_type, using, **lookups)
 
 
-@_patch
+@_as_wrapper
 def select_related_descend(original: Any, field: Any, *args: Any, **kwargs: Any) -> bool:
-    """The admin's lists call `select_related()` unasked. A row that is left out is fetched later."""
-    return bool(original(field, *args, **kwargs)) and not (field.concrete and crosses(field))
+    """Prevent `select_related()` from joining sharded and unsharded tables.
+
+    This is necessary because the admin's changelist calls `select_related()` automatically. The
+    skipped objects are fetched with separate queries when they are accessed.
+    """
+    if not original(field, *args, **kwargs):
+        return False
+    return not (field.concrete and crosses_shard_boundary(field))
 
 
-@_patch
+@_as_wrapper
 def rename_content_type(original: Any, operation: Any, app_label: str, *args: Any) -> None:
-    """Django renames a content type only where the renamed model is, and so in no database."""
+    """Rename a model's content type in the database that contains the content types table.
+
+    By default, Django renames it only in a database that also contains the renamed model, and no
+    such database exists for a sharded model.
+    """
     original(operation, "contenttypes", *args)

@@ -1,14 +1,17 @@
-"""Every patch of Django, and the private or undocumented names of it that raftdjango uses.
+"""The registry of raftdjango's patches to Django and of the Django internals that it relies on.
 
-A feature's patches are made once the project needs it, and only if Django has all its names.
-Otherwise `checks/django_internals.py` says what is lost. So no module that `django.setup()` imports
-may look up a feature's name while it is being imported. docs/ref/django.md lists the patches, and
-tests/raftdjango/patches/test_table.py holds the code and that page to this table.
+The entries are grouped by feature. A feature's patches are applied only if the project needs the
+feature and Django provides all the names that it uses. If a name is missing,
+`checks/django_internals.py` reports the feature as unavailable. For that check to run, modules that
+`django.setup()` imports must not access any of these names at import time.
 
-A name is written in one of two ways, both without the leading `django.`:
+The patches are documented in docs/ref/django.md. tests/raftdjango/patches/test_table.py verifies
+that both the code and that page match this table.
 
-* `module:Class.name` or `module:name` is an attribute of a class or of a module.
-* `module#name` is an attribute that this module sets on single objects.
+Names omit the leading `django.` and take one of two forms:
+
+* `module:Class.name` or `module:name` is an attribute of a class or module.
+* `module#name` is an attribute that the module sets on individual instances.
 """
 
 from __future__ import annotations
@@ -35,42 +38,42 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
 NEWEST_TESTED = (6, 1)
-"""The newest series of Django with which the tests have run."""
+"""The newest Django release series that raftdjango is tested with."""
 
 
 @dataclass(frozen=True, eq=False)
 class Feature:
-    """Something that raftdjango can do only through Django's internals."""
+    """A raftdjango feature that depends on Django internals."""
 
     prefix: ClassVar[str] = "django."
-    """What the names leave out."""
+    """The package prefix that is omitted from the feature's names."""
     title: str
-    """It completes the sentence "raftdjango cannot ..."."""
+    """A description of the feature that completes the sentence "raftdjango cannot ..."."""
     uses: tuple[str, ...] = ()
-    """The names that it reads, sets, calls or overrides."""
+    """Internal names that the feature reads, sets, calls or overrides."""
     patches: Mapping[str, Callable[[Any], Any]] = field(default_factory=dict)
-    """The functions that it replaces for the whole process, each with what wraps it."""
+    """Maps each function that is patched process-wide to the decorator that wraps it."""
     wraps_on_objects: tuple[str, ...] = ()
-    """The methods that its own code replaces on single objects."""
+    """Methods that the feature wraps on individual instances rather than on their class."""
     when: Callable[[], bool] = lambda: True
-    """Whether a project with a replicated database needs it."""
+    """A function that returns whether a project with a replicated database needs the feature."""
     guards_data: bool = False
-    """Whether the project could read or store wrong data without it."""
+    """Whether the project could read or store incorrect data without this feature."""
 
     @property
     def names(self) -> tuple[str, ...]:
-        """All that Django must have."""
+        """All internal names that the feature depends on."""
         return (*self.uses, *self.patches, *self.wraps_on_objects)
 
     def is_needed(self) -> bool:
-        """Return whether the project needs it with its present settings."""
+        """Return whether the project's current settings require this feature."""
         return bool(replicated_aliases()) and self.when()
 
     def missing(self) -> list[str]:
-        """Return the names that this Django lacks."""
+        """Return the required names that the installed version does not provide."""
         return [name for name in self.names if not _exists(name, self.prefix)]
 
-    def make_patches(self) -> None:
+    def apply_patches(self) -> None:
         """Replace each patched attribute with its wrapper."""
         for name, wrap in self.patches.items():
             owner, attribute = _locate(self.prefix + name)
@@ -82,19 +85,21 @@ def _installed(*names: str) -> Callable[[], bool]:
 
 
 def _has_sessions() -> bool:
-    is_default = settings.SESSION_ENGINE == global_settings.SESSION_ENGINE
-    return apps.is_installed("django.contrib.sessions") or not is_default
+    uses_default_engine = settings.SESSION_ENGINE == global_settings.SESSION_ENGINE
+    return apps.is_installed("django.contrib.sessions") or not uses_default_engine
 
 
 def _retries_requests() -> bool:
     for name in settings.MIDDLEWARE or ():
-        with suppress(Exception):  # It is a function, or Django will report it.
+        # `issubclass()` fails for function-based middleware. Django reports import errors itself.
+        with suppress(Exception):
             if issubclass(import_string(name), RetryMiddleware):
                 return True
     return False
 
 
 def _of(owner: str, *names: str) -> tuple[str, ...]:
+    """Return the names with `owner` prepended to each."""
     return tuple(owner + name for name in names)
 
 
@@ -114,26 +119,41 @@ BUILT_ON = (
     "db.models.sql.query:Query",
     "db.utils:DatabaseErrorWrapper",
 )
-"""What the backend imports, mostly to derive from it. Without one, the import's error names it."""
+"""Internal names that the database backend imports, mostly to use as base classes.
+
+These names need no system check because a missing name causes an `ImportError` that identifies it.
+"""
 
 FEATURES = (
-    # -- the backend ----------------------------------------------------------------------------
+    # Database backend
     Feature(
         "replicate transactions",
         uses=(
             *_of(
                 "db.backends.base.base:BaseDatabaseWrapper.",
-                *("_close", "_commit", "_prepare_cursor", "_rollback", "_set_autocommit"),
-                *("close_if_health_check_failed", "close_if_unusable_or_obsolete"),
-                *("chunked_cursor", "create_cursor", "get_connection_params", "get_new_connection"),
-                *("set_autocommit", "set_rollback", "wrap_database_errors"),
+                "_close",
+                "_commit",
+                "_prepare_cursor",
+                "_rollback",
+                "_set_autocommit",
+                "close_if_health_check_failed",
+                "close_if_unusable_or_obsolete",
+                "chunked_cursor",
+                "create_cursor",
+                "get_connection_params",
+                "get_new_connection",
+                "set_autocommit",
+                "set_rollback",
+                "wrap_database_errors",
             ),
             *_of("db.backends.base.base#", "close_at", "closed_in_transaction", "errors_occurred"),
             *_of("db.backends.base.base#", "in_atomic_block", "run_on_commit"),
             "db.backends.sqlite3.base:SQLiteCursorWrapper.convert_query",
             *_of(
                 "db.backends.base.operations:BaseDatabaseOperations.",
-                *("bulk_batch_size", "compiler_module", "execute_sql_flush"),
+                "bulk_batch_size",
+                "compiler_module",
+                "execute_sql_flush",
             ),
             *_of("db.backends.base.base#", "atomic_blocks", "commit_on_exit", "needs_rollback"),
             *_of("db.backends.sqlite3.base#", "init_commands", "transaction_mode"),
@@ -143,47 +163,58 @@ FEATURES = (
         guards_data=True,
     ),
     Feature(
-        "apply writes whose schema calls Django's SQL functions",
+        "apply writes to tables whose schema uses Django's SQL functions",
         uses=("db.backends.sqlite3.base:register_functions",),
         guards_data=True,
     ),
     Feature(
-        "keep automatic keys and `Now()` the same when a transaction is replayed",
+        "preserve auto-increment primary keys and `Now()` values when replaying a transaction",
         uses=(
             *_of("db.models.sql.compiler:SQLInsertCompiler.", "assemble_as_sql", "pre_save_val"),
             *_of("db.models.sql.compiler:SQLCompiler.", "as_sql", "compile", "execute_sql"),
-            *("db.models.sql.compiler#returning_fields", "db.models.sql.subqueries#on_conflict"),
+            "db.models.sql.compiler#returning_fields",
+            "db.models.sql.subqueries#on_conflict",
             "db.models.expressions:DatabaseDefault",
         ),
         guards_data=True,
     ),
     Feature(
-        "lock the rows of `select_for_update()`",
+        "lock the rows selected by `select_for_update()`",
         uses=(
             "db.backends.base.operations:BaseDatabaseOperations.for_update_sql",
             *_of(
                 "db.models.sql.compiler:SQLCompiler.",
-                *("get_extra_select", "get_select_for_update_of_arguments"),
+                "get_extra_select",
+                "get_select_for_update_of_arguments",
             ),
             *_of("db.models.sql.compiler#", "having", "qualify"),
             *_of(
                 "db.models.sql.query#",
-                *("add_q", "clear_limits", "set_limits", "combinator", "explain_info", "group_by"),
-                *("alias_map", "alias_refcount", "extra_tables", "table_map"),
-                *("select_for_update_nowait", "select_for_update_skip_locked"),
+                "add_q",
+                "clear_limits",
+                "set_limits",
+                "combinator",
+                "explain_info",
+                "group_by",
+                "alias_map",
+                "alias_refcount",
+                "extra_tables",
+                "table_map",
+                "select_for_update_nowait",
+                "select_for_update_skip_locked",
             ),
         ),
         guards_data=True,
     ),
     Feature(
-        "open the database for reading in `dbshell`",
+        "open the database in read-only mode in `dbshell`",
         uses=_of(
             "db.backends.base.client:BaseDatabaseClient.", "runshell", "settings_to_cmd_args_env"
         ),
         guards_data=True,
     ),
     Feature(
-        "give a queryset a consistency level",
+        "set a consistency level on a queryset",
         uses=(
             *_of(
                 "db.models.query:QuerySet.", "_chain", "_clone", "_combinator_query", "_fetch_all"
@@ -202,36 +233,37 @@ FEATURES = (
         ),
         guards_data=True,
     ),
-    # -- migrations -----------------------------------------------------------------------------
+    # Migrations
     Feature(
-        "rebuild a table in one transaction while the site writes to it",
+        "rebuild a table in a single transaction during concurrent writes",
         uses=(
             *_of(
                 "db.backends.sqlite3.schema:DatabaseSchemaEditor.",
-                *("_alter_many_to_many", "_remake_table"),
+                "_alter_many_to_many",
+                "_remake_table",
             ),
             *_of("db.backends.base.schema#", "atomic_migration", "collect_sql"),
         ),
         guards_data=True,
     ),
     Feature(
-        "commit a migration together with its record",
+        "apply and record a migration in the same transaction",
         uses=("core.management.commands.migrate:Command.migration_progress_callback",),
         wraps_on_objects=_of("db.migrations.migration:Migration.", "apply", "unapply"),
         guards_data=True,
     ),
-    # -- other apps -----------------------------------------------------------------------------
+    # Compatibility with other apps
     Feature(
         "combine its management commands with those of other apps",
         uses=("core.management:find_commands",),
         patches={
-            "core.management:load_command_class": commands.choosing_app,
-            "core.management.base:BaseCommand.__init__": commands.adding_guarantees,
+            "core.management:load_command_class": commands.prefer_app_command,
+            "core.management.base:BaseCommand.__init__": commands.mix_in_extensions,
         },
         guards_data=True,
     ),
     Feature(
-        "run the raftnode and the operator's commands although an app is broken",
+        "run the raftnode and operator commands when another app fails to load",
         uses=(
             "apps.registry#app_configs",
             "core.checks.registry:CheckRegistry.get_checks",
@@ -242,73 +274,79 @@ FEATURES = (
             "dispatch.dispatcher:Signal.send",
         ),
     ),
-    # -- requests -------------------------------------------------------------------------------
+    # Request handling
     Feature(
-        "run a view again with its request as it was",
+        "restore the original request before retrying a view",
         uses=(
             *_of("http.request#", "_body", "_files", "_post", "_read_started", "_stream"),
             *_of("http.request#", "_upload_handlers", "_mutable"),
             "contrib.messages.middleware#_messages",
             "db.models.base:ModelState",
-            *("utils.functional:empty", "utils.functional#_wrapped"),
+            "utils.functional:empty",
+            "utils.functional#_wrapped",
         ),
         wraps_on_objects=("http.request:HttpRequest._load_post_and_files",),
         when=_retries_requests,
         guards_data=True,
     ),
     Feature(
-        "pass large messages between raftnodes",
+        "send large messages between raftnodes",
         uses=("http.request#_body",),
     ),
     Feature(
-        "answer 503 if the cluster cannot save a session",
+        "return HTTP 503 when the cluster fails to save a session",
         uses=("contrib.sessions.middleware#SessionStore",),
         patches={
             "contrib.sessions.middleware:SessionMiddleware.process_response": (
-                requests.saving_sessions
+                requests.handle_session_errors
             ),
             "contrib.sessions.middleware:SessionMiddleware.__init__": (
-                requests.saving_sessions_in_subclasses
+                requests.handle_session_errors_in_subclasses
             ),
         },
         when=_has_sessions,
     ),
-    # Django reads `ATOMIC_REQUESTS` anew for each request, and tests set it without a signal.
+    # This patch is applied even if `ATOMIC_REQUESTS` is off. Django reads the option on every
+    # request, and tests can enable it without sending `setting_changed`.
     Feature(
-        "let GET, HEAD and OPTIONS under `ATOMIC_REQUESTS` read without the write lock",
+        "defer the write lock for GET, HEAD and OPTIONS requests under `ATOMIC_REQUESTS`",
         uses=("db.transaction#_non_atomic_requests",),
-        patches={"core.handlers.base:BaseHandler.make_view_atomic": requests.reading_side_by_side},
+        patches={"core.handlers.base:BaseHandler.make_view_atomic": requests.defer_safe_requests},
     ),
     Feature(
-        "read through a `DatabaseCache` while the cluster takes no writes",
+        "read from a `DatabaseCache` while the cluster is not accepting writes",
         uses=("core.cache.backends.db#cache_model_class",),
         patches={
-            "core.cache.backends.db:DatabaseCache.get_many": database_cache.reading,
-            "core.cache.backends.db:DatabaseCache._base_delete_many": database_cache.deleting,
-            "core.cache.backends.db:DatabaseCache._base_set": database_cache.if_possible,
+            "core.cache.backends.db:DatabaseCache.get_many": database_cache.track_reads,
+            "core.cache.backends.db:DatabaseCache._base_delete_many": (
+                database_cache.best_effort_expiry
+            ),
+            "core.cache.backends.db:DatabaseCache._base_set": database_cache.best_effort,
         },
         when=database_cache.is_replicated,
     ),
-    # -- the admin ------------------------------------------------------------------------------
+    # Admin site
     Feature(
-        "name the view or command behind a slow write",
+        "identify the view or command that caused a slow write",
         uses=("urls.resolvers#_func_path",),
         patches={
-            "core.handlers.base:BaseHandler.get_response": callers.in_request,
-            "core.handlers.base:BaseHandler.get_response_async": callers.in_async_request,
-            "core.management.base:BaseCommand.execute": callers.in_command,
+            "core.handlers.base:BaseHandler.get_response": callers.track_request,
+            "core.handlers.base:BaseHandler.get_response_async": callers.track_async_request,
+            "core.management.base:BaseCommand.execute": callers.track_command,
         },
     ),
     Feature(
         "serve the admin's cluster page without a majority",
         uses=("contrib.messages.middleware#_messages",),
         patches={
-            "core.handlers.base:BaseHandler.get_response": requests.reading_locally,
-            "core.handlers.base:BaseHandler.get_response_async": requests.reading_locally,
+            "core.handlers.base:BaseHandler.get_response": requests.serve_cluster_page_locally,
+            "core.handlers.base:BaseHandler.get_response_async": (
+                requests.serve_cluster_page_locally
+            ),
         },
         when=_installed("django.contrib.admin"),
     ),
-    # -- shards ---------------------------------------------------------------------------------
+    # Sharding
     Feature(
         "follow relations and natural keys between a shard and another database",
         patches={
@@ -319,7 +357,7 @@ FEATURES = (
         guards_data=True,
     ),
     Feature(
-        "keep one table of content types for all shards",
+        "share a single content types table between all shards",
         patches={
             "contrib.contenttypes.models:ContentType.get_object_for_this_type": (
                 shards.get_object_for_this_type
@@ -335,7 +373,7 @@ FEATURES = (
         guards_data=True,
     ),
     Feature(
-        "refuse the objects and keys of another shard in filters and fixtures",
+        "reject objects and keys from other shards in filters and fixtures",
         uses=(
             *_of("db.models.fields.related_lookups:", "RelatedExact", "RelatedIn"),
             "core.management.commands.loaddata:Command.save_obj",
@@ -344,7 +382,7 @@ FEATURES = (
         guards_data=True,
     ),
     Feature(
-        "have each shard count its automatic keys in a range of its own",
+        "assign each shard its own range of auto-increment primary keys",
         uses=("db.backends.base.operations:BaseDatabaseOperations.sequence_reset_by_name_sql",),
         when=_installed("raftdjango.shards"),
         guards_data=True,
@@ -354,14 +392,19 @@ FEATURES = (
         uses=("contrib.admin.sites:all_sites", "contrib.admin.sites#_registry"),
         when=_installed("raftdjango.shards", "django.contrib.admin"),
     ),
-    # -- the project's tests --------------------------------------------------------------------
+    # Test support
     Feature(
         "run the project's tests without a raftnode",
         uses=(
             *_of(
                 "db.backends.base.creation:BaseDatabaseCreation.",
-                *("_clone_test_db", "_create_test_db", "_destroy_test_db", "_get_test_db_name"),
-                *("_get_database_display_str", "get_test_db_clone_settings", "set_as_test_mirror"),
+                "_clone_test_db",
+                "_create_test_db",
+                "_destroy_test_db",
+                "_get_test_db_name",
+                "_get_database_display_str",
+                "get_test_db_clone_settings",
+                "set_as_test_mirror",
                 "setup_worker_connection",
             ),
             "db.backends.base.base#savepoint_ids",
@@ -371,26 +414,29 @@ FEATURES = (
 )
 
 patched: set[Feature] = set()
-"""The features whose patches are made. These stay, since other code may have wrapped them since."""
+"""Features whose patches have been applied.
+
+Patches are never removed because other code may have wrapped the patched functions in the meantime.
+"""
 
 
 def patch_django() -> None:
-    """Make the patches that the project needs and does not have yet."""
+    """Apply any patches that the project needs and that have not been applied yet."""
     for feature in FEATURES:
-        is_due = feature.patches and feature not in patched and feature.is_needed()
-        if is_due and not feature.missing():
+        is_pending = feature.patches and feature not in patched and feature.is_needed()
+        if is_pending and not feature.missing():
             patched.add(feature)
-            feature.make_patches()
+            feature.apply_patches()
 
 
 @receiver(setting_changed)
-def _follow_settings(*, setting: str, **kwargs: Any) -> None:
+def _on_setting_changed(*, setting: str, **kwargs: Any) -> None:
     if setting in {"CACHES", "DATABASES", "DATABASE_ROUTERS", "INSTALLED_APPS", "SESSION_ENGINE"}:
         patch_django()
 
 
 def _locate(name: str) -> tuple[Any, str]:
-    """Return the class or module that has a name, and the name's last part."""
+    """Resolve a `module:Class.name` string to its class or module and the attribute name."""
     module, _, path = name.partition(":")
     owner, _, attribute = path.rpartition(".")
     return resolve_name(f"{module}:{owner}"), attribute
@@ -400,16 +446,22 @@ def _exists(name: str, prefix: str = Feature.prefix) -> bool:
     name = prefix + name
     module, _, attribute = name.partition("#")
     try:
-        return attribute in _names_in(module) if attribute else hasattr(*_locate(name))
+        if attribute:
+            return attribute in _names_in(module)
+        return hasattr(*_locate(name))
     except (AttributeError, ImportError):
         return False
 
 
 @cache
 def _names_in(module: str) -> frozenset[str]:
-    """Return the names in a module's code. Its loader has that as it was before anyone's patches."""
+    """Return all attribute and global names that appear in a module's bytecode.
+
+    The bytecode is obtained from the module's loader, so it is not affected by monkey patches.
+    """
     spec: Any = find_spec(module)
-    codes = [spec.loader.get_code(spec.name)]
-    for code in codes:
-        codes.extend(each for each in code.co_consts if isinstance(each, CodeType))
-    return frozenset(name for code in codes for name in code.co_names)
+    code_objects = [spec.loader.get_code(spec.name)]
+    # The list grows during iteration so that nested functions and classes are visited too.
+    for code in code_objects:
+        code_objects.extend(const for const in code.co_consts if isinstance(const, CodeType))
+    return frozenset(name for code in code_objects for name in code.co_names)

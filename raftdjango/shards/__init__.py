@@ -1,4 +1,4 @@
-"""Spreads the models of some apps over several replicated databases, by a key such as a tenant."""
+"""Distribute the rows of selected apps across several replicated databases by shard key."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ __all__ = [
     "shard_databases",
 ]
 
-_MODULES = {
+_LAZY_IMPORTS = {
     "AdminShardMiddleware": "admin_middleware",
     "NoShardChosen": "current",
     "current_shard": "current",
@@ -38,7 +38,7 @@ _MODULES = {
 
 
 def __getattr__(name: str) -> Any:
-    """Import the other public names lazily, since the project's settings import this package."""
-    if name not in _MODULES:
+    """Import public names lazily so that settings modules can safely import this package."""
+    if name not in _LAZY_IMPORTS:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)
+    return getattr(import_module(f"{__name__}.{_LAZY_IMPORTS[name]}"), name)

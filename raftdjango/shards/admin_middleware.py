@@ -1,4 +1,4 @@
-"""`AdminShardMiddleware`: lets staff choose the key for which they work in the admin."""
+"""Middleware that lets staff users select a shard key in the admin."""
 
 from __future__ import annotations
 
@@ -22,61 +22,73 @@ if TYPE_CHECKING:
 
     from django.http import HttpRequest, HttpResponse
 
-CHOICE = "_shard_key"
-"""The name of the form's field, and of the session's entry."""
+SELECTION_KEY = "_shard_key"
+"""Name of both the form field and the session entry that hold the selected shard key."""
 
 
 class AdminShardMiddleware(ShardMiddleware):
-    """Adds a menu of keys to the admin's pages. `request.shard_key` is the key that holds."""
+    """Middleware that adds a shard key menu to admin pages.
+
+    The shard key that is in effect for a request is available as `request.shard_key`.
+    """
 
     def get_choices(self, request: HttpRequest) -> Mapping[Any, object]:
-        """Return the keys among which this member of staff may choose, each with its label."""
+        """Return a mapping of the shard keys that this staff user may select to their labels."""
         raise NotImplementedError(
-            "Give your subclass of AdminShardMiddleware a method get_choices(request)."
+            "Subclasses of AdminShardMiddleware must provide a get_choices(request) method."
         )
 
-    def _key_of(self, request: Any) -> str | int | UUID | None:
-        # Each request asks anew, so that a choice ends with the right to it.
-        is_in_admin = _is_of_staff_in_admin(request)
-        choices = self.get_choices(request) if is_in_admin else {}
-        chosen = request.session.get(CHOICE) if is_in_admin else None
-        key = next((each for each in choices if str(each) == chosen), None)
-        request._shard_choice_has_ended = chosen is not None and key is None
-        request._shard_choices = {str(each): label for each, label in choices.items()}
+    def _resolve_key(self, request: Any) -> str | int | UUID | None:
+        choices: Mapping[Any, object] = {}
+        selection = None
+        if _is_staff_admin_request(request):
+            # Fetch the choices on every request so that a selection stops applying as soon as the
+            # user loses access to that shard key.
+            choices = self.get_choices(request)
+            selection = request.session.get(SELECTION_KEY)
+        key = next((choice for choice in choices if str(choice) == selection), None)
+        request._shard_selection_revoked = selection is not None and key is None
+        request._shard_choices = {str(choice): label for choice, label in choices.items()}
         request.shard_key = self.get_key(request) if key is None else key
         return request.shard_key  # type: ignore[no-any-return]
 
     def process_view(self, request: HttpRequest, *view: Any) -> HttpResponse | None:
-        """Answer the menu's form, which is sent to the page that shows it, or end a choice."""
-        if _choices(request) and request.method == "POST" and CHOICE in request.POST:
-            return _choose(request)
-        if getattr(request, "_shard_choice_has_ended", False):
-            return _end_choice(request)
+        """Handle a submission of the menu form, or clear a selection that is no longer allowed.
+
+        The form has no URL of its own. It is posted to whichever admin page displays it.
+        """
+        if _choices(request) and request.method == "POST" and SELECTION_KEY in request.POST:
+            return _select_key(request)
+        if getattr(request, "_shard_selection_revoked", False):
+            return _clear_selection(request)
         return None
 
     def process_template_response(self, request: HttpRequest, response: Any) -> Any:
-        """Put the menu into the header of a page."""
+        """Add the shard key menu to the page header."""
         if choices := _choices(request):
-            page = response.resolve_template(response.template_name)
-            menu = {"page": page, "choices": choices.items(), "key": str(request.shard_key)}  # type: ignore[attr-defined]
+            menu = {
+                "page": response.resolve_template(response.template_name),
+                "choices": choices.items(),
+                "key": str(request.shard_key),  # type: ignore[attr-defined]
+            }
             response.context_data = {**(response.context_data or {}), "shard_menu": menu}
             response.template_name = "raftdjango_shards/menu.html"
         return response
 
     def process_exception(self, request: HttpRequest, exception: Exception) -> Any:
-        """Ask for a choice in place of a page that needs one."""
+        """Prompt the user to select a shard key if the view raised `NoShardChosen`."""
         if not (isinstance(exception, NoShardChosen) and _choices(request)):
             return None
-        context = {"title": gettext("Choose a tenant above to see this page")}
-        page = TemplateResponse(request, "admin/base_site.html", context, status=409)
-        return self.process_template_response(request, page).render()
+        context = {"title": gettext("Choose a tenant above to view this page")}
+        response = TemplateResponse(request, "admin/base_site.html", context, status=409)
+        return self.process_template_response(request, response).render()
 
 
 def _choices(request: HttpRequest) -> dict[str, object]:
     return getattr(request, "_shard_choices", {})
 
 
-def _is_of_staff_in_admin(request: Any) -> bool:
+def _is_staff_admin_request(request: Any) -> bool:
     try:
         match = resolve(request.path_info, getattr(request, "urlconf", None))
     except Resolver404:
@@ -85,23 +97,27 @@ def _is_of_staff_in_admin(request: Any) -> bool:
 
 
 @csrf_protect
-def _end_choice(request: Any) -> HttpResponse:
-    # A form that was opened for the chosen key would be saved for that of `get_key()`.
+def _clear_selection(request: Any) -> HttpResponse:
+    # Reject form submissions. The form was opened for the previously selected shard key, but its
+    # data would be saved under the key returned by `get_key()`.
     if request.method == "POST":
-        raise PermissionDenied("You may no longer work for the tenant of this form.")
-    del request.session[CHOICE]
+        raise PermissionDenied("You no longer have access to the tenant that this form belongs to.")
+    del request.session[SELECTION_KEY]
     rotate_token(request)
     return HttpResponseRedirect(escape_leading_slashes(request.get_full_path()))
 
 
 @csrf_protect
-def _choose(request: Any) -> HttpResponse:
-    if (key := request.POST[CHOICE]) not in _choices(request):
+def _select_key(request: Any) -> HttpResponse:
+    key = request.POST[SELECTION_KEY]
+    if key not in _choices(request):
         raise PermissionDenied
-    request.session[CHOICE] = key
-    # A form that is still open in another tab would be saved for the wrong key. Now it is refused.
+    request.session[SELECTION_KEY] = key
+    # Rotate the CSRF token to invalidate forms that are still open in other tabs. Otherwise, their
+    # data would be saved under the wrong shard key.
     rotate_token(request)
     match = request.resolver_match
-    if "object_id" in match.kwargs and request.shard_key is not None:  # It is the former key's.
+    if "object_id" in match.kwargs and request.shard_key is not None:
+        # The object on this page belongs to the previous shard key, so go to the admin index.
         return HttpResponseRedirect(reverse(f"{match.namespace}:index"))
     return HttpResponseRedirect(escape_leading_slashes(request.get_full_path()))

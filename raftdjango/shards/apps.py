@@ -1,4 +1,4 @@
-"""Configures the Django app that has the table of keys."""
+"""App configuration for `raftdjango.shards`, which provides the shard key table."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ class ShardsConfig(AppConfig):
     label = "raftdjango_shards"
 
     def ready(self) -> None:
-        with suppress(ImportError):  # A system check names the class that Django lacks.
+        # If Django does not provide the lookups' base classes, a system check reports the problem.
+        with suppress(ImportError):
             from raftdjango.shards.lookups import register_lookups
 
             register_lookups()

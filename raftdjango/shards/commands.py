@@ -1,4 +1,4 @@
-"""Has Django's commands for one database say which of the site's data they leave out."""
+"""Shard support for Django management commands that operate on a single database."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from django.core.management.base import BaseCommand
 from django.db import DEFAULT_DB_ALIAS
 
 from raftdjango.conf import is_shard
-from raftdjango.shards.current import inside
+from raftdjango.shards.current import using_shard
 from raftdjango.shards.databases import all_shards, sharded_apps
 
 if TYPE_CHECKING:
@@ -17,31 +17,41 @@ if TYPE_CHECKING:
 
 
 class OneDatabaseCommand(BaseCommand):
-    """Comes before one of Django's commands with `--database`. For a shard, it runs inside that."""
+    """Mixin for Django commands that have a `--database` option.
 
-    for_shards = ""
-    """How to cover the shards, for a command that leaves them out unless it names one."""
-    is_named = True
-    """Whether `--database` was given. Who names a database expects no other."""
+    If the database is a shard, it becomes the current shard while the command runs. If no database
+    is specified, the command can warn that the shards were skipped. List this mixin before Django's
+    command in the base classes.
+    """
+
+    shards_hint = ""
+    """Instructions for running the command on the shards. If empty, no warning is printed."""
+    has_database_option = True
+    """Whether `--database` was given, in which case the user expects other databases to be skipped.
+    """
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """Add Django's arguments, and tell a missing `--database` from `default`."""
+        """Default `--database` to None so that an explicit `--database default` can be detected."""
         super().add_arguments(parser)
-        # An app's subclass may have chosen another default.
+        # Keep the default if another app's subclass has changed it.
         if parser.get_default("database") == DEFAULT_DB_ALIAS:
             parser.set_defaults(database=None)
 
     def execute(self, *args: Any, **options: Any) -> Any:
-        """Run the command."""
-        self.is_named = options.get("database") is not None
-        alias = options["database"] = options.get("database") or DEFAULT_DB_ALIAS
-        with inside(alias) if is_shard(alias) else nullcontext():
+        """Run the command on the selected database, and warn if the shards were skipped."""
+        self.has_database_option = options.get("database") is not None
+        alias = options.get("database") or DEFAULT_DB_ALIAS
+        options["database"] = alias
+        with using_shard(alias) if is_shard(alias) else nullcontext():
             output = super().execute(*args, **options)
-        if self.for_shards and all_shards() and not self.is_named:
+        if self.shards_hint and all_shards() and not self.has_database_option:
             labels = ", ".join(sharded_apps())
-            self.note(f"This leaves out the shards, which hold {labels}. {self.for_shards}")
+            self.warn(
+                f"This command skipped the shards, which hold the data for {labels}. "
+                f"{self.shards_hint}"
+            )
         return output
 
-    def note(self, text: str) -> None:
-        """Write to stderr at any verbosity, since the output may go to a file or a pipe."""
+    def warn(self, text: str) -> None:
+        """Print a warning regardless of verbosity. Use stderr because stdout may be redirected."""
         self.stderr.write(text, self.style.WARNING)

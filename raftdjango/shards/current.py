@@ -1,7 +1,8 @@
-"""Tracks the current shard.
+"""Track the current shard.
 
-A context variable holds it, so it follows the code into the threads and tasks of asgiref and
-asyncio. A generator has no context of its own, so a block that yields stays open for its caller.
+The current shard is stored in a context variable, so it propagates to asyncio tasks and to threads
+that asgiref runs code in. Generators do not have their own context. If a generator yields inside a
+`with shard(...)` block, that shard therefore remains current in the calling code.
 """
 
 from __future__ import annotations
@@ -18,67 +19,82 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 
-class _Choice(NamedTuple):
+class _Selection(NamedTuple):
     owner: object
     alias: str | None
 
 
-_entered: ContextVar[tuple[_Choice, ...]] = ContextVar("raftdjango_shards", default=())
-"""Who has chosen which shard, the innermost last."""
+_selections: ContextVar[tuple[_Selection, ...]] = ContextVar("raftdjango_shards", default=())
+"""Stack of active shard selections. The last item determines the current shard."""
 
 
 class NoShardChosen(RuntimeError):
-    """Code needs the current shard, and there is none."""
+    """Raised when an operation requires a current shard but no shard has been chosen."""
 
 
-def chosen() -> str | None:
-    """Return the alias of the current shard, or None."""
-    entered = _entered.get()
-    return entered[-1].alias if entered else None
+def chosen_shard() -> str | None:
+    """Return the alias of the current shard, or None if no shard has been chosen."""
+    selections = _selections.get()
+    return selections[-1].alias if selections else None
 
 
 def current_shard() -> str:
-    """Return the alias of the current shard, or raise `NoShardChosen`."""
-    return required("current_shard() was called")
+    """Return the alias of the current shard. Raise `NoShardChosen` if there is none."""
+    return require_shard("current_shard()")
 
 
-def required(reason: str) -> str:
-    """Return the alias of the current shard. `why` begins the error if there is none."""
-    if (alias := chosen()) is None:
+def require_shard(required_by: str) -> str:
+    """Return the alias of the current shard. Raise `NoShardChosen` if there is none.
+
+    `required_by` is the name of the function or model that the error message refers to.
+    """
+    alias = chosen_shard()
+    if alias is None:
         raise NoShardChosen(
-            f"{reason}, but no shard is chosen. Put the code inside `with shard(key):`, have a "
-            "ShardMiddleware choose one for the request, or name one with .using(alias)."
+            f"{required_by} requires a shard, but no shard is chosen. Wrap the code in "
+            "`with shard(key):`, use a ShardMiddleware to choose a shard for each request, or "
+            "specify the shard with .using(alias)."
         )
-    return known(alias)
+    return ensure_configured(alias)
 
 
-def known(alias: str) -> str:
-    """Return a shard's alias, which another machine may have chosen, if this one has that shard."""
+def ensure_configured(alias: str) -> str:
+    """Return `alias`, or raise `ImproperlyConfigured` if it is not a shard in `DATABASES`.
+
+    The alias may have been chosen by another machine that is configured with more shards.
+    """
     if not is_shard(alias):
         raise ImproperlyConfigured(
-            f"The data is in the shard {alias!r}, which this process's DATABASES lacks. Give "
-            "shard_databases() the same count as on the other machines, and restart the raftnode "
-            "and this process. The count can only grow."
+            f"The data is in shard {alias!r}, which is missing from this process's DATABASES "
+            "setting. Pass the same count to shard_databases() as on the other machines, then "
+            "restart the raftnode and this process. The number of shards can never be reduced."
         )
     return alias
 
 
 def enter(alias: str | None, owner: object) -> None:
-    """Make a shard, or none, the current one until `leave(owner)`."""
-    _entered.set((*_entered.get(), _Choice(owner, alias)))
+    """Set the current shard until `leave(owner)` is called. Pass None to select no shard."""
+    _selections.set((*_selections.get(), _Selection(owner, alias)))
 
 
 def leave(owner: object) -> None:
-    """Take back this owner's innermost choice. A generator's need not be the innermost of all."""
-    entered = _entered.get()
-    if places := [n for n, each in enumerate(entered) if each.owner is owner]:
-        _entered.set(entered[: places[-1]] + entered[places[-1] + 1 :])
+    """Remove the most recent shard selection made by `owner`.
+
+    The selection is not necessarily at the top of the stack, because a generator can exit its
+    `with` block after the calling code has entered another block.
+    """
+    selections = _selections.get()
+    indexes = [index for index, selection in enumerate(selections) if selection.owner is owner]
+    if indexes:
+        last_index = indexes[-1]
+        _selections.set(selections[:last_index] + selections[last_index + 1 :])
 
 
 @contextmanager
-def inside(alias: str | None) -> Iterator[None]:
-    """Make a shard, or none, the current one for a block."""
-    enter(alias, owner := object())
+def using_shard(alias: str | None) -> Iterator[None]:
+    """Set the current shard for the duration of a `with` block. Pass None to select no shard."""
+    owner = object()
+    enter(alias, owner)
     try:
         yield
     finally:

@@ -1,4 +1,4 @@
-"""Writes the shards' entries of `DATABASES`, and reads them back."""
+"""Generate and inspect the `DATABASES` entries for shards."""
 
 from __future__ import annotations
 
@@ -17,48 +17,60 @@ if TYPE_CHECKING:
     from django.db.models import Model
 
 KEYS_ALIAS = "shard_keys"
-"""The database that records each key's shard.
+"""Alias of the database that maps shard keys to shards.
 
-It is one of its own, so that no rollback or restore of the project's data takes a record back.
+A separate database is used so that rolling back or restoring the project's data cannot undo the
+assignment of a key to a shard.
 """
-KEYS_TABLE = "raft_shard_key"  # The prefix "raftdjango_" is for system tables.
+KEYS_TABLE = "raft_shard_key"  # The prefix "raftdjango_" is reserved for system tables.
 
 
 def shard_databases(
     count: int, folder: str | Path, *, apps: Iterable[str], **settings: Any
 ) -> dict[str, dict[str, Any]]:
-    """Return the entries of `DATABASES` for `count` shards of these apps, and for their keys."""
+    """Return `DATABASES` entries for `count` shards and for the shard key database."""
     if not isinstance(count, int) or count < 1:
-        raise ImproperlyConfigured(f"shard_databases() needs a count of 1 or more, not {count!r}.")
-    if isinstance(apps, str) or not (labels := tuple(apps)):
-        raise ImproperlyConfigured('shard_databases() needs app labels, as in apps=["shop"].')
+        raise ImproperlyConfigured(
+            f"The count argument of shard_databases() must be a positive integer, not {count!r}."
+        )
+    labels = () if isinstance(apps, str) else tuple(apps)
+    if not labels:
+        raise ImproperlyConfigured(
+            "The apps argument of shard_databases() must be a non-empty list of app labels, such "
+            'as ["shop"].'
+        )
 
     def database(alias: str) -> dict[str, Any]:
         return {"ENGINE": ENGINE, **deepcopy(settings), "NAME": Path(folder) / f"{alias}.sqlite3"}
 
-    shards = {f"shard_{n}": database(f"shard_{n}") | {SHARDED_APPS: labels} for n in range(count)}
+    aliases = [f"shard_{number}" for number in range(count)]
+    shards = {alias: database(alias) | {SHARDED_APPS: labels} for alias in aliases}
     return {KEYS_ALIAS: database(KEYS_ALIAS), **shards}
 
 
 def all_shards() -> list[str]:
-    """Return the aliases of the shards in this machine's settings."""
+    """Return the aliases of all shards that are configured on this machine."""
     return list(filter(is_shard, django_settings.DATABASES))
 
 
 def sharded_apps() -> tuple[str, ...]:
-    """Return the labels of the apps whose models are in the shards."""
+    """Return the labels of the apps whose models are stored in the shards."""
     databases: Any = django_settings.DATABASES
-    return next((each[SHARDED_APPS] for each in databases.values() if SHARDED_APPS in each), ())
+    for config in databases.values():
+        if SHARDED_APPS in config:
+            labels: tuple[str, ...] = config[SHARDED_APPS]
+            return labels
+    return ()
 
 
 def is_sharded(model: type[Model]) -> bool:
-    """Return whether a model's rows are in the shards. A proxy goes with its concrete model."""
-    # The model of Django's database cache has only a part of the usual options.
+    """Return whether a model is sharded. A proxy model is sharded if its concrete model is."""
+    # The stand-in model that Django's database cache passes to routers has no `concrete_model`.
     concrete = getattr(model._meta, "concrete_model", None) or model
     return concrete._meta.app_label in sharded_apps()
 
 
-def crosses(field: Any) -> bool:
-    """Return whether a field or a reverse relation links a sharded model and one that is not."""
-    other = field.related_model
-    return isinstance(other, type) and is_sharded(field.model) != is_sharded(other)
+def crosses_shard_boundary(field: Any) -> bool:
+    """Return whether a field or reverse relation links a sharded model to an unsharded model."""
+    related_model = field.related_model
+    return isinstance(related_model, type) and is_sharded(field.model) != is_sharded(related_model)

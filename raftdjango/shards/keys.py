@@ -1,7 +1,9 @@
-"""`shard()`: finds the shard of a key, and gives a new key one.
+"""Look up the shard for a shard key, and assign new keys to shards.
 
-A record never changes, so one that this machine has is right however far the machine lags. That a
-key has none is only believed of the cluster: the primary key lets one of several inserts win.
+An assignment never changes once it has been recorded, so a row found by a local read is correct no
+matter how far this machine lags behind. A missing row proves nothing, so it is confirmed with a
+linearizable read before the key is assigned. If several processes assign the same key concurrently,
+the primary key constraint ensures that only one insert succeeds.
 """
 
 from __future__ import annotations
@@ -21,31 +23,32 @@ from raftdjango.consistency import linearizable, local
 from raftdjango.exceptions import ClusterUnavailable, TransactionConflict
 from raftdjango.shards import current
 from raftdjango.shards.databases import KEYS_ALIAS, KEYS_TABLE, all_shards, is_sharded, sharded_apps
-from raftdjango.shards.router import LABEL, ShardRouter
+from raftdjango.shards.router import APP_LABEL, ShardRouter
 
 KEY_LENGTH_MAX = 255
-SET_UP = (
-    'Shards need shard_databases() in DATABASES, "raftdjango.shards" in INSTALLED_APPS, and '
-    '"raftdjango.shards.ShardRouter" first in DATABASE_ROUTERS.'
+SETUP_HINT = (
+    'To use shards, add the result of shard_databases() to DATABASES, add "raftdjango.shards" to '
+    'INSTALLED_APPS, and list "raftdjango.shards.ShardRouter" first in DATABASE_ROUTERS.'
 )
 
 
 class UnknownShardKey(LookupError):
-    """The key has no shard, and was not to get one."""
+    """Raised by `shard(key, create=False)` if the key has not been assigned to a shard."""
 
 
-class shard:  # noqa: N801 - named like the other context managers
-    """Makes a key's shard the current one inside `with` or `async with`, and gives its alias.
+class shard:  # noqa: N801 - Context managers are conventionally named in lowercase.
+    """Context manager that makes a key's shard the current shard and returns its alias.
 
-    A new key gets a shard. With `create=False` it raises `UnknownShardKey` instead.
+    It supports both `with` and `async with`. An unknown key is assigned to a shard, unless `create`
+    is false, in which case `UnknownShardKey` is raised.
     """
 
     def __init__(self, key: str | int | UUID, *, create: bool = True) -> None:
-        self._key = _as_text(key)
+        self._key = _normalize_key(key)
         self._create = create
 
     def __enter__(self) -> str:
-        alias = _find(self._key, create=self._create)
+        alias = _resolve_shard(self._key, create=self._create)
         current.enter(alias, self)
         return alias
 
@@ -53,7 +56,7 @@ class shard:  # noqa: N801 - named like the other context managers
         current.leave(self)
 
     async def __aenter__(self) -> str:
-        alias = await sync_to_async(_find)(self._key, create=self._create)
+        alias = await sync_to_async(_resolve_shard)(self._key, create=self._create)
         current.enter(alias, self)
         return alias
 
@@ -62,79 +65,99 @@ class shard:  # noqa: N801 - named like the other context managers
 
 
 def is_set_up() -> bool:
-    """Return whether the settings have all that shards need."""
+    """Return whether the shard key database, the shards app and the router are all configured."""
     return (
         KEYS_ALIAS in connections
-        and LABEL in apps.app_configs
-        and any(isinstance(first, ShardRouter) for first in router.routers[:1])
+        and APP_LABEL in apps.app_configs
+        and bool(router.routers)
+        and isinstance(router.routers[0], ShardRouter)
     )
 
 
-def _as_text(key: object) -> str:
-    """Return the text that is recorded, so that a key is the same from a URL and from a row."""
+def _normalize_key(key: object) -> str:
+    """Convert a shard key to its stored string form, so that `42` and `"42"` are the same key."""
     if isinstance(key, bool) or not isinstance(key, str | int | UUID):
         raise TypeError(
-            f"A shard's key is a str, an int or a UUID, such as tenant.pk, and not {key!r}."
+            f"A shard key must be a str, int or UUID (for example, tenant.pk), not {key!r}."
         )
-    # `str()` of an enumeration's member may be its name.
+    # Use the value of an enum member because `str()` may return the member's name.
     text = str(key.value if isinstance(key, Enum) else key)
     if not 0 < len(text) <= KEY_LENGTH_MAX:
-        raise ValueError(f"A shard's key has 1 to {KEY_LENGTH_MAX} characters, not {len(text):,}.")
+        raise ValueError(
+            f"A shard key must be 1 to {KEY_LENGTH_MAX} characters long (got {len(text):,})."
+        )
     return text
 
 
-def _records() -> QuerySet[Any]:
-    # The checks import this module also where the app is not installed.
-    return QuerySet(apps.get_model(LABEL, "ShardKey"), using=KEYS_ALIAS)
+def _assignments() -> QuerySet[Any]:
+    # Look up the model lazily because the system checks import this module even if the shards app
+    # is not installed.
+    return QuerySet(apps.get_model(APP_LABEL, "ShardKey"), using=KEYS_ALIAS)
 
 
-def _recorded(key: str) -> str | None:
-    # Every request asks this, and the ORM would take longer than the query.
+def _assigned_shard(key: str) -> str | None:
+    # Use raw SQL because this runs on every request, and the ORM's overhead would exceed the cost
+    # of the query itself.
+    sql = f'SELECT "database" FROM {KEYS_TABLE} WHERE "key" = %s'  # noqa: S608
     with connections[KEYS_ALIAS].cursor() as cursor:
-        cursor.execute(f'SELECT "database" FROM {KEYS_TABLE} WHERE "key" = %s', [key])  # noqa: S608
-        return next((str(alias) for (alias,) in cursor.fetchall()), None)
+        cursor.execute(sql, [key])
+        rows = cursor.fetchall()
+        return str(rows[0][0]) if rows else None
 
 
-def _find(key: str, *, create: bool) -> str:
+def _resolve_shard(key: str, *, create: bool) -> str:
+    """Return the alias of a key's shard, assigning the key first if necessary and allowed."""
     if not is_set_up():
-        raise ImproperlyConfigured(SET_UP)
+        raise ImproperlyConfigured(SETUP_HINT)
     blocks = connections[KEYS_ALIAS].atomic_blocks
     if any(not getattr(block, "_from_testcase", False) for block in blocks):
         raise transaction.TransactionManagementError(
-            f"shard() was entered inside an atomic() block of {KEYS_ALIAS!r}, whose rollback "
-            "would take a key's shard back. Enter it outside of that block."
+            f"shard() cannot be used inside an atomic() block on database {KEYS_ALIAS!r} because "
+            "a rollback could undo the key's shard assignment. Enter shard() outside the block."
         )
     with local(KEYS_ALIAS):
-        alias = _recorded(key)
+        alias = _assigned_shard(key)
     while alias is None:
         with linearizable(KEYS_ALIAS):
-            alias = _recorded(key)
+            alias = _assigned_shard(key)
         if alias is None:
             if not create:
-                raise UnknownShardKey(f"The key {key!r} has no shard yet.")
-            with suppress(IntegrityError, TransactionConflict):  # Another process came first.
-                alias = _records().create(key=key, database=_emptiest()).database
-    return current.known(alias)
+                raise UnknownShardKey(f"The shard key {key!r} has not been assigned to a shard.")
+            # If another process assigns the key first, the next iteration reads its assignment.
+            with suppress(IntegrityError, TransactionConflict):
+                alias = _assignments().create(key=key, database=_least_used_shard()).database
+    return current.ensure_configured(alias)
 
 
-def _emptiest() -> str:
-    """Return the shard with the fewest keys, of those that `migrate` has reached."""
-    counts = dict(_records().values_list("database").annotate(Count("key")))
+def _least_used_shard() -> str:
+    """Return the alias of the migrated shard that has the fewest keys."""
+    key_counts = dict(_assignments().values_list("database").annotate(Count("key")))
     tables = {model._meta.db_table for model in apps.get_models() if is_sharded(model)}
-    for alias in sorted(all_shards(), key=lambda alias: counts.get(alias, 0)):
-        # While the count grows, a new shard may not be served yet.
+    for alias in sorted(all_shards(), key=lambda alias: key_counts.get(alias, 0)):
+        # Skip unavailable shards. The raftnode may not be serving a newly added shard yet.
         with suppress(ClusterUnavailable), local(alias):
             has_tables = tables.intersection(connections[alias].introspection.table_names())
-            if has_tables and (alias in counts or not _is_half_migrated(alias)):
+            if has_tables and (alias in key_counts or not _is_partially_migrated(alias)):
                 return alias
-    raise ImproperlyConfigured("No shard is migrated on this machine yet. Run: manage.py migrate")
+    raise ImproperlyConfigured(
+        "No shard has been migrated on this machine yet. Run: manage.py migrate"
+    )
 
 
-def _is_half_migrated(alias: str) -> bool:
-    """A new shard runs all old data migrations, which must not meet today's rows."""
-    from django.db.migrations.executor import MigrationExecutor  # It is slow to import.
+def _is_partially_migrated(alias: str) -> bool:
+    """Return whether a shard has applied some migrations but still has others pending.
+
+    A new shard must not receive keys until it is fully migrated. Otherwise, old data migrations
+    would run against rows written by the current code.
+    """
+    from django.db.migrations.executor import MigrationExecutor  # This import is slow.
 
     executor = MigrationExecutor(connections[alias])
-    last = [each for each in executor.loader.graph.leaf_nodes() if each[0] in sharded_apps()]
-    # Tests may make the tables without migrations.
-    return bool(executor.loader.applied_migrations and executor.migration_plan(last))
+    targets = [
+        (app_label, name)
+        for app_label, name in executor.loader.graph.leaf_nodes()
+        if app_label in sharded_apps()
+    ]
+    # A shard with no applied migrations counts as ready because tests may create its tables
+    # without running migrations.
+    return bool(executor.loader.applied_migrations and executor.migration_plan(targets))

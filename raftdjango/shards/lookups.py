@@ -1,7 +1,8 @@
-"""Makes `filter(order=order)` refuse an object of another shard.
+"""Lookups that reject objects from another shard in filters such as `filter(order=order)`.
 
-Django keeps only the object's key when it builds a lookup, and knows the database only when it
-compiles one. These lookups remember the shard in between.
+Django reduces a model instance to its key when it builds a lookup, but the query's database is not
+known until the lookup is compiled. These lookups record each instance's shard when they are built
+so that it can be checked at compile time.
 """
 
 from __future__ import annotations
@@ -15,31 +16,32 @@ from raftdjango.backends.sqlite3.shard_limits import check_same_shard, shards_of
 from raftdjango.shards.databases import is_sharded
 
 
-class _InOneShard:
-    _homes: dict[str, str]
+class _SameShardMixin:
+    _labels_by_shard: dict[str, str]
+    """Maps the shard of each instance in the lookup to a model label for the error message."""
 
     def as_sql(self, compiler: Any, connection: Any) -> Any:
-        check_same_shard(self._homes, connection.alias)
+        check_same_shard(self._labels_by_shard, connection.alias)
         return super().as_sql(compiler, connection)  # type: ignore[misc]
 
 
-class ShardExact(_InOneShard, RelatedExact):
+class ShardExact(_SameShardMixin, RelatedExact):
     def get_prep_lookup(self) -> Any:
-        self._homes = shards_of_objects([self.rhs])
+        self._labels_by_shard = shards_of_objects([self.rhs])
         return super().get_prep_lookup()
 
 
-class ShardIn(_InOneShard, RelatedIn):
+class ShardIn(_SameShardMixin, RelatedIn):
     def get_prep_lookup(self) -> Any:
-        self._homes = {}
+        self._labels_by_shard = {}
         if self.rhs_is_direct_value():
             self.rhs = list(self.rhs)
-            self._homes = shards_of_objects(self.rhs)
+            self._labels_by_shard = shards_of_objects(self.rhs)
         return super().get_prep_lookup()
 
 
 def register_lookups() -> None:
-    """Give these lookups to the relations of sharded models. They serve both directions."""
+    """Register the lookups on sharded models' relation fields. This covers reverse queries too."""
     for model in filter(is_sharded, apps.get_models(include_auto_created=True)):
         for field in model._meta.local_fields:
             if field.get_lookup("exact") is RelatedExact:

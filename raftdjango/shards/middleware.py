@@ -1,4 +1,4 @@
-"""`ShardMiddleware`: chooses the shard for a whole request."""
+"""Middleware that selects the current shard for each request."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from asgiref.sync import sync_to_async
 
 from raftdjango.middleware.base import Middleware
-from raftdjango.shards.current import inside
+from raftdjango.shards.current import using_shard
 from raftdjango.shards.keys import shard
 
 if TYPE_CHECKING:
@@ -17,30 +17,39 @@ if TYPE_CHECKING:
 
 
 class ShardMiddleware(Middleware):
-    """Runs each request inside `shard(key)`. A subclass says how a request names its key."""
+    """Middleware that runs each request inside `shard(key)`.
+
+    Subclasses must implement `get_key()` to determine the request's shard key.
+    """
 
     def get_key(self, request: HttpRequest) -> str | int | UUID | None:
-        """Return the request's key, or None if it has none. This may query, also under ASGI."""
+        """Return the request's shard key, or None if the request does not need a shard.
+
+        This method may query the database, even under ASGI.
+        """
         raise NotImplementedError(
-            "Put a subclass of ShardMiddleware into MIDDLEWARE, with a method get_key(request)."
+            "ShardMiddleware cannot be used directly. Create a subclass that provides a "
+            "get_key(request) method, and add the subclass to MIDDLEWARE."
         )
 
-    def _key_of(self, request: HttpRequest) -> str | int | UUID | None:
+    def _resolve_key(self, request: HttpRequest) -> str | int | UUID | None:
         return self.get_key(request)
 
     def __call__(self, request: HttpRequest) -> Any:
-        """Get the response inside the shard of the request's key."""
+        """Process the request with its key's shard as the current shard."""
         if self._async:
             return self._call_async(request)
-        if (key := self._key_of(request)) is None:
-            with inside(None):  # An earlier request's generator may have left one in this thread.
+        if (key := self._resolve_key(request)) is None:
+            # An unfinished generator from an earlier request may have left a shard selected in
+            # this thread, so clear the selection explicitly.
+            with using_shard(None):
                 return self.get_response(request)
         with shard(key):
             return self.get_response(request)
 
     async def _call_async(self, request: HttpRequest) -> Any:
-        if (key := await sync_to_async(self._key_of)(request)) is None:
-            with inside(None):
+        if (key := await sync_to_async(self._resolve_key)(request)) is None:
+            with using_shard(None):
                 return await self.get_response(request)
         async with shard(key):
             return await self.get_response(request)

@@ -1,4 +1,4 @@
-"""The table that records each key's shard."""
+"""The model that maps shard keys to shards."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from raftdjango.system_tables.internal_models import InternalModel
 
 
 class ShardKey(InternalModel):
-    """A key and the alias of its shard. Rows are only ever added."""
+    """The assignment of a shard key to a shard. Rows are never updated or deleted."""
 
     key = models.CharField(max_length=255, primary_key=True)
     database = models.CharField(max_length=100, db_index=True)

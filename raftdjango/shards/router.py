@@ -1,4 +1,4 @@
-"""`ShardRouter`: sends the models of sharded apps to the current shard, and no others."""
+"""Database router for sharded apps."""
 
 from __future__ import annotations
 
@@ -16,31 +16,42 @@ if TYPE_CHECKING:
 
     from django.db.models import Model
 
-LABEL = "raftdjango_shards"
+APP_LABEL = "raftdjango_shards"
 OUTBOX_LABEL = "raftdjango_celery"
-"""Each shard has an outbox too, so that a task commits together with the shard's transaction."""
+"""Label of the app that provides the Celery outbox.
+
+Each shard has its own outbox so that tasks can be committed atomically with the shard's data.
+"""
 
 
 class ShardRouter:
-    """Put it first in `DATABASE_ROUTERS`. It leaves the other models to the routers after it."""
+    """Database router that sends the models of sharded apps to the current shard.
+
+    This router must be listed first in `DATABASE_ROUTERS`. Unsharded models are left to the routers
+    that follow it.
+    """
 
     def db_for_read(self, model: type[Model], **hints: Any) -> str | None:
         return _route(model, hints.get("instance"), router.db_for_read)
 
     def db_for_write(self, model: type[Model], **hints: Any) -> str | None:
         alias = _route(model, hints.get("instance"), router.db_for_write)
-        # `Line.objects.create(order=order)` would write to the current shard, where the order's
-        # primary key is that of another row. Django asks here when it assigns the order.
-        if alias and is_shard(alias) and (chosen := current.chosen()) not in {None, alias}:
-            raise ValueError(
-                f"This {hints['instance']._meta.label} is of {alias!r}, and the current shard is "
-                f"{chosen!r}. Change it, or refer to it, inside the shard() of its own key."
-            )
+        # Reject objects from another shard. Otherwise, `Line.objects.create(order=order)` would
+        # write to the current shard, where the order's primary key does not refer to that order.
+        # Django calls this method when the order is assigned to the foreign key.
+        if alias and is_shard(alias):
+            current_alias = current.chosen_shard()
+            if current_alias not in {None, alias}:
+                raise ValueError(
+                    f"This {hints['instance']._meta.label} belongs to {alias!r}, but the current "
+                    f"shard is {current_alias!r}. To modify or reference the object, use a "
+                    "shard() block for its shard key."
+                )
         return alias
 
     def allow_relation(self, obj1: Model, obj2: Model, **hints: Any) -> bool | None:
-        """Allow relations within a shard, and those between a shard and another database."""
-        sharded = [is_sharded(each._meta.model) for each in (obj1, obj2)]
+        """Allow relations within one shard and between sharded and unsharded models."""
+        sharded = [is_sharded(obj._meta.model) for obj in (obj1, obj2)]
         if all(sharded):
             return obj1._state.db == obj2._state.db
         return True if any(sharded) else None
@@ -48,23 +59,28 @@ class ShardRouter:
     def allow_migrate(
         self, db: str, app_label: str, model_name: str | None = None, **hints: Any
     ) -> bool | None:
-        """Decide by app, which also holds for data migrations and for models that are gone."""
+        """Route migrations by app label, which also covers data migrations and deleted models."""
         if db == ReplicatedRouter.dumped_alias:
             return None
-        if db == KEYS_ALIAS or app_label == LABEL:
-            return db == KEYS_ALIAS and app_label == LABEL
+        if db == KEYS_ALIAS or app_label == APP_LABEL:
+            return db == KEYS_ALIAS and app_label == APP_LABEL
         if is_shard(db):
             return app_label == OUTBOX_LABEL or app_label in sharded_apps()
         return False if app_label in sharded_apps() else None
 
 
 def _route(
-    model: type[Model], instance: Model | None, route_alone: Callable[[type[Model]], str]
+    model: type[Model], instance: Model | None, route_without_hints: Callable[[type[Model]], str]
 ) -> str | None:
-    if model._meta.app_label == LABEL:
+    if model._meta.app_label == APP_LABEL:
         return KEYS_ALIAS
-    home = instance._state.db if instance is not None and is_sharded(instance._meta.model) else None
+    instance_shard = None
+    if instance is not None and is_sharded(instance._meta.model):
+        instance_shard = instance._state.db
     if is_sharded(model):
-        return home or current.required(f"{model._meta.label} is sharded")
-    # Without an answer, Django would look for `order.user` in the order's shard.
-    return route_alone(model) if home else None
+        return instance_shard or current.require_shard(model._meta.label)
+    if instance_shard:
+        # If no router returns a database, Django falls back to the instance's database and would
+        # look for `order.user` in the order's shard. Route again without the instance hint.
+        return route_without_hints(model)
+    return None

@@ -106,8 +106,7 @@ def _parse(sql: str) -> _Change | None:
     return _Change(
         table=table.unquoted,
         assigned_columns=assigned_columns,
-        calls=called
-        - PINNED_FUNCTIONS,  # Pinned functions use the entry's time on every node.
+        calls=called - PINNED_FUNCTIONS,  # Pinned functions use the entry's time on every node.
         count_sql=f"SELECT count(*) FROM (SELECT 1 FROM {table.text} {condition} LIMIT ?)",
         set_parameter_count=sum(token.kind is TokenKind.PARAMETER for token in set_tokens),
     )

@@ -39,7 +39,7 @@ from raftdjango.backends.sqlite3.replication import (
 )
 from raftdjango.backends.sqlite3.reuse import HoldingCursor, Reusable, idle_connections
 from raftdjango.backends.sqlite3.schema import DatabaseSchemaEditor
-from raftdjango.conf import database_folder_problem
+from raftdjango.conf import database_directory_problem
 from raftdjango.sql.classify import Kind, classify
 
 
@@ -94,7 +94,8 @@ class ReplicatedDatabaseWrapperMixin:
             connection = self._connect(conn_params)
         except DriverError as error:
             # SQLite only says that it cannot open the file.
-            missing = database_folder_problem(self.alias, Path(conn_params["database"]).absolute())  # type: ignore[attr-defined]
+            path = Path(conn_params["database"]).absolute()
+            missing = database_directory_problem(self.alias, path)  # type: ignore[attr-defined]
             if missing:
                 raise OperationalError(missing) from error
             raise

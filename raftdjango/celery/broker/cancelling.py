@@ -132,7 +132,7 @@ def _revoke_by_id(app: Celery, using: str, task_ids: Sequence[str]) -> None:
         batch = task_ids[start : start + BATCH_SIZE]
         # Tasks move from the outbox to the queues. Check the outboxes first so that a task that
         # moves in the meantime is not missed.
-        outbox_aliases = {router.db_for_write(Message), current.chosen()}
+        outbox_aliases = {router.db_for_write(Message), current.chosen_shard()}
         for alias in outbox_aliases & set(replicated_aliases()):
             _cancel_in_outbox(app, str(alias), batch)
         _catch_up(using)

@@ -36,11 +36,11 @@ class Command(OneDatabaseCommand, dumpdata.Command):
         options["exclude"] = [*(options.get("exclude") or ()), excluded]
         database = options["database"]
         refuse_if_only_files(database, FOR_FILES)
-        if file_databases() and not (app_labels or self.is_named):
-            self.note(f"This leaves out the uploaded files. {FOR_FILES}")
+        if file_databases() and not (app_labels or self.has_database_option):
+            self.warn(f"This leaves out the uploaded files. {FOR_FILES}")
         wanted = {label.partition(".")[0] for label in app_labels} or set(sharded_apps())
         if wanted.intersection(sharded_apps()).difference(options["exclude"]):
-            self.for_shards = FOR_SHARDS
+            self.shards_hint = FOR_SHARDS
         is_live = database in {DEFAULT_DB_ALIAS, *replicated_aliases()}
         ReplicatedRouter.dumped_alias = "" if is_live else database
         try:

@@ -21,7 +21,7 @@ from raftdjango.conf import is_shard, replicated_aliases
 from raftdjango.consistency import linearizable
 from raftdjango.management.uploaded_files import delete_all, file_databases
 from raftdjango.shards.commands import OneDatabaseCommand
-from raftdjango.shards.current import inside
+from raftdjango.shards.current import using_shard
 from raftdjango.shards.databases import KEYS_ALIAS, all_shards, is_sharded
 
 if TYPE_CHECKING:
@@ -61,9 +61,9 @@ class Command(OneDatabaseCommand, flush.Command):
         elif options.get("reset_sequences", True):
             if alias in WITH_ROWS_IN_SHARDS and _shards_have_rows():
                 options["reset_sequences"] = False
-                self.note(f"The shards keep their rows, {WITH_ROWS_IN_SHARDS[alias]}. {FOR_ALL}")
-            if alias in file_databases() or (file_databases() and not self.is_named):
-                self.note(f"This leaves out the uploaded files. {FOR_ALL}")
+                self.warn(f"The shards keep their rows, {WITH_ROWS_IN_SHARDS[alias]}. {FOR_ALL}")
+            if alias in file_databases() or (file_databases() and not self.has_database_option):
+                self.warn(f"This leaves out the uploaded files. {FOR_ALL}")
             super().handle(**options)
         else:
             # Only `TransactionTestCase` keeps the sequences. A flush that a test calls itself is
@@ -78,7 +78,7 @@ class Command(OneDatabaseCommand, flush.Command):
                 creation.forget_changes()
 
     def _flush_all(self, options: dict[str, Any]) -> None:
-        if self.is_named:
+        if self.has_database_option:
             raise CommandError("Give either --all or --database.")
         # The shards go first, so that an interruption leaves no row without its user or its key.
         aliases = list(dict.fromkeys([*all_shards(), DEFAULT_DB_ALIAS, *replicated_aliases()]))
@@ -86,7 +86,7 @@ class Command(OneDatabaseCommand, flush.Command):
             self.stdout.write("Flush cancelled.")
             return
         for alias in aliases:
-            with linearizable(), inside(alias if is_shard(alias) else None):
+            with linearizable(), using_shard(alias if is_shard(alias) else None):
                 super().handle(**{**options, "database": alias, "interactive": False})
                 delete_all(alias, self.style)
 

@@ -27,8 +27,12 @@ class Command(OneDatabaseCommand, loaddata.Command):
             output = super().handle(*fixture_labels, **options)
         models = getattr(self, "models", ())  # An app's `handle()` may have skipped Django's.
         fields = (field for model in models for field in model._meta.fields)
-        if file_databases() and not self.is_named and any(isinstance(f, FileField) for f in fields):
-            self.note(f"A fixture has only the names of uploaded files. {FOR_FILES}")
+        if (
+            file_databases()
+            and not self.has_database_option
+            and any(isinstance(f, FileField) for f in fields)
+        ):
+            self.warn(f"A fixture has only the names of uploaded files. {FOR_FILES}")
         return output
 
     def save_obj(self, obj: Any) -> bool:
@@ -45,7 +49,7 @@ class Command(OneDatabaseCommand, loaddata.Command):
                 )
         is_excluded = meta.app_config in self.excluded_apps or meta.model in self.excluded_models
         if (is_key or is_sharded(meta.model)) and not is_excluded:
-            self.for_shards = (
+            self.shards_hint = (
                 "The fixture has rows for them. Load keys with --database shard_keys, and other "
                 "rows with the shard of their key, such as: --database shard_0"
             )

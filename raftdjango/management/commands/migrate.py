@@ -19,7 +19,7 @@ from raftdjango.conf import is_shard
 from raftdjango.management.database_migration import DatabaseMigration
 from raftdjango.management.missing_tables import explaining_missing_cache_table
 from raftdjango.ops.health.status import Unreachable, get_status
-from raftdjango.shards.current import inside
+from raftdjango.shards.current import using_shard
 from raftdjango.shards.databases import KEYS_ALIAS, all_shards
 
 if TYPE_CHECKING:
@@ -107,7 +107,7 @@ def _migrate(
     outer = command.database_migration
     command.database_migration = DatabaseMigration(command, handle, args, options)
     try:
-        with inside(alias if is_shard(alias) else None):
+        with using_shard(alias if is_shard(alias) else None):
             return command.database_migration.run()
     finally:
         command.database_migration = outer

@@ -130,5 +130,5 @@ def _url(text: str) -> str:
     from raftdjango.checks.validators import url_problem  # The checks need Django to be set up.
 
     if problem := url_problem(text):
-        raise ArgumentTypeError(f"{text}: {problem}. Write it as http://10.0.0.1:7001")
+        raise ArgumentTypeError(f"{text}: {problem} Use the form http://10.0.0.1:7001.")
     return text.rstrip("/")

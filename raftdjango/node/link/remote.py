@@ -88,7 +88,7 @@ class Caller:
         if free_port := on_demand_port(settings.data_dir):
             host, port = "127.0.0.1", free_port
         host = LOOPBACK_FOR_WILDCARD.get(host, host)
-        scheme = "https" if settings.speaks_tls else "http"
+        scheme = "https" if settings.serves_tls else "http"
         url = f"{scheme}://[{host}]:{port}" if ":" in host else f"{scheme}://{host}:{port}"
         return self.at(name, [url], timeout_s, certified_host=urlsplit(settings.url).hostname)
 

@@ -18,7 +18,7 @@ from django.utils.translation import gettext
 from raftdjango.conf import is_shard
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.missing_rows.migration_effects import Effect, ObservedDatabase, by_hand
-from raftdjango.shards.current import inside
+from raftdjango.shards.current import using_shard
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -94,7 +94,7 @@ def _standing_in(alias: str, path: Path) -> Iterator[ObservedDatabase]:
     live = connections[alias]
     engine = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(path), "OPTIONS": {}}
     stand_in = ObservedDatabase({**live.settings_dict, **engine}, alias)
-    with inside(alias if is_shard(alias) else None), ExitStack() as stack:
+    with using_shard(alias if is_shard(alias) else None), ExitStack() as stack:
         for other in connections.all():
             stack.enter_context(other.execute_wrapper(refuse))
         if apps.is_installed("django.contrib.contenttypes"):

@@ -16,7 +16,7 @@ from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS, router
 from django.utils.translation import gettext
 
-from raftdjango.checks.storages import databases_of_storages
+from raftdjango.checks.storages import storage_databases
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import database_path, group_of, replicated_aliases
 from raftdjango.ops.errors import OperationAborted
@@ -84,7 +84,7 @@ def _possible_tables(alias: str) -> set[str]:
         return {model._meta.db_table for model in models if router.allow_migrate_model(db, model)}
 
     tables = allowed(alias)
-    if alias in databases_of_storages().values():
+    if alias in storage_databases().values():
         # A database for uploads needs no router, so Django would allow every model in it.
         if alias != DEFAULT_DB_ALIAS:
             tables -= allowed(DEFAULT_DB_ALIAS)

@@ -139,7 +139,7 @@ class Add(MemberChange):
             )
         if problem := url_problem(self.options.url):
             raise OperationAborted(
-                gettext("%(url)r is no address of a node: %(problem)s.")
+                gettext("%(url)r is not a valid node address. %(problem)s")
                 % {"url": self.options.url, "problem": problem}
             )
         members = {row["id"]: row["address"] for row in status["members"]}

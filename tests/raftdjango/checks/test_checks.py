@@ -50,9 +50,9 @@ def found(
     with override_settings(RAFTDJANGO=raft, DATABASES=databases):
         messages = [
             *checks.check_settings(),
-            *checks.check_folders(),
+            *checks.check_directories(),
             *checks.check_databases(),
-            *checks.check_contents(),
+            *checks.check_unadopted_files(),
             *checks.check_secret(),
             *(checks.check_deployment() if deploy else []),
         ]
@@ -99,7 +99,7 @@ class TestSettings:
             (
                 {"NODES": PEERS | {"n2": "http://localhost:7001"}, "SECRET": LONG},
                 "W004",
-                "for n2 http://localhost:7001",
+                "for n2 (http://localhost:7001)",
             ),
             ({"DATA_DIR": f"/{LONG}"}, "E012", "DATA_DIR"),
             ({"DATA_DIR": __file__}, "E014", "DATA_DIR"),
@@ -341,7 +341,7 @@ class TestDeployment:
 
             with override_settings(RAFTDJANGO={"NODES": PEERS}):
                 last = checks.check_production()[-1]
-        assert ("The files of raftdjango.Invoice.pdf are" in last.msg) == warns
+        assert ("Files uploaded to raftdjango.Invoice.pdf are" in last.msg) == warns
 
     def test_deploy_checks_warn_of_debug(self, settings: Any) -> None:
         settings.DEBUG = True

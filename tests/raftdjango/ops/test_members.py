@@ -128,7 +128,7 @@ def test_an_observer_gets_a_vote(proposed: list[Any]) -> None:
     [
         (cluster(), ["add", "n3", "http://a:1"], "raftctl replace n3"),
         (cluster(), ["add", "n 4", "http://a:1"], "cannot be a node id"),
-        (cluster(), ["add", "n4", "10.0.0.4"], "no address"),
+        (cluster(), ["add", "n4", "10.0.0.4"], "not a valid node address"),
         (cluster(), ["add", "n4", "http://127.0.0.1:7002/"], "is the address of node n2"),
         (cluster(), ["remove", "n9"], "members are: n1, n2, n3"),
         (cluster(n3=SILENT), ["remove", "n2"], "no majority, since n3 cannot be reached"),

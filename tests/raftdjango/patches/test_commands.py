@@ -206,7 +206,7 @@ def test_an_apps_flush_keeps_its_own_options(install):
     assert Group.objects.using("default").exists()
     assert not Group.objects.using("other").exists()
     (message,) = check_commands()
-    assert "has its own option --all" in message.msg
+    assert "its own --all option" in message.msg
 
 
 @in_both_orders
@@ -217,7 +217,7 @@ def test_an_apps_command_is_combined_with_that_of_the_shards(install, settings, 
     settings.INSTALLED_APPS = ["theirs", *usual] if is_first else [*usual, "theirs"]
     command = load_command_class(get_commands()[name], name)
     assert command.help == "theirs"
-    assert "shard" in command.for_shards or "migrate --plan" in command.for_shards
+    assert "shard" in command.shards_hint or "migrate --plan" in command.shards_hint
 
 
 UNRELATED = """

@@ -353,6 +353,7 @@ def test_a_feature_that_lacks_a_name_gets_none_of_its_patches(
     assert vars(DatabaseCache) == before
     (message,) = check_django()
     assert message.msg == (
-        "raftdjango cannot read through a `DatabaseCache` while the cluster takes no writes, since "
-        "this Django lacks django.core.cache.backends.db.DatabaseCache._base_set."
+        "raftdjango cannot read from a `DatabaseCache` while the cluster is not accepting writes "
+        "because the installed version of Django does not provide "
+        "django.core.cache.backends.db.DatabaseCache._base_set."
     )

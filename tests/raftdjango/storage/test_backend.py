@@ -198,7 +198,7 @@ def test_buckets_do_not_see_each_other(storage):
 
 
 def test_a_missing_database_is_named_with_the_line_to_add(settings):
-    with pytest.raises(ImproperlyConfigured, match=r'Add: DATABASES\["files"\] = '):
+    with pytest.raises(ImproperlyConfigured, match=r'settings: DATABASES\["files"\] = '):
         ReplicatedStorage().exists("x")
     settings.STORAGES = {
         **settings.STORAGES,

@@ -164,7 +164,7 @@ def test_a_session_that_cannot_be_saved_is_503_and_lives_on(tmp_path: Path) -> N
             assert (status, retry_after) == (503, "5")
             assert "try again in a few seconds" in said
         log = (tmp_path / "n1" / "worker.log").read_text()
-        assert "/remember/lost is answered 503, since saving its session failed: " in log
+        assert "503 for /remember/lost because the session could not be saved: " in log
         assert "session was deleted" not in log
         cluster.start("n2", "n3")
         cluster.leader()

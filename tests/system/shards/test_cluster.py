@@ -231,7 +231,7 @@ def test_the_count_grows(cluster: Cluster) -> None:
     assert new.call("order", "before migrate") != ["shard_2"]
     assert "Database shard_2:" in migrate(cluster)
     assert new.call("order", *keys, "young") == [*before, "shard_2"]
-    with pytest.raises(WorkerError, match="'shard_2', which this process's DATABASES lacks"):
+    with pytest.raises(WorkerError, match="'shard_2', which is missing from this process's"):
         old.call("order", "young")
     assert new.call("orders", "young") == {"shard_2": 1}
     assert old.call("order", "by the old") == new.call("order", "by the old")

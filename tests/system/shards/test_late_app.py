@@ -51,7 +51,7 @@ def test_the_manual_moves_the_rows_of_an_app(tmp_path: Path) -> None:
 
         unsharded.unlink()
         for command in ("check", "migrate"):
-            assert "'shop' is sharded, but 'default' still has its tables" in manage(command)
+            assert "'shop' is sharded, but database 'default' still contains" in manage(command)
         assert "rows of shop.Note are in no shard" in shell(drop, code=1)
         notes = "Note.objects.filter(order__tenant=tenant),"
         for _ in range(2):
@@ -63,7 +63,7 @@ def test_the_manual_moves_the_rows_of_an_app(tmp_path: Path) -> None:
         assert "raftfiles import" in manage("loaddata", "any", "--database=files", code=1)
         assert "The shards keep their rows" in manage("flush", "--no-input")
         unsharded.touch()
-        assert "'shop' is not sharded, but the shards have its tables" in manage("check")
+        assert "'shop' is not sharded, but the shards still contain its tables" in manage("check")
         unsharded.unlink()
         manage("flush", "--all", "--no-input")
         assert manage("dumpdata", "--database=shard_1") == "[]"

@@ -36,7 +36,7 @@ def check_address(settings: Settings) -> None:
     """Refuse a host name that resolves only to loopback, if some nodes are on other machines."""
     host, port = settings.listen_address
     behind_proxy = (
-        not settings.listen and settings.url.startswith("https:") and not settings.speaks_tls
+        not settings.listen and settings.url.startswith("https:") and not settings.serves_tls
     )
     if is_loopback(host) or behind_proxy or not (here := _only_loopback(host)):
         return

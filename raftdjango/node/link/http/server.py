@@ -109,7 +109,7 @@ class HttpServer:
         """Bind the port and begin to serve, or raise `StartupError`."""
         settings = self.settings
         self._loop = asyncio.get_running_loop()
-        if settings.speaks_tls:
+        if settings.serves_tls:
             self.certificate = ServerCertificate(settings)
             self.certificate.log()
         elif settings.cert_file:

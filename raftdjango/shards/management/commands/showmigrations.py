@@ -1,4 +1,4 @@
-"""Django's `showmigrations`, which says that it leaves out the shards."""
+"""Extend Django's `showmigrations` command to warn when the shards are skipped."""
 
 from __future__ import annotations
 
@@ -8,4 +8,4 @@ from raftdjango.shards.commands import OneDatabaseCommand
 
 
 class Command(OneDatabaseCommand, showmigrations.Command):
-    for_shards = "To see what they lack, run: manage.py migrate --plan"
+    shards_hint = "To list the shards' unapplied migrations, run: manage.py migrate --plan"

@@ -1,4 +1,4 @@
-"""Django's `sqlmigrate`, which says that it leaves out the shards."""
+"""Extend Django's `sqlmigrate` command to warn when the shards are skipped."""
 
 from __future__ import annotations
 
@@ -8,4 +8,4 @@ from raftdjango.shards.commands import OneDatabaseCommand
 
 
 class Command(OneDatabaseCommand, sqlmigrate.Command):
-    for_shards = "For one of them, add: --database shard_0"
+    shards_hint = "To print the SQL for a shard, add an option such as --database shard_0."

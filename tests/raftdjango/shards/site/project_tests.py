@@ -29,7 +29,7 @@ from raftdjango.celery.models import Message
 from raftdjango.celery.outbox import deliver
 from raftdjango.middleware import ReadYourWritesMiddleware, read_your_writes
 from raftdjango.shards import NoShardChosen, UnknownShardKey, all_shards, current_shard, shard
-from raftdjango.shards.current import chosen
+from raftdjango.shards.current import chosen_shard
 from raftdjango.shards.models import ShardKey
 from tests.raftdjango.shards.site.shop.models import Currency, Line, Order
 from tests.support.waiting import wait_until
@@ -41,13 +41,13 @@ ran: list[tuple[str, str | None]] = []
 
 @app.task
 def note(name: str) -> None:
-    ran.append((name, chosen()))
+    ran.append((name, chosen_shard()))
 
 
 @on_change(Line)
 @app.task
 def changed(**change: object) -> None:
-    ran.append(("changed", chosen()))
+    ran.append(("changed", chosen_shard()))
 
 
 def counts() -> list[int]:
@@ -73,7 +73,7 @@ class Routing(TestCase):
                 pass
         assert {each.key for each in ShardKey.objects.all()} == {"1", str(one)}
         for wrong in (None, True, 1.0, b"1", User(pk=1)):
-            self.assertRaisesMessage(TypeError, "a str, an int or a UUID", shard, wrong)
+            self.assertRaisesMessage(TypeError, "a str, int or UUID", shard, wrong)
         for wrong in ("", "x" * 256):
             self.assertRaisesMessage(ValueError, "1 to 255 characters", shard, wrong)
 
@@ -81,7 +81,7 @@ class Routing(TestCase):
         with shard("a"):
             pass
         for query in (Order.objects.count, Order.objects.create, Order().save):
-            self.assertRaisesMessage(NoShardChosen, "shop.Order is sharded", query)
+            self.assertRaisesMessage(NoShardChosen, "shop.Order requires a shard", query)
         self.assertRaises(NoShardChosen, self.client.post, "/order")
         with shard("a"):  # As after a generator that an earlier request has left unfinished.
             self.assertRaises(NoShardChosen, self.client.post, "/order")
@@ -303,7 +303,7 @@ class Tasks(TransactionTestCase):
     def test_a_task_on_commit_waits_for_its_shard_and_for_default(self) -> None:
         sent: list[str | None] = []
         task = DjangoTask()
-        task.apply_async = lambda *args, **options: sent.append(chosen())
+        task.apply_async = lambda *args, **options: sent.append(chosen_shard())
         for call, order, undone in product(
             (task.delay_on_commit, task.apply_async_on_commit),
             ([], ["shard_0"], ["default"], ["shard_0", "default"], ["default", "shard_0"]),

@@ -328,6 +328,6 @@ class Commands(TransactionTestCase):
         installed = apps.is_installed
         with mock.patch.object(apps, "is_installed", lambda a: a == "dbbackup" or installed(a)):
             (warning,) = checks.run_checks()
-            assert "does not save shard_keys, shard_0, shard_1, files" in warning.msg
+            assert "instead: shard_keys, shard_0, shard_1, files" in warning.msg
             with override_settings(DBBACKUP_DATABASES=["default"]):
                 assert found() == []

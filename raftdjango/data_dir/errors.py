@@ -21,9 +21,9 @@ class SnapshotNeeded(StartupError):
     """
 
     def __init__(self, reason: str, index_min: int = 0, text: str = "") -> None:
-        super().__init__(text or f"This node cannot continue: {reason}.")
+        super().__init__(text or f"This node cannot continue. {reason}")
         self.reason = reason
-        """A short description of the problem, in lowercase so that it can follow a colon."""
+        """A short description of the problem, as a complete sentence."""
         self.index_min = index_min
         """The lowest applied index that a snapshot must have for the log to continue from it."""
 

@@ -167,7 +167,7 @@ class Group:
     def on_applied(self, batch: AppliedBatch) -> None:
         state = self.state
         state.applied_index = batch.last_index
-        state.opened.marks.note_applied(batch.last_index)
+        state.opened.watermarks.record_applied_index(batch.last_index)
         if self._feed is not None:
             self._feed.on_applied(batch)
         self.replicas.on_applied(batch)

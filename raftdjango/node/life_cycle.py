@@ -26,7 +26,7 @@ from raftdjango.node.tasks import Stopped, cancel_on, offload
 if TYPE_CHECKING:
     from collections.abc import Awaitable
 
-    from raftdjango.node.app_socket.server import Answering, Session
+    from raftdjango.node.app_socket.server import Responder, Session
     from raftdjango.node.context import Context
     from raftdjango.wire.status import Status
 
@@ -142,7 +142,7 @@ class LifeCycle(ABC, Generic[Fetched]):
     # -- The steps -----------------------------------------------------------------------------
 
     @abstractmethod
-    def open_session(self, connection: Answering) -> Session:
+    def open_session(self, connection: Responder) -> Session:
         """Return the session for a new application connection, even if the database is closed."""
 
     @abstractmethod

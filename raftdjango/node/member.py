@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from raftdjango.conf import Settings
-    from raftdjango.node.app_socket.server import Answering, Session
+    from raftdjango.node.app_socket.server import Responder, Session
     from raftdjango.system_tables.members import MemberRow
     from raftdjango.wire.status import Status
 
@@ -150,7 +150,7 @@ class Member(LifeCycle[FetchedSnapshot]):
         """The group that handles requests from other nodes, or None if the database is closed."""
         return self.group
 
-    def open_session(self, connection: Answering) -> Session:
+    def open_session(self, connection: Responder) -> Session:
         if self.group is not None:
             return AppSession(connection, self.group)
         return ClosedSession(connection, self.context, self, is_disk_full=self._closed.is_disk_full)
@@ -237,7 +237,7 @@ class Member(LifeCycle[FetchedSnapshot]):
             self._plan = self._resync_plan(
                 snapshot_needed, members, corruption=snapshot_needed.reason
             )
-            self._visible_index = watermarks.read_marks(context.directory).applied_index
+            self._visible_index = watermarks.read_watermarks(context.directory).applied_index
             remedy = _RESYNC_NOTICE
         self._stay_closed(snapshot_needed.reason, remedy)
         self._log_closed(join_sentences(snapshot_needed.reason, remedy))

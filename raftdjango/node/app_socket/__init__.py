@@ -1,1 +1,1 @@
-"""The worker socket: the Unix socket on which a raftnode serves this machine's workers."""
+"""The application socket: the Unix socket on which a raftnode serves application processes."""

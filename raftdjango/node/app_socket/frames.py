@@ -1,7 +1,8 @@
-"""Parses a worker's frame into a request, and validates the command of a proposal.
+"""Parses frames from the application socket and validates the commands of proposals.
 
-Copying or decoding a command of tens of megabytes holds the GIL for many milliseconds. So the
-server parses large frames in a thread, where the event loop can send heartbeats between the steps.
+Copying or decoding a command of tens of megabytes holds the GIL for many milliseconds. The server
+therefore parses large frames in a thread, so that the event loop can send heartbeats between the
+individual steps.
 """
 
 from __future__ import annotations
@@ -9,54 +10,62 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from raftdjango.entries import MalformedCommand, decode_command
+from raftdjango.node.problems import sentence
 from raftdjango.wire import application_pb2
 
 
 class ParsedRequest(NamedTuple):
-    """A parsed request. Use `command`, because `request` copies the bytes on every access."""
+    """A request from an application process, with the result of validating it if known."""
 
     request: application_pb2.Request
     command: bytes
-    """The command of a proposal. Empty for other requests."""
-    known_fault: str | None
-    """The result of `fault`, or None if the command has not been validated yet."""
+    """The command of a proposal, or b"" for other requests. Use this field rather than
+    `request.propose.command`, which copies the bytes on every access."""
+    known_error: str | None = None
+    """The validation error, if validation has already run and failed."""
+    needs_validation: bool = True
 
-    def fault(self) -> str:
-        """Return why the proposal is invalid. Return an empty string for any valid request."""
-        if self.known_fault is None:
-            return _find_fault(self.request.propose.proposal_id, self.command)
-        return self.known_fault
+    def validation_error(self) -> str | None:
+        """Return the reason why the proposal is invalid, or None if the request is valid."""
+        if self.needs_validation:
+            return _validate_command(self.request.propose.proposal_id, self.command)
+        return self.known_error
 
 
 def parse_frame(frame: bytes) -> ParsedRequest:
-    """Parse a frame, or raise `DecodeError`.
+    """Parse a frame. Raise `DecodeError` if it is not a request.
 
-    The command is validated later, because that is faster for a whole batch in a row.
+    Validation is deferred because it is faster to validate a whole batch of commands together.
     """
     request = application_pb2.Request.FromString(frame)
     if request.WhichOneof("body") != "propose":
-        return ParsedRequest(request, b"", "")
-    return ParsedRequest(request, request.propose.command, None)
+        return ParsedRequest(request, b"", needs_validation=False)
+    return ParsedRequest(request, request.propose.command)
 
 
 def parse_large_frame(buffer: bytearray, start: int, end: int) -> ParsedRequest:
-    """Parse and validate the frame in `buffer[start:end]`, and clear the buffer. For a thread."""
+    """Parse and validate the frame in `buffer[start:end]`, and clear the buffer.
+
+    This function is meant to run in a thread.
+    """
     with memoryview(buffer) as view:
         frame = bytes(view[start:end])
     buffer.clear()
     parsed = parse_frame(frame)
-    return parsed._replace(known_fault=parsed.fault())
+    return parsed._replace(known_error=parsed.validation_error(), needs_validation=False)
 
 
-def _find_fault(proposal_id: bytes, command: bytes) -> str:
-    """Return why no node could apply the command, or an empty string if all can.
+def _validate_command(proposal_id: bytes, command: bytes) -> str | None:
+    """Return the reason why a command is invalid, or None if it is valid.
 
-    A committed entry that cannot be decoded would stop every node, because none may skip it. So the
-    whole command is decoded here, rows included, as the applier will decode it. `decode_command`
-    caches small commands for the applier.
+    A committed entry that cannot be decoded would stop every node, because no node may skip an
+    entry. This function therefore decodes the entire command, including its rows, exactly as the
+    applier will. `decode_command` caches small commands for the applier.
     """
     try:
         decoded = decode_command(command)
     except MalformedCommand as error:
-        return f"this is no command that can be applied: {error}"
-    return "" if decoded.proposal_id == proposal_id else "this is no command of that id"
+        return f"The proposal does not contain a valid command: {sentence(error)}"
+    if decoded.proposal_id != proposal_id:
+        return "The command's proposal id does not match the id in the request."
+    return None

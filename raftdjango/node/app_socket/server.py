@@ -1,7 +1,7 @@
-"""The server of the worker socket, which exchanges framed protobuf messages with workers.
+"""The application socket's server, which exchanges framed protobuf messages with its clients.
 
-This module handles connections, frames and flow control. `sessions.py` handles the requests. File
-permissions protect the socket: a user who may write the database file may also connect.
+This module handles connections, framing and flow control, and `sessions.py` handles the requests.
+Access is controlled by file permissions: a user who can write the database file can also connect.
 """
 
 from __future__ import annotations
@@ -34,39 +34,40 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 BACKLOG = 512
-ACCEPT_AGAIN_S = 0.5
-"""The pause after `accept` has failed, most likely because no file descriptor was free."""
+ACCEPT_RETRY_S = 0.5
+"""Delay before retrying a failed `accept`. The usual cause is a lack of file descriptors."""
 HEADER_BYTES = 4
 SMALL_FRAME_BYTES = 256 * 1024
-"""Frames up to this size need no reservation of memory, because the socket buffers limit them."""
+"""Maximum size of a frame that needs no memory reservation. The socket buffers already limit the
+memory that such frames can use."""
 LARGE_FRAME_BYTES = 32 * 1024
-"""Larger frames are parsed in a thread, because they may have thousands of rows to validate."""
+"""Size above which a frame is parsed in a thread, since it may contain thousands of rows."""
 OUT_OF_FILES = (
-    "the raftnode has reached its limit of open files; raise the hard limit (LimitNOFILE under "
-    "systemd), or run fewer workers"
+    "The raftnode has reached its limit of open files. Raise the hard limit (LimitNOFILE under "
+    "systemd) or run fewer application processes."
 )
 
 
 class Session(Protocol):
-    """The handler of one connection's requests."""
+    """Handles the requests of one connection."""
 
     def request(self, parsed: ParsedRequest) -> None:
-        """Handle a request, and answer it through the session's connection."""
+        """Handle a request and send the response through the session's connection."""
 
     def closed(self) -> None:
-        """Handle the end of the connection. Proposals that the worker has made continue."""
+        """Clean up after the connection has closed. The client's proposals are not canceled."""
 
 
 class AppSocketServer:
-    """The listening socket of one group. It limits the connections and their unfinished frames."""
+    """Listens on a group's socket, and limits the number and memory use of its connections."""
 
     def __init__(
         self, path: Path, *, command_bytes_max: int, session: Callable[[Connection], Session]
     ) -> None:
         self._path = path
-        self._session = session
+        self._create_session = session
         self._listener: socket.socket | None = None
-        self._opening: set[asyncio.Task[object]] = set()
+        self._opening_tasks: set[asyncio.Task[object]] = set()
         self.is_stopped = True
         self._connections: set[Connection] = set()
         self._input_bytes = 0
@@ -79,7 +80,7 @@ class AppSocketServer:
     def start(self) -> None:
         """Listen on the socket.
 
-        An existing socket file is stale, because the caller holds the data directory's lock.
+        The caller holds the data directory's lock, so any existing socket file must be stale.
         """
         self.is_stopped = False
         self._path.unlink(missing_ok=True)
@@ -98,10 +99,10 @@ class AppSocketServer:
             asyncio.get_running_loop().add_reader(self._listener, self._accept, self._listener)
 
     def _accept(self, listener: socket.socket) -> None:
-        """Accept one connection in each turn of the event loop.
+        """Accept one connection per iteration of the event loop.
 
-        The event loop's own server would accept a whole burst before it refuses the first, and so
-        take the descriptors that the node needs itself.
+        The built-in asyncio server accepts a whole burst of connections before any of them can be
+        rejected, which would use up file descriptors that the node itself needs.
         """
         loop = asyncio.get_running_loop()
         try:
@@ -109,21 +110,21 @@ class AppSocketServer:
         except BlockingIOError:
             return
         except OSError as error:
-            logger.warning("No worker's connection could be accepted: %s", error)
+            logger.warning("Could not accept a connection from an application process: %s", error)
             loop.remove_reader(listener)
-            loop.call_later(ACCEPT_AGAIN_S, self._listen)
+            loop.call_later(ACCEPT_RETRY_S, self._listen)
             return
         task = loop.create_task(loop.connect_accepted_socket(lambda: Connection(self), accepted))
-        self._opening.add(task)
+        self._opening_tasks.add(task)
         task.add_done_callback(partial(self._on_opened, accepted))
 
     def _on_opened(self, accepted: socket.socket, task: asyncio.Task[object]) -> None:
-        self._opening.discard(task)
+        self._opening_tasks.discard(task)
         if task.cancelled() or task.exception() is not None:
             accepted.close()
 
     def stop(self) -> None:
-        """Close every connection. The clients will repeat their requests to the next raftnode."""
+        """Stop listening and close all connections. Clients will reconnect and retry."""
         self.is_stopped = True
         if self._listener is not None:
             asyncio.get_running_loop().remove_reader(self._listener)
@@ -138,10 +139,10 @@ class AppSocketServer:
         if len(self._connections) >= APP_CONNECTIONS_MAX:
             return None
         self._connections.add(connection)
-        return self._session(connection)
+        return self._create_session(connection)
 
     def forget(self, connection: Connection) -> None:
-        """Forget a connection that has closed."""
+        """Stop tracking a connection that has closed."""
         self._connections.discard(connection)
         with contextlib.suppress(ValueError):
             self._paused.remove(connection)
@@ -149,7 +150,7 @@ class AppSocketServer:
     def reserve(self, connection: Connection, size: int) -> bool:
         """Reserve memory for a large frame, and return whether that succeeded.
 
-        If not, the connection must pause until its `retry_reservation` is called.
+        If the reservation fails, the connection must pause until `retry_reservation` is called.
         """
         if self._input_bytes and self._input_bytes + size > APP_INPUT_BYTES_MAX:
             self._paused.append(connection)
@@ -158,109 +159,116 @@ class AppSocketServer:
         return True
 
     def free(self, size: int) -> None:
-        """Release a reservation, and let the paused connections try again."""
+        """Release a memory reservation and let the paused connections retry."""
         self._input_bytes -= size
         paused, self._paused = self._paused, []
         for connection in paused:
             connection.retry_reservation()
 
 
-class Answering:
-    """The end of a worker's connection through which its session answers."""
+class Responder:
+    """The interface through which a session sends responses to its client."""
 
-    def answer(self, answer: application_pb2.Response) -> None:
-        """Send an answer, or drop it if the worker is gone."""
+    def respond(self, response: application_pb2.Response) -> None:
+        """Send a response, or discard it if the client has disconnected."""
         raise NotImplementedError
 
     def close(self) -> None:
-        """End the session and the connection."""
+        """Close the session and the connection."""
         raise NotImplementedError
 
-    def refuse(self, sequence: int, reason: int, message: str) -> None:
-        """Answer with a refusal."""
-        answer = application_pb2.Response(sequence=sequence)
-        answer.error.reason = reason  # type: ignore[assignment]
-        answer.error.message = message
-        self.answer(answer)
+    def send_error(self, sequence: int, reason: int, message: str) -> None:
+        """Send an error response to the request with the given sequence number."""
+        response = application_pb2.Response(sequence=sequence)
+        response.error.reason = reason  # type: ignore[assignment]
+        response.error.message = message
+        self.respond(response)
 
-    def malformed(self, sequence: int, message: str) -> None:
-        """Refuse a malformed request, and close the connection, which is no longer trusted."""
-        self.refuse(sequence, application_pb2.ErrorResponse.MALFORMED, message)
+    def reject_malformed(self, sequence: int, message: str) -> None:
+        """Reject a malformed request and close the connection, which can no longer be trusted."""
+        self.send_error(sequence, application_pb2.ErrorResponse.MALFORMED, message)
         self.close()
 
 
-class Connection(Answering, asyncio.Protocol):
-    """One worker's connection. It turns bytes into requests, and answers into bytes."""
+class Connection(Responder, asyncio.Protocol):
+    """A connection from an application process. It parses requests and serializes responses."""
 
-    def __init__(self, socket: AppSocketServer) -> None:
-        self._socket = socket
+    def __init__(self, server: AppSocketServer) -> None:
+        self._server = server
         self._transport: asyncio.Transport | None = None
         self._session: Session | None = None
         self._buffer = bytearray()
-        self._reserved = 0
-        self._parsing = False
+        self._reserved_bytes = 0
+        self._is_parsing = False
         self._awaits_reservation = False
-        self._answers_pile_up = False
-        self._reading_paused = False
+        self._is_send_buffer_full = False
+        self._is_reading_paused = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = sending_at_once(transport)
-        if self._socket.is_stopped:
-            # The connection was accepted just before the stop. If it stayed open, the worker would
-            # keep sending requests to a stopped group.
+        if self._server.is_stopped:
+            # The connection was accepted just before the server stopped. If it stayed open, the
+            # client would keep sending requests to a stopped group.
             self.close()
             return
         if is_reserved(transport.get_extra_info("socket").fileno()):
-            self.refuse(0, application_pb2.ErrorResponse.BUSY, OUT_OF_FILES)
+            self.send_error(0, application_pb2.ErrorResponse.BUSY, OUT_OF_FILES)
             self.close()
             return
-        self._session = self._socket.open_session(self)
+        self._session = self._server.open_session(self)
         if self._session is None:
-            self.refuse(
-                0, application_pb2.ErrorResponse.BUSY, "too many workers are connected to this node"
+            self.send_error(
+                0,
+                application_pb2.ErrorResponse.BUSY,
+                "Too many application processes are connected to this node.",
             )
             self.close()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
-        self._socket.forget(self)
-        self._release()
+        self._server.forget(self)
+        self._release_reservation()
         if self._session is not None:
             self._session.closed()
             self._session = None
 
     def data_received(self, data: bytes) -> None:
         size = len(data) - HEADER_BYTES
-        small = not self._buffer and not self._is_blocked and 0 < size <= LARGE_FRAME_BYTES
-        if small and int.from_bytes(data[:HEADER_BYTES], "big") == size:
-            self._handle_frame(data[HEADER_BYTES:])  # The usual case is exactly one whole frame.
+        # Skip the buffer in the common case that the data is exactly one small frame.
+        if (
+            not self._buffer
+            and not self._is_blocked
+            and 0 < size <= LARGE_FRAME_BYTES
+            and int.from_bytes(data[:HEADER_BYTES], "big") == size
+        ):
+            self._handle_frame(data[HEADER_BYTES:])
             return
         self._buffer += data
         self._process_buffer()
 
     def pause_writing(self) -> None:
-        """Stop reading requests, because the worker is not reading its answers."""
-        self._answers_pile_up = True
+        """Stop reading requests because the client is not reading its responses."""
+        self._is_send_buffer_full = True
         self._update_reading()
 
     def resume_writing(self) -> None:
-        """Read requests again, because the worker has read its answers."""
-        self._answers_pile_up = False
+        """Resume reading requests now that the client has read its responses."""
+        self._is_send_buffer_full = False
         self._process_buffer()
 
     def retry_reservation(self) -> None:
-        """Try again to reserve memory for a large frame, because another frame is done."""
+        """Retry reserving memory for a large frame after another reservation was released."""
         self._awaits_reservation = False
         self._process_buffer()
 
-    def answer(self, answer: application_pb2.Response) -> None:
-        """Send an answer, or drop it if the worker is gone."""
+    def respond(self, response: application_pb2.Response) -> None:
+        """Send a response, or discard it if the client has disconnected."""
         if self._transport is not None:
-            data = answer.SerializeToString()
+            data = response.SerializeToString()
             self._transport.write(len(data).to_bytes(HEADER_BYTES, "big") + data)
 
     def close(self) -> None:
-        """Close the connection after the pending answers are sent."""
+        """Close the connection after the buffered responses have been sent."""
         if self._session is not None:
             self._session.closed()
             self._session = None
@@ -270,17 +278,17 @@ class Connection(Answering, asyncio.Protocol):
     @property
     def _is_blocked(self) -> bool:
         """Whether further requests have to wait."""
-        return self._parsing or self._awaits_reservation or self._answers_pile_up
+        return self._is_parsing or self._awaits_reservation or self._is_send_buffer_full
 
     def _update_reading(self) -> None:
-        """Pause or resume reading from the socket. Unread data waits on the worker's side."""
+        """Pause or resume reading from the socket. Pausing applies backpressure to the client."""
         transport = self._transport
         if transport is not None and not transport.is_closing():
-            if self._is_blocked and not self._reading_paused:
-                self._reading_paused = True
+            if self._is_blocked and not self._is_reading_paused:
+                self._is_reading_paused = True
                 transport.pause_reading()
-            elif not self._is_blocked and self._reading_paused:
-                self._reading_paused = False
+            elif not self._is_blocked and self._is_reading_paused:
+                self._is_reading_paused = False
                 transport.resume_reading()
 
     def _process_buffer(self) -> None:
@@ -292,9 +300,12 @@ class Connection(Answering, asyncio.Protocol):
         buffer = self._buffer
         while self._session is not None and not self._is_blocked and len(buffer) >= HEADER_BYTES:
             size = int.from_bytes(buffer[:HEADER_BYTES], "big")
-            if size > self._socket.frame_bytes_max:
-                bound = self._socket.frame_bytes_max
-                self.malformed(0, f"a frame of {size} bytes; this node takes {bound}")
+            if size > self._server.frame_bytes_max:
+                self.reject_malformed(
+                    0,
+                    f"The frame is {size} bytes, which exceeds this node's limit of "
+                    f"{self._server.frame_bytes_max} bytes.",
+                )
                 return
             if size > SMALL_FRAME_BYTES and not self._reserve(size):
                 return
@@ -308,55 +319,59 @@ class Connection(Answering, asyncio.Protocol):
             frame = bytes(buffer[HEADER_BYTES:end])
             del buffer[:end]
             self._handle_frame(frame)
-            self._release()
+            self._release_reservation()
 
     def _handle_frame(self, frame: bytes) -> None:
         try:
             parsed = parse_frame(frame)
         except DecodeError:
-            self._not_a_request()
+            self._reject_invalid_frame()
             return
         if self._session is not None:
             self._session.request(parsed)
 
     def _parse_in_thread(self, buffer: bytearray, end: int) -> None:
-        """Give `buffer` to a thread, which parses its first frame. Later frames wait meanwhile."""
-        self._parsing = True
+        """Parse the first frame of `buffer` in a thread. Later frames wait until it is done."""
+        self._is_parsing = True
         loop = asyncio.get_running_loop()
         future = loop.run_in_executor(None, parse_large_frame, buffer, HEADER_BYTES, end)
         future.add_done_callback(self._on_parsed)
 
     def _on_parsed(self, future: asyncio.Future[ParsedRequest]) -> None:
-        self._parsing = False
-        if future.cancelled() or self._session is None or self._transport is None:
-            future.cancelled() or future.exception()
+        self._is_parsing = False
+        if future.cancelled():
+            return
+        if self._session is None or self._transport is None:
+            future.exception()  # Retrieve any exception so that asyncio does not log it.
             return
         try:
             self._session.request(future.result())
         except DecodeError:
-            self._not_a_request()
+            self._reject_invalid_frame()
         except Exception as error:
-            # Close after any error, such as MemoryError, or the worker would wait in vain.
-            logger.error("A request could not be taken.", exc_info=error)
+            # Close the connection after any error, such as a MemoryError. Otherwise, the client
+            # would wait for a response that is never sent.
+            logger.error("Could not process a request from an application process.", exc_info=error)
             self.close()
         else:
-            self._release()
+            self._release_reservation()
             self._process_buffer()
 
-    def _not_a_request(self) -> None:
-        self.malformed(0, "a frame that is no request of the worker socket")
+    def _reject_invalid_frame(self) -> None:
+        self.reject_malformed(0, "The frame is not a valid application socket request.")
 
     def _reserve(self, size: int) -> bool:
-        """Reserve memory for the frame that is arriving. Return False if the frame has to wait."""
-        if self._reserved:
+        """Reserve memory for an incoming frame. Return False if the frame has to wait."""
+        if self._reserved_bytes:
             return True
-        if self._socket.reserve(self, size):
-            self._reserved = size
+        if self._server.reserve(self, size):
+            self._reserved_bytes = size
             return True
         self._awaits_reservation = True
         return False
 
-    def _release(self) -> None:
-        if self._reserved:
-            reserved, self._reserved = self._reserved, 0
-            self._socket.free(reserved)
+    def _release_reservation(self) -> None:
+        if self._reserved_bytes:
+            size = self._reserved_bytes
+            self._reserved_bytes = 0
+            self._server.free(size)

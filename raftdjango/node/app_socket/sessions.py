@@ -1,7 +1,7 @@
-"""Answers the requests that workers send over the worker socket.
+"""Handles the requests that application processes send over the application socket.
 
-A session begins with a hello that names the worker's group, database file and cluster. Without this
-check, a worker with wrong settings would read one database and write to another.
+A session begins with a hello message that identifies the client's group, database file and cluster.
+Without this check, a misconfigured process could read from one database and write to another.
 """
 
 from __future__ import annotations
@@ -13,12 +13,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
 from raftdjango import __version__
-from raftdjango.client.interface import as_sentence
 from raftdjango.entries import ApplyResultKind, encode_apply_result
 from raftdjango.entries.locked_rows import is_write
 from raftdjango.node.limits import APP_REQUESTS_MAX
-from raftdjango.node.problems import Blocks, Kind, describe_not_ready
-from raftdjango.node.raft.proposals.pending import NodeRefusal, Reason
+from raftdjango.node.problems import Blocks, Kind, describe_not_ready, sentence
+from raftdjango.node.raft.proposals.pending import FailureReason, RequestFailure, nothing_written
 from raftdjango.wire import application_pb2
 from raftdjango.wire.releases import app_too_old, is_supported
 
@@ -27,7 +26,7 @@ if TYPE_CHECKING:
 
     from raftdjango.applier import Applied
     from raftdjango.node.app_socket.frames import ParsedRequest
-    from raftdjango.node.app_socket.server import Answering
+    from raftdjango.node.app_socket.server import Responder
     from raftdjango.node.context import Context
     from raftdjango.node.database.local import LocalDatabase
     from raftdjango.node.raft.replication import Replication
@@ -39,22 +38,22 @@ logger = logging.getLogger("raftdjango.node")
 
 PROTOCOL_VERSION = 1
 NO_MAJORITY = (
-    "no leader has been known for some time, so most likely no majority of the nodes can be reached"
+    "There has been no leader for some time, probably because a majority of the nodes is "
+    "unreachable."
 )
 WAIT_S_MAX = 3600.0
-"""The longest timeout that a worker can ask for."""
-
-
-OLD_WORKER_S = 60.0
-"""For how long the status tells of a refused worker, which may have ended since."""
+"""Maximum timeout that a client can request."""
+OUTDATED_APP_WARNING_S = 60.0
+"""Time for which the status reports that an outdated application process was rejected. The warning
+expires because the process may have exited in the meantime."""
 
 
 class HasStatus(Protocol):
     def status(self) -> Status: ...
 
 
-class Served(HasStatus, Protocol):
-    """The parts of a member's `Group` that its workers use."""
+class ServedGroup(HasStatus, Protocol):
+    """The parts of a member's `Group` that a session uses."""
 
     state: GroupState
     database: LocalDatabase
@@ -63,222 +62,250 @@ class Served(HasStatus, Protocol):
 
 
 class AppSession:
-    """Handles the requests of one connection. Used only on the event loop."""
+    """Handles the requests of one connection. Use this class only on the event loop.
 
-    def __init__(self, connection: Answering, group: Served, *, is_greeted: bool = False) -> None:
-        """With `is_greeted`, the worker is on a replica, which has checked its hello."""
-        self._group, self._state, raft = group, group.state, group.raft
-        self._group_commit, self._meter = raft.loop.group_commit, group.activity.meter
-        self._proposals, self._locks, self._reads = raft.proposals, raft.locks, raft.reads
-        self._connection: Answering | None = connection
+    Pass `is_greeted` if a replica relays the connection and has already checked the client's hello.
+    """
+
+    def __init__(
+        self, connection: Responder, group: ServedGroup, *, is_greeted: bool = False
+    ) -> None:
+        raft = group.raft
+        self._group = group
+        self._state = group.state
+        self._group_commit = raft.loop.group_commit
+        self._meter = group.activity.meter
+        self._proposals = raft.proposals
+        self._locks = raft.locks
+        self._reads = raft.reads
+        self._connection: Responder | None = connection
         self._is_greeted = is_greeted
-        self._unanswered = 0
-        self._locking: set[bytes] = set()
-        """The ids of this worker's transactions that hold or wait for locks."""
+        self._pending_requests = 0
+        self._locking_ids: set[bytes] = set()
+        """The proposal ids of the client's transactions that hold or are waiting for locks."""
 
-    def request(self, taken: ParsedRequest) -> None:
-        """Check a request and pass it to its handler, which answers now or later."""
-        connection, request = self._connection, taken.request
+    def request(self, parsed: ParsedRequest) -> None:
+        """Check a request and pass it to its handler, which may respond immediately or later."""
+        connection = self._connection
         if connection is None:
             return
-        body = request.WhichOneof("body")
-        if body == "hello":
+        request = parsed.request
+        request_type = request.WhichOneof("body")
+        if request_type == "hello":
             self._hello(request)
             return
-        handler = self._HANDLERS.get(body or "")
+        handler = self._HANDLERS.get(request_type or "")
         if handler is None or not self._is_greeted:
-            connection.malformed(request.sequence, "expected a hello first, then requests")
-        elif self._unanswered >= APP_REQUESTS_MAX:
-            connection.refuse(
-                request.sequence, application_pb2.ErrorResponse.BUSY, "too many unanswered requests"
+            connection.reject_malformed(
+                request.sequence,
+                "The raftnode expected a hello message followed by valid requests.",
+            )
+        elif self._pending_requests >= APP_REQUESTS_MAX:
+            connection.send_error(
+                request.sequence,
+                application_pb2.ErrorResponse.BUSY,
+                "This connection has too many pending requests.",
             )
         else:
-            self._unanswered += 1
+            self._pending_requests += 1
             if request.lock_events:
                 self._meter.on_notes(request.lock_events)
-            wait_s = min(request.timeout_ms / 1000, WAIT_S_MAX)
-            handler(self, taken, self._state.now() + wait_s)
+            timeout_s = min(request.timeout_ms / 1000, WAIT_S_MAX)
+            handler(self, parsed, self._state.now() + timeout_s)
 
     def closed(self) -> None:
-        """Release the worker's locks, because its connection has ended."""
+        """Release the client's locks after its connection has closed."""
         self._connection = None
-        for token in self._locking:
-            self._meter.on_end(token)
-            self._locks.end(token)
-        self._locking.clear()
+        for proposal_id in self._locking_ids:
+            self._meter.on_end(proposal_id)
+            self._locks.end(proposal_id)
+        self._locking_ids.clear()
 
     def _hello(self, request: application_pb2.Request) -> None:
-        state, connection = self._state, self._connection
+        state = self._state
+        connection = self._connection
         assert connection is not None
         if not is_supported(request.hello.release):
-            self._report_old_worker(request.hello.release)
+            self._report_outdated_app(request.hello.release)
         if not check_hello(connection, request, state.name, state.database, state.cluster_id):
             return
         self._is_greeted = True
-        answer = self._new_answer(request.sequence)
-        answer.welcome.cluster_id = state.cluster_id
-        answer.welcome.release = __version__
-        answer.welcome.node_id = state.node_id
-        answer.welcome.transaction_bytes_max = state.settings.transaction_bytes_max
-        connection.answer(answer)
+        response = self._new_response(request.sequence)
+        response.welcome.cluster_id = state.cluster_id
+        response.welcome.release = __version__
+        response.welcome.node_id = state.node_id
+        response.welcome.transaction_bytes_max = state.settings.transaction_bytes_max
+        connection.respond(response)
 
-    def _report_old_worker(self, release: str) -> None:
+    def _report_outdated_app(self, release: str) -> None:
         state = self._state
-        message = app_too_old(release)
+        message = sentence(app_too_old(release))
         if not state.problems[Kind.OLD_WORKER]:
-            logger.error("Group %s: %s.", state.name, message)
-        told_until = state.now() + OLD_WORKER_S
-        state.problems.watch(Kind.OLD_WORKER, lambda: message if state.now() < told_until else "")
+            logger.error("Group %s: %s", state.name, message)
+        expires_at = state.now() + OUTDATED_APP_WARNING_S
+        state.problems.watch(Kind.OLD_WORKER, lambda: message if state.now() < expires_at else "")
 
-    def _propose(self, taken: ParsedRequest, deadline: float) -> None:
-        asked_at = self._state.now()
-        if self._locking:
-            self._meter.on_end(taken.request.propose.proposal_id)
+    def _propose(self, parsed: ParsedRequest, deadline: float) -> None:
+        requested_at = self._state.now()
+        proposal_id = parsed.request.propose.proposal_id
+        if self._locking_ids:
+            self._meter.on_end(proposal_id)
 
         def submit() -> None:
             try:
-                self._submit(taken, asked_at, deadline)
+                self._submit(parsed, requested_at, deadline)
             except Exception:
-                # No answer will come. Closing the connection makes the worker ask again.
+                # No response will be sent, so close the connection to make the client retry.
                 if self._connection is not None:
                     self._connection.close()
                 raise
 
-        if self._state.is_read_only and taken.request.propose.proposal_id not in self._proposals:
-            refusal = NodeRefusal(Reason.UNAVAILABLE, f"Nothing was written: {NO_MAJORITY}.")
-            self._refuse(taken.request.sequence, self._proposals.closed or refusal)
+        if self._state.is_read_only and proposal_id not in self._proposals:
+            failure = RequestFailure(FailureReason.UNAVAILABLE, nothing_written(NO_MAJORITY))
+            self._send_failure(parsed.request.sequence, self._proposals.closed or failure)
             return
-        has_write_lock = taken.request.propose.proposal_id == self._locks.manager.holder
-        self._group_commit.add(submit, len(taken.command), at_once=has_write_lock)
+        has_write_lock = proposal_id == self._locks.manager.holder
+        self._group_commit.add(submit, len(parsed.command), at_once=has_write_lock)
 
-    def _submit(self, taken: ParsedRequest, asked_at: float, deadline: float) -> None:
-        propose = taken.request.propose
-        sequence = taken.request.sequence
-        if fault := taken.fault():
+    def _submit(self, parsed: ParsedRequest, requested_at: float, deadline: float) -> None:
+        propose = parsed.request.propose
+        sequence = parsed.request.sequence
+        error = parsed.validation_error()
+        if error is not None:
             if self._connection is not None:
-                self._connection.malformed(sequence, fault)
+                self._connection.reject_malformed(sequence, error)
             return
 
-        is_blind = propose.fail_if_locked and propose.proposal_id not in self._locking
+        is_blind = propose.fail_if_locked and propose.proposal_id not in self._locking_ids
         if is_blind and propose.wait_while_applying and self._group.database.long_entry.index:
-            # In the log it would wait without a limit. In the queue for the lock it can give up.
-            self._refuse(sequence, NodeRefusal(Reason.LOCKED, "a long entry is being applied"))
+            # Once it is in the log, the write would have to wait indefinitely for the long entry.
+            # Make the client queue for the write lock instead, where it can time out.
+            message = "The node is applying a long-running entry."
+            self._send_failure(sequence, RequestFailure(FailureReason.LOCKED, message))
             return
 
-        writes = is_write(taken.command)
+        counts_as_write = is_write(parsed.command)
 
-        def settled(result: Applied | NodeRefusal) -> None:
-            is_sent_back = isinstance(result, NodeRefusal) and result.reason is Reason.LOCKED
-            if propose.proposal_id in self._locking and not is_sent_back:
-                self._locking.discard(propose.proposal_id)
+        def on_settled(result: Applied | RequestFailure) -> None:
+            is_locked_out = (
+                isinstance(result, RequestFailure) and result.reason is FailureReason.LOCKED
+            )
+            if propose.proposal_id in self._locking_ids and not is_locked_out:
+                self._locking_ids.discard(propose.proposal_id)
                 self._locks.end(propose.proposal_id)
-            if isinstance(result, NodeRefusal):
-                self._refuse(sequence, result)
-            else:
-                self._send_outcome(sequence, result)
-                if result.result and result.result.kind is ApplyResultKind.APPLIED and writes:
-                    self._meter.on_commit(asked_at)
+            if isinstance(result, RequestFailure):
+                self._send_failure(sequence, result)
+                return
+            self._send_outcome(sequence, result)
+            apply_result = result.result
+            if apply_result and apply_result.kind is ApplyResultKind.APPLIED and counts_as_write:
+                self._meter.on_commit(requested_at)
 
+        on_applying = None
+        if propose.wait_while_applying:
+            on_applying = partial(self._send_applying, sequence)
         self._proposals.submit(
             propose.proposal_id,
-            taken.command,
+            parsed.command,
             deadline=deadline,
-            settled=settled,
+            on_settled=on_settled,
             fail_if_locked=propose.fail_if_locked,
-            on_applying=partial(self._send_applying, sequence)
-            if propose.wait_while_applying
-            else None,
+            on_applying=on_applying,
         )
 
     def _send_applying(self, sequence: int) -> None:
         if self._connection is not None:
-            answer = self._new_answer(sequence)
-            answer.applying.SetInParent()
-            self._connection.answer(answer)
+            response = self._new_response(sequence)
+            response.applying.SetInParent()
+            self._connection.respond(response)
 
     def _send_outcome(self, sequence: int, applied: Applied) -> None:
-        verdict = applied.result
-        assert verdict is not None
+        apply_result = applied.result
+        assert apply_result is not None
         if self._connection is None:
             return
-        answer = self._new_answer(sequence)
-        outcome = answer.outcome
-        outcome.apply_result = encode_apply_result(verdict)
+        response = self._new_response(sequence)
+        outcome = response.outcome
+        outcome.apply_result = encode_apply_result(apply_result)
         outcome.log_index = applied.index
-        if verdict.kind is not ApplyResultKind.APPLIED:
-            won = self._group.database.runner.winners.find(applied.index, verdict)
-            outcome.winner_index = won or self._state.applied_index
-        self._send(answer)
+        if apply_result.kind is not ApplyResultKind.APPLIED:
+            winner_index = self._group.database.runner.winners.find(applied.index, apply_result)
+            outcome.winner_index = winner_index or self._state.applied_index
+        self._send(response)
 
-    def _refresh(self, taken: ParsedRequest, deadline: float) -> None:
-        sequence = taken.request.sequence
+    def _refresh(self, parsed: ParsedRequest, deadline: float) -> None:
+        sequence = parsed.request.sequence
 
-        def refreshed(result: int | NodeRefusal) -> None:
-            if isinstance(result, NodeRefusal):
-                self._refuse(sequence, result)
+        def on_refreshed(result: int | RequestFailure) -> None:
+            if isinstance(result, RequestFailure):
+                self._send_failure(sequence, result)
                 return
-            answer = self._new_answer(sequence)
-            answer.refreshed.applied_index = result
-            self._send(answer)
+            response = self._new_response(sequence)
+            response.refreshed.applied_index = result
+            self._send(response)
 
-        by_entry = taken.request.refresh.by_entry
-        # `CommitUncertain.resolve()` asks by an entry, and means to wait for the end of an outage.
+        by_entry = parsed.request.refresh.by_entry
+        # Fail fast during an outage, except for `by_entry` requests. `CommitUncertain.resolve()`
+        # sends those and needs to wait until the outage is over.
         if self._state.is_read_only and not by_entry:
-            refusal = NodeRefusal(Reason.UNAVAILABLE, f"No fresh read is possible: {NO_MAJORITY}.")
-            refreshed(self._proposals.closed or refusal)
+            message = f"Consistent reads are unavailable. {NO_MAJORITY}"
+            failure = RequestFailure(FailureReason.UNAVAILABLE, message)
+            on_refreshed(self._proposals.closed or failure)
             return
-        self._reads.refresh(deadline=deadline, refreshed=refreshed, by_entry=by_entry)
+        self._reads.refresh(deadline=deadline, on_refreshed=on_refreshed, by_entry=by_entry)
 
-    def _take_lock(self, taken: ParsedRequest, deadline: float) -> None:
-        sequence, take = taken.request.sequence, taken.request.lock
+    def _acquire_lock(self, parsed: ParsedRequest, deadline: float) -> None:
+        sequence = parsed.request.sequence
+        lock_request = parsed.request.lock
 
-        def answered(lock: application_pb2.LockState) -> None:
-            if take.proposal_id not in self._locks:
-                self._locking.discard(take.proposal_id)
+        def on_lock_state(lock: application_pb2.LockState) -> None:
+            if lock_request.proposal_id not in self._locks:
+                self._locking_ids.discard(lock_request.proposal_id)
             if lock.stopping:
-                self._refuse(sequence, NodeRefusal(Reason.STOPPING, lock.reason))
+                self._send_failure(sequence, RequestFailure(FailureReason.STOPPING, lock.reason))
             else:
                 self._send_lock_state(sequence, lock)
-            self._meter.on_lock_answer(take.proposal_id, lock)
+            self._meter.on_lock_answer(lock_request.proposal_id, lock)
 
         if self._proposals.closed is not None:
-            self._refuse(sequence, self._proposals.closed)
+            self._send_failure(sequence, self._proposals.closed)
             return
-        if (reason := self._state.problems.blocking(Blocks.WRITES)) or self._state.is_read_only:
-            answered(application_pb2.LockState(reason=as_sentence(reason or NO_MAJORITY)))
+        reason = self._state.problems.blocking(Blocks.WRITES)
+        if reason or self._state.is_read_only:
+            on_lock_state(application_pb2.LockState(reason=reason or NO_MAJORITY))
             return
-        self._locking.add(take.proposal_id)
-        self._meter.on_lock_request(take)
-        self._locks.acquire(take, deadline=deadline, answered=answered)
+        self._locking_ids.add(lock_request.proposal_id)
+        self._meter.on_lock_request(lock_request)
+        self._locks.acquire(lock_request, deadline=deadline, answered=on_lock_state)
 
-    def _keep_lock(self, taken: ParsedRequest, deadline: float) -> None:
-        lock = self._locks.keep(taken.request.keep_lock.proposal_id)
-        self._send_lock_state(taken.request.sequence, lock)
+    def _renew_lock(self, parsed: ParsedRequest, deadline: float) -> None:
+        lock = self._locks.keep(parsed.request.keep_lock.proposal_id)
+        self._send_lock_state(parsed.request.sequence, lock)
 
-    def _end_lock(self, taken: ParsedRequest, deadline: float) -> None:
-        end, locks = taken.request.unlock, self._locks
-        self._meter.on_end(end.proposal_id)
-        if end.keep_rows:
-            locks.unlock(end.proposal_id)
+    def _release_lock(self, parsed: ParsedRequest, deadline: float) -> None:
+        unlock = parsed.request.unlock
+        self._meter.on_end(unlock.proposal_id)
+        if unlock.keep_rows:
+            self._locks.unlock(unlock.proposal_id)
         else:
-            self._locking.discard(end.proposal_id)
-            locks.end(end.proposal_id)
-        self._send_lock_state(taken.request.sequence, application_pb2.LockState())
+            self._locking_ids.discard(unlock.proposal_id)
+            self._locks.end(unlock.proposal_id)
+        self._send_lock_state(parsed.request.sequence, application_pb2.LockState())
 
     def _send_lock_state(self, sequence: int, lock: application_pb2.LockState) -> None:
-        answer = self._new_answer(sequence)
-        answer.lock_state.CopyFrom(lock)
-        self._send(answer)
+        response = self._new_response(sequence)
+        response.lock_state.CopyFrom(lock)
+        self._send(response)
 
-    def _get_status(self, taken: ParsedRequest, deadline: float) -> None:
-        answer = self._new_answer(taken.request.sequence)
-        group, wants_activity = self._group, taken.request.get_status.activity
-        answer.status.json = json.dumps(
-            group.activity.facts() if wants_activity else group.status()
-        )
-        self._send(answer)
+    def _get_status(self, parsed: ParsedRequest, deadline: float) -> None:
+        response = self._new_response(parsed.request.sequence)
+        if parsed.request.get_status.activity:
+            response.status.json = json.dumps(self._group.activity.facts())
+        else:
+            response.status.json = json.dumps(self._group.status())
+        self._send(response)
 
-    def _new_answer(self, sequence: int) -> application_pb2.Response:
+    def _new_response(self, sequence: int) -> application_pb2.Response:
         state = self._state
         return application_pb2.Response(
             sequence=sequence,
@@ -287,24 +314,24 @@ class AppSession:
             time_may_lag=not state.has_caught_up,
         )
 
-    def _send(self, answer: application_pb2.Response) -> None:
-        self._unanswered -= 1
+    def _send(self, response: application_pb2.Response) -> None:
+        self._pending_requests -= 1
         if self._connection is not None:
-            self._connection.answer(answer)
+            self._connection.respond(response)
 
-    def _refuse(self, sequence: int, refusal: NodeRefusal) -> None:
-        answer = self._new_answer(sequence)
-        answer.error.reason = refusal.reason.value
-        answer.error.message = refusal.message
-        self._send(answer)
+    def _send_failure(self, sequence: int, failure: RequestFailure) -> None:
+        response = self._new_response(sequence)
+        response.error.reason = failure.reason.value
+        response.error.message = failure.message
+        self._send(response)
 
     _HANDLERS: dict[str, Callable[[AppSession, ParsedRequest, float], None]] = {
         "propose": _propose,
         "refresh": _refresh,
         "get_status": _get_status,
-        "lock": _take_lock,
-        "keep_lock": _keep_lock,
-        "unlock": _end_lock,
+        "lock": _acquire_lock,
+        "keep_lock": _renew_lock,
+        "unlock": _release_lock,
     }
 
 
@@ -312,16 +339,20 @@ class ClosedSession:
     """Handles the requests of one connection while a member's database is closed."""
 
     def __init__(
-        self, connection: Answering, context: Context, member: HasStatus, *, is_disk_full: bool
+        self, connection: Responder, context: Context, member: HasStatus, *, is_disk_full: bool
     ) -> None:
-        self._connection, self._context, self._member = connection, context, member
+        self._connection = connection
+        self._context = context
+        self._member = member
         self._is_disk_full = is_disk_full
 
     def request(self, parsed: ParsedRequest) -> None:
-        """Have the worker wait, unless only an operator can help."""
-        context, request = self._context, parsed.request
-        # The worker learns the cluster time anew before it relies on it.
-        answer = application_pb2.Response(
+        """Respond to hello and status requests, and reject all other requests."""
+        context = self._context
+        request = parsed.request
+        # The cluster time is only a placeholder. `time_may_lag` makes the client fetch the time
+        # again before relying on it.
+        response = application_pb2.Response(
             sequence=request.sequence,
             cluster_time_ms=1,
             time_may_lag=True,
@@ -329,73 +360,89 @@ class ClosedSession:
         )
         match request.WhichOneof("body"):
             case "hello":
-                answer.welcome.release = __version__
-                answer.welcome.transaction_bytes_max = context.settings.transaction_bytes_max
+                response.welcome.release = __version__
+                response.welcome.transaction_bytes_max = context.settings.transaction_bytes_max
             case "get_status":
-                answer.status.json = json.dumps(self._member.status())
+                response.status.json = json.dumps(self._member.status())
             case _:
-                reason = describe_not_ready(
-                    f"Node {context.machine}", self._member.status()["not_ready_reason"]
-                )
-                answer.error.reason, answer.error.message = (
-                    (
-                        application_pb2.ErrorResponse.STOPPED_APPLYING,
-                        f"Nothing was written: {reason}",
-                    )
-                    if self._is_disk_full
-                    else (application_pb2.ErrorResponse.STOPPING, reason)
-                )
-        self._connection.answer(answer)
+                self._set_not_ready_error(response)
+        self._connection.respond(response)
 
     def closed(self) -> None:
-        """Do nothing, since the worker holds no locks."""
+        """Do nothing, because a client cannot hold locks while the database is closed."""
+
+    def _set_not_ready_error(self, response: application_pb2.Response) -> None:
+        """Set an error that makes the client retry, unless an operator has to free disk space."""
+        message = describe_not_ready(
+            f"Node {self._context.machine}", self._member.status()["not_ready_reason"]
+        )
+        if self._is_disk_full:
+            response.error.reason = application_pb2.ErrorResponse.STOPPED_APPLYING
+            response.error.message = nothing_written(message)
+        else:
+            response.error.reason = application_pb2.ErrorResponse.STOPPING
+            response.error.message = message
 
 
 def check_hello(
-    connection: Answering,
+    connection: Responder,
     request: application_pb2.Request,
     group: str,
     database: Path,
     cluster_id: bytes,
 ) -> bool:
-    """Return whether a worker may use this group. If not, refuse it and close its connection."""
+    """Return whether a client may use this group. If not, send an error and disconnect it."""
     if not is_supported(request.hello.release):
-        # With this reason, every release raises the message and keeps any doubt about a commit.
-        message = f"{app_too_old(request.hello.release)}."
-        connection.refuse(request.sequence, application_pb2.ErrorResponse.UNAVAILABLE, message)
+        # Use `UNAVAILABLE` because clients of every release raise its message as an error, while
+        # still reporting an unconfirmed commit as uncertain.
+        message = sentence(app_too_old(request.hello.release))
+        connection.send_error(request.sequence, application_pb2.ErrorResponse.UNAVAILABLE, message)
         connection.close()
         return False
     if request.hello.version != PROTOCOL_VERSION:
-        connection.malformed(
+        connection.reject_malformed(
             request.sequence,
-            f"the worker speaks version {request.hello.version} of the worker protocol, the "
-            f"raftnode {PROTOCOL_VERSION}: restart both on the same release of raftdjango",
+            f"The application process uses version {request.hello.version} of the socket protocol, "
+            f"but the raftnode uses version {PROTOCOL_VERSION}. Restart both with the same release "
+            "of raftdjango.",
         )
         return False
-    if wrong := _mismatch(request.hello, group, database, cluster_id):
-        connection.refuse(request.sequence, application_pb2.ErrorResponse.WRONG_DATABASE, wrong)
+    mismatch = _describe_mismatch(request.hello, group, database, cluster_id)
+    if mismatch is not None:
+        connection.send_error(
+            request.sequence, application_pb2.ErrorResponse.WRONG_DATABASE, mismatch
+        )
         connection.close()
-    return not wrong
+        return False
+    return True
 
 
-def _mismatch(hello: application_pb2.Hello, group: str, ours: Path, cluster_id: bytes) -> str:
-    """Describe how the worker's database differs from this group's, or return ""."""
+def _describe_mismatch(
+    hello: application_pb2.Hello, group: str, database: Path, cluster_id: bytes
+) -> str | None:
+    """Describe how the client's database differs from the group's, or return None if they match."""
     if hello.group != group:
-        return f"this socket serves group {group!r}, the worker asks for {hello.group!r}"
-    theirs = Path(hello.database)
-    # One file may have two paths, through a symbolic link or a mount.
-    if theirs != ours and not _same_file(theirs, ours):
-        return f"the worker uses database file {theirs}, the raftnode {ours}"
+        return (
+            f"The application process requested group {hello.group!r}, but this socket serves "
+            f"group {group!r}."
+        )
+    client_database = Path(hello.database)
+    # The same file can have different paths because of symbolic links or mounts.
+    if client_database != database and not _is_same_file(client_database, database):
+        return (
+            f"The application process uses the database file {client_database}, but the raftnode "
+            f"uses {database}."
+        )
     if hello.cluster_id and cluster_id and hello.cluster_id != cluster_id:
         return (
-            f"the worker's database file belongs to cluster {hello.cluster_id.hex()}, the "
-            f"raftnode to {cluster_id.hex()}"
+            f"The application's database file belongs to cluster {hello.cluster_id.hex()}, but the "
+            f"raftnode belongs to cluster {cluster_id.hex()}."
         )
-    return ""
+    return None
 
 
-def _same_file(first: Path, second: Path) -> bool:
-    # Only call stat(): opening and closing the file would release SQLite's locks on it.
+def _is_same_file(first: Path, second: Path) -> bool:
+    # Use only stat(), because opening and closing the file would release SQLite's locks on it.
     try:
         return first.samefile(second)
     except OSError:

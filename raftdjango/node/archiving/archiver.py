@@ -107,7 +107,7 @@ class Archiver(Part):
         loop = asyncio.get_running_loop()
         propose_comparison = partial(post_to_loop, loop, comparer.propose)
         self._propose_barrier_threadsafe = partial(
-            post_to_loop, loop, raft.proposals.submit_own, Barrier()
+            post_to_loop, loop, raft.proposals.submit_internal, Barrier()
         )
         self._staging = BaseBackupStaging(
             state.database, state.directory, propose_comparison=propose_comparison
@@ -178,7 +178,7 @@ class Archiver(Part):
             # Only unarchived entries trigger a takeover. An idle cluster produces no entries, so
             # propose one to make a node become the writer and take the missing base backup.
             self._barrier_proposed_at = now
-            self._proposals.submit_own(Barrier())
+            self._proposals.submit_internal(Barrier())
 
     def _track_pending_entries(self, now: float) -> None:
         """Record newly applied entries as pending, and discard the ranges that are now archived."""
@@ -215,7 +215,7 @@ class Archiver(Part):
             # Write an entry to show that this site is still active. Otherwise, readers could
             # mistake the other cluster for this cluster's successor.
             self._seen_active_timelines |= new_timelines
-            self._proposals.submit_own(Barrier())
+            self._proposals.submit_internal(Barrier())
 
     def _empty_cluster_problem(self) -> str:
         # Withdraw the advice to restore as soon as a restore is applied. The next check may be

@@ -84,9 +84,9 @@ class Bootstrap(Part):
         if state.role is not Role.LEADER or state.stopping:
             return
         if (command := self._roster.form_command()) is not None:
-            proposals.submit_own(command)
+            proposals.submit_internal(command)
         for node_id, incarnation in self._roster.unbound() if state.cluster_id else ():
-            proposals.submit_own(BindIncarnation(node_id, incarnation))
+            proposals.submit_internal(BindIncarnation(node_id, incarnation))
 
     def on_persist(self, entries: Iterable[Entry]) -> None:
         """Look for a cluster id in entries that are about to be written to this node's log."""

@@ -85,7 +85,7 @@ class MembershipChanges(Part):
             name = row.node_id
             if row.role is MemberRole.LEAVING:
                 if name not in status.membership.members:
-                    self._proposals.submit_own(ChangeMember(name, role=MemberRole.GONE))
+                    self._proposals.submit_internal(ChangeMember(name, role=MemberRole.GONE))
                 elif name in learners or self._can_spare(status, name):
                     yield Remove(name)
             elif row.role is MemberRole.EXPECTED:

@@ -20,7 +20,7 @@ from raftdjango.entries import (
     member_name,
 )
 from raftdjango.node.context import Part
-from raftdjango.node.raft.leader_info import facts_of, leader_facts
+from raftdjango.node.raft.leader_info import build_member_info, current_leader_info
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.tasks import run_periodically
 from raftdjango.wire.peer_pb2 import MemberInfo, MemberReport
@@ -56,9 +56,9 @@ class Facts(Part):
         state, status = self._state, self._state.core.status(monotonic_ms())
         facts = MemberInfo(term=state.term)
         if is_leader := state.role is Role.LEADER:
-            facts = facts_of(status)
-            facts.held = self._raft.compaction.lead(status, state.role_age_ms)
-            self._raft.loop.retry_lacking()  # Those members may have a copy by now.
+            facts = build_member_info(status)
+            facts.held = self._raft.compaction.update_unneeded_index(status, state.role_age_ms)
+            self._raft.loop.resume_after_snapshots()  # Those members may have a copy by now.
             self._raise_level(status)
             self._forget_left_addresses()
         me, url = state.roster.rows.get(state.node_id), state.settings.url.rstrip("/")
@@ -73,7 +73,7 @@ class Facts(Part):
 
     def _receive(self, sender: str, facts: MemberInfo) -> None:
         state = self._state
-        self._raft.compaction.hold(facts.held)
+        self._raft.compaction.record_unneeded_index(facts.held)
         for member in facts.members:
             # The leader may not know yet that this node has installed a copy.
             is_behind = (
@@ -85,16 +85,18 @@ class Facts(Part):
                     "it lacks entries that the leader has no more", member.snapshot_index_min
                 )
         if facts.url and (known := state.roster.rows.get(sender)) and known.url != facts.url:
-            self._raft.proposals.submit_own(ChangeMember(sender, facts.url))
+            self._raft.proposals.submit_internal(ChangeMember(sender, facts.url))
 
     def _forget_left_addresses(self) -> None:
         """Take addresses that may be another site's out of the table, which new machines trust."""
         state = self._state
         for row in (
-            state.at_left_addresses() if state.format_version >= MEMBERS_FORMAT_VERSION else ()
+            state.members_at_abandoned_addresses()
+            if state.format_version >= MEMBERS_FORMAT_VERSION
+            else ()
         ):
             url = dict(state.roster.nodes).get(member_name(row.node_id), NOWHERE)
-            self._raft.proposals.submit_own(ChangeMember(row.node_id, url))
+            self._raft.proposals.submit_internal(ChangeMember(row.node_id, url))
 
     def _has_compared(self, leader: str) -> bool:
         """Return whether the leader has found that a copy would take no writes from this node."""
@@ -114,7 +116,7 @@ class Facts(Part):
         )
         if common > state.format_version:
             logger.info("All members know level %d: the cluster is raised to it", common)
-            self._raft.proposals.submit_own(RaiseFormatVersion(common))
+            self._raft.proposals.submit_internal(RaiseFormatVersion(common))
 
     def _check_leader(self, status: Status) -> None:
         """On a member without a vote, note since when the leader has been silent.
@@ -124,7 +126,7 @@ class Facts(Part):
         state = self._state
         if state.leader is None:
             return
-        _, age_ms = leader_facts(state.peers, status) or (None, state.role_age_ms)
+        _, age_ms = current_leader_info(state.peers, status) or (None, state.role_age_ms)
         is_silent = age_ms > 1000 * FACTS_S + 2 * state.settings.election_timeout_ms
         is_voter = state.node_id in status.membership.voters
         state.leaderless_since = state.now() - age_ms / 1000 if is_silent and not is_voter else None

@@ -24,9 +24,9 @@ from raftdjango.node.members.admission import (
 from raftdjango.node.members.changes import silence_limit_ms
 from raftdjango.node.members.versions import PACKAGE, differences, versions
 from raftdjango.node.problems import Kind
-from raftdjango.node.raft.leader_info import leader_facts
+from raftdjango.node.raft.leader_info import current_leader_info
 from raftdjango.node.raft.loop import monotonic_ms
-from raftdjango.node.raft.proposals.pending import NodeRefusal
+from raftdjango.node.raft.proposals.pending import RequestFailure
 from raftdjango.node.tasks import offload
 from raftdjango.wire.peer_pb2 import Join
 
@@ -91,7 +91,7 @@ class JoinRequests(Part):
         if status.leader is not None:
             live_ids.add(status.leader)
         snapshot_index = 0
-        facts, age_ms = leader_facts(state.peers, status) or (None, 0)
+        facts, age_ms = current_leader_info(state.peers, status) or (None, 0)
         for member in facts.members if facts is not None else ():
             silent_ms = member.last_contact_ms + age_ms
             if member.HasField("last_contact_ms") and silent_ms < silence_limit_ms(state.settings):
@@ -108,7 +108,7 @@ class JoinRequests(Part):
             has_leader=state.leader is not None,
             has_caught_up=state.has_caught_up,
             split_brain=state.problems[Kind.YIELDS] or state.problems[Kind.ASKS_FOR_OTHER_CLUSTERS],
-            has_outdated_addresses=bool(state.at_left_addresses()),
+            has_outdated_addresses=bool(state.members_at_abandoned_addresses()),
             voter_ids=frozenset(status.membership.voters),
             removed_ids=frozenset(status.removed),
             live_ids=frozenset(live_ids),
@@ -139,13 +139,13 @@ class JoinRequests(Part):
             applicant.incarnation,
             role_for(applicant, namesake),
         )
-        settled: asyncio.Future[Applied | NodeRefusal] = asyncio.Future()
-        self._proposals.submit_own(change, settled.set_result)
+        settled: asyncio.Future[Applied | RequestFailure] = asyncio.Future()
+        self._proposals.submit_internal(change, settled.set_result)
         await asyncio.wait([settled], timeout=COMMIT_TIMEOUT_S)
         if not settled.done():
             raise Declined("it timed out waiting for the cluster to add this machine", REJECTED)
         result = settled.result()
-        if isinstance(result, NodeRefusal):
+        if isinstance(result, RequestFailure):
             raise Declined(result.message, REJECTED)
         return result.index
 

@@ -61,7 +61,7 @@ class MemberComparer(Comparer):
 
     def propose(self) -> bool:
         if is_possible := self._state.format_version >= RESTORE_FORMAT_VERSION:
-            self._proposals.submit_own(Compare())
+            self._proposals.submit_internal(Compare())
         return is_possible
 
     async def give_digests(self, call: GetDigests, caller: object) -> CallEnvelope:

@@ -25,7 +25,7 @@ from raftdjango.entries import MemberRole, member_name
 from raftdjango.fileio.durable import sync_directory
 from raftdjango.node.errors import LogLost, StartupError
 from raftdjango.node.problems import with_reason
-from raftdjango.node.raft.watermarks import note_lost_entries, remove_marks
+from raftdjango.node.raft.watermarks import mark_entries_lost, remove_watermarks
 from raftdjango.node.startup_checks import check_owner
 from raftdjango.system_tables.schema import AppliedState
 from raftdjango.wire.peer_pb2 import Join
@@ -89,11 +89,11 @@ class Successor:
             return self._kept_log
         group_dir = self._context.directory
         # The log's files are moved one by one. After a crash, the rest must not look like a log.
-        note_lost_entries(group_dir)
+        mark_entries_lost(group_dir)
         self._kept_log = set_log_aside(group_dir)
         write_identity(group_dir, self._identity_in(self.directory))
         shutil.rmtree(self.directory)
-        remove_marks(group_dir)
+        remove_watermarks(group_dir)
         self._has_taken_over = True
         return self._kept_log
 

@@ -1,1 +1,1 @@
-"""Runs a group's Raft core: carries out its effects, writes its log and applies its entries."""
+"""Runs a group's Raft core and connects it to the log, the peers and the applier."""

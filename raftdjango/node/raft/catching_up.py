@@ -1,4 +1,4 @@
-"""Applies the log to a database file that no running group uses."""
+"""Applies log entries to a database file that is not in use by a running group."""
 
 from __future__ import annotations
 
@@ -15,15 +15,19 @@ if TYPE_CHECKING:
     from raftcore.storage.protocol import LogStore
 
 
-def catch_up(copy: Path, log: LogStore, last: int) -> None:
-    """Apply the entries up to `last`, and leave one file. A restore raises `FileMissing`."""
-    with closing(open_database(copy)) as connection:
+def catch_up(database: Path, log: LogStore, last_index: int) -> None:
+    """Apply the entries up to `last_index`, and leave the database without a `-wal` file.
+
+    Raise `FileMissing` if one of the entries is a restore.
+    """
+    with closing(open_database(database)) as connection:
         applier = Applier(connection)
         applier.prepare()
         applier.gate = Gate(rejections_in(log, applier.state.applied_index))
         try:
             applier.rebuild_indexes()
-            apply_log(applier, log, last)
+            apply_log(applier, log, last_index)
         finally:
-            # Unlike closing, this raises if SQLite cannot move its whole `-wal` into the file.
+            # Unlike closing the connection, changing the journal mode raises an error if SQLite
+            # cannot checkpoint the entire `-wal` file.
             connection.execute("PRAGMA journal_mode = DELETE")

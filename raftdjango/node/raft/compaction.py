@@ -1,17 +1,17 @@
-"""Discards the beginning of the Raft log, in the background.
+"""Discards old entries from the Raft log in the background.
 
-No copy of the database is made, because the file itself stands for the discarded entries.
-An applied entry is kept while one of these needs it:
+Compaction does not create a snapshot file, because the database itself contains the effects of the
+discarded entries. An applied entry is retained as long as any of the following needs it:
 
-* This node's database, until it is synced past the entry. SQLite's commits are not synced, because
-  the log restores them after a power cut.
-* A member that lacks the entry in its own log. The leader knows that, and tells the other nodes
-  (`leader_info.py`). For a member that is down, only so much is kept. If it misses more, it
-  fetches a copy of the database when it is back (`node/members/plans.py`).
-* The archive, within a bound (`node/archiving/feed.py`).
+* This node's database, until it has been synced past the entry. SQLite's commits are not synced,
+  because they can be recovered from the log after a power failure.
+* A member that does not have the entry in its own log. The leader tracks this and informs the other
+  nodes (see `leader_info.py`). Only a limited amount of log is retained for a member that is down.
+  If the member falls further behind, it downloads a snapshot (see `node/members/plans.py`).
+* The archive, up to a size limit (see `node/archiving/feed.py`).
 
-Nothing else is lost with the entries. The database has the verdicts, proposal ids, members and
-cluster time, and the log's new base has the core's membership.
+No other information is lost with the entries. The database stores the apply results, the proposal
+ids, the members and the cluster time. The log's new base stores the core's membership.
 """
 
 from __future__ import annotations
@@ -48,96 +48,110 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-
-COMPACTION_LEVEL = 2
-"""Below this level, members may be unable to receive copies, so no log is compacted."""
+COMPACTION_FORMAT_VERSION = 2
+"""Minimum format version for compaction. With a lower version, members may be unable to receive
+snapshots."""
 
 
 class LogCompactor(Part):
-    """Compacts one group's log. It is used on the event loop, and syncs in threads."""
+    """Compacts a group's log. It runs on the event loop and offloads disk I/O to threads."""
 
     def __init__(
         self, state: GroupState, raft_loop: RaftLoop, *, on_failure: Callable[[BaseException], None]
     ) -> None:
-        self._state, self._raft_loop, self._on_failure = state, raft_loop, on_failure
-        self._core, self._store = state.core, (store := state.opened.store)
+        store = state.opened.store
+        self._state = state
+        self._raft_loop = raft_loop
+        self._on_failure = on_failure
+        self._core = state.core
+        self._store = store
         self.unneeded_by_feed: Callable[[int], int] = lambda index: index
-        """Lowers an index to what the archive has read."""
+        """Limits an index so that entries the archive has not yet read are retained."""
         self._task: asyncio.Task[None] | None = None
         self._synced_index = store.snapshot.index if store.snapshot is not None else 0
         """The index up to which the core knows the database to be durable."""
         self._unneeded_index = 0
-        """No member needs the entries up to this index. A restarted node has to learn it again."""
+        """The index up to which no member needs the log. This value is not kept across restarts."""
 
-    def lead(self, status: Status, led_ms: int) -> int:
+    def update_unneeded_index(self, status: Status, led_ms: int) -> int:
         """On the leader, compute and return the index up to which no member needs the log.
 
-        `led_ms` is how long this node has been the leader.
+        `led_ms` is the time for which this node has been the leader.
         """
-        state, needed, away_ms = self._state, status.commit_index, ABSENCE_MS
+        state = self._state
+        unneeded_index = status.commit_index
+        absence_ms_max = ABSENCE_MS
         with suppress(OSError):
-            away_ms += ABSENCE_MS * state.database.stat().st_size // ABSENCE_DATABASE_BYTES
+            absence_ms_max += ABSENCE_MS * state.database.stat().st_size // ABSENCE_DATABASE_BYTES
         for member in status.members:
-            if (silent_ms := member.last_contact_ms) is None:
+            silent_ms = member.last_contact_ms
+            if silent_ms is None:
                 known_s = state.now() - state.peers[member.id].known_since
                 silent_ms = min(led_ms, round(1000 * known_s))
-            lacks = self._store.bytes_after(member.match_index)
-            # For a member that is up, keep all it lacks. Otherwise it might need one copy of the
-            # database after another.
-            if silent_ms < away_ms or lacks < LOG_KEPT_BYTES:
-                needed = min(needed, member.match_index)
+            missing_bytes = self._store.bytes_after(member.match_index)
+            # Retain every entry that a running member is missing. Otherwise, the member might need
+            # one snapshot after another and never catch up.
+            if silent_ms < absence_ms_max or missing_bytes < LOG_KEPT_BYTES:
+                unneeded_index = min(unneeded_index, member.match_index)
         # A machine begins its download as soon as it is admitted, but Raft tracks it only once it
         # is a learner. Without the entries in between, it would need a second snapshot.
         if self._has_untracked_member(status):
             written_since_admission = self._store.bytes_after(state.roster.rows_index)
             if written_since_admission < LOG_KEPT_BYTES:
-                needed = min(needed, self._unneeded_index)
-        self.hold(needed)
-        return needed
+                unneeded_index = min(unneeded_index, self._unneeded_index)
+        self.record_unneeded_index(unneeded_index)
+        return unneeded_index
 
     def _has_untracked_member(self, status: Status) -> bool:
-        """Return whether a machine has been admitted, but is not yet in Raft's membership."""
+        """Return whether a machine has been admitted but is not yet in Raft's membership."""
         return any(
             row.role in {MemberRole.VOTER, MemberRole.OBSERVER}
             and row.node_id not in status.membership.members
             for row in self._state.roster.rows.values()
         )
 
-    def hold(self, held: int) -> None:
-        """Record the leader's report that no member needs the entries up to `held`."""
-        self._unneeded_index = max(self._unneeded_index, held)
+    def record_unneeded_index(self, index: int) -> None:
+        """Record the leader's report that no member needs the entries up to `index`."""
+        self._unneeded_index = max(self._unneeded_index, index)
 
-    def held_up_by(self, facts: MemberInfo) -> list[str]:
-        """Return the members for whose sake much of the log is kept, by the leader's `facts`."""
-        index = self._core.applied_index
-        kept = self._bytes_through(index) - self._bytes_through(min(index, self._unneeded_index))
-        if kept < LOG_HELD_UP_BYTES:
+    def held_up_by(self, leader_info: MemberInfo) -> list[str]:
+        """Return the members whose lag prevents a large part of the log from being compacted."""
+        applied_index = self._core.applied_index
+        applied_bytes = self._bytes_through(applied_index)
+        unneeded_bytes = self._bytes_through(min(applied_index, self._unneeded_index))
+        if applied_bytes - unneeded_bytes < LOG_HELD_UP_BYTES:
             return []
-        return [member.id for member in facts.members if member.match_index <= self._unneeded_index]
+        return [
+            member.id
+            for member in leader_info.members
+            if member.match_index <= self._unneeded_index
+        ]
 
     async def run(self) -> None:
-        await run_periodically(1.0, self._look)
+        await run_periodically(1.0, self._compact_if_due)
 
     async def close(self) -> None:
-        """Wait for the compaction that is running."""
+        """Wait for any running compaction to finish."""
         if self._task is not None:
             await asyncio.wait([self._task])
 
-    def carry_out(self, effect: Compact) -> None:
-        """Delete from the disk the entries that the core has discarded."""
+    def execute(self, effect: Compact) -> None:
+        """Delete the entries that the core has discarded from the disk."""
         if self._may_compact:
-            self._begin(self._compact(effect))
+            self._start_task(self._compact(effect))
 
     @property
     def _may_compact(self) -> bool:
-        # A copy that this node fetches may be as old as the applied index. The log must keep all
-        # later entries then.
         state = self._state
-        return state.format_version >= COMPACTION_LEVEL and not (
-            state.snapshot_needed or state.tasks.is_closed
+        # Don't compact while a snapshot is needed. The snapshot may be as old as the applied index,
+        # and the log must still contain all entries after it.
+        return (
+            state.format_version >= COMPACTION_FORMAT_VERSION
+            and state.snapshot_needed is None
+            and not state.tasks.is_closed
         )
 
-    def _look(self) -> None:
+    def _compact_if_due(self) -> None:
         index = self._core.applied_index
         if (
             self._task is None
@@ -145,11 +159,11 @@ class LogCompactor(Part):
             and index > self._synced_index
             and self._bytes_through(self._discardable_index(index)) >= LOG_COMPACT_BYTES
         ):
-            self._begin(self._sync(index))
+            self._start_task(self._sync(index))
 
     def _discardable_index(self, index: int) -> int:
-        # Keep one more entry. A leader needs its term to send the entry after it, and after a
-        # restart it knows no term of a discarded entry.
+        # Retain one extra entry. A leader needs the term of the preceding entry to send an entry,
+        # and it does not know the terms of discarded entries after a restart.
         return min(self.unneeded_by_feed(index), self._unneeded_index - 1)
 
     def _bytes_through(self, through: int) -> int:
@@ -158,23 +172,23 @@ class LogCompactor(Part):
             return 0
         return self._store.bytes_after(first - 1) - self._store.bytes_after(through)
 
-    def _begin(self, work: Coroutine[Any, Any, None]) -> None:
+    def _start_task(self, work: Coroutine[Any, Any, None]) -> None:
         self._task = asyncio.get_running_loop().create_task(work)
 
     async def _sync(self, index: int) -> None:
-        """Sync the database up to `index`, then tell the core, which answers with `Compact`."""
+        """Sync the database up to `index` and notify the core, which then emits `Compact`."""
         try:
             await offload(sync_database, self._state.database)
         except OSError as error:
             logger.warning(
-                "The raftnode cannot sync the database to disk, so it keeps the whole log. Check "
-                "the disk: %s",
+                "The log was not compacted because the database could not be synced to disk (%s). "
+                "Check the disk.",
                 error,
             )
             self._task = None
             return
         meta = self._core.snapshot_meta(index)
-        assert meta is not None, "a newer snapshot than any that was begun here"
+        assert meta is not None, "The core already has a newer snapshot."
         self._core.snapshot_taken(meta, monotonic_ms(), through=self._discardable_index(index))
         self._synced_index = index
         self._raft_loop.touch()
@@ -182,7 +196,8 @@ class LogCompactor(Part):
     async def _compact(self, effect: Compact) -> None:
         state = self._state
         try:
-            with suppress(OSError):  # A full disk needs the compaction more than the terms.
+            # On a full disk, freeing space matters more than saving the history of terms.
+            with suppress(OSError):
                 await offload(save_history, state.directory, state.history.SerializeToString())
             await offload(self._store.compact, effect.meta, effect.through)
         except LogNotCompacted as error:

@@ -1,7 +1,7 @@
-"""Moves the leadership of a group to another node.
+"""Transfers the leadership of a group to another node.
 
-A leader hands over when it stops or leaves service, when an operator asks for it, and when its
-machine leads more than its share of the groups.
+A leader transfers its leadership when it stops or goes out of service, when an operator requests a
+transfer, or when its machine leads a disproportionate number of groups.
 """
 
 from __future__ import annotations
@@ -20,20 +20,21 @@ from raftdjango.node.tasks import wait_until
 if TYPE_CHECKING:
     from collections.abc import Collection
 
+    from raftcore import Status
     from raftdjango.node.raft.loop import RaftLoop
     from raftdjango.node.raft.state import GroupState
     from raftdjango.write_lock.node import Locks
 
-SETTLED_MS = 10_000
-"""How long a node must have led a group before that group counts for balancing."""
-HEARD_MS = 1000
-"""Balancing hands a group only to a member that has answered within this time."""
+LEADER_AGE_MS_MIN = 10_000
+"""Minimum time for which a node must have led a group before the group can be rebalanced."""
+RECENT_CONTACT_MS = 1000
+"""A member must have responded within this time to be chosen as the new leader when balancing."""
 
 logger = logging.getLogger("raftdjango.node")
 
 
 class LeadershipTransfer:
-    """Hands the leadership of one group over. Used only on the event loop."""
+    """Transfers the leadership of one group. Use this class only on the event loop."""
 
     def __init__(self, state: GroupState, raft_loop: RaftLoop, locks: Locks) -> None:
         self.state = state
@@ -45,11 +46,13 @@ class LeadershipTransfer:
         self.state.tasks.start(self.hand_over(to))
 
     async def hand_over(self, to: str | None = None) -> None:
-        """If this node leads, make member `to`, or any member, the leader.
+        """Transfer the leadership to the member `to`, or to any voter if `to` is None.
 
-        The holder of the write lock may finish first. Each wait has a timeout.
+        Do nothing unless this node is the leader. The holder of the write lock is given time to
+        finish first. Every wait has a timeout.
         """
-        state, keeper = self.state, self._locks.manager
+        state = self.state
+        keeper = self._locks.manager
         term = state.term
         if state.role is not Role.LEADER:
             return
@@ -57,41 +60,53 @@ class LeadershipTransfer:
         await wait_until(lambda: keeper.holder is None, DRAIN_S)
         try:
             state.core.transfer_leadership(to, monotonic_ms())
-        except (NotLeader, TransferRefused) as refusal:
+        except (NotLeader, TransferRefused) as error:
             keeper.pause(0)
             if to is not None:
                 logger.warning(
-                    "Group %s: %s does not take leadership over: %s", state.name, to, refusal
+                    "Group %s: Could not transfer leadership to %s: %s", state.name, to, error
                 )
             return
         self._raft_loop.touch()
-        if await wait_until(lambda: state.role is not Role.LEADER, TRANSFER_S):
-            how = "handed over" if state.term > term else "given up: too few others are left"
-            logger.info("Group %s: leadership was %s", state.name, how)
+        if not await wait_until(lambda: state.role is not Role.LEADER, TRANSFER_S):
+            logger.warning(
+                "Group %s: Timed out waiting for another node to take over as leader.", state.name
+            )
+        elif state.term > term:
+            logger.info("Group %s: Leadership was handed over.", state.name)
         else:
-            logger.warning("Group %s: no other node took leadership over in time.", state.name)
+            logger.info(
+                "Group %s: This node stepped down as leader because too few other nodes remain.",
+                state.name,
+            )
 
 
 def balance_leaders(groups: Collection[LeadershipTransfer]) -> None:
-    """Hand one group over if this node leads at least two groups more than another member."""
-    led = [
+    """Transfer one group's leadership if this node leads at least two more groups than a peer."""
+    led_groups = [
         group
         for group in groups
-        if group.state.role is Role.LEADER and group.state.role_age_ms > SETTLED_MS
+        if group.state.role is Role.LEADER and group.state.role_age_ms > LEADER_AGE_MS_MIN
     ]
-    if len(led) < 2:
+    if len(led_groups) < 2:
         return
-    group = led[-1]
+    group = led_groups[-1]
     counts = Counter(member_name(other.state.leader) for other in groups if other.state.leader)
     status = group.state.core.status(monotonic_ms())
-    voters = [
-        each.id
-        for each in status.members
-        if each.voter
-        and each.id != status.node_id
-        and each.last_contact_ms is not None
-        and each.last_contact_ms < HEARD_MS
+    target = min(
+        _responsive_voters(status), key=lambda voter: counts[member_name(voter)], default=None
+    )
+    if target is not None and counts[member_name(status.node_id)] - counts[member_name(target)] > 1:
+        group.begin_handover(target)
+
+
+def _responsive_voters(status: Status) -> list[str]:
+    """Return the ids of the other voters that have recently responded to the leader."""
+    return [
+        member.id
+        for member in status.members
+        if member.voter
+        and member.id != status.node_id
+        and member.last_contact_ms is not None
+        and member.last_contact_ms < RECENT_CONTACT_MS
     ]
-    least = min(voters, key=lambda voter: counts[member_name(voter)], default=None)
-    if least is not None and counts[member_name(status.node_id)] - counts[member_name(least)] > 1:
-        group.begin_handover(least)

@@ -1,14 +1,14 @@
-"""Writes the Raft log, on the event loop or in a thread.
+"""Writes the Raft log, either directly on the event loop or in a background thread.
 
-The event loop writes a small batch itself, because waking a thread and being woken by it costs
-about as much as syncing a fast disk. The thread writes if the batch is large, the log must begin a
-new file, the disk has been slow lately, or the thread is still busy. It writes all that is pending
-with one sync. Only one of the two writes at a time, which keeps the order.
+The event loop writes small batches itself, because a round trip to another thread costs about as
+much as syncing a fast disk. The thread is used if the batch is large, the log needs a new segment,
+the disk has recently been slow, or the thread is still busy. The thread writes all pending batches
+with a single sync. The event loop and the thread never write concurrently, which preserves order.
 
-If only threads wrote the log and applied entries, one writer would get 10 % fewer rows per second,
-and eight writers 4 % fewer.
+Writing the log and applying entries only in threads would reduce throughput by 10% with one writer
+and by 4% with eight writers.
 
-A failure is final. Nobody can know what a failed sync has left on the disk, so nothing more is
+Any failure is permanent. The state of the disk is unknown after a failed sync, so nothing more is
 written until the log is reopened.
 """
 
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 
 class LogWriter:
-    """The only writer of one group's `LogStore`."""
+    """Appends to a group's `LogStore`. No other object may append to the store."""
 
     def __init__(
         self,
@@ -45,9 +45,10 @@ class LogWriter:
         name: str,
         after_sync: Callable[[], None] = lambda: None,
     ) -> None:
-        """`on_persisted(ticket)` and `on_failure(error)` are called on the event loop.
+        """Create the writer without starting its thread.
 
-        `after_sync` is called in the thread that has written, before the write is reported.
+        `on_persisted(ticket)` and `on_failure(error)` are called on the event loop. `after_sync` is
+        called on whichever thread performed the write, before the write is reported.
         """
         self._store = store
         self._loop = loop
@@ -59,15 +60,15 @@ class LogWriter:
         self._queued_ticket = 0
         """The last ticket that was queued for the thread."""
         self._reported_ticket = 0
-        """The last ticket whose completion the event loop has received from the thread."""
+        """The last ticket that the thread has reported to the event loop as durable."""
         self._persisted = 0
         """The last ticket that the thread made durable."""
         self._is_delivery_posted = False
-        self._ended = False
+        self._is_stopped = False
         self._pace = Pace(LOG_INLINE_S)
         self._busy_since = 0.0
-        self._put_bytes = 0
-        self._done_bytes = 0
+        self._accepted_bytes = 0
+        self._written_bytes = 0
         self.syncs = 0
 
     def start(self) -> None:
@@ -75,19 +76,21 @@ class LogWriter:
         self._thread.start()
 
     def put(self, effect: Persist) -> None:
-        """Write entries now, or queue them for the thread. Call this on the event loop."""
-        if self._ended:
+        """Write entries immediately or queue them for the thread. Call this on the event loop."""
+        if self._is_stopped:
             return
         size = data_bytes(effect.entries)
-        self._put_bytes += size
-        if not (
+        self._accepted_bytes += size
+        can_write_inline = (
             self._reported_ticket == self._queued_ticket  # The thread is idle.
             and self._pace.is_fast
             and len(effect.entries) <= LOG_INLINE_ENTRIES_MAX
             and size <= LOG_INLINE_BYTES_MAX
             and self._store.has_room(size)
-        ):
-            self._busy_since = self._busy_since or time.monotonic()
+        )
+        if not can_write_inline:
+            if not self._busy_since:
+                self._busy_since = time.monotonic()
             self._queued_ticket = effect.ticket
             self._queue.put(effect)
             return
@@ -101,39 +104,43 @@ class LogWriter:
 
     @property
     def pending_bytes(self) -> int:
-        """The size of the entries that were put and are not durable yet."""
-        return self._put_bytes - self._done_bytes
+        """The total size of the entries that were passed to `put` and are not yet durable."""
+        return self._accepted_bytes - self._written_bytes
 
     @property
     def stalled_s(self) -> float:
-        """How long the current write has been waiting for the disk, or 0 if there is none."""
+        """The time for which the current write has been waiting for the disk, or 0 if idle."""
         since = self._busy_since
         return time.monotonic() - since if since else 0.0
 
     def stop(self) -> None:
-        """Accept no more entries, and let the thread finish its queue. Call this on the loop."""
-        self._ended = True
+        """Stop accepting entries and let the thread drain its queue.
+
+        Call this on the event loop.
+        """
+        self._is_stopped = True
         self._queue.put(None)
 
     def join(self, timeout_s: float) -> bool:
-        """Wait for the thread to end after `stop`. Return False if it did not end in time."""
+        """Wait for the thread to exit after `stop`. Return False on timeout."""
         if self._thread.ident is not None:
             self._thread.join(timeout_s)
         return not self._thread.is_alive()
 
-    # -- on the loop ---------------------------------------------------------------------------
+    # -- Methods that run on the event loop ----------------------------------------------------
 
     def _deliver(self) -> None:
-        # Clear the flag before reading the ticket, so that a later ticket is posted again.
+        # Clear the flag before reading the ticket. Otherwise, a write that finished between the two
+        # statements would never be reported.
         self._is_delivery_posted = False
         self._reported_ticket = self._persisted
         self._on_persisted(self._reported_ticket)
 
     def _fail(self, error: BaseException) -> None:
-        self._ended = True
+        self._is_stopped = True
         self._on_failure(error)
 
-    # -- on the thread -------------------------------------------------------------------------
+    # -- Methods that run on the writer thread -------------------------------------------------
 
     def _run(self) -> None:
         try:
@@ -148,7 +155,7 @@ class LogWriter:
             post_to_loop(self._loop, self._fail, error)
 
     def _next_batch(self) -> list[Persist] | None:
-        """Wait for a write, and return all that are queued. Return None after `stop`."""
+        """Block until a write is queued, and return all queued writes, or None after `stop`."""
         first = self._queue.get()
         if first is None:
             return None
@@ -164,16 +171,17 @@ class LogWriter:
             pass
         return batch
 
-    # -- on whichever has work -----------------------------------------------------------------
+    # -- Methods that run on either thread -----------------------------------------------------
 
     def _write(self, batch: Sequence[Persist], size: int) -> None:
-        self._busy_since = started_at = time.monotonic()
+        started_at = time.monotonic()
+        self._busy_since = started_at
         for effect in batch:
             self._store.append(effect.hard_state, effect.entries)
         self._store.sync()
         self._after_sync()
         self.syncs += 1
-        self._done_bytes += size
-        # A large batch is slow on any disk, so it says nothing about this one.
+        self._written_bytes += size
+        # Don't use large batches to measure the disk's speed, because they are slow on any disk.
         if size <= LOG_INLINE_BYTES_MAX:
             self._pace.record(time.monotonic() - started_at)

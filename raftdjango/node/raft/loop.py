@@ -1,8 +1,8 @@
-"""Feeds the Raft core of one group with messages and time, and carries out its effects.
+"""Passes messages and timer events to a group's Raft core, and executes the core's effects.
 
-Inputs go to the core as they arrive. At the end of that iteration of the event loop, one *step*
-handles all their effects together. A step appends the proposals that are due, sends messages,
-writes the log and applies committed entries, in that order.
+Inputs are passed to the core as they arrive. At the end of the current event loop iteration, a
+single *step* handles all the resulting effects. A step appends the proposals that are due, sends
+messages, writes the log and applies committed entries, in that order.
 """
 
 from __future__ import annotations
@@ -38,16 +38,17 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 HELD_SENDS_MAX = 65_536
-"""The most messages that may wait for the disk. The oldest are dropped, as a network might do."""
+"""Maximum number of outgoing messages that can wait for a log write. Beyond this limit, the oldest
+messages are dropped, which is safe because Raft tolerates message loss."""
 
 
 def monotonic_ms() -> int:
-    """Return the monotonic time in milliseconds, which is the core's clock."""
+    """Return the monotonic time in milliseconds. The Raft core uses this clock."""
     return time.monotonic_ns() // 1_000_000
 
 
 class RaftLoop:
-    """Drives the core of one group, and owns its timer. It is used on the event loop only."""
+    """Drives a group's Raft core and manages its timer. Use this class only on the event loop."""
 
     def __init__(
         self,
@@ -63,10 +64,10 @@ class RaftLoop:
         on_reads: Callable[[Sequence[ReadReady | ReadRefused]], None],
         on_failure: Callable[[BaseException], None],
     ) -> None:
-        """Take the callbacks that carry out the core's effects.
+        """Store the callbacks that execute the core's effects.
 
-        `send` only queues a message until `flush` is called. `persist` and `apply` may finish at
-        once, and call `persisted` or `applied` before they return.
+        `send` only queues a message, and `flush` transmits the queued messages. `persist` and
+        `apply` may complete synchronously and call `persisted` or `applied` before they return.
         """
         self.core = core
         self._loop = loop
@@ -75,8 +76,8 @@ class RaftLoop:
         self._flush = flush
         self._apply = apply
         self._compact = compact
-        self._lacking: list[SendSnapshot] = []
-        """For the members that need entries which the log no longer has."""
+        self._snapshot_requests: list[SendSnapshot] = []
+        """The core's snapshot requests for members that need entries no longer in the log."""
         self._on_role = on_role
         self._on_reads = on_reads
         self._on_failure = on_failure
@@ -89,15 +90,15 @@ class RaftLoop:
         self.group_commit = GroupCommit(core, loop, on_due=self.touch)
         self._offered_index = core.applied_index
         """The index of the last entry that was passed to `apply`."""
-        self._open_reads = 0
-        """The number of reads that the core has not answered yet."""
+        self._pending_reads = 0
+        """The number of reads for which the core has not yet reported an outcome."""
 
     def start(self) -> None:
-        """Schedule the first step, which carries out the core's effects and sets its timer."""
+        """Schedule the first step, which executes the core's initial effects and sets the timer."""
         self.touch()
 
     def stop(self) -> None:
-        """Stop feeding the core and carrying out its effects."""
+        """Stop passing input to the core and executing its effects."""
         self.stopped = True
         if self._timer is not None:
             self._timer.cancel()
@@ -116,64 +117,65 @@ class RaftLoop:
         try:
             self.core.receive(message, monotonic_ms())
         except CommitContradicted as error:
-            # The members' reports find out who has lost entries: see guards/lost_writes.py.
-            logger.debug("A message was dropped: %s", error)
+            # Dropping the message is enough here. guards/lost_writes.py uses the members' reports
+            # to determine which node has lost entries.
+            logger.debug("Dropped a message that contradicts a committed entry: %s", error)
         except Exception as error:
             self._fail(error)
         self.touch()
 
     def peer_gone(self, peer: str) -> None:
-        """Tell the core that a peer's process has most likely ended."""
+        """Notify the core that a peer's process has probably exited."""
         if not self.stopped:
             self.core.peer_gone(peer, monotonic_ms())
             self.touch()
 
     def hurry(self, peer: str) -> None:
-        """Tell the core to send this peer its entries at once, because its workers wait."""
+        """Make the core send entries to a peer immediately because the peer has waiting clients."""
         if not self.stopped:
             self.core.hurry(peer, monotonic_ms())
             self.touch()
 
     def persisted(self, ticket: int) -> None:
-        """Tell the core that all log writes up to `ticket` are durable."""
+        """Notify the core that all log writes up to `ticket` are durable."""
         if self.stopped:
             return
         self._persisted = max(self._persisted, ticket)
         core = self.core
-        counts_own_vote = core.role is Role.CANDIDATE
+        is_candidate = core.role is Role.CANDIDATE
         try:
             if self._held_sends:
                 self._release_sends()
             core.persisted(ticket, monotonic_ms())
         except Exception as error:
             self._fail(error)
-        if counts_own_vote or core.commit_index > self._offered_index or core.announces_writes:
+        if is_candidate or core.commit_index > self._offered_index or core.announces_writes:
             self.touch()
 
     def applied(self, index: int) -> None:
-        """Tell the core that the database has applied all entries up to `index`."""
+        """Notify the core that all entries up to `index` have been applied."""
         if self.stopped:
             return
         try:
             self.core.applied(index)
         except Exception as error:
             self._fail(error)
-        if self._open_reads or self.core.commit_index > self._offered_index:
+        if self._pending_reads or self.core.commit_index > self._offered_index:
             self.touch()
 
-    def retry_lacking(self) -> None:
-        """Have the core send entries again to the members that were told to take a copy."""
-        lacking, self._lacking = self._lacking, []
-        for effect in lacking:
+    def resume_after_snapshots(self) -> None:
+        """Resume replication to the members that needed a snapshot."""
+        requests, self._snapshot_requests = self._snapshot_requests, []
+        for effect in requests:
             self.core.snapshot_sent(effect.to, effect.message, monotonic_ms(), ok=True)
             self.touch()
 
     def read_index(self) -> int:
-        """Start a ReadIndex request and return its number. `on_reads` receives the result."""
-        number = self.core.read_index(monotonic_ms())
-        self._open_reads += 1
+        """Start a ReadIndex request and return its id. The outcome is passed to `on_reads`."""
+        read_id = self.core.read_index(monotonic_ms())
+        self._pending_reads += 1
         self.touch()
-        return number
+        return read_id
 
     def _step(self) -> None:
         if self.group_commit.is_due():
@@ -182,15 +184,15 @@ class RaftLoop:
         if self.stopped:
             return
         try:
-            self._carry_out(self.core.take_effects())
+            self._execute(self.core.take_effects())
         except Exception as error:
-            # The core hands out each effect only once, so it cannot go on after losing one.
+            # The core emits each effect only once, so it cannot continue if an effect is lost.
             self._fail(error)
 
-    def _carry_out(self, effects: Sequence[Effect]) -> None:
-        """Carry out effects. Messages go first, so that peers work while this node syncs."""
-        work: list[Persist | Apply] = []
-        others: list[Effect] = []
+    def _execute(self, effects: Sequence[Effect]) -> None:
+        """Execute effects. Send messages first so that peers can work while this node syncs."""
+        disk_effects: list[Persist | Apply] = []
+        other_effects: list[Effect] = []
         for effect in effects:
             if type(effect) is Send:
                 if effect.after <= self._persisted:
@@ -198,17 +200,17 @@ class RaftLoop:
                 else:
                     self._hold_send(effect)
             elif type(effect) is Persist:
-                work.append(effect)
+                disk_effects.append(effect)
             elif type(effect) is Apply:
-                work.append(effect)
+                disk_effects.append(effect)
                 self._offered_index = effect.entries[-1].index
             else:
-                others.append(effect)
+                other_effects.append(effect)
         self._flush()
-        if others:
-            self._dispatch(others)
+        if other_effects:
+            self._dispatch(other_effects)
         self._set_timer()
-        for effect in work:
+        for effect in disk_effects:
             if isinstance(effect, Persist):
                 self._persist(effect)
             else:
@@ -224,9 +226,9 @@ class RaftLoop:
             elif isinstance(effect, Compact):
                 self._compact(effect)
             elif isinstance(effect, SendSnapshot):
-                self._lacking.append(effect)
+                self._snapshot_requests.append(effect)
         if reads:
-            self._open_reads -= len(reads)
+            self._pending_reads -= len(reads)
             self._on_reads(reads)
 
     def _hold_send(self, send: Send) -> None:
@@ -244,7 +246,7 @@ class RaftLoop:
         self._flush()
 
     def _set_timer(self) -> None:
-        """Make the timer fire no later than the core wants. An earlier timer is simply kept."""
+        """Set the timer for the core's next deadline, unless it is already set to fire sooner."""
         due = self.core.next_timer()
         if due is None or (self._timer is not None and self._timer_due <= due):
             return
@@ -259,8 +261,8 @@ class RaftLoop:
         if self.stopped:
             return
         try:
-            # The core copes with a timer that is early, because the due time has moved, or late,
-            # because the process did not run.
+            # The timer may fire early if the deadline has moved, or late if the process was
+            # suspended. The core tolerates both.
             self.core.handle_timer(monotonic_ms())
         except Exception as error:
             self._fail(error)

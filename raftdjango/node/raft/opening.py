@@ -1,4 +1,4 @@
-"""Opens one group from disk: first its identity, then the log, the database and the Raft core.
+"""Opens a group from disk: first its identity, then its log, its database and its Raft core.
 
 Nothing is written to the database or the log until it is certain that they belong to each other and
 to this node.
@@ -36,7 +36,7 @@ from raftdjango.node.guards.history import read_history
 from raftdjango.node.link.roster import Roster
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.raft.stuck.record import RejectionRecord
-from raftdjango.node.raft.watermarks import MarksFile, check_log_end, read_marks
+from raftdjango.node.raft.watermarks import WatermarkFile, check_log_end, read_watermarks
 from raftdjango.node.startup_checks import check_state, save_stop_index
 from raftdjango.sql.integrity import describe_corruption, may_be_corruption
 from raftdjango.system_tables.members import read_members
@@ -54,7 +54,7 @@ logger = logging.getLogger("raftdjango.node")
 
 @dataclass(slots=True)
 class OpenedGroup:
-    """The open files of one group, and the Raft core and applier that work on them."""
+    """A group's open files, together with the Raft core and the applier that use them."""
 
     database: Path
     group_dir: Path
@@ -62,7 +62,7 @@ class OpenedGroup:
     node_id: str
     """This node's id in Raft."""
     store: WriteAheadLog
-    marks: MarksFile
+    watermarks: WatermarkFile
     connection: sqlite3.Connection
     applier: Applier
     core: RaftCore
@@ -70,29 +70,30 @@ class OpenedGroup:
     rejections: RejectionRecord
     history: History
     members: tuple[MemberRow, ...]
-    """The table of members when the database was opened."""
+    """The rows of the members table at the time the database was opened."""
 
     def save_cluster_id(self, cluster_id: bytes) -> None:
-        """Write the cluster's id to the identity file, unless it is there already."""
+        """Record the group's database file, and save the cluster id in the identity file."""
         record_database(self.group_dir, self.database)
         if self.identity.cluster_id != cluster_id:
             self.identity = with_cluster(self.identity, cluster_id)
-            # This happens once in a cluster's life, so the event loop may wait for the disk.
+            # Blocking the event loop is acceptable because this happens only once per cluster.
             write_identity(self.group_dir, self.identity)
-            logger.info("Group %s: cluster %s has formed", self.identity.group, cluster_id.hex())
+            logger.info("Group %s: Cluster %s has formed.", self.identity.group, cluster_id.hex())
 
     def close(
         self, *, is_clean_stop: bool = False, is_applying: bool = False, is_writing: bool = False
     ) -> None:
-        """Close the log and the database, and after a clean stop save the applied index.
+        """Close the log and the database. After a clean stop, also save the applied index.
 
-        If `is_applying`, the database stays open: a thread still uses the connection, and closing
-        it would crash the process. If the log thread `is_writing`, all stays open.
+        If `is_applying` is true, leave the database open, because closing a connection that the
+        applier thread is still using would crash the process. If `is_writing` is true, the log
+        thread is still running, so leave everything open.
         """
         if is_writing:
             logger.error(
-                "Group %s: the disk does not answer, so the raftnode ends without closing the "
-                "log. Check the disk. Nothing that was confirmed is lost.",
+                "Group %s: The disk is not responding, so the raftnode is exiting without closing "
+                "the log. No confirmed writes have been lost. Check the disk.",
                 self.identity.group,
             )
             return
@@ -100,24 +101,24 @@ class OpenedGroup:
             try:
                 save_stop_index(self.database, self.group_dir, self.applier.state.applied_index)
             except OSError as error:
-                logger.warning("How far %s is was not noted: %s", self.database, error)
+                logger.warning("Could not record the applied index of %s: %s", self.database, error)
         self.store.close()
-        self.marks.close()
+        self.watermarks.close()
         if not is_applying:
             self.connection.close()
 
 
 def open_group(settings: Settings, name: str, database: Path, *, join: bool = False) -> OpenedGroup:
-    """Open a group's log and database, or raise `StartupError`.
+    """Open a group's log and database. Raise `StartupError` if they cannot be used.
 
-    With `join`, an empty log and database raise `MustJoin`: the node must fetch a
-    copy from an existing cluster instead of bootstrapping a new one. Damaged files raise
-    another kind of `SnapshotNeeded`.
+    If `join` is true and both are empty, raise `MustJoin`, so that the node downloads a snapshot
+    from an existing cluster instead of bootstrapping a new cluster. If a file is corrupt, raise
+    another subclass of `SnapshotNeeded`.
     """
     group_dir = settings.group_dir(name)
     identity = open_identity(group_dir, group=name, node_id=settings.node_id)
     if identity.cluster_id and not any((group_dir / layout.LOG_DIR).glob(layout.LOG_SEGMENTS)):
-        raise LogLost(f"its log in {group_dir / layout.LOG_DIR} is lost", group_dir)
+        raise LogLost(f"The log in {group_dir / layout.LOG_DIR} is missing.", group_dir)
     store = open_log(group_dir)
     try:
         return _open_with_log(store, settings, database, identity, join=join)
@@ -127,15 +128,15 @@ def open_group(settings: Settings, name: str, database: Path, *, join: bool = Fa
 
 
 def open_log(group_dir: Path) -> WriteAheadLog:
-    """Open a group's log. Raise `LogLost` unless it has all that was written to it."""
+    """Open a group's log. Raise `LogLost` if the log is corrupt or incomplete."""
     try:
         store = WriteAheadLog.open(group_dir / layout.LOG_DIR)
     except LogDamaged as error:
-        reason = f"its log is damaged ({error.path}, offset {error.offset}: {error.what})"
+        reason = f"The log is corrupt ({error.path}, offset {error.offset}: {error.what})."
         raise LogLost(reason, group_dir) from error
     except (StorageError, OSError) as error:
         if getattr(error.__cause__, "errno", None) == errno.EIO:
-            raise LogLost(f"its log cannot be read ({error.__cause__})", group_dir) from error
+            raise LogLost(f"The log cannot be read ({error.__cause__}).", group_dir) from error
         raise StartupError(f"The log of group {group_dir.name} cannot be used: {error}") from error
     try:
         check_log_end(group_dir, store.position)
@@ -151,9 +152,7 @@ def _open_with_log(
     name = identity.group
     group_dir = settings.group_dir(name)
     if identity.cluster_id and is_lost(database):
-        kept = quarantine_database(database)
-        rest = f" What was left of it is kept as {kept}-wal." if kept else ""
-        logger.warning("Group %s: the database file %s is lost.%s", name, database, rest)
+        _quarantine_remains(name, database)
     with ExitStack() as on_error:
         try:
             connection = on_error.enter_context(closing(open_database(database)))
@@ -165,12 +164,11 @@ def _open_with_log(
                 raise DatabaseCorrupt(
                     database, describe_corruption(error), store.first_index - 1
                 ) from error
-            raise StartupError(f"Database file {database} cannot be used: {error}") from error
+            raise StartupError(f"The database file {database} cannot be used: {error}") from error
         if join and not store.last_index and not applier.state.applied_index:
             raise MustJoin(name)
         check_state(database, applier.state, identity, store, group_dir)
-        bound = [each.node_id for each in members if each.incarnation == identity.incarnation]
-        node_id = bound[0] if bound else settings.node_id
+        node_id = _find_node_id(settings, identity, members)
         opened = OpenedGroup(
             database=database,
             group_dir=group_dir,
@@ -186,11 +184,32 @@ def _open_with_log(
                 group_dir, first_index=store.first_index, applied_index=applier.state.applied_index
             ),
             history=read_history(group_dir, store, applier.state.applied_index),
-            marks=_take_over_marks(database, group_dir, applier.state.applied_index),
+            watermarks=_open_watermarks(database, group_dir, applier.state.applied_index),
         )
-        opened.marks.note_log(store.position)
+        opened.watermarks.record_log_position(store.position)
         on_error.pop_all()
         return opened
+
+
+def _quarantine_remains(group: str, database: Path) -> None:
+    """Move the remaining files of a lost database to quarantine, and log a warning."""
+    if quarantined := quarantine_database(database):
+        logger.warning(
+            "Group %s: The database file %s was lost. Its -wal file has been moved to %s-wal.",
+            group,
+            database,
+            quarantined,
+        )
+    else:
+        logger.warning("Group %s: The database file %s was lost.", group, database)
+
+
+def _find_node_id(settings: Settings, identity: Identity, members: tuple[MemberRow, ...]) -> str:
+    """Return the Raft id of this node's incarnation, or the node's name if it has no member row."""
+    for member in members:
+        if member.incarnation == identity.incarnation:
+            return member.node_id
+    return settings.node_id
 
 
 def _make_roster(settings: Settings, identity: Identity) -> Roster:
@@ -205,26 +224,31 @@ def _make_roster(settings: Settings, identity: Identity) -> Roster:
             left=abandoned_addresses(settings.data_dir, settings.nodes),
         )
     except (ValueError, KeyError, TypeError, AttributeError) as error:
-        raise LogLost(f"its file {path} cannot be read ({error})", path.parent) from error
+        raise LogLost(f"The file {path} cannot be read ({error}).", path.parent) from error
 
 
-def _take_over_marks(database: Path, group_dir: Path, applied_index: int) -> MarksFile:
-    """Open the marks for writing. Have a database compared that has lost commits in no crash."""
-    last = read_marks(group_dir)
-    if last.is_of_this_boot and 0 < applied_index < last.applied_index:
-        # SQLite skips a damaged `-wal` from the damage on, although the file may have pages of
-        # the skipped commits already.
+def _open_watermarks(database: Path, group_dir: Path, applied_index: int) -> WatermarkFile:
+    """Open the watermark file for writing.
+
+    If the database has lost commits although the machine has not rebooted, mark the database for
+    comparison with the other nodes.
+    """
+    previous = read_watermarks(group_dir)
+    if previous.is_of_this_boot and 0 < applied_index < previous.applied_index:
+        # SQLite ignores everything after a corrupt frame in the `-wal` file, even though the
+        # database file may already contain pages from the ignored commits.
         logger.warning(
-            "%s shows entry %d, and has shown entry %d: its -wal file was damaged or removed. The "
-            "node applies the log again, and compares the database with the other nodes'.",
+            "The database %s is at index %d but had previously reached index %d, so its -wal file "
+            "was corrupted or removed. The node will reapply the missing entries and compare its "
+            "database with those of the other nodes.",
             database,
             applied_index,
-            last.applied_index,
+            previous.applied_index,
         )
         mark_lost_commits(group_dir)
-    marks = MarksFile(group_dir)
-    marks.note_applied(applied_index)
-    return marks
+    watermarks = WatermarkFile(group_dir)
+    watermarks.record_applied_index(applied_index)
+    return watermarks
 
 
 def _make_core(
@@ -235,18 +259,18 @@ def _make_core(
             node_id=node_id,
             election_timeout_ms=settings.election_timeout_ms,
             heartbeat_ms=settings.heartbeat_ms,
-            # While this many messages are in flight, entries collect for the next one. With eight
-            # writers, a member that writes and acknowledges several entries at once needs a fifth
-            # less processor time.
+            # While this many messages are in flight, new entries are batched into the next message.
+            # With eight writers, writing and acknowledging entries in batches saves a member about
+            # 20% of its CPU time.
             inflight_max=4,
             gather_ms=20,
-            # The node decides by its own rules when to compact the log: see raft/compaction.py.
+            # The node, not the core, decides when to compact the log (see compaction.py).
             snapshots=True,
             snapshot_log_bytes=0,
             snapshot_trailing_entries=0,
         )
     except ValueError as error:
-        raise StartupError(f"RAFTDJANGO: {error}.") from error
+        raise StartupError(f"The RAFTDJANGO setting is invalid: {error}.") from error
     try:
         return RaftCore(
             config,
@@ -254,8 +278,8 @@ def _make_core(
             hard_state=store.hard_state,
             bootstrap=Membership(voters=frozenset(settings.nodes)),
             applied_index=applied_index,
-            rng=random.Random(),  # noqa: S311 - spreads elections, guards nothing
+            rng=random.Random(),  # noqa: S311 - only used to randomize election timeouts
             now_ms=monotonic_ms(),
         )
     except InvariantViolation as error:
-        raise StartupError(f"The raftnode cannot go on from its log: {error}") from error
+        raise StartupError(f"The raftnode cannot resume from its log: {error}") from error

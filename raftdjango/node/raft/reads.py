@@ -1,10 +1,10 @@
-"""Fresh reads: waits until the local database shows all that was committed when the read began.
+"""Consistent reads, which wait until the local database contains all previously committed writes.
 
-`IndexReads` asks the core for a read index. The leader proves with a round of heartbeats that it
-still leads (thesis section 6.4), and nothing is written.
+`IndexReads` requests a read index from the core. The leader confirms its leadership with a round of
+heartbeats (section 6.4 of the Raft thesis), so nothing is written to the log.
 
-`BarrierReads` proposes an empty entry instead, and waits until this node has applied it. That costs
-as much as a write, but also advances the cluster time in the database.
+`BarrierReads` proposes an empty entry instead and waits until this node has applied it. A barrier
+is as expensive as a write, but it also advances the cluster time in the database.
 """
 
 from __future__ import annotations
@@ -18,7 +18,13 @@ from raftcore.effects import ReadReady
 from raftdjango.client import proposal_ids
 from raftdjango.entries import Barrier, Command, encode_command
 from raftdjango.node.limits import WAITING_READS_MAX
-from raftdjango.node.raft.proposals.pending import NodeRefusal, Reason
+from raftdjango.node.raft.proposals.pending import (
+    NO_LEADER_MESSAGE,
+    NOT_FORMED_MESSAGE,
+    FailureReason,
+    RequestFailure,
+    describe_sqlite_lock,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -32,181 +38,208 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-TOO_MANY = NodeRefusal(Reason.BUSY, "too many reads wait for a read index")
+TOO_MANY_READS = RequestFailure(FailureReason.BUSY, "Too many consistent reads are pending.")
 
-Refreshed = Callable[["int | NodeRefusal"], None]
-"""A callback that gets the applied index when the database is fresh, or a refusal."""
+ReadCallback = Callable[[int | RequestFailure], None]
+"""A callback that receives the applied index once the database is up to date, or a failure."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class PendingRead:
-    """A read that waits for the database to become fresh."""
+    """A consistent read that is waiting for the local database to be up to date."""
 
     deadline: float
-    refreshed: Refreshed
+    on_refreshed: ReadCallback
 
 
 class IndexReads:
-    """The fresh reads that are pending on this node. Used only on the event loop.
+    """The consistent reads that are pending on this node. Use this class only on the event loop.
 
-    It is safe to retry a read that the core refuses. Each is retried until its deadline: at the
-    next sweep, or as soon as the leader changes.
+    A read that the core rejects is safe to retry. It is retried at every sweep, and whenever the
+    leader changes, until its deadline passes.
     """
 
     def __init__(
         self, state: GroupState, barriers: BarrierReads, loop: RaftLoop, database: LocalDatabase
     ) -> None:
-        self._state, self._barriers, self._loop, self._database = state, barriers, loop, database
-        self._asked: dict[int, PendingRead] = {}
-        """The reads that the core is working on, by their id."""
-        self._parked: list[PendingRead] = []
-        """The reads that wait for a retry."""
-        self._open = False
-        self._closed: NodeRefusal | None = None
+        self._state = state
+        self._barriers = barriers
+        self._loop = loop
+        self._database = database
+        self._in_flight: dict[int, PendingRead] = {}
+        """The reads that the core is processing, keyed by read id."""
+        self._deferred: list[PendingRead] = []
+        """The reads that are waiting to be retried."""
+        self._is_open = False
+        self._closed: RequestFailure | None = None
 
     def __len__(self) -> int:
-        return len(self._asked) + len(self._parked)
+        return len(self._in_flight) + len(self._deferred)
 
     def open(self) -> None:
-        """Begin to serve reads, which have waited for the cluster to form."""
-        self._open = True
-        self._ask_parked()
+        """Start serving reads. Call this once the cluster has formed."""
+        self._is_open = True
+        self._retry_deferred()
 
-    def close(self, refusal: NodeRefusal) -> None:
-        """Refuse all pending and future reads, because the node stops or no longer applies."""
-        self._closed = refusal
-        waiters = [*self._asked.values(), *self._parked]
-        self._asked, self._parked = {}, []
-        for waiter in waiters:
-            _answer(waiter, refusal)
+    def close(self, failure: RequestFailure) -> None:
+        """Fail all pending and future reads because the node is stopping or out of service."""
+        self._closed = failure
+        reads = [*self._in_flight.values(), *self._deferred]
+        self._in_flight = {}
+        self._deferred = []
+        for read in reads:
+            _complete(read, failure)
 
-    def refresh(self, *, deadline: float, refreshed: Refreshed, by_entry: bool = False) -> None:
-        """Call `refreshed` when the local database shows all that is committed now.
+    def refresh(
+        self, *, deadline: float, on_refreshed: ReadCallback, by_entry: bool = False
+    ) -> None:
+        """Call `on_refreshed` once the local database contains every write committed so far.
 
-        With `by_entry`, also append an entry, which advances the cluster time in the database.
+        If `by_entry` is true, use a barrier entry, which advances the cluster time in the database.
         """
         if self._closed is not None:
-            refreshed(self._closed)
+            on_refreshed(self._closed)
         elif by_entry:
-            self._barriers.refresh(deadline=deadline, refreshed=refreshed)
+            self._barriers.refresh(deadline=deadline, on_refreshed=on_refreshed)
         elif len(self) >= WAITING_READS_MAX:
-            refreshed(TOO_MANY)
+            on_refreshed(TOO_MANY_READS)
         else:
-            self._ask(PendingRead(deadline, refreshed))
+            self._request_index(PendingRead(deadline, on_refreshed))
 
     def on_outcomes(self, outcomes: Sequence[ReadReady | ReadRefused]) -> None:
-        """Answer or park the reads that the core has finished. Reads of one round come together."""
+        """Complete or defer the reads for which the core has reported an outcome.
+
+        The core reports all reads of a heartbeat round together.
+        """
         for outcome in outcomes:
-            waiter = self._asked.pop(outcome.read_id, None)
-            if waiter is None:
-                continue  # Its deadline has passed.
+            read = self._in_flight.pop(outcome.read_id, None)
+            if read is None:
+                continue  # The read has already timed out.
             if isinstance(outcome, ReadReady):
-                _answer(waiter, max(outcome.index, self._state.applied_index))
+                _complete(read, max(outcome.index, self._state.applied_index))
             elif outcome.reason == "busy":
-                _answer(waiter, TOO_MANY)
+                _complete(read, TOO_MANY_READS)
             else:
-                self._parked.append(waiter)
+                self._deferred.append(read)
 
     def on_leader(self) -> None:
-        """Retry the parked reads after a change of leader or term."""
-        self._ask_parked()
+        """Retry the deferred reads after a change of leader or term."""
+        self._retry_deferred()
 
     def sweep(self) -> None:
-        """Refuse the reads whose deadline has passed, and retry the parked ones."""
-        now = self._state.now()
-        late = [number for number, waiter in self._asked.items() if now >= waiter.deadline]
-        ended = [self._asked.pop(number) for number in late]
-        ended += [waiter for waiter in self._parked if now >= waiter.deadline]
-        self._parked = [waiter for waiter in self._parked if now < waiter.deadline]
-        for waiter in ended:
-            _answer(waiter, NodeRefusal(Reason.UNAVAILABLE, self._timeout_message()))
-        self._ask_parked()
+        """Fail the reads whose deadline has passed, and retry the remaining deferred reads."""
+        for read in self._remove_expired(self._state.now()):
+            _complete(read, self._timeout_failure())
+        self._retry_deferred()
 
-    def _ask_parked(self) -> None:
-        parked, self._parked = self._parked, []
-        for waiter in parked:
-            self._ask(waiter)
+    def _remove_expired(self, now: float) -> list[PendingRead]:
+        expired_ids = [read_id for read_id, read in self._in_flight.items() if now >= read.deadline]
+        expired = [self._in_flight.pop(read_id) for read_id in expired_ids]
+        expired += [read for read in self._deferred if now >= read.deadline]
+        self._deferred = [read for read in self._deferred if now < read.deadline]
+        return expired
 
-    def _ask(self, waiter: PendingRead) -> None:
-        if not self._open or self._state.leader is None:
-            self._parked.append(waiter)
+    def _retry_deferred(self) -> None:
+        deferred, self._deferred = self._deferred, []
+        for read in deferred:
+            self._request_index(read)
+
+    def _request_index(self, read: PendingRead) -> None:
+        if not self._is_open or self._state.leader is None:
+            self._deferred.append(read)
         else:
-            self._asked[self._loop.read_index()] = waiter
+            self._in_flight[self._loop.read_index()] = read
 
-    def _timeout_message(self) -> str:
-        state = self._state
-        behind = state.commit_index - state.applied_index
-        holder = self._database.held_up()
-        reason = (
-            "no leader is known, so most likely no majority of the nodes can be reached"
-            if state.leader is None
-            else "the cluster has not formed yet"
-            if not self._open
-            else f"the local database's write lock is held by {holder}"
-            if holder
-            else f"{behind} committed entries are not applied here yet"
-            if behind > 0
-            else "this node leads, but no majority of the others has confirmed it"
-            if state.leader == state.node_id
-            else f"the leader, {state.leader}, did not answer, or could not prove that it "
-            "still leads"
+    def _timeout_failure(self) -> RequestFailure:
+        return RequestFailure(
+            FailureReason.UNAVAILABLE,
+            f"Node {self._state.node_id} could not be brought up to date in time. "
+            f"{self._describe_timeout_cause()}",
         )
-        return f"Node {state.node_id} could not be brought up to date in time: {reason}."
+
+    def _describe_timeout_cause(self) -> str:
+        state = self._state
+        if state.leader is None:
+            return NO_LEADER_MESSAGE
+        if not self._is_open:
+            return NOT_FORMED_MESSAGE
+        if lock_holder := self._database.held_up():
+            return describe_sqlite_lock(lock_holder)
+        lag = state.commit_index - state.applied_index
+        if lag > 0:
+            return f"The node has not yet applied {lag} committed entries."
+        if state.leader == state.node_id:
+            return "The node is the leader, but a majority has not confirmed its leadership."
+        return f"The leader, {state.leader}, did not respond or could not confirm its leadership."
 
 
-def _answer(waiter: PendingRead, result: int | NodeRefusal) -> None:
+def _complete(read: PendingRead, result: int | RequestFailure) -> None:
     try:
-        waiter.refreshed(result)
+        read.on_refreshed(result)
     except Exception:
-        # One failing callback must not keep the other workers from their results.
-        logger.exception("The end of a read could not be told.")
+        # An error in one callback must not prevent the other reads from completing.
+        logger.exception("Could not deliver the result of a consistent read.")
 
 
 class BarrierReads:
-    """Fresh reads by empty entries. All waiting reads share one round in flight and one queued."""
+    """Consistent reads that are implemented with barrier entries.
+
+    Reads are batched into rounds that share one barrier. At most one round is in flight, and reads
+    that arrive in the meantime are queued for the next round.
+    """
 
     def __init__(self, state: GroupState, proposals: Proposals) -> None:
-        self._state, self._proposals = state, proposals
-        self._in_flight: list[Refreshed] = []
-        self._queued: list[Refreshed] = []
+        self._state = state
+        self._proposals = proposals
+        self._in_flight: list[ReadCallback] = []
+        self._queued: list[ReadCallback] = []
         self._queued_deadline = 0.0
 
-    def refresh(self, *, deadline: float, refreshed: Refreshed) -> None:
-        """Call `refreshed` when a barrier entry that is proposed after this call is applied here.
+    def refresh(self, *, deadline: float, on_refreshed: ReadCallback) -> None:
+        """Call `on_refreshed` once this node has applied a barrier proposed after this call.
 
-        A round lasts until the latest deadline of its reads, so a refusal can come after
-        `deadline`.
+        A round lasts until the latest deadline of any of its reads, so a failure may be reported
+        after `deadline`.
         """
         if len(self._queued) >= WAITING_READS_MAX:
-            refreshed(TOO_MANY)
+            on_refreshed(TOO_MANY_READS)
             return
-        # The round in flight may precede a write that the caller knows of, so join the next one.
-        self._queued.append(refreshed)
+        # Join the next round, because the barrier that is in flight may precede a write that the
+        # caller has already seen.
+        self._queued.append(on_refreshed)
         self._queued_deadline = max(self._queued_deadline, deadline)
         if not self._in_flight:
             self._begin_round()
 
     def _begin_round(self) -> None:
-        self._in_flight, self._queued = self._queued, []
-        deadline, self._queued_deadline = self._queued_deadline, 0.0
+        self._in_flight = self._queued
+        self._queued = []
+        deadline = self._queued_deadline
+        self._queued_deadline = 0.0
         timeout_ms = int((deadline - self._state.now()) * 1000) + 1000
         proposal_id = proposal_ids.next()
         command = Command(proposal_id, self._state.cluster_time_ms() + 2 * timeout_ms, Barrier())
         self._proposals.submit(
-            proposal_id, encode_command(command), deadline=deadline, settled=self._finish_round
+            proposal_id, encode_command(command), deadline=deadline, on_settled=self._finish_round
         )
 
-    def _finish_round(self, result: Applied | NodeRefusal) -> None:
-        waiters, self._in_flight = self._in_flight, []
-        # A barrier writes nothing, so an uncertain outcome only means that the read has failed.
-        answer = (
-            NodeRefusal(Reason.UNAVAILABLE, "No read index: no majority answered in time.")
-            if isinstance(result, NodeRefusal) and result.reason is Reason.UNCERTAIN
-            else result
-            if isinstance(result, NodeRefusal)
-            else result.index
-        )
+    def _finish_round(self, result: Applied | RequestFailure) -> None:
+        callbacks, self._in_flight = self._in_flight, []
+        read_result = _to_read_result(result)
         if self._queued:
             self._begin_round()
-        for refreshed in waiters:
-            refreshed(answer)
+        for on_refreshed in callbacks:
+            on_refreshed(read_result)
+
+
+def _to_read_result(result: Applied | RequestFailure) -> int | RequestFailure:
+    """Convert the result of a barrier proposal to the result of the reads that waited for it."""
+    if not isinstance(result, RequestFailure):
+        return result.index
+    if result.reason is FailureReason.UNCERTAIN:
+        # A barrier changes no rows, so an uncertain outcome simply means that the read failed.
+        return RequestFailure(
+            FailureReason.UNAVAILABLE,
+            "The consistent read failed because a majority of the nodes did not respond in time.",
+        )
+    return result

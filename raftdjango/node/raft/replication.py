@@ -1,8 +1,8 @@
-"""The write path of one group: connects the Raft core with the log, the peers and the applier.
+"""The write path of a group, which connects the Raft core to the log, the peers and the applier.
 
-All of it runs on the event loop, as state machines that call each other directly. Entries are
-opaque: their bytes pass from the worker socket through the core to the log, the peers and the
-applier, and only the applier decodes them.
+The components are state machines that run on the event loop and call each other directly. They
+treat entries as opaque bytes, which pass from the application socket through the core to the log,
+the peers and the applier. The applier then decodes them.
 """
 
 from __future__ import annotations
@@ -27,14 +27,20 @@ from raftdjango.node.limits import (
 )
 from raftdjango.node.link.interface import Forward
 from raftdjango.node.link.transport import Transport
-from raftdjango.node.problems import Kind, sentence
+from raftdjango.node.problems import Kind, join_sentences, with_reason
 from raftdjango.node.raft import faults
 from raftdjango.node.raft.compaction import LogCompactor
-from raftdjango.node.raft.leader_info import told_by
+from raftdjango.node.raft.leader_info import last_info_from_leader
 from raftdjango.node.raft.leadership_transfer import LeadershipTransfer
 from raftdjango.node.raft.log_writer import LogWriter
 from raftdjango.node.raft.loop import RaftLoop, monotonic_ms
-from raftdjango.node.raft.proposals.pending import SWEEP_S, NodeRefusal, Reason
+from raftdjango.node.raft.proposals.pending import (
+    NO_LEADER_MESSAGE,
+    SWEEP_S,
+    FailureReason,
+    RequestFailure,
+    nothing_written,
+)
 from raftdjango.node.raft.proposals.write_path import WritePath
 from raftdjango.node.raft.reads import BarrierReads, IndexReads
 from raftdjango.node.tasks import next_tick, offload, run_periodically, wait_until
@@ -48,22 +54,25 @@ if TYPE_CHECKING:
     from raftdjango.node.database.local import LocalDatabase
     from raftdjango.node.link.interface import PeerItem
     from raftdjango.node.link.lanes import ConnectionTurns
-    from raftdjango.node.problems import Problem, sentence
+    from raftdjango.node.problems import Problem
     from raftdjango.node.raft.state import GroupState
 
 logger = logging.getLogger("raftdjango.node")
 
-IDLE_AFTER_S, IDLE_SWEEP_S = 2.0, 0.2
-"""After so long without an entry or an election, a group that has nothing pending sweeps so seldom."""
-CATCH_UP_S = 3600.0
-"""After this time, a node that is still catching up asks the leader for its commit index again."""
-FREE_SPACE_S = 5.0
-JOIN_S = 5.0
-"""How long a stop waits for the log thread to finish its batch."""
+IDLE_AFTER_S = 2.0
+"""Time without an entry or an election after which a group with no pending requests is idle."""
+IDLE_SWEEP_S = 0.2
+"""Interval between timeout checks while the group is idle."""
+CATCH_UP_TIMEOUT_S = 3600.0
+"""Time after which a node that is still catching up requests the leader's commit index again."""
+FREE_SPACE_CHECK_S = 5.0
+"""Interval between checks for low disk space."""
+LOG_THREAD_TIMEOUT_S = 5.0
+"""Maximum time to wait for the log thread to finish writing when the group is closed."""
 
 
 class ReplicationOwner(Protocol):
-    """Who passes the events of the write path on to the parts of higher layers."""
+    """The object that relays events from the write path to the parts in higher layers."""
 
     def on_persist(self, entries: Sequence[Entry]) -> None: ...
 
@@ -73,7 +82,7 @@ class ReplicationOwner(Protocol):
 
 
 class Replication(Part):
-    """The Raft side of one group, and the `Receiver` of its transport."""
+    """The part that runs Raft for a group. It also acts as the transport's `Receiver`."""
 
     def __init__(
         self,
@@ -82,33 +91,36 @@ class Replication(Part):
         owner: ReplicationOwner,
         turns: ConnectionTurns,
     ) -> None:
-        self._state, self._applier, self._owner = state, database.runner, owner
-        self._events = asyncio.get_running_loop()
+        self._state = state
+        self._applier = database.runner
+        self._owner = owner
+        self._event_loop = asyncio.get_running_loop()
         opened = state.opened
         self._hard_state = opened.store.hard_state
         state.transport = Transport(state.settings, state.roster, self, turns=turns)
         self.log = LogWriter(
             opened.store,
-            self._events,
+            self._event_loop,
             on_persisted=lambda ticket: self.loop.persisted(ticket),
             on_failure=self._on_log_failure,
-            after_sync=lambda: opened.marks.note_log(opened.store.position),
+            after_sync=lambda: opened.watermarks.record_log_position(opened.store.position),
             name=f"raft-log-{state.name}",
         )
         self.loop: RaftLoop = RaftLoop(
             state.core,
-            self._events,
+            self._event_loop,
             persist=self._persist,
             send=state.transport.queue,
             flush=state.transport.flush,
             apply=self._apply,
-            compact=lambda effect: self.compaction.carry_out(effect),
+            compact=lambda effect: self.compaction.execute(effect),
             on_role=self._on_role,
             on_reads=lambda outcomes: self.reads.on_outcomes(outcomes),
             on_failure=self._on_core_failure,
         )
         self._writes = WritePath(state, self.loop, database, overloaded=self._is_overloaded)
-        self.proposals, self.locks = self._writes.proposals, self._writes.locks
+        self.proposals = self._writes.proposals
+        self.locks = self._writes.locks
         self.reads: IndexReads = IndexReads(
             state, BarrierReads(state, self.proposals), self.loop, database
         )
@@ -117,8 +129,8 @@ class Replication(Part):
         )
         self.leadership = LeadershipTransfer(state, self.loop, self.locks)
         database.write_lock = self.locks
-        self._active_at = state.now()
-        self._sweeper: asyncio.Handle | None = None
+        self._last_active_at = state.now()
+        self._sweep_timer: asyncio.Handle | None = None
         self._is_catching_up = False
         self.is_log_in_use = True
         state.problems.on_leaving_service = self._leave_service
@@ -131,38 +143,44 @@ class Replication(Part):
         self._state.transport.start()
         self.loop.start()
         self._sweep()
-        await run_periodically(FREE_SPACE_S, partial(faults.warn_of_low_space, self._state))
+        await run_periodically(FREE_SPACE_CHECK_S, partial(faults.check_free_space, self._state))
 
     async def drain(self) -> None:
-        """Let pending writes finish, and hand leadership over. Each wait has a timeout."""
+        """Let pending writes finish and transfer the leadership. Every wait has a timeout."""
         self.locks.drain()
         await wait_until(lambda: not self.locks.is_held_here, DRAIN_S)
         self._state.stopping = True
-        reason = f"Node {self._state.machine} is being stopped; nothing was taken."
-        self.proposals.close(NodeRefusal(Reason.STOPPING, reason))
-        self.reads.close(NodeRefusal(Reason.STOPPING, reason))
+        failure = RequestFailure(
+            FailureReason.STOPPING,
+            f"Node {self._state.machine} is stopping and did not accept the request.",
+        )
+        self.proposals.close(failure)
+        self.reads.close(failure)
         self.loop.group_commit.release()
         await self.leadership.hand_over()
         await wait_until(lambda: not len(self.proposals), DRAIN_S)
 
     def stop(self) -> None:
-        """Neither send nor take anything more. Nothing that is durable is lost."""
+        """Stop sending and receiving messages. Entries that are already durable are not lost."""
         self._state.stopping = True
         self.loop.stop()
         self._state.transport.stop()
 
     async def close(self) -> None:
-        if self._sweeper is not None:
-            self._sweeper.cancel()
+        if self._sweep_timer is not None:
+            self._sweep_timer.cancel()
         self.log.stop()
-        self.is_log_in_use = not await offload(self.log.join, JOIN_S)
+        self.is_log_in_use = not await offload(self.log.join, LOG_THREAD_TIMEOUT_S)
 
-    # -- events of the core and the applier ----------------------------------------------------
+    # -- Events from the core and the applier --------------------------------------------------
 
     def on_applied(self, batch: AppliedBatch) -> None:
-        """Answer the workers and tell the core, after the state has taken note of the batch."""
+        """Settle the proposals in an applied batch and notify the core.
+
+        The caller must already have updated the group's state for the batch.
+        """
         state = self._state
-        self._active_at = state.now()
+        self._last_active_at = state.now()
         if batch.hand_over_to not in {"", state.node_id}:
             self.leadership.begin_handover(batch.hand_over_to)
         self._writes.on_applied(batch)
@@ -172,11 +190,14 @@ class Replication(Part):
 
     def _persist(self, effect: Persist) -> None:
         self._owner.on_persist(effect.entries)
-        # Each write notes the commit index. After a power cut, the database may lack entries that
-        # were acknowledged, and no leader must take those for uncommitted: see lost_writes.py.
-        was = self._hard_state = effect.hard_state or self._hard_state
-        state = HardState(was.current_term, was.voted_for, self._state.core.commit_index)
-        self.log.put(Persist(state, effect.entries, effect.ticket))
+        if effect.hard_state is not None:
+            self._hard_state = effect.hard_state
+        # Store the commit index with every write. After a power failure, acknowledged entries may
+        # be missing from the database, and a leader must not mistake them for uncommitted entries
+        # (see guards/lost_writes.py).
+        latest = self._hard_state
+        hard_state = HardState(latest.current_term, latest.voted_for, self._state.core.commit_index)
+        self.log.put(Persist(hard_state, effect.entries, effect.ticket))
 
     def _apply(self, entries: tuple[Entry, ...]) -> None:
         history.extend(self._state.history, entries)
@@ -186,25 +207,36 @@ class Replication(Part):
         state = self._state
         if (change.role, change.term, change.leader) == (state.role, state.term, state.leader):
             return
-        state.role, state.term, state.leader = change.role, change.term, change.leader
+        state.role = change.role
+        state.term = change.term
+        state.leader = change.leader
         state.role_since_ms = monotonic_ms()
-        state.leaderless_since = None if change.leader else state.leaderless_since or state.now()
-        logger.log(
-            # A machine that waits to be let in hears from a leader now and then, which is no news.
-            logging.DEBUG if state.roster.is_left_out else logging.INFO,
-            "Group %s: %s in term %d, leader: %s",
-            state.name,
-            change.role.name.lower().replace("_", "-"),
-            change.term,
-            member_name(change.leader) if change.leader else "none known",
-        )
+        if change.leader:
+            state.leaderless_since = None
+        elif not state.leaderless_since:
+            state.leaderless_since = state.now()
+        self._log_role_change(change)
         self._writes.on_leader()
         self.reads.on_leader()
-        self._active_at = state.now()
-        if self._sweeper is not None and not state.tasks.is_closed:
-            self._sweeper.cancel()  # The writes that wait for a new leader must lose no time.
-            self._sweeper = self._events.call_later(SWEEP_S, self._sweep)
+        self._last_active_at = state.now()
+        if self._sweep_timer is not None and not state.tasks.is_closed:
+            # Switch to the short interval so that writes waiting for a leader are retried promptly.
+            self._sweep_timer.cancel()
+            self._sweep_timer = self._event_loop.call_later(SWEEP_S, self._sweep)
         self._owner.on_leader()
+
+    def _log_role_change(self, change: RoleChanged) -> None:
+        # A machine that is waiting to be admitted receives occasional messages from a leader. The
+        # resulting role changes are of no interest to the operator.
+        level = logging.DEBUG if self._state.roster.is_left_out else logging.INFO
+        logger.log(
+            level,
+            "Group %s: Role changed to %s in term %d (leader: %s).",
+            self._state.name,
+            change.role.name.lower().replace("_", "-"),
+            change.term,
+            member_name(change.leader) if change.leader else "unknown",
+        )
 
     def _on_log_failure(self, error: BaseException) -> None:
         self.loop.stop()
@@ -216,20 +248,22 @@ class Replication(Part):
         self._on_role(RoleChanged(Role.FOLLOWER, self._state.term, None))
 
     def _leave_service(self, problem: Problem) -> None:
-        """Refuse writes and fresh reads until the group is reopened. The log keeps replicating."""
-        state = self._state
-        reason = f"Node {state.machine} has {problem.detail}"
-        if problem.kind is not Kind.STOPPED_APPLYING:
-            logger.critical(
-                "Group %s, node %s: %s", state.name, state.machine, sentence(problem.detail)
-            )
-            reason = f"Nothing was written: on node {state.machine} {sentence(problem.detail)}"
-            # A leader learns much of what it has to do for the others from its own database.
-            self.leadership.begin_handover()
-        self.proposals.fail_all(NodeRefusal(Reason.STOPPED_APPLYING, reason))
-        self.reads.close(NodeRefusal(Reason.STOPPED_APPLYING, reason))
+        """Reject writes and consistent reads until the group is reopened.
 
-    # -- events of the transport: see `Receiver` -----------------------------------------------
+        The node continues to replicate the log.
+        """
+        state = self._state
+        message = with_reason(f"Node {state.machine} is out of service.", problem.detail)
+        if problem.kind is not Kind.STOPPED_APPLYING:
+            logger.critical("Group %s: %s", state.name, message)
+            message = nothing_written(message)
+            # Step down, because many of a leader's duties depend on reading its own database.
+            self.leadership.begin_handover()
+        failure = RequestFailure(FailureReason.STOPPED_APPLYING, message)
+        self.proposals.fail_all(failure)
+        self.reads.close(failure)
+
+    # -- Events from the transport (see `Receiver`) --------------------------------------------
 
     def on_batch(self, sender: str, items: Sequence[PeerItem]) -> None:
         loop = self.loop
@@ -237,15 +271,13 @@ class Replication(Part):
             items = [item for item in items if type(item) is MemberReport]
         for item in items:
             if isinstance(item, Message):
-                # A follower that cannot keep up drops entries: the leader sends them again.
-                if not (type(item) is AppendEntries and item.entries and self._is_overloaded()):
-                    loop.receive(item)
+                self._on_raft_message(item)
             elif isinstance(item, Forward):
                 append = partial(self._on_forward, sender, item)
                 has_write_lock = item.proposal_id == self.locks.manager.holder
                 loop.group_commit.add(append, len(item.command), at_once=has_write_lock)
             elif isinstance(item, ForwardResponse):
-                self.proposals.on_forward_answer(item)
+                self.proposals.on_forward_response(item)
             elif isinstance(item, LockMessage):
                 loop.hurry(sender)
                 self.locks.on_lock_message(sender, item)
@@ -266,30 +298,36 @@ class Replication(Part):
         self.loop.peer_gone(peer)
         self.locks.manager.forget_node(peer)
         record = self._state.peers[peer]
-        record.gone_at = record.gone_at or self._state.now()
+        if not record.gone_at:
+            record.gone_at = self._state.now()
 
     def was_removed(self, member: str) -> bool:
         return member in self._state.core.membership.removed
 
     def on_no_member(self, applied_index: int, terms: bytes) -> None:
-        # The identity file names the cluster even if the database was lost. A node that has a
-        # leader is a member that is still catching up, and a peer that is behind knows nothing.
         state = self._state
-        was_member = state.opened.identity.cluster_id and state.leader is None
-        if not was_member:
+        # Use the cluster id from the identity file, which survives the loss of the database. A node
+        # that has a leader is still a member and only needs to catch up.
+        if not state.opened.identity.cluster_id or state.leader is not None:
             return
         if index := history.first_difference(state.history, history.decode(terms)):
             state.process.fail(
-                f"{state.roster.removed} Keep {state.database.resolve()} with its -wal file: it "
-                f"has writes that the cluster has lost, from entry {index} on. "
+                f"{state.roster.removed} Keep {state.database.resolve()} and its -wal file. The "
+                f"database contains writes that the cluster has lost, starting at entry {index}. "
                 + history.how_to_bring_back(state.name, "FILE")
             )
         elif applied_index >= state.applied_index:
+            # Only trust a peer that is at least as up to date as this node.
             state.process.fail(state.roster.removed)
 
-    def _on_forward(self, sender: str, item: Forward) -> None:
+    def _on_raft_message(self, message: Message) -> None:
+        if type(message) is AppendEntries and message.entries and self._is_overloaded():
+            return  # An overloaded follower can drop entries because the leader will resend them.
+        self.loop.receive(message)
+
+    def _on_forward(self, sender: str, forward: Forward) -> None:
         self.loop.hurry(sender)
-        self._writes.forwards.receive(sender, item)
+        self._writes.forwards.receive(sender, forward)
 
     def _is_overloaded(self) -> bool:
         return (
@@ -297,67 +335,88 @@ class Replication(Part):
             or self._applier.pending_bytes > APPLY_QUEUE_BYTES_MAX
         )
 
-    # -- deadlines and retries -----------------------------------------------------------------
+    # -- Deadlines and retries -----------------------------------------------------------------
 
     def _sweep(self) -> None:
-        state, events = self._state, self._events
-        is_busy = len(self.proposals) or len(self.reads) or not self.locks.is_idle
-        if is_busy or state.now() - self._active_at < IDLE_AFTER_S:
-            self._sweeper = events.call_later(SWEEP_S, self._sweep)
-        else:
-            self._sweeper = events.call_at(next_tick(events, IDLE_SWEEP_S), self._sweep)
+        self._schedule_sweep()
         if len(self.proposals):
             self.proposals.sweep()
         if len(self.reads):
             self.reads.sweep()
         self.locks.sweep()
-        if not (state.has_caught_up or self._is_catching_up or state.leader is None):
-            # Only the leader knows how many entries this node lacks, so this takes a fresh read.
+        state = self._state
+        if not state.has_caught_up and not self._is_catching_up and state.leader is not None:
+            # Only the leader knows how far behind this node is, so catching up requires a
+            # consistent read.
             self._is_catching_up = True
-            self.reads.refresh(deadline=state.now() + CATCH_UP_S, refreshed=self._on_refreshed)
+            deadline = state.now() + CATCH_UP_TIMEOUT_S
+            self.reads.refresh(deadline=deadline, on_refreshed=self._on_refreshed)
 
-    def _on_refreshed(self, result: int | NodeRefusal) -> None:
+    def _schedule_sweep(self) -> None:
+        event_loop = self._event_loop
+        is_busy = len(self.proposals) > 0 or len(self.reads) > 0 or not self.locks.is_idle
+        if is_busy or self._state.now() - self._last_active_at < IDLE_AFTER_S:
+            self._sweep_timer = event_loop.call_later(SWEEP_S, self._sweep)
+        else:
+            self._sweep_timer = event_loop.call_at(next_tick(event_loop, IDLE_SWEEP_S), self._sweep)
+
+    def _on_refreshed(self, result: int | RequestFailure) -> None:
         self._is_catching_up = False
-        if not isinstance(result, NodeRefusal):
+        if not isinstance(result, RequestFailure):
             self._state.has_caught_up = True
             self.locks.on_applied()
             self._owner.on_caught_up()
 
-    # -- problems ------------------------------------------------------------------------------
+    # -- Problems ------------------------------------------------------------------------------
 
     def _describe_stall(self) -> str:
         stalled_s = self.log.stalled_s
-        return (
-            f"the disk has not answered for {stalled_s:.0f} s" if stalled_s > DISK_STALL_S else ""
-        )
+        if stalled_s > DISK_STALL_S:
+            return f"The disk has not responded for {stalled_s:.0f} s."
+        return ""
 
     def _describe_no_leader(self) -> str:
         state = self._state
         if state.core.leader is not None and not state.is_read_only:
             return ""
-        calls = [f"It calls {name} {fault}" for name, fault in state.transport.faults().items()]
-        if refusing := state.transport.refusing():
-            names = " and ".join(refusing)
-            waits = f"this node is refused by {names}, which may hold data, so no cluster is formed"
-            return ". ".join([f"no leader is known: {waits}", *calls])
-        if calls:
-            return ". ".join(["no leader is known", *calls])
+        # Each fault has the form "at URL: error".
+        peer_errors = [
+            f"This node cannot communicate with {name} {fault}"
+            for name, fault in state.transport.faults().items()
+        ]
+        if rejecting_peers := state.transport.refusing():
+            names = " and ".join(rejecting_peers)
+            return join_sentences(
+                "No leader is known. This node will not form a new cluster because it was "
+                f"rejected by {names}, which may already have data.",
+                *peer_errors,
+            )
+        if peer_errors:
+            return join_sentences("No leader is known.", *peer_errors)
         if not state.is_read_only:
-            return "no leader is known yet: an election is in progress"
-        return "no leader is known: most likely no majority of the nodes can be reached"
+            return "No leader is known yet. An election is in progress."
+        return NO_LEADER_MESSAGE
 
     def _describe_lag(self) -> str:
-        state, core = self._state, self._state.core
-        facts = told_by(state.peers, core.leader, core.current_term)
-        if facts and any(
-            each.snapshot_index_min for each in facts.members if each.id == state.node_id
-        ):
-            return "it lacks entries that the leader has no more, and takes a copy of the database"
-        if (lag := core.commit_index - state.applied_index) > READY_LAG_MAX:
-            return f"{lag} committed entries are not applied yet"
+        state = self._state
+        if self._needs_snapshot():
+            return "The node needs a snapshot because the leader no longer has the missing entries."
+        lag = state.core.commit_index - state.applied_index
+        if lag > READY_LAG_MAX:
+            return f"The node has not yet applied {lag} committed entries."
         if not state.has_caught_up:
             return (
-                f"it is at index {state.applied_index} and still applies what was committed before "
-                "it started"
+                f"The node is at index {state.applied_index} and is still applying entries that "
+                "were committed before it started."
             )
         return ""
+
+    def _needs_snapshot(self) -> bool:
+        """Return whether the leader has reported that this node needs a snapshot."""
+        state = self._state
+        info = last_info_from_leader(state.peers, state.core.leader, state.core.current_term)
+        if info is None:
+            return False
+        return any(
+            member.snapshot_index_min for member in info.members if member.id == state.node_id
+        )

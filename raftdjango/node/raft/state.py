@@ -1,4 +1,4 @@
-"""The context of a member's parts: this node's role and progress in one group."""
+"""The context for a member's parts, including this node's role and progress in the group."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from raftdjango.node.link.peers import Peers
 from raftdjango.node.problems import Kind
 from raftdjango.node.raft.catching_up import catch_up
 from raftdjango.node.raft.loop import monotonic_ms
-from raftdjango.node.raft.watermarks import note_lost_entries
+from raftdjango.node.raft.watermarks import mark_entries_lost
 from raftdjango.wire.peer_pb2 import MemberReport
 
 if TYPE_CHECKING:
@@ -24,25 +24,28 @@ if TYPE_CHECKING:
     from raftdjango.system_tables.members import MemberRow
     from raftdjango.system_tables.schema import AppliedState
 
-HEARD_S = 3.0
-"""A member whose last report is older does not count as one that serves."""
+REPORT_AGE_S_MAX = 3.0
+"""Maximum age of a member's last report for the member to count as serving requests."""
 
 
 class GroupState(MemberContext):
-    """What lasts from one opening of a member's group to its closing.
+    """The state of a member's group, which exists from when it is opened until it is closed.
 
-    Role, term and leader are those that the core last reported. They differ from the core's own
-    until its effects are carried out, and after a full disk has stopped it.
+    `role`, `term` and `leader` are the values that the core last reported. They can differ from the
+    core's own values while effects are pending, or after a full disk has stopped the core.
     """
 
     handlers: Handlers
 
     def __init__(self, process: Process, opened: OpenedGroup) -> None:
         super().__init__(process, opened.identity.group, opened.database)
-        self.opened, self.core, self.roster = opened, opened.core, opened.roster
+        self.opened = opened
+        self.core = opened.core
+        self.roster = opened.roster
         self.node_id = opened.node_id
-        """This node's id in Raft. For a machine that joined later, it includes the incarnation."""
-        self.peers, self.history = Peers(), opened.history
+        """This node's Raft id. It includes the incarnation if the node joined the cluster later."""
+        self.peers = Peers()
+        self.history = opened.history
         self.applied_index = opened.applier.state.applied_index
         self.format_version = opened.applier.state.format_version
         self.term = opened.store.hard_state.current_term
@@ -50,10 +53,11 @@ class GroupState(MemberContext):
         self.role_since_ms = 0
         self.leader: str | None = None
         self.has_caught_up = False
-        """Whether the database shows all that was committed when this node first heard of a leader."""
+        """Whether the database contains all entries that were committed when this node first
+        learned of a leader."""
         self.applied_elsewhere = 0
-        """The last entry on which this node was stuck although another member has applied it."""
-        self.process.serving_machines[self.name] = self._serving
+        """The index of the last entry that this node was stuck on but another member applied."""
+        self.process.serving_machines[self.name] = self._serving_machines
 
     @property
     def applied_state(self) -> AppliedState:
@@ -64,7 +68,7 @@ class GroupState(MemberContext):
         catch_up(snapshot, log, log.last_index)
 
     def mark_log_as_lost(self) -> None:
-        note_lost_entries(self.directory)
+        mark_entries_lost(self.directory)
 
     @property
     def is_alone(self) -> bool:
@@ -72,40 +76,41 @@ class GroupState(MemberContext):
 
     @property
     def another_machine_serves(self) -> bool:
-        serving = [
-            found
-            for each in self.process.serving_machines.values()
-            if (found := each()) is not None
-        ]
-        return bool(serving and set.intersection(*serving))
+        machines_per_group = []
+        for get_serving_machines in self.process.serving_machines.values():
+            machines = get_serving_machines()
+            if machines is not None:
+                machines_per_group.append(machines)
+        return bool(machines_per_group and set.intersection(*machines_per_group))
 
-    def _serving(self) -> set[str] | None:
-        if not self.cluster_id:  # A database that is being added keeps no machine out of service.
+    def _serving_machines(self) -> set[str] | None:
+        if not self.cluster_id:
+            # A database that is still being added must not take any machine out of service.
             return None
         return {
             member_name(member)
-            for member, each in self.peers.recent(MemberReport, HEARD_S).items()
-            if not each.reason or each.reason_code == Kind.NO_LEADER.code
+            for member, report in self.peers.recent(MemberReport, REPORT_AGE_S_MAX).items()
+            if not report.reason or report.reason_code == Kind.NO_LEADER.code
         }
 
     @property
     def commit_index(self) -> int:
-        """The last entry that this node knows to be committed."""
+        """The index of the last entry that this node knows to be committed."""
         return self.core.commit_index
 
     @property
     def role_age_ms(self) -> int:
-        """The time since role, term or leader last changed."""
+        """The time since the role, the term or the leader last changed."""
         return monotonic_ms() - self.role_since_ms
 
     @property
     def is_read_only(self) -> bool:
-        """Whether the cluster has been without a leader for so long that writes need not wait."""
+        """Whether the cluster has had no leader for so long that writes should fail immediately."""
         since = self.leaderless_since
         return since is not None and bool(self.cluster_id) and self.now() - since >= self.outage_s
 
-    def at_left_addresses(self) -> list[MemberRow]:
-        """Return the silent members that the table has at an address which the cluster has left."""
+    def members_at_abandoned_addresses(self) -> list[MemberRow]:
+        """Return the unreachable members whose recorded address the cluster no longer uses."""
         return [
             row
             for name, row in self.roster.members.items()
@@ -113,7 +118,7 @@ class GroupState(MemberContext):
         ]
 
     def cluster_time_ms(self) -> int:
-        """Estimate the present cluster time."""
+        """Return an estimate of the current cluster time."""
         return self.core.cluster_time_ms(monotonic_ms())
 
     def send_to_all(self, item: PeerItem) -> None:
@@ -123,9 +128,12 @@ class GroupState(MemberContext):
                 self.transport.send(member.node_id, item)
 
     def request_snapshot(self, reason: str, index_min: int = 1) -> None:
-        """Have the database replaced with another member's copy as of `index_min` or later."""
-        # A damaged file is kept. Another would be overwritten, and the lost writes with it.
+        """Request that the database be replaced with a snapshot taken at `index_min` or later.
+
+        `reason` is shown to the operator and must be a complete sentence.
+        """
+        # Installing a snapshot would overwrite any writes that the cluster has lost. A corrupt file
+        # is the exception, because it is quarantined rather than overwritten.
         if self.corruption or not self.problems[Kind.LOST_WRITES]:
-            self.reopen(
-                SnapshotNeeded(reason, max(self.applied_index, index_min, self.applied_elsewhere))
-            )
+            required_index = max(self.applied_index, index_min, self.applied_elsewhere)
+            self.reopen(SnapshotNeeded(reason, required_index))

@@ -1,13 +1,15 @@
-"""Notes how far log and database have come, so that a start can tell lost data from a crash.
+"""Records the progress of the log and the database, so that startup can detect lost data.
 
-A log that has lost its last records looks like one whose last write was torn, and a database whose
-`-wal` file is damaged looks like one that has lost its last commits in a power cut. So a small file
-beside them has the log's position after each sync, before the node acknowledges anything, and the
-applied index after each commit.
+A log that has lost its last records looks the same as a log whose last write was torn by a crash.
+Similarly, a database with a corrupt `-wal` file looks the same as a database that lost its last
+commits in a power failure. To distinguish these cases, a small separate file stores two watermarks:
 
-The file is synced only at a start, since that would double the cost of a write. It is exact after
-the end of a process. After a power cut it may be behind by as long as the kernel delays writes, but
-it is never ahead of the log.
+* the log position, written after each sync and before the node acknowledges the entries;
+* the applied index, written after each commit.
+
+The file is synced only at startup, because syncing it every time would double the cost of a write.
+It is exact after the process exits or crashes. After a power failure, it may lag by as much as the
+kernel's writeback delay, but it is never ahead of the log.
 """
 
 from __future__ import annotations
@@ -25,82 +27,92 @@ from raftdjango.data_dir import layout
 from raftdjango.fileio.durable import sync_directory
 from raftdjango.node.errors import LogLost
 
-_LOG = struct.Struct("<QQ")
-"""The segment and the offset."""
-_DATABASE = struct.Struct("<Q36s")
-"""The applied index, and the id of the system's boot."""
-_CHECK_BYTES = 4
-_DATABASE_AT = _LOG.size + _CHECK_BYTES
+_LOG_RECORD = struct.Struct("<QQ")
+"""The segment number and the offset within that segment."""
+_DATABASE_RECORD = struct.Struct("<Q36s")
+"""The applied index and the operating system's boot id."""
+_CHECKSUM_BYTES = 4
+_DATABASE_OFFSET = _LOG_RECORD.size + _CHECKSUM_BYTES
 
 
-class Marks(NamedTuple):
-    """What the last raftnode has noted. A note that is missing or damaged reads as zero."""
+class Watermarks(NamedTuple):
+    """The watermarks from the previous run. A missing or corrupt watermark is read as zero."""
 
     log_position: tuple[int, int]
     applied_index: int
     is_of_this_boot: bool
-    """Whether the system has kept running since, so that the database cannot have lost a commit."""
+    """Whether the machine has not rebooted since the applied index was recorded. If so, a power
+    failure cannot explain any missing commits."""
 
 
-class MarksFile:
-    """Writes the marks of one group. Each mark has one writer at a time."""
+class WatermarkFile:
+    """Writes a group's watermarks. Only one thread at a time may write each watermark."""
 
     def __init__(self, group_dir: Path) -> None:
         descriptor = os.open(group_dir / layout.PROGRESS, os.O_WRONLY | os.O_CREAT, 0o600)
         self._file = io.FileIO(descriptor, "w")
 
-    def note_log(self, position: tuple[int, int]) -> None:
-        """Note the position up to which the log is durable."""
-        self._write(_LOG.pack(*position), 0)
+    def record_log_position(self, position: tuple[int, int]) -> None:
+        """Record the position up to which the log is durable."""
+        self._write(_LOG_RECORD.pack(*position), 0)
 
-    def note_applied(self, index: int) -> None:
-        """Note the last entry that the database has committed."""
-        self._write(_DATABASE.pack(index, boot_id()), _DATABASE_AT)
+    def record_applied_index(self, index: int) -> None:
+        """Record the index of the last entry that was committed to the database."""
+        self._write(_DATABASE_RECORD.pack(index, boot_id()), _DATABASE_OFFSET)
 
     def close(self) -> None:
-        """Close the file. Later notes are dropped."""
+        """Close the file. Subsequent writes are ignored."""
         self._file.close()
 
-    def _write(self, mark: bytes, offset: int) -> None:
-        try:  # noqa: SIM105 - `suppress` would take as long as the write
-            os.pwrite(self._file.fileno(), mark + _check(mark), offset)
+    def _write(self, record: bytes, offset: int) -> None:
+        try:  # noqa: SIM105 - `suppress` would cost as much as the write itself
+            os.pwrite(self._file.fileno(), record + _checksum(record), offset)
         except (OSError, ValueError):
-            pass  # A mark that is behind does no harm.
+            pass  # An outdated watermark is harmless.
 
 
-def read_marks(group_dir: Path) -> Marks:
-    """Return the marks that the last raftnode has left."""
+def read_watermarks(group_dir: Path) -> Watermarks:
+    """Return the watermarks that the previous run of the raftnode recorded."""
     content = b""
     with suppress(OSError):
         content = (group_dir / layout.PROGRESS).read_bytes()
-    index, boot = _DATABASE.unpack(_checked(content[_DATABASE_AT:], _DATABASE.size))
-    return Marks(_LOG.unpack(_checked(content, _LOG.size)), index, boot == boot_id())
+    log_record = _verified_record(content, _LOG_RECORD.size)
+    database_record = _verified_record(content[_DATABASE_OFFSET:], _DATABASE_RECORD.size)
+    applied_index, recorded_boot_id = _DATABASE_RECORD.unpack(database_record)
+    return Watermarks(
+        log_position=_LOG_RECORD.unpack(log_record),
+        applied_index=applied_index,
+        is_of_this_boot=recorded_boot_id == boot_id(),
+    )
 
 
 def check_log_end(group_dir: Path, position: tuple[int, int]) -> None:
-    """Raise `LogLost` if a log that was opened at this position has been longer."""
-    # A power cut must not take away what has shown a loss.
+    """Raise `LogLost` if the log, which now ends at `position`, has lost entries."""
+    # Sync the watermarks first, so that a power failure cannot erase the evidence of a loss.
     with suppress(OSError), (group_dir / layout.PROGRESS).open("rb") as file:
         os.fsync(file.fileno())
         sync_directory(group_dir)
     if (group_dir / layout.ENTRIES_LOST).exists():
-        raise LogLost("its log lacks entries that it has acknowledged to the leader", group_dir)
-    if position < (noted := read_marks(group_dir).log_position):
         raise LogLost(
-            f"its log has lost its end (it ends in segment {position[0]} at offset {position[1]}, "
-            f"and was written up to offset {noted[1]} of segment {noted[0]})",
+            "The log is missing entries that this node has acknowledged to the leader.", group_dir
+        )
+    watermark = read_watermarks(group_dir).log_position
+    if position < watermark:
+        raise LogLost(
+            f"The log is truncated. It ends at offset {position[1]} of segment {position[0]}, but "
+            f"it was written up to offset {watermark[1]} of segment {watermark[0]}.",
             group_dir,
         )
 
 
-def note_lost_entries(group_dir: Path) -> None:
-    """Note durably that the log lacks acknowledged entries, which the log itself does not show."""
+def mark_entries_lost(group_dir: Path) -> None:
+    """Durably record that acknowledged entries are missing, which the log itself cannot reveal."""
     (group_dir / layout.ENTRIES_LOST).touch()
     sync_directory(group_dir)
 
 
-def remove_marks(group_dir: Path) -> None:
-    """Remove the marks durably, because another log is about to begin."""
+def remove_watermarks(group_dir: Path) -> None:
+    """Durably remove the watermarks and the lost-entries marker before a new log is started."""
     for name in (layout.PROGRESS, layout.ENTRIES_LOST):
         (group_dir / name).unlink(missing_ok=True)
     sync_directory(group_dir)
@@ -108,17 +120,19 @@ def remove_marks(group_dir: Path) -> None:
 
 @cache
 def boot_id() -> bytes:
-    """Return what tells this boot of the system from others, or b"" where Linux does not say."""
+    """Return the Linux boot id, which changes on every reboot, or b"" if it is unavailable."""
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_bytes().strip()
     except OSError:
         return b""
 
 
-def _check(mark: bytes) -> bytes:
-    return zlib.crc32(mark).to_bytes(_CHECK_BYTES, "little")
+def _checksum(record: bytes) -> bytes:
+    return zlib.crc32(record).to_bytes(_CHECKSUM_BYTES, "little")
 
 
-def _checked(content: bytes, size: int) -> bytes:
-    mark = content[:size]
-    return mark if content[size : size + _CHECK_BYTES] == _check(mark) else bytes(size)
+def _verified_record(content: bytes, size: int) -> bytes:
+    """Return the record at the start of `content`, or all zeros if its checksum does not match."""
+    record = content[:size]
+    stored_checksum = content[size : size + _CHECKSUM_BYTES]
+    return record if stored_checksum == _checksum(record) else bytes(size)

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Mapping, Sequence
 
     from raftdjango.entries.feed import FeedEntry
-    from raftdjango.node.app_socket.server import Answering, Session
+    from raftdjango.node.app_socket.server import Responder, Session
     from raftdjango.node.context import Handlers
     from raftdjango.node.errors import SnapshotNeeded
     from raftdjango.wire.status import Status
@@ -78,10 +78,10 @@ class Replica(LifeCycle[ReplicaState]):
         await super().shut_down()
         self._follower.reset()
 
-    def open_session(self, connection: Answering) -> Session:
+    def open_session(self, connection: Responder) -> Session:
         return self._relay.open_session(connection)
 
-    def relayed_session(self, connection: Answering) -> Session:
+    def relayed_session(self, connection: Responder) -> Session:
         return self._relay.open_session(connection, is_greeted=True)
 
     # -- the steps -----------------------------------------------------------------------------

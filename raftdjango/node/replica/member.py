@@ -16,8 +16,8 @@ from raftdjango.node.status.readiness import may_serve_reads, not_ready_reason
 from raftdjango.wire.replica_pb2 import SourceInfo
 
 if TYPE_CHECKING:
-    from raftdjango.node.app_socket.server import Answering, Session
-    from raftdjango.node.app_socket.sessions import Served
+    from raftdjango.node.app_socket.server import Responder, Session
+    from raftdjango.node.app_socket.sessions import ServedGroup
     from raftdjango.node.database.applier_runner import AppliedBatch
     from raftdjango.node.database.comparing import Comparer
     from raftdjango.wire.status import Status
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 class MemberSource(Part):
     """The `SourceHost` of a member."""
 
-    def __init__(self, group: Served, comparer: Comparer) -> None:
+    def __init__(self, group: ServedGroup, comparer: Comparer) -> None:
         self._group, self._state = group, group.state
         self._entries = LogEntries(group.state)
         # A replica must not replace the copy that a member is downloading.
@@ -55,7 +55,7 @@ class MemberSource(Part):
         self.source.announce()
         return self.tree.report(status)
 
-    def relayed_session(self, connection: Answering) -> Session:
+    def relayed_session(self, connection: Responder) -> Session:
         return AppSession(connection, self._group, is_greeted=True)
 
     def facts(self) -> SourceInfo:

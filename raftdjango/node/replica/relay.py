@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango import __version__
 from raftdjango.node.app_socket.sessions import WAIT_S_MAX, check_hello
-from raftdjango.node.raft.proposals.pending import NOTICE_S
+from raftdjango.node.raft.proposals.pending import PROGRESS_NOTICE_S
 from raftdjango.wire.application_pb2 import (
     ErrorResponse,
     KeepLock,
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from raftdjango.node.app_socket.frames import ParsedRequest
-    from raftdjango.node.app_socket.server import Answering
+    from raftdjango.node.app_socket.server import Responder
     from raftdjango.node.replica.state import ReplicaState
     from raftdjango.wire.status import Status
 
@@ -86,7 +86,7 @@ class Relay:
         if state.local is not None:
             self.turns.on_peer_applied(state.local.received.index, state.applied_index, state.now())
 
-    def open_session(self, connection: Answering, *, is_greeted: bool = False) -> RelaySession:
+    def open_session(self, connection: Responder, *, is_greeted: bool = False) -> RelaySession:
         """Return the session for a new connection."""
         number = next(self._numbers)
         session = self.sessions[number] = RelaySession(self, number, connection, is_greeted)
@@ -151,7 +151,7 @@ class RelaySession:
         self,
         relay: Relay,
         number: int,
-        connection: Answering,
+        connection: Responder,
         is_greeted: bool,  # noqa: FBT001
     ) -> None:
         self._relay, self._state = relay, relay.state
@@ -175,7 +175,9 @@ class RelaySession:
         if body == "hello":
             self._hello(request)
         elif body is None or not self._is_greeted:
-            self.connection.malformed(request.sequence, "expected a hello first, then requests")
+            self.connection.reject_malformed(
+                request.sequence, "expected a hello first, then requests"
+            )
         elif body == "get_status" and not (wanted.activity or wanted.of_member):
             self._send(request, Response(status={"json": json.dumps(relay.status())}))
         elif (declined := self._decline(request, body)) is not None:
@@ -284,7 +286,7 @@ class RelaySession:
     def _hold(self, pending: _Open, answer: Response, index: int) -> None:
         pending.answer, pending.index = answer, index
         self._relay.holding.add(self)
-        delay_s = NOTICE_S
+        delay_s = PROGRESS_NOTICE_S
         if _grants_write_lock(pending.request, answer):
             delay_s = min(delay_s, self._patience_left_s(pending))
         pending.timer = asyncio.get_running_loop().call_later(delay_s, self._on_late, pending)
@@ -336,7 +338,7 @@ class RelaySession:
             self._finish(pending, answer)
         elif request.propose.wait_while_applying and not relay.held_up():
             self._send(request, Response(applying={}))
-            pending.deadline = max(pending.deadline, time.monotonic() + NOTICE_S)
+            pending.deadline = max(pending.deadline, time.monotonic() + PROGRESS_NOTICE_S)
             self._hold(pending, answer, pending.index)
         elif time.monotonic() < pending.deadline:
             self._hold(pending, answer, pending.index)
@@ -373,7 +375,7 @@ class RelaySession:
         state = self._state
         answer.sequence, answer.format_version = request.sequence, state.format_version
         answer.cluster_time_ms, answer.time_may_lag = state.cluster_time_ms(), not state.knows_time
-        self.connection.answer(answer)
+        self.connection.respond(answer)
 
 
 def _grants_write_lock(request: Request, answer: Response) -> bool:

@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from raftdjango.node.app_socket.frames import parse_frame, parse_large_frame
-from raftdjango.node.app_socket.server import LARGE_FRAME_BYTES, Answering
+from raftdjango.node.app_socket.server import LARGE_FRAME_BYTES, Responder
 from raftdjango.node.archiving.applied import FeedGap
 from raftdjango.node.link.calls import GetChunk, GetDigests, GetSnapshot, answer_call, decode_call
 from raftdjango.node.link.signing import PeerIdentity, Signer, frame_keys
@@ -70,7 +70,7 @@ class SourceHost(Protocol):
     def facts(self) -> SourceInfo:
         """Return this node's facts, with the refusal `OUT_OF_SERVICE` while it must feed nobody."""
 
-    def relayed_session(self, connection: Answering) -> Session:
+    def relayed_session(self, connection: Responder) -> Session:
         """Return the session for a worker of a replica, which has checked its hello."""
 
 
@@ -326,14 +326,14 @@ class Downlink(Channel):
             session.closed()
 
 
-class _Worker(Answering):
+class _Worker(Responder):
     """Stands in for the connection of a worker on a replica."""
 
     def __init__(self, stream: Downlink, number: int) -> None:
         self._stream = stream
         self._number = number
 
-    def answer(self, answer: Response) -> None:
+    def respond(self, answer: Response) -> None:
         self._stream.on_clear()  # The worker waits for the entries that the answer names.
         self._send(answer.SerializeToString())
 
@@ -345,15 +345,15 @@ class _Worker(Answering):
         self._stream.send(Frame(relayed=Relayed(session=self._number, message=message)))
 
 
-class _Caller(Answering):
+class _Caller(Responder):
     """Stands in for the connection of a worker, while the source makes a fresh read itself."""
 
     def __init__(self) -> None:
         self.is_refreshed: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
 
-    def answer(self, answer: Response) -> None:
+    def respond(self, answer: Response) -> None:
         if not self.is_refreshed.done():
             self.is_refreshed.set_result(answer.HasField("refreshed"))
 
     def close(self) -> None:
-        self.answer(Response())
+        self.respond(Response())

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from raftdjango.entries import MemberRole, member_name
 from raftdjango.node.context import Part
 from raftdjango.node.problems import Kind, join_sentences
-from raftdjango.node.raft.leader_info import leader_facts
+from raftdjango.node.raft.leader_info import current_leader_info
 from raftdjango.node.raft.loop import monotonic_ms
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ class RaftStatus(Part):
         problems = state.problems
         # A core that was stopped by a full disk still reports its old role and leader.
         status = replace(state.core.status(monotonic_ms()), role=state.role, leader=state.leader)
-        report, age_ms = leader_facts(state.peers, status) or (None, None)
+        report, age_ms = current_leader_info(state.peers, status) or (None, None)
         return {
             "role": status.role.name.lower(),
             "term": status.term,

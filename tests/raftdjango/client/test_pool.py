@@ -73,7 +73,7 @@ def test_the_connection_to_a_node_that_has_ended_leaves_no_doubt(node):
 
 def test_a_client_of_another_file_is_still_refused(node):
     left(node)
-    with pytest.raises(ClusterUnavailable, match="uses database file"):
+    with pytest.raises(ClusterUnavailable, match="uses the database file"):
         node.client(pooled=True, database=node.directory / "other.db").refresh(
             timeout_s=NODE_TIMEOUT_S
         )

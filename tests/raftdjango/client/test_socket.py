@@ -80,7 +80,7 @@ def test_a_successor_that_refuses_the_greeting_does_not_end_the_doubt(cluster):
         shutil.copy(f"{cluster.database(leader)}{end}", f"{moved}{end}")
     cluster[leader].databases[GROUP] = moved
     cluster.start(leader)
-    with pytest.raises(CommitUncertain, match="The worker uses database file"):
+    with pytest.raises(CommitUncertain, match="process uses the database file"):
         asking.result()
     cluster.settle()
     assert cluster.rows(leader) == [(1, "made")]
@@ -133,7 +133,7 @@ def test_a_stopping_node_leaves_no_doubt_about_what_waits_for_a_batch(cluster, m
         cluster.pass_time(0.1)
     assert cluster.status(leader)["queues"]["proposals"] == 1, "the second waits for the first"
     cluster.stop(leader)
-    with pytest.raises(ClusterUnavailable, match="is being stopped"):
+    with pytest.raises(ClusterUnavailable, match="is stopping and did not accept"):
         calls[1].result()
 
 

@@ -257,7 +257,7 @@ def a_replica_is_cut_off(cluster, patch):
 def the_source_of_a_replica_has_no_leader(cluster, patch):
     add_replica(cluster)
     cluster.kill("n1", "n3")
-    yield "r1", "its source n2 is not ready: no leader is known"
+    yield "r1", "its source n2 is not ready: No leader is known"
     cluster.start("n1", "n3")
 
 
@@ -267,7 +267,7 @@ def a_disk_hangs(cluster, patch):
     answers = Event()
     cluster["n2"].before_io = lambda path: path == cluster.data_dir("n2") and answers.wait()
     write(cluster, cluster.client("n1"), 1)
-    yield "n2", "the disk has not answered"
+    yield "n2", "The disk has not responded"
     answers.set()
 
 
@@ -305,7 +305,7 @@ def a_restarted_member_applies_slowly(cluster, patch):
     write(cluster, cluster.client("n1"), 1)
     with not_applying(cluster, "n2"):
         cluster.start("n2")
-        yield "n2", "still applies what was committed before it started"
+        yield "n2", "still applying entries that were committed before it started"
 
 
 @case(Kind.STUCK_ENTRY)

@@ -23,7 +23,7 @@ def test_the_leader_ends_and_returns_while_others_write(cluster, end):
     writers = writing_on(cluster, cluster.followers() * 2)
     getattr(cluster, end)(leader)
     await_writes(*writers)
-    assert ("leadership was handed over" in cluster.log_of(leader)) == (end == "stop")
+    assert ("Leadership was handed over" in cluster.log_of(leader)) == (end == "stop")
     cluster.start(leader).leader()
     await_writes(*writers)
     assert_written(cluster, *writers)

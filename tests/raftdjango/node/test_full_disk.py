@@ -31,13 +31,16 @@ def test_it_goes_on_by_itself_and_loses_nothing(cluster, what):
     if what == "database":
         cluster[name].fill_databases()
     doubtful = command(insert(cluster.version, 1000, "x" * 100_000), client=own)
-    with pytest.raises(CommitUncertain, match="the disk is full") as uncertain:
+    with pytest.raises(CommitUncertain, match="The disk is full") as uncertain:
         own.propose(*doubtful, timeout_s=NODE_TIMEOUT_S)
     with notes.through(others[0]).steadily():
         says = (
-            f"the disk is full; it goes on by itself once 144 MiB are free in {cluster.directory}"
+            f"The disk is full. The node will resume automatically once 144 MiB are free in "
+            f"{cluster.directory}"
         )
-        with pytest.raises(ClusterUnavailable, match=f"Nothing was written: on node {name} {says}"):
+        with pytest.raises(
+            ClusterUnavailable, match=f"Nothing was written: Node {name} is out of service. {says}"
+        ):
             write(cluster, own, 1001)
         status = cluster.status(name)
         assert not status["ready"]
@@ -72,12 +75,12 @@ def test_a_disk_that_is_full_again_at_once(cluster, what):
         raise error
 
     machine.free_bytes = 0
-    with pytest.raises(CommitUncertain, match="the disk is full"):
+    with pytest.raises(CommitUncertain, match="The disk is full"):
         write(cluster, own, 1)
     machine.free_bytes, machine.before_io = ROOM, refuse
     wait_until(lambda: len(attempts) > 1, "attempts to open the group")
-    assert "it goes on by itself" in cluster.status(name)["not_ready_reason"]
-    with pytest.raises(ClusterUnavailable, match="the disk is full"):
+    assert "will resume automatically" in cluster.status(name)["not_ready_reason"]
+    with pytest.raises(ClusterUnavailable, match="The disk is full"):
         write(cluster, own, 2)
 
     machine.before_io = lambda path: None
@@ -90,7 +93,7 @@ def test_a_disk_that_is_full_again_at_once(cluster, what):
 def test_little_room_is_told_once(cluster):
     machine = cluster["n2"]
     machine.free_bytes = 999 * MIB
-    says = f"the disk is nearly full: 999 MiB are free in {cluster.data_dir('n2')}"
+    says = f"The disk is nearly full: 999 MiB are free in {cluster.data_dir('n2')}."
     wait_until(lambda: cluster.status("n2")["disk_low"] == says, "a warning")
     machine.free_bytes -= MIB
     wait_until(lambda: "998 MiB" in cluster.status("n2")["disk_low"], "a look")

@@ -135,7 +135,7 @@ def test_a_member_is_not_opened_without_its_worker_socket(monkeypatch):
         with monkeypatch.context() as patch:
             patch.setattr(SimulatedAppSocket, "start", fail)
             resync(cluster, "n2")
-            await_log(cluster, "n2", "the disk is full")
+            await_log(cluster, "n2", "The disk is full")
         cluster.await_ready("n2")
         write(cluster, cluster.client("n2"), 1)
 

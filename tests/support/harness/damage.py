@@ -7,7 +7,7 @@ from contextlib import closing
 from pathlib import Path
 
 from raftcore.storage.segment import FRAME_OVERHEAD_BYTES, HEADER_BYTES, decode_header, read_frame
-from raftdjango.node.raft.watermarks import read_marks
+from raftdjango.node.raft.watermarks import read_watermarks
 
 PAGE_BYTES = 4096
 WAL_HEADER_BYTES, FRAME_HEADER_BYTES = 32, 24
@@ -80,7 +80,7 @@ def drop_unacknowledged(log: Path) -> None:
     A kill can fall between a write and its mark. The node has not acknowledged that write, so
     damage to it is no loss, and needs no healing.
     """
-    marked = read_marks(log.parent).log_position
+    marked = read_watermarks(log.parent).log_position
     while True:
         path, offsets = records(log)
         if (int(path.stem), offsets[-1]) <= marked:

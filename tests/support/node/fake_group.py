@@ -66,7 +66,7 @@ class FakeGroup:
             assert name not in self.ends, "settled twice"
             self.ends[name] = end
 
-        self.proposals.submit(name, command, deadline=self.time + timeout_s, settled=settled)
+        self.proposals.submit(name, command, deadline=self.time + timeout_s, on_settled=settled)
 
     def apply(self, ids: Iterable[bytes | None], term: int | None = None) -> None:
         """The applier met these, from the next index on."""

@@ -99,18 +99,18 @@ class SimulatedStream:
         if not self._closed:
             self._session.request(parse_frame(frame))
 
-    def answer(self, answer) -> None:
+    def respond(self, answer) -> None:
         # By its bytes: what the node changes later must not change here.
         self._answers[answer.sequence] = application_pb2.Response.FromString(
             answer.SerializeToString()
         )
         self._news.set()
 
-    def refuse(self, sequence: int, reason, message: str) -> None:
+    def send_error(self, sequence: int, reason, message: str) -> None:
         answer = application_pb2.Response(sequence=sequence)
         answer.error.reason = reason
         answer.error.message = message
-        self.answer(answer)
+        self.respond(answer)
 
-    def malformed(self, sequence: int, message: str) -> None:
-        self.refuse(sequence, application_pb2.ErrorResponse.MALFORMED, message)
+    def reject_malformed(self, sequence: int, message: str) -> None:
+        self.send_error(sequence, application_pb2.ErrorResponse.MALFORMED, message)

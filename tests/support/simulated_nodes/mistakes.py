@@ -82,14 +82,14 @@ MISTAKES = (
     Mistake(
         "a log that has lost its end passes for a torn write",
         NODE + "raft/watermarks.py",
-        "    if position < (noted",
-        "    if False and (noted",
+        "    if position < watermark:",
+        "    if False:",
     ),
     Mistake(
         "a fresh read asks no leader",
         NODE + "raft/reads.py",
-        "            self._ask(PendingRead(deadline, refreshed))",
-        "            refreshed(self._state.applied_index)",
+        "            self._request_index(PendingRead(deadline, on_refreshed))",
+        "            on_refreshed(self._state.applied_index)",
     ),
     Mistake(
         "a repeated proposal is applied again",
@@ -148,8 +148,8 @@ MISTAKES = (
     Mistake(
         "a write that is sent back stays with the leader",
         NODE + "raft/proposals/forwarded.py",
-        "            self._answer(held[0], proposal_id, NotAppended.LOCKED)\n",
-        "            self._answer(held[0], proposal_id, NotAppended.LOCKED)\n            self.receive(*held)\n",
+        "            self._respond(sender, proposal_id, NotAppended.LOCKED)\n",
+        "            self._respond(sender, proposal_id, NotAppended.LOCKED)\n            self.receive(*held)\n",
     ),
     Mistake(
         "an entry is rejected without all members' promises",

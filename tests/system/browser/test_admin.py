@@ -279,7 +279,7 @@ def test_a_full_disk(sites: Sites, open_page: Open, look: Look) -> None:
     try:
         sites.worker(here).call("create_item", "what does not fit")
         card = member(page, full, "not-ready")
-        assert "the disk is full" in card.inner_text()
+        assert "The disk is full" in card.inner_text()
         card.get_by_text("0 bytes").wait_for()
         await_summary(page, "degraded", "disk")
         look(page, "full-disk")

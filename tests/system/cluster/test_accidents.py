@@ -55,7 +55,7 @@ def test_two_new_machines_wait_for_the_one_that_has_the_site(tmp_path):
 
         cluster.start("n2", "n3")
         for name in ("n2", "n3"):
-            wait_until(lambda n=name: "refused by n1" in summary(cluster, n), "the reason")
+            wait_until(lambda n=name: "rejected by n1" in summary(cluster, n), "the reason")
             assert "Set the same RAFTDJANGO['SECRET']" in summary(cluster, name)
             assert not cluster.status(name)["cluster_id"]
 

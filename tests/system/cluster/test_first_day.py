@@ -195,7 +195,7 @@ def test_a_node_that_stopped_applying_is_seen_from_the_others(tmp_path: Path) ->
         def why_unreported() -> str:
             said = cluster.raftctl("n1", "status")
             rows = [line.endswith("not ready") for line in said.splitlines() if "http://" in line]
-            is_named = "n3 is not ready: stopped applying: " in said
+            is_named = "n3 is not ready. The node has stopped applying entries" in said
             return "" if is_named and rows == [False, False, True] else f"the status is\n{said}"
 
         wait_while(why_unreported, "n3 to be the only node that is not ready")

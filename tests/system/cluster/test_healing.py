@@ -142,11 +142,11 @@ def test_a_node_that_waits_with_a_damaged_log_says_so(cluster: Cluster, case: st
     damage.drop_unacknowledged(log)
     damage.zero_the_last_record(log)
     cluster.start("n2")
-    assert "its log has lost its end" in cluster.await_status("n2")["not_ready_reason"]
+    assert "The log is truncated" in cluster.await_status("n2")["not_ready_reason"]
     shown = cluster.manage("n2", "raftctl", "status", "--timeout=60").stdout
-    assert "its log has lost its end" in shown
+    assert "The log is truncated" in shown
     ready = requests.get(f"{cluster.urls['n2']}/raft/v1/health/ready", timeout=TIMEOUT_S)
-    assert (ready.status_code, "lost its end" in ready.text) == (503, True)
+    assert (ready.status_code, "log is truncated" in ready.text) == (503, True)
 
     cluster.start("n1", "n3")
     await_healing(cluster, "n2", before)

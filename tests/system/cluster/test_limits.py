@@ -92,10 +92,10 @@ def test_a_node_without_room_loses_nothing(bare_cluster: Cluster) -> None:
         status = cluster.status("n3")
         reason = str(status["not_ready_reason"]) if status else ""
         # On a busy machine there may be others before.
-        return reason if reason.startswith("stopped applying") else ""
+        return reason if reason.startswith("The node has stopped applying") else ""
 
     reason = wait_until(stopped_applying, "the node to go out of service")
-    assert "stopped applying: The database failed" in reason
+    assert "stopped applying entries. The database failed" in reason
 
     writer.call("large_block", "too large for a segment", 17, MIB)
     assert cluster.nodes["n3"].wait(TIMEOUT_S) == 1

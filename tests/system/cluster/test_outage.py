@@ -41,7 +41,9 @@ def test_the_last_machine_serves_reads(tmp_path):
         for url in ("/write?name=no", "/write-outside?name=no"):
             assert worker.call("get", url) == NOT_SAVED
         for script in ("delete_from_cache", "read_fresh"):
-            with pytest.raises(WorkerError, match=r"ClusterUnavailable.*no majority"):
+            with pytest.raises(
+                WorkerError, match=r"ClusterUnavailable.*a majority of the nodes is unreachable"
+            ):
                 worker.call(script)
 
         cluster.start("n2")

@@ -66,7 +66,7 @@ def test_workers_beyond_the_hard_limit_are_refused_and_the_others_go_on(tmp_path
         with ExitStack() as idle:
             connect(cluster, 3 * OPEN_FILES_RESERVED, idle)
             cluster.settings["COMMIT_TIMEOUT_S"] = 5
-            with pytest.raises(Exception, match="limit of open files; raise the hard limit"):
+            with pytest.raises(Exception, match=r"limit of open files\. Raise the hard limit"):
                 cluster.worker("n1").call("create_item", "refused", timeout_s=TIMEOUT_S)
             # The log has to open a new segment for this.
             early.call("large_block", "meanwhile", 20, 1024 * 1024)

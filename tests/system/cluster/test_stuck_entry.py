@@ -48,7 +48,7 @@ def test_a_write_that_the_node_cannot_apply_is_an_error_for_its_caller(shared):
     worker = shared.worker("n1")
     with reverse_does(shared, "fail"):
         error = worker.call("make_table", "first")
-    assert "Nothing was written, because no node could apply this write" in error
+    assert "Nothing was written because no node could apply this write" in error
     assert not worker.call("has_table", "first")
     assert worker.call("make_table", "first") == ""
 
@@ -115,7 +115,7 @@ def test_an_entry_that_kills_the_raftnode_can_be_rejected(shared):
         error = wait_until(
             lambda: (shared.status("n1").get("stuck_entry") or {}).get("error"), "n1 to give up"
         )
-        assert "has died 3 times in a row" in error
+        assert "has crashed 3 times in a row" in error
         said = shared.raftctl("n1", "reject", "--yes")
         assert "Restarted since the entry came: n1." in said
         assert re.search(r"Entry \d+ is rejected", said)

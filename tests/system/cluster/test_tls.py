@@ -77,10 +77,13 @@ def test_all_machines_at_once_and_with_mistakes(bare_cluster: Cluster) -> None:
         await_said(name, other, "SECRET")
     cluster.settle("n1", "n2")
     for name, other in pairs:
-        assert f"calls {other} at " in (printed := cluster.raftctl(name, "status"))
+        assert f"cannot communicate with {other} at " in (
+            printed := cluster.raftctl(name, "status")
+        )
         assert "Set the same RAFTDJANGO['SECRET']" in printed
         assert "most likely no majority" not in printed
         assert "probably because no majority" not in printed
+        assert "a majority of the nodes is unreachable" not in printed
 
     cluster.kill("n3")
     change_to_tls(cluster, "n3")

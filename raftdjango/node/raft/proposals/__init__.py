@@ -1,1 +1,1 @@
-"""The way of a write through the nodes: proposed, forwarded to the leader, appended, answered."""
+"""Tracks writes as they are proposed, forwarded to the leader, appended and applied."""

@@ -1,4 +1,4 @@
-"""The leader's handling of proposals that other nodes have forwarded to it."""
+"""Handles the proposals that other nodes forward to the leader."""
 
 from __future__ import annotations
 
@@ -27,65 +27,78 @@ _RESULTS = {
 
 
 class Forwards:
-    """Appends forwarded proposals, or holds them back for a lock. Used only on the event loop."""
+    """Appends forwarded proposals, or holds them while a lock blocks them.
+
+    `append(proposal_id, command)` must append a proposal to the leader's log. Use this class only
+    on the event loop.
+    """
 
     def __init__(self, state: GroupState, *, append: Callable[[bytes, bytes], Placement]) -> None:
-        """`append(proposal_id, command)` appends as the leader."""
-        self._state, self._append = state, append
-        self._send, self._queue = state.transport.send, state.transport.queue
+        self._state = state
+        self._append = append
+        self._send = state.transport.send
+        self._queue = state.transport.queue
         self._held: dict[bytes, tuple[str, Forward]] = {}
-        self._bytes = 0
+        """The sender and the message of each held proposal, keyed by proposal id."""
+        self._held_bytes = 0
 
     def __len__(self) -> int:
         return len(self._held)
 
-    def receive(self, sender: str, item: Forward) -> None:
-        """Append a peer's proposal, and answer with its index or the reason for a refusal."""
+    def receive(self, sender: str, forward: Forward) -> None:
+        """Append a peer's proposal, and respond with its index or the reason it was rejected."""
         state = self._state
         placement: Placement = NotAppended.BUSY
         if not state.stopping or state.role is Role.LEADER:
-            placement = self._append(item.proposal_id, item.command)
-        if placement is NotAppended.HELD and self._hold(sender, item):
-            return  # The peer gets its answer when the proposal is retried or sent back.
-        self._answer(sender, item.proposal_id, placement)
+            placement = self._append(forward.proposal_id, forward.command)
+        if placement is NotAppended.HELD and self._hold(sender, forward):
+            return  # The response is sent later, by `retry` or `send_back`.
+        self._respond(sender, forward.proposal_id, placement)
 
     def retry(self, proposal_id: bytes) -> None:
-        """Try again to append this proposal, if it is held back here."""
+        """Try again to append a held proposal. Do nothing if the proposal is not held."""
         if held := self._pop(proposal_id):
-            self.receive(*held)
+            sender, forward = held
+            self.receive(sender, forward)
 
     def send_back(self, proposal_id: bytes) -> None:
-        """If this proposal is held back here, drop it and tell its node that a lock kept it out."""
+        """Drop a held proposal and notify its sender that a lock blocked it."""
         if held := self._pop(proposal_id):
-            self._answer(held[0], proposal_id, NotAppended.LOCKED)
-
-    def _pop(self, proposal_id: bytes) -> tuple[str, Forward] | None:
-        if (held := self._held.pop(proposal_id, None)) is not None:
-            self._bytes -= len(held[1].command)
-        return held
+            sender, _ = held
+            self._respond(sender, proposal_id, NotAppended.LOCKED)
 
     def retry_all(self) -> None:
-        """Append or refuse all held-back proposals, after a change of role or term."""
+        """Retry all held proposals after a change of role or term."""
         for proposal_id in list(self._held):
             self.retry(proposal_id)
 
-    def _answer(self, sender: str, proposal_id: bytes, placement: Placement) -> None:
+    def _pop(self, proposal_id: bytes) -> tuple[str, Forward] | None:
+        held = self._held.pop(proposal_id, None)
+        if held is not None:
+            _, forward = held
+            self._held_bytes -= len(forward.command)
+        return held
+
+    def _respond(self, sender: str, proposal_id: bytes, placement: Placement) -> None:
         if isinstance(placement, NotAppended):
             self._send(sender, ForwardResponse(proposal_id=proposal_id, result=_RESULTS[placement]))
         else:
             index, term = placement
-            # Queued, the answer is sent together with the new entry.
+            # Queue the response so that it is sent together with the new entry.
             self._queue(
                 sender,
                 ForwardResponse(proposal_id=proposal_id, result=_ACCEPTED, index=index, term=term),
             )
 
-    def _hold(self, sender: str, item: Forward) -> bool:
-        """Hold a proposal back, or return False if too many are held. A duplicate always fits."""
-        if item.proposal_id not in self._held:
-            size = self._bytes + len(item.command)
-            if len(self._held) >= HELD_FORWARDS_MAX or (self._held and size > HELD_BYTES_MAX):
+    def _hold(self, sender: str, forward: Forward) -> bool:
+        """Hold a proposal, or return False if that would exceed the count or size limit.
+
+        A duplicate replaces the proposal that is already held, so it never exceeds a limit.
+        """
+        if forward.proposal_id not in self._held:
+            new_size = self._held_bytes + len(forward.command)
+            if len(self._held) >= HELD_FORWARDS_MAX or (self._held and new_size > HELD_BYTES_MAX):
                 return False
-            self._bytes = size
-        self._held[item.proposal_id] = sender, item
+            self._held_bytes = new_size
+        self._held[forward.proposal_id] = sender, forward
         return True

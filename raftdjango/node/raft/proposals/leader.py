@@ -1,10 +1,10 @@
-"""Appends proposals to the leader's log, and avoids appending the same one twice.
+"""Appends proposals to the leader's log while avoiding unnecessary duplicates.
 
-A node sends a proposal again when the answer is late. A duplicate entry is harmless, because the
-applier answers it with the stored outcome. While the first entry is not applied yet, the leader
-only repeats its index. Afterwards a duplicate must be appended again: the node that sends it has
-missed the first entry's outcome (it was restarted, or the worker has changed nodes), and learns an
-outcome only by applying an entry.
+A node resends a proposal if the response is late. A duplicate entry is harmless because the applier
+returns the stored outcome for it. Until the original entry is applied, the leader simply responds
+with that entry's index again. After that, a duplicate must be appended, because its sender has
+missed the original outcome and can learn an outcome only by applying an entry. This happens when
+the sender was restarted or the client has switched to another node.
 """
 
 from __future__ import annotations
@@ -23,13 +23,19 @@ PROPOSAL_ID_BYTES_MAX = 64
 
 
 class Proposer(Protocol):
-    """The part of `RaftCore` that `Intake` uses."""
+    """The subset of `RaftCore` that `Intake` uses."""
 
     def propose(self, data: bytes, now_ms: int) -> tuple[int, int]: ...
 
 
 class Intake:
-    """Checks proposals and appends them to the leader's log."""
+    """Checks proposals and appends them to the leader's log.
+
+    The constructor accepts these callbacks:
+
+    * `overloaded()` returns whether too many entries are queued for the log writer or the applier.
+    * `admit(proposal_id, command)` returns the reason why a lock blocks a proposal, or None.
+    """
 
     def __init__(
         self,
@@ -39,46 +45,45 @@ class Intake:
         overloaded: Callable[[], bool],
         admit: Callable[[bytes, bytes], NotAppended | None] = lambda proposal_id, command: None,
     ) -> None:
-        """`overloaded()` says whether too many entries wait for the log writer or the applier.
-
-        `admit(proposal_id, command)` returns the reason why a lock keeps a proposal out, or None.
-        """
         self._core = core
         self._command_bytes_max = command_bytes_max
         self._overloaded = overloaded
         self._admit = admit
-        self._recent: dict[bytes, tuple[int, int]] = {}
+        self._recent_positions: dict[bytes, tuple[int, int]] = {}
 
     def append(self, proposal_id: bytes, command: bytes) -> Placement:
-        """Append a proposal unless it is already on its way in this term, and return its place."""
-        if recent := self._recent.get(proposal_id):
-            return recent
+        """Append a proposal and return its log position, or the reason it was not appended.
+
+        If the proposal was appended in this term and is not yet applied, return that position.
+        """
+        if position := self._recent_positions.get(proposal_id):
+            return position
         if len(command) > self._command_bytes_max or len(proposal_id) > PROPOSAL_ID_BYTES_MAX:
             return NotAppended.TOO_LARGE
-        if locked := self._admit(proposal_id, command):
-            return locked
+        if lock_conflict := self._admit(proposal_id, command):
+            return lock_conflict
         if self._overloaded():
             return NotAppended.BUSY
         try:
-            placed = self._core.propose(command, monotonic_ms())
+            position = self._core.propose(command, monotonic_ms())
         except NotLeader:
             return NotAppended.NOT_LEADER
-        except ProposalRefused as refusal:
-            return (
-                NotAppended.TRANSFERRING if refusal.reason == "transferring" else NotAppended.BUSY
-            )
-        self._remember(proposal_id, placed)
-        return placed
+        except ProposalRefused as error:
+            if error.reason == "transferring":
+                return NotAppended.TRANSFERRING
+            return NotAppended.BUSY
+        self._remember(proposal_id, position)
+        return position
 
     def applied(self, proposal_id: bytes) -> None:
-        """Forget a proposal whose entry is applied, so that a duplicate is appended again."""
-        self._recent.pop(proposal_id, None)
+        """Forget a proposal that has been applied, so that any later duplicate is appended."""
+        self._recent_positions.pop(proposal_id, None)
 
     def forget(self) -> None:
-        """Forget all proposals at a change of role or term, which may overwrite their entries."""
-        self._recent.clear()
+        """Forget all proposals after a role or term change, as their entries may be overwritten."""
+        self._recent_positions.clear()
 
-    def _remember(self, proposal_id: bytes, placed: tuple[int, int]) -> None:
-        self._recent[proposal_id] = placed
-        if len(self._recent) > RECENT_IDS_MAX:
-            del self._recent[next(iter(self._recent))]
+    def _remember(self, proposal_id: bytes, position: tuple[int, int]) -> None:
+        self._recent_positions[proposal_id] = position
+        if len(self._recent_positions) > RECENT_IDS_MAX:
+            del self._recent_positions[next(iter(self._recent_positions))]

@@ -1,14 +1,15 @@
-"""Keeps the proposals of this node's workers, and retries them, until this node has applied them.
+"""Tracks and retries the proposals that originate on this node until the node has applied them.
 
-A proposal may be appended more than once, by this node or by the leaders that it was forwarded to.
-Its id makes the applier write it only once, so retrying too often costs little. The answer at the
-deadline, however, must be exact: UNAVAILABLE only if the proposal was never handed to a core or a
-transport, else UNCERTAIN.
+A proposal may be appended more than once, either by this node or by the leaders it was forwarded
+to. The applier uses the proposal id to apply it only once, so an unnecessary retry is cheap. The
+error that is reported at the deadline must be accurate, however. It is `UNAVAILABLE` only if no
+leader can have appended the proposal, and `UNCERTAIN` otherwise.
 
-A large migration can keep the applier busy for minutes. A *patient* proposal therefore outlasts its
-deadline until this node has applied the entries that were committed by then: it may be among them.
+A large migration can keep the applier busy for minutes. A proposal with an `on_applying` callback
+therefore stays pending past its deadline, until this node has applied all entries that were
+committed at the deadline. The proposal may be among those entries.
 
-A waiting proposal costs an entry in a dictionary, never a thread.
+A pending proposal occupies only a dictionary entry, not a thread.
 """
 
 from __future__ import annotations
@@ -21,9 +22,10 @@ from enum import IntEnum
 from typing import TYPE_CHECKING
 
 from raftdjango.client import proposal_ids
+from raftdjango.client.interface import NOTHING_WRITTEN
 from raftdjango.entries import Command, encode_command
 from raftdjango.node.limits import WAITING_BYTES_MAX, WAITING_PROPOSALS_MAX
-from raftdjango.node.problems import Blocks, Kind
+from raftdjango.node.problems import Blocks, Kind, sentence
 from raftdjango.wire import application_pb2
 from raftdjango.wire.peer_pb2 import ForwardResponse
 from raftdjango.wire.placement import NotAppended, Placement
@@ -37,18 +39,25 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 SWEEP_S = 0.05
-"""How often deadlines and retries are checked."""
+"""Interval between checks for expired deadlines and due retries."""
 BUSY_RETRY_S = 0.05
-"""The delay of a retry after a refusal. Each delay is drawn between this and twice this."""
-ANSWER_RETRY_S = 1.0
-"""The same for a retry when the leader does not answer. Large commands get more time."""
-ANSWER_BYTES_PER_S = 4 * 1024 * 1024
-NOTICE_S = 0.25
-"""How often a patient worker hears that the applier is still at work."""
+"""Minimum delay before a rejected proposal is retried. Jitter adds up to 100%."""
+RESPONSE_TIMEOUT_S = 1.0
+"""Minimum time to wait for the leader's response before a proposal is retried. Jitter adds up
+to 100%."""
+FORWARD_BYTES_PER_S = 4 * 1024 * 1024
+"""Assumed transfer rate to the leader, used to extend the response timeout for large commands."""
+PROGRESS_NOTICE_S = 0.25
+"""Interval between the notices that tell a waiting client that the applier is still working."""
+INTERNAL_TIMEOUT_S = 10.0
+"""Timeout for the node's own proposals. The caller proposes the command again if necessary."""
+
+NO_LEADER_MESSAGE = "No leader is known, probably because a majority of the nodes is unreachable."
+NOT_FORMED_MESSAGE = "The cluster has not formed yet."
 
 
-class Reason(IntEnum):
-    """The reasons for a refusal, numbered as on the worker socket."""
+class FailureReason(IntEnum):
+    """The reasons why a request can fail. The values are the application socket's error codes."""
 
     UNAVAILABLE = application_pb2.ErrorResponse.UNAVAILABLE
     UNCERTAIN = application_pb2.ErrorResponse.UNCERTAIN
@@ -61,53 +70,78 @@ class Reason(IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class NodeRefusal:
-    """The result of a request that the node could not complete, such as a proposal's timeout."""
+class RequestFailure:
+    """The result of a request that the node could not complete, for example after a timeout."""
 
-    reason: Reason
+    reason: FailureReason
     message: str
 
 
-OWN_TIMEOUT_S = 10.0
-"""The timeout of the node's own proposals. If one is still needed then, it is proposed again."""
+ProposalCallback = Callable[["Applied | RequestFailure"], None]
+"""A callback that receives the result of a proposal. It is called once, on the event loop."""
 
-Settled = Callable[["Applied | NodeRefusal"], None]
-"""A callback for the result of a proposal. It is called once, on the event loop."""
+
+def nothing_written(reason: str) -> str:
+    """Return the error message for a write that definitely did not happen.
+
+    Do not reword the prefix. Application processes of all releases strip it from the message when
+    an earlier attempt may have succeeded.
+    """
+    return NOTHING_WRITTEN + sentence(reason)
+
+
+def describe_sqlite_lock(holder: str) -> str:
+    """Return the message that the given process is blocking the applier with SQLite's lock."""
+    return f"The local database's write lock is held by {holder}."
 
 
 @dataclass(slots=True, eq=False)
 class PendingProposal:
-    """A proposal without a result yet. If `index` is not 0, `term` is not 0 and it `was_sent`."""
+    """A proposal that has no result yet.
+
+    Invariant: if `index` is nonzero, then `term` is nonzero and `was_sent` is true.
+    """
 
     proposal_id: bytes
     command: bytes
     deadline: float
-    settled: list[Settled] = field(default_factory=list)
+    callbacks: list[ProposalCallback] = field(default_factory=list)
     internal: bool = False
-    """Whether the node itself has proposed it."""
+    """Whether the proposal comes from the node itself rather than from an application process."""
     fail_if_locked: bool = False
-    """Whether its worker wants a refusal, instead of a retry, when a lock keeps it out."""
+    """Whether to fail instead of retrying when another transaction's lock blocks the proposal."""
     attempts: int = 0
-    """How often it was handed to a core or a transport, less the attempts known to have failed."""
+    """The number of attempts to append or forward the proposal, excluding known failures."""
     term: int = 0
-    """The term in which it was last appended or sent, or 0 if no leader is known to have it."""
+    """The term in which the proposal was last appended or forwarded, or 0 if no leader is known to
+    have the proposal."""
     index: int = 0
-    """The index at which the leader of `term` appended it, or 0 if that is unknown."""
+    """The index at which the leader of `term` appended the proposal, or 0 if unknown."""
     retry_at: float = 0.0
     on_applying: Callable[[], None] | None = None
-    """Tells a patient worker that the applier is at work. None for other proposals."""
-    notice_at: float = 0.0
+    """Notifies the client that the applier is still working. None if the client does not want to
+    wait for the applier beyond the deadline."""
+    next_notice_at: float = 0.0
     committed_at_deadline: int = 0
-    """The commit index when the deadline of a patient proposal passed, or 0 before that."""
+    """The commit index at the time the deadline passed, or 0 until then. Only recorded for a
+    proposal that has an `on_applying` callback."""
 
     @property
     def was_sent(self) -> bool:
-        """Whether some leader may have appended it, which makes a timeout uncertain."""
+        """Whether a leader may have appended the proposal, so that its outcome is uncertain."""
         return self.attempts > 0
 
 
 class Proposals:
-    """The proposals of this node that have no result yet. Used only on the event loop."""
+    """This node's pending proposals. Use this class only on the event loop.
+
+    The constructor accepts these callbacks:
+
+    * `append(proposal_id, command)` appends a proposal to the log while this node is the leader.
+    * `forward(leader, proposal_id, command)` sends a proposal to the leader. Delivery is not
+      guaranteed.
+    * `held_up()` returns the name of the process that is blocking the applier, or "".
+    """
 
     def __init__(
         self,
@@ -118,32 +152,27 @@ class Proposals:
         held_up: Callable[[], str],
         rng: random.Random | None = None,
     ) -> None:
-        """`append(proposal_id, command)` appends on this node, when it leads.
-
-        `forward(leader, proposal_id, command)` sends to another node; the message may be lost.
-        `held_up` names the process that keeps the applier waiting, or returns "".
-        """
         self._state = state
         self._append = append
         self._forward = forward
-        self._held_up = held_up
+        self._sqlite_lock_holder = held_up
         self._now = state.now
-        self._rng = rng or random.Random()  # noqa: S311 - jitter, not secrets
-        self._waiting: dict[bytes, PendingProposal] = {}
-        self._by_index: dict[int, bytes] = {}
-        self._own: dict[Body, bytes] = {}
-        """The proposal ids of the commands from `submit_own` that are pending."""
+        self._rng = rng or random.Random()  # noqa: S311 - only used for jitter
+        self._pending: dict[bytes, PendingProposal] = {}
+        self._ids_by_index: dict[int, bytes] = {}
+        self._internal_ids: dict[Body, bytes] = {}
+        """The proposal id of each pending command that was passed to `submit_internal`."""
         self._bytes = 0
-        self._settled_term = 0
-        self._open = False
-        self.closed: NodeRefusal | None = None
-        """The refusal that new proposals get; None while the node accepts them."""
+        self._applied_term = 0
+        self._is_open = False
+        self.closed: RequestFailure | None = None
+        """The failure that is returned for new proposals, or None while the node accepts them."""
 
     def __len__(self) -> int:
-        return len(self._waiting)
+        return len(self._pending)
 
     def __contains__(self, proposal_id: bytes) -> bool:
-        return proposal_id in self._waiting
+        return proposal_id in self._pending
 
     @property
     def waiting_bytes(self) -> int:
@@ -151,16 +180,17 @@ class Proposals:
         return self._bytes
 
     def open(self) -> None:
-        """Begin to send the workers' proposals, which have waited for the cluster to form."""
-        if not self._open:
-            self._open = True
-            self.place_unsent()
+        """Start sending the application's proposals. Call this once the cluster has formed."""
+        if not self._is_open:
+            self._is_open = True
+            self.dispatch_unsent()
 
-    def close(self, refusal: NodeRefusal) -> None:
-        """Refuse new proposals and those that were never sent. Keep waiting for the others."""
-        self.closed = refusal
-        for waiting in [w for w in self._waiting.values() if not w.was_sent]:
-            self._settle(waiting, refusal)
+    def close(self, failure: RequestFailure) -> None:
+        """Fail new and unsent proposals. Proposals that were already sent remain pending."""
+        self.closed = failure
+        unsent = [proposal for proposal in self._pending.values() if not proposal.was_sent]
+        for proposal in unsent:
+            self._settle(proposal, failure)
 
     def submit(
         self,
@@ -168,307 +198,343 @@ class Proposals:
         command: bytes,
         *,
         deadline: float,
-        settled: Settled,
+        on_settled: ProposalCallback,
         internal: bool = False,
         fail_if_locked: bool = False,
         on_applying: Callable[[], None] | None = None,
     ) -> None:
-        """Accept a proposal, and call `settled` with its result, perhaps before this returns.
+        """Accept a proposal and call `on_settled` with its result, possibly before returning.
 
-        If the id is pending already, because its worker has reconnected and asks again, the
-        proposal gets one more callback and the later deadline. An `internal` proposal does not wait
-        for the cluster to form. With `on_applying` the proposal is patient.
+        The id may already be pending if the client has reconnected and repeated its request. In
+        that case, add the callback to the existing proposal and keep the later deadline.
+
+        An `internal` proposal does not wait for the cluster to form. If `on_applying` is given, the
+        proposal waits for a busy applier even after its deadline.
         """
-        if waiting := self._waiting.get(proposal_id):
-            waiting.settled.append(settled)
-            waiting.deadline = max(waiting.deadline, deadline)
-            waiting.on_applying, waiting.committed_at_deadline = on_applying, 0
+        if proposal := self._pending.get(proposal_id):
+            proposal.callbacks.append(on_settled)
+            proposal.deadline = max(proposal.deadline, deadline)
+            proposal.on_applying = on_applying
+            proposal.committed_at_deadline = 0
             return
         if self.closed is not None:
-            settled(self.closed)
+            on_settled(self.closed)
             return
-        full = len(self._waiting) >= WAITING_PROPOSALS_MAX
-        if full or (self._waiting and self._bytes + len(command) > WAITING_BYTES_MAX):
-            settled(NodeRefusal(Reason.BUSY, f"{len(self._waiting)} proposals are waiting already"))
+        is_full = len(self._pending) >= WAITING_PROPOSALS_MAX
+        if is_full or (self._pending and self._bytes + len(command) > WAITING_BYTES_MAX):
+            message = f"The proposal queue is full ({len(self._pending)} pending)."
+            on_settled(RequestFailure(FailureReason.BUSY, message))
             return
-        waiting = PendingProposal(
-            proposal_id, command, deadline, [settled], internal, fail_if_locked
+        proposal = PendingProposal(
+            proposal_id,
+            command,
+            deadline,
+            callbacks=[on_settled],
+            internal=internal,
+            fail_if_locked=fail_if_locked,
+            on_applying=on_applying,
+            next_notice_at=self._now() + PROGRESS_NOTICE_S,
         )
-        waiting.on_applying, waiting.notice_at = on_applying, self._now() + NOTICE_S
-        self._waiting[proposal_id] = waiting
+        self._pending[proposal_id] = proposal
         self._bytes += len(command)
-        self._place(waiting)
+        self._dispatch(proposal)
 
-    def submit_own(self, body: Body, settled: Settled | None = None) -> None:
-        """Propose a command of the node itself, unless an equal one is pending.
+    def submit_internal(self, body: Body, on_settled: ProposalCallback | None = None) -> None:
+        """Propose a command on behalf of the node itself, unless an equal command is pending.
 
-        The command has no expiry time, because applying it again is harmless.
+        The command has no expiry time because it is safe to apply more than once.
         """
-        if body in self._own and settled is None:
+        if body in self._internal_ids and on_settled is None:
             return
-        proposal_id = self._own.setdefault(body, proposal_ids.next())
+        proposal_id = self._internal_ids.setdefault(body, proposal_ids.next())
 
-        def ended(result: Applied | NodeRefusal) -> None:
-            self._own.pop(body, None)
-            if settled is not None:
-                settled(result)
+        def finish(result: Applied | RequestFailure) -> None:
+            self._internal_ids.pop(body, None)
+            if on_settled is not None:
+                on_settled(result)
 
         command = encode_command(Command(proposal_id, 0, body))
-        deadline = self._now() + OWN_TIMEOUT_S
-        self.submit(proposal_id, command, deadline=deadline, settled=ended, internal=True)
+        deadline = self._now() + INTERNAL_TIMEOUT_S
+        self.submit(proposal_id, command, deadline=deadline, on_settled=finish, internal=True)
 
     def on_leader(self) -> None:
-        """After a change of leader or term, send the proposals that no leader has.
+        """Dispatch the unsent proposals after a change of leader or term.
 
-        Proposals that the old leader may have appended wait a little. Either the new leader's log
-        has them or they are lost, and applying the new leader's first entry shows which. Sending
-        them at once would nearly always append them twice.
+        Proposals that the previous leader may have appended are retried only after a delay. They
+        are either in the new leader's log or lost, and applying the new leader's first entry
+        reveals which. Resending them immediately would almost always append them twice.
         """
         now = self._now()
-        for waiting in self._waiting.values():
-            if waiting.term and not self._is_placed(waiting):
-                waiting.retry_at = max(waiting.retry_at, now + self._jitter(ANSWER_RETRY_S))
-        self.place_unsent()
+        for proposal in self._pending.values():
+            if proposal.term and not self._is_appended(proposal):
+                proposal.retry_at = max(proposal.retry_at, now + self._jitter(RESPONSE_TIMEOUT_S))
+        self.dispatch_unsent()
 
     def on_applied(self, batch: AppliedBatch) -> None:
-        """Settle the proposals among these applied entries, and resend those that were lost."""
-        waiting, by_index = self._waiting, self._by_index
+        """Settle the proposals in an applied batch, and resend any proposals that were lost."""
+        pending = self._pending
+        ids_by_index = self._ids_by_index
         for applied in batch.applied:
             proposal_id = applied.proposal_id
-            if proposal_id is not None and proposal_id in waiting:
-                self._settle(waiting[proposal_id], applied)
-            displaced = by_index.pop(applied.index, None)
-            if displaced is not None and displaced != proposal_id:
-                self._on_displaced(displaced, applied.index)
-        if batch.last_term > self._settled_term:
-            self._settled_term = batch.last_term
-            for other in list(waiting.values()):
-                if 0 < other.term < batch.last_term:
-                    self._forget_place(other)
-                    self._place(other)
+            if proposal_id is not None and proposal_id in pending:
+                self._settle(pending[proposal_id], applied)
+            expected_id = ids_by_index.pop(applied.index, None)
+            if expected_id is not None and expected_id != proposal_id:
+                self._on_overwritten(expected_id, applied.index)
+        if batch.last_term > self._applied_term:
+            self._applied_term = batch.last_term
+            for proposal in list(pending.values()):
+                if 0 < proposal.term < batch.last_term:
+                    self._clear_position(proposal)
+                    self._dispatch(proposal)
 
-    def on_forward_answer(self, answer: ForwardResponse) -> None:
-        """Handle a peer's answer to a proposal that this node has forwarded."""
-        if answer.result == ForwardResponse.ACCEPTED:
-            self.on_accepted(answer.proposal_id, answer.term, answer.index)
-        elif answer.result == ForwardResponse.TOO_LARGE:
-            self.on_refused(answer.proposal_id, too_large=True)
+    def on_forward_response(self, response: ForwardResponse) -> None:
+        """Handle a peer's response to a proposal that this node forwarded."""
+        if response.result == ForwardResponse.ACCEPTED:
+            self.on_accepted(response.proposal_id, response.term, response.index)
+        elif response.result == ForwardResponse.TOO_LARGE:
+            self.on_rejected(response.proposal_id, too_large=True)
         else:
-            is_locked = answer.result == ForwardResponse.LOCKED
-            self.on_not_appended(answer.proposal_id, is_locked=is_locked)
+            is_locked = response.result == ForwardResponse.LOCKED
+            self.on_not_appended(response.proposal_id, is_locked=is_locked)
 
     def on_accepted(self, proposal_id: bytes, term: int, index: int) -> None:
-        """Note that the leader of `term` has appended the proposal at `index`."""
-        waiting = self._waiting.get(proposal_id)
-        if waiting is None or term < waiting.term:
+        """Record that the leader of `term` has appended the proposal at `index`."""
+        proposal = self._pending.get(proposal_id)
+        if proposal is None or term < proposal.term:
             return
-        self._forget_place(waiting)
+        self._clear_position(proposal)
         if index <= self._state.applied_index:
-            # This node applied the entry before the proposal was submitted here, or another entry
-            # has taken that index. The leader's own applier may be behind, so wait a moment before
-            # the retry.
-            waiting.retry_at = self._now() + self._jitter(BUSY_RETRY_S)
+            # Either this node applied the entry before the proposal was submitted here, or another
+            # entry has replaced it. Delay the retry, because the leader's applier may be behind.
+            proposal.retry_at = self._now() + self._jitter(BUSY_RETRY_S)
             return
-        waiting.term = term
-        waiting.index = index
-        self._by_index[index] = proposal_id
+        proposal.term = term
+        proposal.index = index
+        self._ids_by_index[index] = proposal_id
 
-    def on_refused(self, proposal_id: bytes, *, too_large: bool = False) -> None:
-        """Schedule a retry of a proposal that is not known to be in the log.
+    def on_rejected(self, proposal_id: bytes, *, too_large: bool = False) -> None:
+        """Schedule a retry of a proposal that was rejected or may not have been delivered.
 
-        It was refused, or its delivery is uncertain. If it is `too_large`, fail it instead.
+        If `too_large` is true, fail the proposal instead. Do nothing if the proposal is known to be
+        in the log.
         """
-        waiting = self._waiting.get(proposal_id)
-        if waiting is None or waiting.index:
+        proposal = self._pending.get(proposal_id)
+        if proposal is None or proposal.index:
             return
         if too_large:
-            # After a single attempt, no other node can have appended it.
-            self._settle(waiting, _too_large(waiting, certain=waiting.attempts <= 1))
+            # If this was the only attempt, no other node can have appended the proposal.
+            self._settle(proposal, _too_large_failure(proposal, is_certain=proposal.attempts <= 1))
             return
-        waiting.term = 0
-        waiting.retry_at = self._now() + self._jitter(BUSY_RETRY_S)
+        proposal.term = 0
+        proposal.retry_at = self._now() + self._jitter(BUSY_RETRY_S)
 
     def on_not_appended(self, proposal_id: bytes, *, is_locked: bool) -> None:
-        """Handle a peer's answer that it has not appended one attempt of this proposal."""
-        if (waiting := self._waiting.get(proposal_id)) is not None and not waiting.index:
-            waiting.attempts = max(waiting.attempts - 1, 0)
-            (self.on_locked if is_locked else self.on_refused)(proposal_id)
+        """Handle a peer's confirmation that one attempt to append the proposal has failed."""
+        proposal = self._pending.get(proposal_id)
+        if proposal is None or proposal.index:
+            return
+        proposal.attempts = max(proposal.attempts - 1, 0)
+        if is_locked:
+            self.on_locked(proposal_id)
+        else:
+            self.on_rejected(proposal_id)
 
     def on_locked(self, proposal_id: bytes) -> None:
-        """Settle or retry a proposal that the leader has sent back because of another's lock."""
-        waiting = self._waiting.get(proposal_id)
-        if waiting is None or waiting.index:
+        """Fail or retry a proposal that was rejected because of another transaction's lock."""
+        proposal = self._pending.get(proposal_id)
+        if proposal is None or proposal.index:
             return
-        if waiting.fail_if_locked and not waiting.was_sent:
-            self._settle(waiting, NodeRefusal(Reason.LOCKED, "another transaction has a lock"))
+        if proposal.fail_if_locked and not proposal.was_sent:
+            failure = RequestFailure(FailureReason.LOCKED, "Another transaction holds a lock.")
+            self._settle(proposal, failure)
         else:
-            self.on_refused(proposal_id)
+            self.on_rejected(proposal_id)
 
     def on_undelivered(self, proposal_id: bytes) -> None:
-        """Schedule a retry of a proposal that the transport may or may not have delivered."""
-        self.on_refused(proposal_id)
+        """Schedule a retry of a proposal that the transport may not have delivered."""
+        self.on_rejected(proposal_id)
 
     def on_cut_off(self) -> None:
-        """Schedule a retry of all proposals that the leader has not answered."""
-        for waiting in self._waiting.values():
-            if waiting.term:
-                self.on_undelivered(waiting.proposal_id)
+        """Schedule a retry of all unacknowledged proposals after losing contact with the leader."""
+        for proposal in self._pending.values():
+            if proposal.term:
+                self.on_undelivered(proposal.proposal_id)
 
     def sweep(self) -> None:
-        """Refuse the proposals whose deadline has passed, and send those whose retry is due."""
+        """Fail the proposals whose deadline has passed, and dispatch the retries that are due."""
         now = self._now()
-        for waiting in list(self._waiting.values()):
-            if waiting.proposal_id not in self._waiting:
-                continue  # Placing one proposal can release locks, and so place and settle others.
-            if not self._waits_for_applier(waiting, now) and now >= waiting.deadline:
-                self._settle(waiting, self._timeout_refusal(waiting))
-            elif now >= waiting.retry_at and not self._is_placed(waiting):
-                self._place(waiting)
+        for proposal in list(self._pending.values()):
+            # Dispatching one proposal can release locks, which may settle other proposals.
+            if proposal.proposal_id not in self._pending:
+                continue
+            if not self._is_waiting_for_applier(proposal, now) and now >= proposal.deadline:
+                self._settle(proposal, self._timeout_failure(proposal))
+            elif now >= proposal.retry_at and not self._is_appended(proposal):
+                self._dispatch(proposal)
 
-    def _waits_for_applier(self, waiting: PendingProposal, now: float) -> bool:
-        """Return whether a patient proposal has the applier to wait for, and tell its worker so."""
-        if waiting.on_applying is None:
+    def _is_waiting_for_applier(self, proposal: PendingProposal, now: float) -> bool:
+        """Return whether the proposal should keep waiting for the applier, despite its deadline.
+
+        While the proposal waits, periodically notify its client.
+        """
+        if proposal.on_applying is None:
             return False
-        committed = waiting.committed_at_deadline or self._state.commit_index
-        if now >= waiting.deadline:
-            waiting.committed_at_deadline = committed
-        if self._state.applied_index >= committed:
+        target_index = proposal.committed_at_deadline or self._state.commit_index
+        if now >= proposal.deadline:
+            proposal.committed_at_deadline = target_index
+        if self._state.applied_index >= target_index:
             return False
-        if now >= waiting.notice_at:
-            if self._held_up() or self._state.problems[Kind.DISK_HANGS]:
+        if now >= proposal.next_notice_at:
+            if self._sqlite_lock_holder() or self._state.problems[Kind.DISK_HANGS]:
                 return False
-            waiting.notice_at = now + NOTICE_S
-            waiting.on_applying()
+            proposal.next_notice_at = now + PROGRESS_NOTICE_S
+            proposal.on_applying()
         return True
 
-    def place(self, proposal_id: bytes) -> None:
-        """Append or forward this proposal now, unless a leader has it."""
-        waiting = self._waiting.get(proposal_id)
-        if waiting is not None and not waiting.term:
-            self._place(waiting)
+    def dispatch(self, proposal_id: bytes) -> None:
+        """Append or forward a proposal now, unless a leader already has it."""
+        proposal = self._pending.get(proposal_id)
+        if proposal is not None and not proposal.term:
+            self._dispatch(proposal)
 
-    def place_unsent(self) -> None:
-        """Append or forward all proposals that no leader has."""
-        for waiting in [w for w in self._waiting.values() if not w.term]:
-            if not waiting.term and waiting.proposal_id in self._waiting:  # See `sweep`.
-                self._place(waiting)
+    def dispatch_unsent(self) -> None:
+        """Append or forward all proposals that no leader is known to have."""
+        unsent = [proposal for proposal in self._pending.values() if not proposal.term]
+        for proposal in unsent:
+            # Check again, because dispatching one proposal can dispatch or settle other proposals.
+            if not proposal.term and proposal.proposal_id in self._pending:
+                self._dispatch(proposal)
 
-    def fail_all(self, refusal: NodeRefusal) -> None:
-        """Settle all proposals and refuse new ones, because this node has stopped applying."""
-        self.closed = refusal
-        for waiting in list(self._waiting.values()):
-            result = NodeRefusal(Reason.UNCERTAIN, refusal.message) if waiting.was_sent else refusal
-            self._settle(waiting, result)
+    def fail_all(self, failure: RequestFailure) -> None:
+        """Fail all pending and future proposals because this node is out of service."""
+        self.closed = failure
+        for proposal in list(self._pending.values()):
+            if proposal.was_sent:
+                self._settle(proposal, RequestFailure(FailureReason.UNCERTAIN, failure.message))
+            else:
+                self._settle(proposal, failure)
 
-    def _is_placed(self, waiting: PendingProposal) -> bool:
-        """Return whether the present leader has appended it, so that no retry is needed."""
-        return waiting.index > 0 and waiting.term == self._state.term
+    def _is_appended(self, proposal: PendingProposal) -> bool:
+        """Return whether the current leader has appended the proposal, so no retry is needed."""
+        return proposal.index > 0 and proposal.term == self._state.term
 
-    def _place(self, waiting: PendingProposal) -> None:
-        if not (self._open or waiting.internal):
+    def _dispatch(self, proposal: PendingProposal) -> None:
+        """Append or forward the proposal, unless it has to wait or new writes are blocked."""
+        if not self._is_open and not proposal.internal:
             return
         state = self._state
-        is_new = not (waiting.was_sent or waiting.internal)
-        if is_new and (reason := state.problems.blocking(Blocks.WRITES)):
-            self._settle(
-                waiting, NodeRefusal(Reason.UNAVAILABLE, f"Nothing was written: {reason}.")
-            )
+        is_new_write = not proposal.was_sent and not proposal.internal
+        if is_new_write and (reason := state.problems.blocking(Blocks.WRITES)):
+            failure = RequestFailure(FailureReason.UNAVAILABLE, nothing_written(reason))
+            self._settle(proposal, failure)
             return
         leader = state.leader
-        if leader is None or (is_new and state.problems[Kind.ASKS_FOR_OTHER_CLUSTERS]):
-            return
-        if is_new and self._held_up():
-            # The write would be committed, but this node could not apply and confirm it. The worker
-            # might then repeat it.
+        if leader is None or (is_new_write and self._must_defer_new_writes()):
             return
         if leader == state.node_id:
-            self._on_placed_here(waiting, self._append(waiting.proposal_id, waiting.command))
+            self._on_append_result(proposal, self._append(proposal.proposal_id, proposal.command))
             return
-        waiting.attempts += 1
-        waiting.term, waiting.index = state.term, 0
-        timeout_s = ANSWER_RETRY_S + len(waiting.command) / ANSWER_BYTES_PER_S
-        waiting.retry_at = self._now() + self._jitter(timeout_s)
-        self._forward(leader, waiting.proposal_id, waiting.command)
+        proposal.attempts += 1
+        proposal.term = state.term
+        proposal.index = 0
+        timeout_s = RESPONSE_TIMEOUT_S + len(proposal.command) / FORWARD_BYTES_PER_S
+        proposal.retry_at = self._now() + self._jitter(timeout_s)
+        self._forward(leader, proposal.proposal_id, proposal.command)
 
-    def _on_placed_here(self, waiting: PendingProposal, placement: Placement) -> None:
+    def _must_defer_new_writes(self) -> bool:
+        if self._state.problems[Kind.ASKS_FOR_OTHER_CLUSTERS]:
+            return True
+        # While another process blocks the applier, a write would be committed but this node could
+        # not apply or confirm it. The application might then repeat the write.
+        return bool(self._sqlite_lock_holder())
+
+    def _on_append_result(self, proposal: PendingProposal, placement: Placement) -> None:
         if placement is NotAppended.TOO_LARGE:
-            self._settle(waiting, _too_large(waiting, certain=not waiting.was_sent))
+            self._settle(proposal, _too_large_failure(proposal, is_certain=not proposal.was_sent))
         elif placement is NotAppended.LOCKED:
-            self.on_locked(waiting.proposal_id)
+            self.on_locked(proposal.proposal_id)
         elif isinstance(placement, NotAppended):
-            waiting.term = waiting.index = 0
-            # A held-back proposal is placed when the lock is released, so its retry can be late.
-            timeout_s = ANSWER_RETRY_S if placement is NotAppended.HELD else BUSY_RETRY_S
-            waiting.retry_at = self._now() + self._jitter(timeout_s)
+            proposal.term = 0
+            proposal.index = 0
+            # A held proposal is dispatched when the lock is released, so its timed retry is only a
+            # fallback and can use a longer delay.
+            delay_s = RESPONSE_TIMEOUT_S if placement is NotAppended.HELD else BUSY_RETRY_S
+            proposal.retry_at = self._now() + self._jitter(delay_s)
         else:
-            waiting.attempts += 1
-            waiting.index, waiting.term = placement
-            self._by_index[waiting.index] = waiting.proposal_id
+            proposal.attempts += 1
+            proposal.index, proposal.term = placement
+            self._ids_by_index[proposal.index] = proposal.proposal_id
 
-    def _on_displaced(self, proposal_id: bytes, index: int) -> None:
-        """Resend a proposal whose index went to another entry after a change of leader."""
-        waiting = self._waiting.get(proposal_id)
-        if waiting is not None and waiting.index == index:
-            waiting.index = waiting.term = 0
-            self._place(waiting)
+    def _on_overwritten(self, proposal_id: bytes, index: int) -> None:
+        """Resend a proposal whose entry was overwritten after a change of leader."""
+        proposal = self._pending.get(proposal_id)
+        if proposal is not None and proposal.index == index:
+            proposal.index = 0
+            proposal.term = 0
+            self._dispatch(proposal)
 
-    def _forget_place(self, waiting: PendingProposal) -> None:
-        if self._by_index.get(waiting.index) == waiting.proposal_id:
-            del self._by_index[waiting.index]
-        waiting.index = waiting.term = 0
+    def _clear_position(self, proposal: PendingProposal) -> None:
+        if self._ids_by_index.get(proposal.index) == proposal.proposal_id:
+            del self._ids_by_index[proposal.index]
+        proposal.index = 0
+        proposal.term = 0
 
-    def _settle(self, waiting: PendingProposal, result: Applied | NodeRefusal) -> None:
-        del self._waiting[waiting.proposal_id]
-        if self._by_index.get(waiting.index) == waiting.proposal_id:
-            del self._by_index[waiting.index]
-        self._bytes -= len(waiting.command)
-        for settled in waiting.settled:
+    def _settle(self, proposal: PendingProposal, result: Applied | RequestFailure) -> None:
+        del self._pending[proposal.proposal_id]
+        if self._ids_by_index.get(proposal.index) == proposal.proposal_id:
+            del self._ids_by_index[proposal.index]
+        self._bytes -= len(proposal.command)
+        for callback in proposal.callbacks:
             try:
-                settled(result)
+                callback(result)
             except Exception:
-                # One failing callback must not keep the other workers from their results.
-                logger.exception("The end of a proposal could not be told.")
+                # An error in one callback must not prevent other clients from receiving results.
+                logger.exception("Could not deliver the result of a proposal.")
 
-    def _timeout_refusal(self, waiting: PendingProposal) -> NodeRefusal:
-        holder = self._held_up()
-        locked = f"the local database's write lock is held by {holder}" if holder else ""
-        if waiting.was_sent:
-            return NodeRefusal(
-                Reason.UNCERTAIN,
-                f"Node {self._state.node_id} passed the write on, but could not learn in time "
-                "what became of it: it may or may not have been made"
-                + (f"; {locked}." if locked else "."),
-            )
-        reason = (
-            "no leader is known, so most likely no majority of the nodes can be reached"
-            if self._state.leader is None
-            else "the cluster has not formed yet"
-            if not self._open
-            else locked
-            or self._state.problems[Kind.ASKS_FOR_OTHER_CLUSTERS]
-            or "the leader was busy"
+    def _timeout_failure(self, proposal: PendingProposal) -> RequestFailure:
+        lock_holder = self._sqlite_lock_holder()
+        if not proposal.was_sent:
+            cause = self._describe_timeout_cause(lock_holder)
+            return RequestFailure(FailureReason.UNAVAILABLE, nothing_written(cause))
+        message = (
+            f"Node {self._state.node_id} submitted the write but timed out waiting for the result. "
+            "The write may or may not have been committed."
         )
-        return NodeRefusal(Reason.UNAVAILABLE, f"Nothing was written: {reason}.")
+        if lock_holder:
+            message += f" {describe_sqlite_lock(lock_holder)}"
+        return RequestFailure(FailureReason.UNCERTAIN, message)
 
-    def _jitter(self, shortest: float) -> float:
-        return shortest * (1.0 + self._rng.random())
+    def _describe_timeout_cause(self, lock_holder: str) -> str:
+        """Return the reason why a proposal was not appended before its deadline."""
+        if self._state.leader is None:
+            return NO_LEADER_MESSAGE
+        if not self._is_open:
+            return NOT_FORMED_MESSAGE
+        if lock_holder:
+            return describe_sqlite_lock(lock_holder)
+        return self._state.problems[Kind.ASKS_FOR_OTHER_CLUSTERS] or "The leader was busy."
+
+    def _jitter(self, minimum_s: float) -> float:
+        return minimum_s * (1.0 + self._rng.random())
 
 
-def _too_large(waiting: PendingProposal, *, certain: bool) -> NodeRefusal:
-    """Return the refusal of a proposal that is too large for the leader.
+def _too_large_failure(proposal: PendingProposal, *, is_certain: bool) -> RequestFailure:
+    """Return the failure for a proposal that exceeds the leader's size limit.
 
-    It is not `certain` if another node was asked before, since that node may have a higher limit.
+    The outcome is not certain if the proposal was previously sent to another node, because that
+    node may have a higher limit.
     """
-    size = len(waiting.command)
-    if certain:
-        return NodeRefusal(
-            Reason.TOO_LARGE,
-            f"The transaction has {size} bytes, more than TRANSACTION_BYTES_MAX. Nothing was "
-            "written. Split it into several.",
+    size = len(proposal.command)
+    if is_certain:
+        return RequestFailure(
+            FailureReason.TOO_LARGE,
+            f"The transaction is {size} bytes, which exceeds TRANSACTION_BYTES_MAX. Nothing was "
+            "written. Split it into smaller transactions.",
         )
-    return NodeRefusal(
-        Reason.UNCERTAIN,
-        f"The transaction is {size} bytes long, too large for the present leader, but another "
-        "node was asked before: it may or may not have been made. Have "
-        "RAFTDJANGO['TRANSACTION_BYTES_MAX'] the same on all nodes.",
+    return RequestFailure(
+        FailureReason.UNCERTAIN,
+        f"The transaction is {size} bytes, which exceeds the current leader's limit. It was sent "
+        "to another node earlier, so it may or may not have been committed. Set "
+        "RAFTDJANGO['TRANSACTION_BYTES_MAX'] to the same value on all nodes.",
     )

@@ -1,8 +1,8 @@
-"""Connects the four parts that a write passes on its way into the leader's log.
+"""Connects the four components that a write passes through on its way to the leader's log.
 
-`Proposals` keeps the writes of this node's workers, and `Forwards` those that other nodes have sent
-to this one. Both append through `Intake`, which first asks `Locks` whether a lock is in the way.
-When a lock ends, `Locks` has the writes that it held back tried again.
+`Proposals` tracks the writes that originate on this node, and `Forwards` handles the writes that
+other nodes have forwarded. Both append through `Intake`, which first checks with `Locks` whether a
+lock blocks the write. When a lock is released, `Locks` retries the writes that it had blocked.
 """
 
 from __future__ import annotations
@@ -26,7 +26,11 @@ if TYPE_CHECKING:
 
 
 class WritePath:
-    """The proposals and locks of one group. Used only on the event loop."""
+    """The proposals and locks of one group. Use this class only on the event loop.
+
+    `overloaded()` must return whether too many entries are queued for the log writer or the
+    applier.
+    """
 
     def __init__(
         self,
@@ -36,10 +40,13 @@ class WritePath:
         *,
         overloaded: Callable[[], bool],
     ) -> None:
-        """`overloaded` says whether too many entries wait for the log writer or the applier."""
-        self._state, self._raft_loop = state, raft_loop
-        self.send_lock_message = self._send = state.transport.send
-        self.held_up, self.now = database.held_up, state.now
+        self._state = state
+        self._raft_loop = raft_loop
+        self._send = state.transport.send
+        # `Locks` uses the next three attributes, as well as the methods at the end of this class.
+        self.send_lock_message = state.transport.send
+        self.held_up = database.held_up
+        self.now = state.now
         self.locks = Locks(self, election_timeout_s=state.settings.election_timeout_ms / 1000)
         self._intake = Intake(
             raft_loop.core,
@@ -53,21 +60,21 @@ class WritePath:
         )
 
     def on_leader(self) -> None:
-        """Start over after a change of leader or term."""
+        """Reset the locks and retry the pending proposals after a change of leader or term."""
         self._intake.forget()
         self.locks.on_leader(self._raft_loop.core.membership.voters)
         self.forwards.retry_all()
         self.proposals.on_leader()
 
     def on_applied(self, batch: AppliedBatch) -> None:
-        """Answer the workers whose proposals are among these applied entries."""
+        """Settle the pending proposals that are included in an applied batch."""
         for applied in batch.applied:
             if applied.proposal_id is not None:
                 self._intake.applied(applied.proposal_id)
         self.proposals.on_applied(batch)
 
     def _append(self, proposal_id: bytes, command: bytes) -> Placement:
-        if self._raft_loop.stopped:  # A stopped core may still believe that it leads.
+        if self._raft_loop.stopped:  # A stopped core may still have the leader role.
             return NotAppended.NOT_LEADER
         placement = self._intake.append(proposal_id, command)
         if not isinstance(placement, NotAppended):
@@ -78,15 +85,15 @@ class WritePath:
     def _forward(self, to: str, proposal_id: bytes, command: bytes) -> None:
         self._send(to, Forward(proposal_id=proposal_id, command=command))
 
-    # -- what `Locks` calls and reads, besides three attributes --------------------------------
+    # -- The interface that `Locks` uses -------------------------------------------------------
 
     def retry_held(self, proposal_id: bytes) -> None:
-        """Try again to append a proposal that was held back for a lock."""
+        """Retry a proposal that was blocked by a lock."""
         self.forwards.retry(proposal_id)
-        self.proposals.place(proposal_id)
+        self.proposals.dispatch(proposal_id)
 
     def send_back(self, proposal_id: bytes) -> None:
-        """Tell the sender of a proposal that was held back for a lock that it was not appended."""
+        """Reject a proposal that was blocked by a lock, and notify its sender."""
         self.forwards.send_back(proposal_id)
         self.proposals.on_locked(proposal_id)
 

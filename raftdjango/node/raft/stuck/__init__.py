@@ -1,1 +1,1 @@
-"""Lets all members reject an entry that none of them can apply. Start with `rejection.py`."""
+"""The protocol for rejecting an entry that no member can apply. Start with `rejection.py`."""

@@ -1,7 +1,7 @@
-"""Notices an entry that kills the raftnode, for example by using all memory.
+"""Detects an entry that crashes the raftnode, for example by exhausting its memory.
 
-A raftnode that dies at each start cannot take part in `raftctl reject`. After a few deaths at the
-same entry, the node therefore pauses before it tries again.
+A raftnode that crashes on every start cannot take part in `raftctl reject`. After several crashes
+at the same entry, the node therefore pauses before it tries the entry again.
 """
 
 from __future__ import annotations
@@ -18,49 +18,56 @@ from raftdjango.data_dir import layout
 if TYPE_CHECKING:
     from pathlib import Path
 
-DEATHS_MAX = 3
+CRASHES_MAX = 3
+"""Number of consecutive crashes at the same entry after which the node pauses."""
 PAUSE_S = 60.0
-_NOTE = struct.Struct("<QQ")
-"""The index of the entry being applied, and how often the raftnode has died at it before."""
+"""Time to wait before retrying an entry that has repeatedly crashed the raftnode."""
+_RECORD = struct.Struct("<QQ")
+"""The index of the entry being applied, and the number of previous crashes at that entry."""
 
 
-class KeepsDying(EnvironmentFault):
-    """The raftnode has died at this entry several times in a row."""
+class CrashLoop(EnvironmentFault):
+    """Raised when the raftnode has crashed at the same entry several times in a row."""
 
 
 class CrashCounter:
-    """Notes in a file which entry is being applied. Only a process that dies leaves the file."""
+    """Records the entry being applied in a file, which is left behind only after a crash.
+
+    Only entries up to `last_index`, the end of the log when it was opened, are recorded. New
+    entries therefore incur no overhead.
+    """
 
     def __init__(self, group_dir: Path, *, last_index: int) -> None:
-        """Watch the entries up to the log's present `last_index`, so that new ones cost nothing."""
         self._path = group_dir / layout.APPLYING
         self._last_index = last_index
         self._descriptor: int | None = None
         self._lock = threading.Lock()
-        """Keeps `close` from ending the descriptor while the applier's thread writes to it."""
-        self._died_at = self._deaths = 0
+        """Prevents `close` from closing the descriptor while the applier thread is writing."""
+        self._crash_index = 0
+        self._crash_count = 0
         with suppress(OSError, struct.error):
-            self._died_at, earlier = _NOTE.unpack(self._path.read_bytes())
-            self._deaths = earlier + 1
+            self._crash_index, previous_crashes = _RECORD.unpack(self._path.read_bytes())
+            self._crash_count = previous_crashes + 1
 
     def on_entry(self, index: int) -> None:
-        """Note that the applier begins an entry, or raise `KeepsDying`."""
+        """Record that an entry is about to be applied. Raise `CrashLoop` if it keeps crashing."""
         if index > self._last_index:
             return
-        deaths = self._deaths if index == self._died_at else 0
-        with self._lock, suppress(OSError):  # A full disk must not stop the applier here.
+        crashes = self._crash_count if index == self._crash_index else 0
+        # Failing to write the record, for example on a full disk, must not stop the applier.
+        with self._lock, suppress(OSError):
             if self._last_index:
                 if self._descriptor is None:
                     self._descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o600)
-                os.pwrite(self._descriptor, _NOTE.pack(index, deaths), 0)
-        if deaths >= DEATHS_MAX:
-            raise KeepsDying(
-                f"The raftnode has died {deaths} times in a row while it applied entry {index}, "
-                f"perhaps for lack of memory. It tries again in {PAUSE_S:.0f} seconds."
+                os.pwrite(self._descriptor, _RECORD.pack(index, crashes), 0)
+        if crashes >= CRASHES_MAX:
+            raise CrashLoop(
+                f"The raftnode has crashed {crashes} times in a row while applying entry {index}, "
+                f"possibly because it ran out of memory. It will retry in {PAUSE_S:.0f} seconds."
             )
 
     def close(self) -> None:
-        """Remove the file, because the raftnode has not died."""
+        """Remove the file so that the next start does not count a crash."""
         with self._lock, suppress(OSError):
             self._last_index = 0
             if self._descriptor is not None:

@@ -1,4 +1,4 @@
-"""Reads the log ahead of the applier, to find out whether an entry was rejected."""
+"""Reads the log ahead of the applier to determine whether an entry was rejected."""
 
 from __future__ import annotations
 
@@ -14,26 +14,27 @@ if TYPE_CHECKING:
     from raftdjango.node.raft.stuck.record import Promise
 
 REJECT_BYTES_MAX = 16 * 1024
-"""No `Reject` is larger, so larger entries need not be decoded."""
+"""Upper bound on the size of a `Reject` entry. Larger entries are skipped without decoding."""
 
 
 class Decision:
-    """Searches the committed entries after a promised one for the end of the promise."""
+    """Scans the committed entries after a stuck entry until it finds the end of the promise."""
 
     def __init__(self, log: LogStore, index: int) -> None:
         self._log = log
         self._read_index = index
         self.is_made = False
         self.reason: str | None = None
-        """The reason, if the decision is to reject the entry."""
+        """The reason for the rejection, or None if the entry has not been rejected."""
 
-    def read_on(self, promise: Promise, commit_index: int) -> None:
-        """Read one more batch of the entries up to `commit_index`, which must be on disk."""
+    def read_next_batch(self, promise: Promise, commit_index: int) -> None:
+        """Scan the next batch of entries. All entries up to `commit_index` must be on disk."""
         if self.is_made or self._read_index >= commit_index:
             return
         for entry in self._log.entries(self._read_index + 1, commit_index, APPLY_BATCH_BYTES_MAX):
             self._read_index = entry.index
-            if (reject := _valid_reject(entry)) and reject.index == promise.index:
+            reject = _valid_reject(entry)
+            if reject is not None and reject.index == promise.index:
                 self.reason = reject.reason
             if self.reason is not None or entry.time_ms > promise.until_ms:
                 self.is_made = True
@@ -41,18 +42,20 @@ class Decision:
 
 
 def rejections_in(log: LogStore, after: int) -> dict[int, str]:
-    """Return the reason of each entry that the log rejects after this index, by the entry's index."""
-    found: dict[int, str] = {}
+    """Scan the log after an index, and return a mapping from rejected indexes to their reasons."""
+    reasons: dict[int, str] = {}
     while after < log.last_index:
         entries = log.entries(after + 1, log.last_index, APPLY_BATCH_BYTES_MAX)
-        for reject in filter(None, map(_valid_reject, entries)):
-            found.setdefault(reject.index, reject.reason)
+        for entry in entries:
+            reject = _valid_reject(entry)
+            if reject is not None:
+                reasons.setdefault(reject.index, reject.reason)
         after = entries[-1].index
-    return found
+    return reasons
 
 
 def _valid_reject(entry: Entry) -> Reject | None:
-    """Return the entry's command if that is a `Reject` which has not expired."""
+    """Return the entry's command if it is an unexpired `Reject`, or None otherwise."""
     if entry.kind is not EntryKind.COMMAND or len(entry.data) > REJECT_BYTES_MAX:
         return None
     try:

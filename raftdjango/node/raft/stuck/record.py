@@ -1,4 +1,4 @@
-"""Keeps on disk which entries this node must not execute, so that it remembers after a restart."""
+"""Stores the entries that this node must not apply, so that the information survives a restart."""
 
 from __future__ import annotations
 
@@ -16,60 +16,75 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Promise:
-    """A promise to apply an entry only if the log passes `until_ms` without a `Reject` for it."""
+    """A promise not to apply an entry until the log passes `until_ms` without rejecting it.
+
+    The field names are stored on disk and must not be changed.
+    """
 
     index: int
     until_ms: int
-    """A cluster time."""
+    """The cluster time at which the promise expires."""
     reason: str
-    """The message for the entry's verdict."""
+    """The error message for the entry's apply result if the entry is rejected."""
     lost: tuple[str, ...] = ()
-    """The members whose promise is not needed, because an operator has declared them lost."""
+    """The members that an operator has declared lost. Their promises are not required."""
     restarted: tuple[str, ...] = ()
-    """The members that promise although an earlier run of theirs may have applied the entry."""
+    """The members that may promise even though they could have applied the entry before they were
+    restarted."""
 
 
 class RejectionRecord:
-    """This node's open promise and the rejected entries of one group."""
+    """The file that stores a group's undecided promises and rejected entries on this node."""
 
     def __init__(self, group_dir: Path, *, first_index: int, applied_index: int) -> None:
-        """Read the file, and forget entries before the log's `first_index`."""
+        """Load the file, ignoring entries that precede the log's `first_index`."""
         self._path = group_dir / layout.REJECTIONS
         self._applied_index = applied_index
         self._promises: dict[int, Promise] = {}
-        """The undecided promises by index. One that a snapshot has passed is kept too, since the
-        node would meet its entry again if it lost the database.
-        """
+        """The undecided promises, keyed by index. A promise is kept even if a snapshot covers its
+        entry, because the node would have to apply the entry again if it lost its database."""
         self.rejected: dict[int, str] = {}
-        """The reason of each rejected entry, by its index."""
+        """The reason for each rejection, keyed by the index of the rejected entry."""
         try:
-            stored = json.loads(self._path.read_bytes())
-            self.rejected = {at: reason for at, reason in stored["rejected"] if at >= first_index}
-            for promise in stored["promises"]:
-                if promise["index"] >= first_index:
-                    members = {name: tuple(promise[name]) for name in ("lost", "restarted")}
-                    self._promises[promise["index"]] = Promise(**promise | members)
+            self._load(first_index)
         except FileNotFoundError:
             pass
         except (ValueError, LookupError, TypeError) as error:
-            raise LogLost(f"its file {self._path} cannot be read ({error})", group_dir) from error
+            raise LogLost(f"The file {self._path} cannot be read ({error}).", group_dir) from error
 
     @property
     def promise(self) -> Promise | None:
-        """The first undecided promise for an entry that the database does not show."""
-        ahead = [index for index in self._promises if index > self._applied_index]
-        return self._promises[min(ahead)] if ahead else None
+        """The first undecided promise for an entry that has not been applied, or None."""
+        unapplied = [index for index in self._promises if index > self._applied_index]
+        return self._promises[min(unapplied)] if unapplied else None
 
     def save_promise(self, promise: Promise) -> None:
-        """Make a promise durable, or raise `OSError`."""
+        """Store a promise durably. Raise `OSError` if the file cannot be written."""
         self._save(self._promises | {promise.index: promise}, self.rejected)
 
     def end_promise(self, index: int, reason: str | None) -> None:
-        """Durably note the decision on an entry. It is rejected if there is a `reason`."""
-        promises = {at: each for at, each in self._promises.items() if at != index}
-        self._save(promises, self.rejected if reason is None else self.rejected | {index: reason})
+        """Store the decision about an entry durably. The entry is rejected if `reason` is given."""
+        promises = self._promises.copy()
+        promises.pop(index, None)
+        rejected = self.rejected if reason is None else self.rejected | {index: reason}
+        self._save(promises, rejected)
+
+    def _load(self, first_index: int) -> None:
+        stored = json.loads(self._path.read_bytes())
+        self.rejected = {
+            index: reason for index, reason in stored["rejected"] if index >= first_index
+        }
+        for fields in stored["promises"]:
+            if fields["index"] >= first_index:
+                fields["lost"] = tuple(fields["lost"])
+                fields["restarted"] = tuple(fields["restarted"])
+                self._promises[fields["index"]] = Promise(**fields)
 
     def _save(self, promises: dict[int, Promise], rejected: dict[int, str]) -> None:
-        content = {"promises": [*map(asdict, promises.values())], "rejected": [*rejected.items()]}
+        content = {
+            "promises": [asdict(promise) for promise in promises.values()],
+            "rejected": list(rejected.items()),
+        }
         write_atomically(self._path, json.dumps(content))
-        self._promises, self.rejected = promises, rejected
+        self._promises = promises
+        self.rejected = rejected

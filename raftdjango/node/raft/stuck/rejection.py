@@ -1,18 +1,20 @@
-"""Has all members reject an entry on which their appliers are stuck.
+"""Coordinates the rejection of an entry on which the appliers of all members are stuck.
 
-A write returns as soon as one node has applied it, so a majority is not enough: every member must
-agree.
+A write is confirmed to the client as soon as one node has applied it. A majority is therefore not
+enough to reject an entry: every member must agree.
 
-1. A node that has failed at an entry, or has long been applying it, tells the others. They answer
-   how far they are with it.
-2. If all have failed, or if an operator asks, a node promises not to apply the entry until some
-   cluster time. It writes the promise to disk and tells the others. Each that has not applied the
-   entry makes the same promise.
-3. When the leader has the promises of all members, it appends a `Reject` that expires with them.
-4. Each node reads the log ahead of its applier. A `Reject` ends the promise, and so does any entry
-   with a later time. So all nodes come to the same decision.
-5. The node reopens the group. The new applier gives the entry an error as its verdict, or tries the
-   entry again.
+1. A node that fails to apply an entry, or has been applying it for a long time, reports this to the
+   other members. They respond with their own progress on the entry.
+2. If all members have failed, or if an operator requests it, a node promises not to apply the entry
+   before a certain cluster time. It writes the promise to disk and sends it to the other members.
+   Every member that has not applied the entry makes the same promise.
+3. Once the leader has a promise from every member, it appends a `Reject` entry that expires at the
+   same time as the promises.
+4. Each node reads the log ahead of its applier. The promise ends at the `Reject` entry or at the
+   first entry whose time is past the promise's expiry. All nodes read the same log, so they reach
+   the same decision.
+5. Each node reopens the group. Depending on the decision, the new applier either records an error
+   as the entry's apply result or tries to apply the entry again.
 """
 
 from __future__ import annotations
@@ -33,14 +35,16 @@ from raftdjango.node.link.calls import RejectEntry
 from raftdjango.node.problems import Blocks, Kind
 from raftdjango.node.raft import faults
 from raftdjango.node.raft.loop import monotonic_ms
-from raftdjango.node.raft.proposals.pending import NodeRefusal, Reason
-from raftdjango.node.raft.stuck.crashes import PAUSE_S, CrashCounter, KeepsDying
+from raftdjango.node.raft.proposals.pending import FailureReason, RequestFailure
+from raftdjango.node.raft.stuck.crashes import PAUSE_S, CrashCounter, CrashLoop
 from raftdjango.node.raft.stuck.decision import Decision
 from raftdjango.node.raft.stuck.record import Promise
 from raftdjango.node.tasks import run_periodically
 from raftdjango.wire.peer_pb2 import StuckEntry
 
 if TYPE_CHECKING:
+    from collections.abc import Container
+
     from raftdjango.entries import Body
     from raftdjango.node.context import Handlers
     from raftdjango.node.database.local import LocalDatabase
@@ -52,18 +56,24 @@ logger = logging.getLogger("raftdjango.node")
 
 TICK_S = 0.2
 REPORT_S = 1.0
-"""How often a stuck node reports to the others."""
+"""Interval between the reports that a stuck node sends to the other members."""
 REPORT_VALID_S = 5.0
-"""How long a report counts. A node that has failed waits as long for the others to fail, too."""
+"""Time for which a report remains valid. A node whose applier has failed also waits this long to
+see whether the other members fail too."""
 PROMISE_MS = 10_000
-INTERRUPT_S = 30.0
-"""If the applier ignores interruptions for this long, the raftnode ends."""
+"""The duration of a promise, in cluster time."""
+INTERRUPT_TIMEOUT_S = 30.0
+"""Time after which the raftnode exits if the applier does not respond to being interrupted."""
 REASON_LENGTH_MAX = 1000
-BY_OPERATOR = "Nothing was written: all nodes were stuck on this write, so an operator rejected it."
+
+# The reason for a rejection must begin with "Nothing was written", because application processes of
+# all releases recognize a rejected write by this prefix.
+BY_OPERATOR = "Nothing was written: All nodes were stuck on this write, so an operator rejected it."
+_ALL_NODES_FAILED = "Nothing was written because no node could apply this write."
 
 
 class Rejection(Part):
-    """One node's part in rejecting entries."""
+    """Runs the rejection protocol on this node."""
 
     def __init__(
         self,
@@ -72,34 +82,41 @@ class Rejection(Part):
         database: LocalDatabase,
         passed_index: int | None,
     ) -> None:
-        """`passed_index` is that of the opening before, if this process has had one."""
+        """Install the applier's gate and restore any promise that is stored on disk.
+
+        `passed_index` is the value of that property from the last time this process had the group
+        open, or None if the process is opening the group for the first time.
+        """
         opened = state.opened
-        self._state, self._raft, self._database = state, raft, database
-        self._applier, self._record = database.applier, opened.rejections
+        self._state = state
+        self._raft = raft
+        self._database = database
+        self._applier = database.applier
+        self._record = opened.rejections
         self._crashes = CrashCounter(state.directory, last_index=opened.store.last_index)
         self._applier.gate = Gate(self._record.rejected, self._crashes.on_entry)
-        self._old_index = opened.store.last_index if passed_index is None else passed_index
-        """An earlier run may have applied the entries up to this one, and lost them in a crash."""
-        self._report_at = 0.0
+        self._previous_run_index = opened.store.last_index if passed_index is None else passed_index
+        """The last entry that an earlier run may have applied and then lost in a crash."""
+        self._next_report_at = 0.0
         self._error: BaseException | None = None
-        """The error that has stopped the applier."""
+        """The error that stopped the applier."""
         self._is_error_handled = False
         self._stopped_at = 0.0
-        """When the applier failed, or else when the decision was saved."""
+        """The time at which the applier failed or, later, at which the decision was saved."""
         self._promise: Promise | None = None
-        """The promise of this run. It stays here after the decision, until the group is closed."""
+        """The current promise. It remains set after the decision, until the group is closed."""
         self._decision: Decision | None = None
         self._is_decision_saved = False
-        self._append_at = 0.0
+        self._next_append_at = 0.0
         if self._record.promise is not None:
-            self._keep(self._record.promise)
+            self._enforce_promise(self._record.promise)
         state.problems.watch(Kind.STUCK_ENTRY, self._describe_stuck_entry)
         state.problems.watch(Kind.LEFT_BEHIND, self._describe_left_behind)
 
     @property
     def passed_index(self) -> int:
-        """The last entry that this node may have applied, now or in an earlier run."""
-        return max(self._old_index, self._applier.gate.passed_index)
+        """The last entry that this node may have applied, in this run or an earlier run."""
+        return max(self._previous_run_index, self._applier.gate.passed_index)
 
     def handlers(self) -> Handlers:
         return {StuckEntry: self.on_report, RejectEntry: self._on_request}
@@ -110,81 +127,98 @@ class Rejection(Part):
     async def close(self) -> None:
         self._crashes.close()
 
-    # -- events --------------------------------------------------------------------------------
+    # -- Events --------------------------------------------------------------------------------
 
     def on_applier_fault(self, error: BaseException) -> None:
-        """Tell the others that the applier has failed, and wait a moment for their answers."""
+        """Report an applier failure to the other members.
+
+        If the entry itself may have caused the failure, postpone handling the error until the
+        other members have had time to respond.
+        """
         self._error = error
         if self._promise is not None:
-            return  # The promise has stopped it.
-        logger.debug("The applier of group %s failed", self._state.name, exc_info=error)
+            return  # The applier was stopped deliberately to keep the promise.
+        logger.debug("The applier of group %s failed.", self._state.name, exc_info=error)
         self._stopped_at = self._state.now()
         if self._is_first_attempt:
-            reason = f"the nodes are deciding about entry {self._stuck_index}"
-            self._raft.proposals.close(NodeRefusal(Reason.BUSY, reason))
+            message = f"The nodes are deciding whether to reject entry {self._stuck_index}."
+            self._raft.proposals.close(RequestFailure(FailureReason.BUSY, message))
         else:
             self._handle_error()
-        self._report()
+        self._broadcast_report()
         self._promise_if_all_failed()
 
     def on_report(self, sender: str, report: StuckEntry) -> None:
-        """Act on another member's report."""
-        if (until_ms := report.promised_until_ms) > self._state.cluster_time_ms():
-            members = tuple(report.lost), tuple(report.restarted)
-            self._make(Promise(report.index, until_ms, report.reason, *members))
+        """Handle another member's report about a stuck entry."""
+        until_ms = report.promised_until_ms
+        if until_ms > self._state.cluster_time_ms():
+            promise = Promise(
+                report.index,
+                until_ms,
+                report.reason,
+                lost=tuple(report.lost),
+                restarted=tuple(report.restarted),
+            )
+            self._make_promise(promise)
         elif until_ms:
-            self._append(Barrier())  # Only an entry with a later time releases the sender.
+            # The sender's promise has expired, but only an entry with a later time can end it.
+            self._append_if_leader(Barrier())
         if not report.is_response:
-            self._state.transport.send(sender, self._own_report(report.index, is_response=True))
+            self._state.transport.send(sender, self._build_report(report.index, is_response=True))
         if report.progress == StuckEntry.APPLIED and report.index == self._reported_index:
             self._state.applied_elsewhere = report.index
             self._handle_error()
         self._promise_if_all_failed()
-        self._lead()
+        self._propose_decision()
 
     async def _on_request(self, call: RejectEntry, caller: object) -> None:
         self.reject(call.reject)
 
     def reject(self, request: StuckEntry) -> None:
-        """Begin to reject an entry for an operator, who names members by their machines."""
-        lost, restarted = (
-            tuple(each for each in self._members() if member_name(each) in names)
-            for names in (request.lost, request.restarted)
-        )
+        """Start rejecting an entry at an operator's request."""
+        lost = self._member_ids_named(request.lost)
+        restarted = self._member_ids_named(request.restarted)
         until_ms = self._state.cluster_time_ms() + PROMISE_MS
-        self._make(Promise(request.index, until_ms, BY_OPERATOR, lost, restarted))
+        self._make_promise(Promise(request.index, until_ms, BY_OPERATOR, lost, restarted))
+
+    def _member_ids_named(self, names: Container[str]) -> tuple[str, ...]:
+        """Return the member ids that correspond to the given machine names."""
+        return tuple(member for member in self._members() if member_name(member) in names)
 
     def _tick(self) -> None:
-        """Repeat reports, and follow the log while there is a promise."""
+        """Resend this node's report, and check for a decision or a timeout."""
         if not self._reported_index:
             return
         now = self._state.now()
-        if now >= self._report_at:
-            self._report()
+        if now >= self._next_report_at:
+            self._broadcast_report()
         if self._promise is not None:
-            self._lead()
-            self._await_decision(self._promise)
-        elif isinstance(self._error, KeepsDying) and now > self._stopped_at + PAUSE_S:
+            self._propose_decision()
+            self._check_for_decision(self._promise)
+        elif isinstance(self._error, CrashLoop) and now > self._stopped_at + PAUSE_S:
             self._state.reopen()
         elif now > self._stopped_at + REPORT_VALID_S:
             self._handle_error()
 
     def status(self) -> Status:
         return {
-            "stuck_entry": self._stuck_entry(),
+            "stuck_entry": self._stuck_entry_status(),
             "rejected_entries": sorted(self._record.rejected),
         }
 
-    def _stuck_entry(self) -> StuckEntryStatus | None:
-        if not (index := self._stuck_index):
+    def _stuck_entry_status(self) -> StuckEntryStatus | None:
+        index = self._stuck_index
+        if not index:
             return None
-        current, command = self._applier.current or (0, None)
+        current_index, command = self._applier.current or (0, None)
         reports = self._recent_reports(index)
         return {
             "index": index,
-            "tables": tables_of(command) if current == index else [],
+            "tables": tables_of(command) if current_index == index else [],
             "error": str(self._error) if self._error and not self._promise else None,
-            "restarted": [member_name(each) for each in reports if reports[each].has_restarted],
+            "restarted": [
+                member_name(member) for member, report in reports.items() if report.has_restarted
+            ],
             "members": {
                 member_name(member): _progress_name(reports.get(member))
                 for member in self._members()
@@ -193,90 +227,104 @@ class Rejection(Part):
 
     def _describe_stuck_entry(self) -> str:
         index = self._stuck_index
-        reports = self._recent_reports(index).values() if index else ()
-        is_passed = any(each.progress == StuckEntry.APPLIED for each in reports)
-        if not index or is_passed or self._state.problems[Kind.DAMAGED]:
+        if not index:
             return ""
-        return f"No member has applied entry {index} yet, and later writes wait for it."
+        reports = self._recent_reports(index).values()
+        is_applied = any(report.progress == StuckEntry.APPLIED for report in reports)
+        if is_applied or self._state.problems[Kind.DAMAGED]:
+            return ""
+        return f"No member has applied entry {index} yet, and later writes are waiting for it."
 
     def _describe_left_behind(self) -> str:
         state = self._state
         is_behind = state.applied_elsewhere > state.applied_index
         return state.problems.blocking(Blocks.APPLYING) if is_behind else ""
 
-    # -- reports -------------------------------------------------------------------------------
+    # -- Reports -------------------------------------------------------------------------------
 
     @property
     def has_failed(self) -> bool:
-        """Whether the applier has stopped."""
+        """Whether the applier has stopped because of an error."""
         return self._error is not None
 
     @property
+    def _applying_index(self) -> int:
+        """The index of the entry that the applier is working on, or 0."""
+        current = self._applier.current
+        return current[0] if current else 0
+
+    @property
     def _stuck_index(self) -> int:
-        """The entry on which this node is stuck, or 0."""
+        """The index of the entry on which this node is stuck, or 0."""
         if self._promise is not None:
             return self._promise.index
-        return (
-            self._applier.state.applied_index + 1
-            if self._error
-            else self._database.long_entry.index
-        )
+        if self._error:
+            return self._applier.state.applied_index + 1
+        return self._database.long_entry.index
 
     @property
     def _reported_index(self) -> int:
-        """The entry about which this node asks the others, or 0. A full log stops it, too."""
-        state = self._state
-        return self._stuck_index or (
-            state.applied_index + 1 if state.problems[Kind.DISK_FULL] else 0
-        )
+        """The index of the entry that this node reports to the other members, or 0.
+
+        This is the stuck entry or, if a full disk has stopped the node, the next entry to apply.
+        """
+        if index := self._stuck_index:
+            return index
+        if self._state.problems[Kind.DISK_FULL]:
+            return self._state.applied_index + 1
+        return 0
 
     @property
     def _is_first_attempt(self) -> bool:
-        """Whether the entry itself has stopped the applier, and no earlier run has applied it."""
+        """Whether the entry may have caused the failure and no earlier run can have applied it."""
         error = self._error
-        is_new = self._applier.state.applied_index >= self._old_index
-        return error is not None and is_new and may_be_caused_by_entry(error)
+        is_new_entry = self._applier.state.applied_index >= self._previous_run_index
+        return error is not None and is_new_entry and may_be_caused_by_entry(error)
 
     def _members(self) -> list[str]:
-        """Return every machine that may have received the entry, whether it votes or not."""
+        """Return the id of every member that may have received the entry, including non-voters."""
         rows = self._state.roster.rows.values()
         members = {row.node_id for row in rows if row.role is not MemberRole.EXPECTED}
-        members.update(each.id for each in self._state.core.status(monotonic_ms()).members)
+        members.update(member.id for member in self._state.core.status(monotonic_ms()).members)
         return sorted(members | {self._state.node_id})
 
-    def _own_report(self, index: int, *, is_response: bool = False) -> StuckEntry:
-        applier, promise = self._applier, self._promise
+    def _build_report(self, index: int, *, is_response: bool = False) -> StuckEntry:
+        """Return this node's report about an entry. It includes a promise only if it is durable."""
+        applier = self._applier
+        promise = self._promise
         report = StuckEntry(
-            index=index, is_response=is_response, has_restarted=index <= self._old_index
+            index=index, is_response=is_response, has_restarted=index <= self._previous_run_index
         )
         if index <= max(applier.state.applied_index, applier.gate.passed_index):
             report.progress = StuckEntry.APPLIED
         elif self._error and index == applier.state.applied_index + 1:
-            report.progress, report.is_first_attempt = StuckEntry.FAILED, self._is_first_attempt
-        elif not self._error and index == (applier.current or (0,))[0]:
+            report.progress = StuckEntry.FAILED
+            report.is_first_attempt = self._is_first_attempt
+        elif not self._error and index == self._applying_index:
             report.progress = StuckEntry.APPLYING
         if promise is not None and promise.index == index and promise == self._record.promise:
-            report.promised_until_ms, report.reason = promise.until_ms, promise.reason
+            report.promised_until_ms = promise.until_ms
+            report.reason = promise.reason
             report.lost.extend(promise.lost)
             report.restarted.extend(promise.restarted)
         return report
 
-    def _report(self) -> None:
-        self._report_at = self._state.now() + REPORT_S
-        self._state.send_to_all(self._own_report(self._reported_index))
+    def _broadcast_report(self) -> None:
+        self._next_report_at = self._state.now() + REPORT_S
+        self._state.send_to_all(self._build_report(self._reported_index))
 
     def _recent_reports(self, index: int) -> dict[str, StuckEntry]:
-        """Return the recent reports about an entry by member, including this node's own."""
+        """Return each member's recent report about an entry, including this node's own report."""
         recent = self._state.peers.recent(StuckEntry, REPORT_VALID_S)
         reports = {member: report for member, report in recent.items() if report.index == index}
-        return reports | {self._state.node_id: self._own_report(index)}
+        return reports | {self._state.node_id: self._build_report(index)}
 
     def _handle_error(self) -> None:
         if self._error is not None and self._promise is None and not self._is_error_handled:
             self._is_error_handled = True
             faults.on_applier_fault(self._state, self._error)
 
-    # -- the promise ---------------------------------------------------------------------------
+    # -- Promises ------------------------------------------------------------------------------
 
     def _promise_if_all_failed(self) -> None:
         if self._promise is not None or not self._is_first_attempt:
@@ -286,38 +334,57 @@ class Rejection(Part):
         if all(
             member in reports and reports[member].is_first_attempt for member in self._members()
         ):
-            reason = f"Nothing was written, because no node could apply this write. {self._error}"
+            reason = f"{_ALL_NODES_FAILED} {self._error}"
             until_ms = self._state.cluster_time_ms() + PROMISE_MS
-            self._make(Promise(index, until_ms, reason[:REASON_LENGTH_MAX]))
+            self._make_promise(Promise(index, until_ms, reason[:REASON_LENGTH_MAX]))
 
-    def _make(self, promise: Promise) -> None:
-        """Make or prolong a promise, unless this node has or may have applied the entry."""
-        old, index = self._promise, promise.index
-        if old is not None and (old.index != index or old.until_ms >= promise.until_ms):
+    def _make_promise(self, promise: Promise) -> None:
+        """Make or extend a promise, unless this node may already have applied the entry."""
+        if not self._is_new_or_extended(promise) or self._may_have_processed(promise):
             return
-        if self._state.stopping or (self._decision is not None and self._decision.is_made):
-            return
-        if index <= self._applier.state.applied_index or index in self._record.rejected:
-            return
-        if index <= self._old_index and self._state.node_id not in promise.restarted:
-            return
-        if self._keep(promise):
-            # Without a durable promise the node reports none, and just waits for the decision.
+        if self._enforce_promise(promise):
+            # If the promise cannot be saved, the node omits it from its reports and just waits for
+            # the decision.
             with suppress(OSError):
                 self._record.save_promise(promise)
-            self._report()
-            self._lead()
+            self._broadcast_report()
+            self._propose_decision()
 
-    def _keep(self, promise: Promise) -> bool:
-        """Keep the applier from the promised entry. Return False if it is too late for that."""
+    def _is_new_or_extended(self, promise: Promise) -> bool:
+        """Return whether the promise is new or extends the current one, and can still be made."""
+        current = self._promise
+        if current is not None and (
+            current.index != promise.index or current.until_ms >= promise.until_ms
+        ):
+            return False
+        if self._state.stopping:
+            return False
+        return self._decision is None or not self._decision.is_made
+
+    def _may_have_processed(self, promise: Promise) -> bool:
+        """Return whether this node may already have applied or rejected the promised entry."""
+        index = promise.index
+        if index <= self._applier.state.applied_index or index in self._record.rejected:
+            return True
+        # An earlier run may have applied the entry. The operator can override this check by listing
+        # the node as restarted.
+        return index <= self._previous_run_index and self._state.node_id not in promise.restarted
+
+    def _enforce_promise(self, promise: Promise) -> bool:
+        """Prevent the applier from applying the promised entry. Return False if it is too late."""
         if not self._applier.gate.close(promise.index):
             return False
         self._promise = promise
-        self._decision = self._decision or Decision(self._state.opened.store, promise.index)
+        if self._decision is None:
+            self._decision = Decision(self._state.opened.store, promise.index)
         return True
 
-    def _lead(self) -> None:
-        """As the leader, append the entry that ends the promise, once that is due."""
+    def _propose_decision(self) -> None:
+        """On the leader, append the entry that ends the promise.
+
+        The entry is a `Reject` if all members have promised, or a barrier if the promise has
+        expired. Until then, nothing is appended.
+        """
         promise = self._record.promise
         if promise is None:
             return
@@ -328,45 +395,50 @@ class Rejection(Part):
             if member not in promise.lost or member == self._state.node_id
         )
         if until_ms > self._state.cluster_time_ms():
-            self._append(Reject(promise.index, promise.reason, promise.lost), until_ms)
+            self._append_if_leader(Reject(promise.index, promise.reason, promise.lost), until_ms)
         elif promise.until_ms < self._state.cluster_time_ms():
-            self._append(Barrier())
+            self._append_if_leader(Barrier())
 
-    def _append(self, body: Body, expires_at_ms: int = 0) -> None:
-        """Append a command if this node leads. A stuck node takes no ordinary proposals."""
+    def _append_if_leader(self, body: Body, expires_at_ms: int = 0) -> None:
+        """Append a command if this node is the leader, at most once every `REPORT_S` seconds.
+
+        The command goes directly to the core because a stuck node rejects ordinary proposals.
+        """
         state = self._state
         if (
             state.role is Role.LEADER
             and not self._raft.loop.stopped
-            and state.now() >= self._append_at
+            and state.now() >= self._next_append_at
         ):
-            self._append_at = state.now() + REPORT_S
+            self._next_append_at = state.now() + REPORT_S
             with suppress(NotLeader, ProposalRefused):
                 command = Command(proposal_ids.next(), expires_at_ms, body)
                 state.core.propose(encode_command(command), monotonic_ms())
                 self._raft.loop.touch()
 
-    def _await_decision(self, promise: Promise) -> None:
-        """Reopen the group once the log has the decision and the applier has left the entry."""
-        state, decision = self._state, self._decision
+    def _check_for_decision(self, promise: Promise) -> None:
+        """Reopen the group once the decision is in the log and the applier has left the entry."""
+        state = self._state
+        decision = self._decision
         assert decision is not None
         status = state.core.status(monotonic_ms())
-        decision.read_on(promise, min(status.commit_index, status.stable_index))
+        decision.read_next_batch(promise, min(status.commit_index, status.stable_index))
         if not decision.is_made:
             return
         if not self._is_decision_saved:
             try:
                 self._record.end_promise(promise.index, decision.reason)
             except OSError:
-                return  # The disk is full, so the next tick tries again.
-            self._is_decision_saved, self._stopped_at = True, state.now()
+                return  # The disk is probably full. Try again on the next tick.
+            self._is_decision_saved = True
+            self._stopped_at = state.now()
             _log_decision(state.name, promise.index, decision.reason)
-        if self._database.runner.has_ended or (self._applier.current or (0,))[0] != promise.index:
-            self._state.reopen()
-        elif state.now() > self._stopped_at + INTERRUPT_S:
+        if self._database.runner.has_ended or self._applying_index != promise.index:
+            state.reopen()
+        elif state.now() > self._stopped_at + INTERRUPT_TIMEOUT_S:
             state.process.fail(
-                f"Group {state.name} cannot interrupt its work on entry {promise.index}, so the "
-                "raftnode ends. Start it again."
+                f"The raftnode is exiting because it could not interrupt entry {promise.index} of "
+                f"group {state.name}. Restart the raftnode."
             )
         else:
             self._applier.interrupt()
@@ -379,9 +451,9 @@ def _progress_name(report: StuckEntry | None) -> str:
 def _log_decision(group: str, index: int, reason: str | None) -> None:
     if reason is None:
         logger.warning(
-            "Group %s: not all members agreed to reject entry %d, so it is tried again",
+            "Group %s: Not all members agreed to reject entry %d, so the entry will be retried.",
             group,
             index,
         )
     else:
-        logger.error("Group %s: all members reject entry %d. %s", group, index, reason)
+        logger.error("Group %s: All members agreed to reject entry %d. %s", group, index, reason)

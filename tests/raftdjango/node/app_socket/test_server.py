@@ -20,7 +20,7 @@ from raftdjango.wire import application_pb2
 from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, command, insert, make_table
 from tests.support.waiting import await_until, wait_until
 
-NodeRefusal = application_pb2.ErrorResponse
+RequestFailure = application_pb2.ErrorResponse
 
 
 class Raw:
@@ -77,7 +77,9 @@ def assert_all_room_is_free(node, monkeypatch) -> None:
     monkeypatch.setattr(server, "APP_INPUT_BYTES_MAX", 1)
     with Raw(node) as raw:
         raw.socket.sendall((1_000_000).to_bytes(4, "big") + b"\xff" * 1_000_000)
-        assert "no request" in refused(raw.receive(), NodeRefusal.MALFORMED)
+        assert "not a valid application socket request" in refused(
+            raw.receive(), RequestFailure.MALFORMED
+        )
 
 
 def test_a_welcome_tells_node_cluster_and_bound(node):
@@ -98,13 +100,13 @@ def test_the_socket_is_for_its_owner_only(node):
     ("changes", "words"),
     [
         ({"group": "other"}, "serves group 'default'"),
-        ({"database": "/elsewhere/db.sqlite3"}, "/elsewhere/db.sqlite3, the raftnode "),
+        ({"database": "/elsewhere/db.sqlite3"}, "/elsewhere/db.sqlite3, but the raftnode "),
         ({"cluster_id": b"x" * 16}, "belongs to cluster 7878"),
     ],
 )
 def test_another_database_is_refused_and_closed(node, changes, words):
     with Raw(node) as raw:
-        assert words in refused(raw.hello(**changes), NodeRefusal.WRONG_DATABASE)
+        assert words in refused(raw.hello(**changes), RequestFailure.WRONG_DATABASE)
         assert raw.is_closed()
 
 
@@ -117,7 +119,7 @@ def test_another_name_of_the_same_file_is_no_mistake(node):
 
 def test_another_version_is_told_to_restart(node):
     with Raw(node) as raw:
-        assert "restart both" in refused(raw.hello(version=2), NodeRefusal.MALFORMED)
+        assert "Restart both" in refused(raw.hello(version=2), RequestFailure.MALFORMED)
 
 
 @pytest.mark.parametrize(
@@ -134,7 +136,7 @@ def test_another_version_is_told_to_restart(node):
 def test_what_is_no_request_is_refused_and_closed(node, data):
     with Raw(node) as raw:
         raw.socket.sendall(data)
-        refused(raw.receive(), NodeRefusal.MALFORMED)
+        refused(raw.receive(), RequestFailure.MALFORMED)
         assert raw.is_closed()
     assert node.client().refresh(timeout_s=NODE_TIMEOUT_S)
 
@@ -154,7 +156,7 @@ def test_bytes_that_are_no_command_never_get_into_the_log(node, what):
         request.propose.proposal_id = ids.get(what, proposal_id)
         request.propose.command = commands.get(what, data)
         raw.send(request)
-        refused(raw.receive(), NodeRefusal.MALFORMED)
+        refused(raw.receive(), RequestFailure.MALFORMED)
         assert raw.is_closed()
     assert node.client().refresh(timeout_s=NODE_TIMEOUT_S)
     assert node.status()["ready"]
@@ -211,7 +213,7 @@ def test_commands_that_no_node_could_decode_never_get_into_the_log(node, spoil):
         request.propose.proposal_id = proposal_id
         request.propose.command = message.SerializeToString()
         raw.send(request)
-        refused(raw.receive(), NodeRefusal.MALFORMED)
+        refused(raw.receive(), RequestFailure.MALFORMED)
         assert raw.is_closed()
     assert node.client().refresh(timeout_s=NODE_TIMEOUT_S)
     assert node.status()["ready"]
@@ -281,7 +283,7 @@ def test_too_many_connections_are_refused_as_busy(node, monkeypatch):
         first.hello()
         monkeypatch.setattr(server, "APP_CONNECTIONS_MAX", 1)
         with Raw(node) as second:
-            refused(second.receive(), NodeRefusal.BUSY)
+            refused(second.receive(), RequestFailure.BUSY)
 
 
 def test_a_worker_that_goes_away_leaves_its_proposal_behind(node):
@@ -306,13 +308,13 @@ def _status_request(sequence: int) -> bytes:
 
 def test_a_worker_that_takes_no_answers_is_not_listened_to(node, monkeypatch):
     """Else its answers would pile up in the node."""
-    answered_bytes, send = Counter(), server.Connection.answer
+    answered_bytes, send = Counter(), server.Connection.respond
 
     def count_and_send(connection, answer) -> None:
         answered_bytes[connection] += answer.ByteSize()
         send(connection, answer)
 
-    monkeypatch.setattr(server.Connection, "answer", count_and_send)
+    monkeypatch.setattr(server.Connection, "respond", count_and_send)
     with Raw(node) as raw:
         raw.hello()
         raw.socket.setblocking(False)

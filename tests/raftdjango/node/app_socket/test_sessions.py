@@ -10,7 +10,7 @@ from raftdjango.wire.application_pb2 import Hello, Request
 
 def test_a_raftnode_states_its_release_while_its_database_is_closed():
     answers = []
-    connection = SimpleNamespace(answer=answers.append)
+    connection = SimpleNamespace(respond=answers.append)
     context = SimpleNamespace(
         format_version=9, settings=SimpleNamespace(transaction_bytes_max=1024)
     )

@@ -88,7 +88,7 @@ class Compared:
             state,
             SimpleNamespace(applier=self.applier, stale_indexes=mock.Mock()),
             mock.Mock(),
-            SimpleNamespace(submit_own=self.proposed.append),
+            SimpleNamespace(submit_internal=self.proposed.append),
         )
         state.tasks.start(self.comparer.run())
         sleep(0)

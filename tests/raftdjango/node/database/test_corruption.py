@@ -88,7 +88,7 @@ def test_the_applier_meets_a_damaged_page(cluster, notes):
     notes.write()
     cluster.start("n2")
     assert "its database is damaged" in await_healing(cluster, "n2")
-    assert "Mend the cause" not in cluster.log_of("n2")
+    assert "Fix the cause" not in cluster.log_of("n2")
     notes.assert_everywhere()
 
 
@@ -138,7 +138,7 @@ def test_the_file_is_lost_while_the_node_is_down(cluster, notes, harm):
         harm(cluster.database("n2"))
         notes.write()
         cluster.start("n2").await_ready("n2")
-    assert "is lost" in cluster.log_of("n2")
+    assert "was lost" in cluster.log_of("n2")
     notes.through("n2").write()
     notes.assert_everywhere()
 
@@ -161,7 +161,7 @@ def test_a_damaged_wal_leaves_pages_of_two_times(cluster, notes):
     damage.flip_bit(wal, sound_bytes + 100)
     cluster.start("n2")
     assert "its database is damaged" in await_healing(cluster, "n2")
-    assert "its -wal file was damaged or removed" in cluster.log_of("n2")
+    assert "its -wal file was corrupted or removed" in cluster.log_of("n2")
     notes.assert_everywhere()
 
 

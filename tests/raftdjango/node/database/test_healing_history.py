@@ -28,14 +28,14 @@ def write_log(group_dir: Path) -> None:
     """Write five entries and then a vote, and note the end as a raftnode does."""
     with (
         closing(WriteAheadLog.open(group_dir / "log", segment_bytes=4096)) as log,
-        closing(watermarks.MarksFile(group_dir)) as notes,
+        closing(watermarks.WatermarkFile(group_dir)) as notes,
     ):
         for index in range(1, 6):
             log.append(HardState(1), [Entry(index, 1, EntryKind.COMMAND, 0, b"entry")])
             log.sync()
         log.append(HardState(2, "n2"), [])
         log.sync()
-        notes.note_log(log.position)
+        notes.record_log_position(log.position)
 
 
 @pytest.fixture

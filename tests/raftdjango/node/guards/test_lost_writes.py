@@ -161,7 +161,7 @@ def test_a_member_that_was_removed_meanwhile_says_that_it_has_them(cluster):
     members = "SELECT node_id FROM raftdjango_member"
     wait_until(lambda: all(len(cluster.rows(n, members)) == 2 for n in ("n2", "n3")), "the removal")
     cluster.start("n1", wait=False)
-    assert "it has writes that the cluster has lost" in cluster.await_end("n1")
+    assert "contains writes that the cluster has lost" in cluster.await_end("n1")
     assert cluster.rows("n1") == LOST
 
 
@@ -175,7 +175,7 @@ def test_a_former_disk_of_a_member_says_that_it_has_them(cluster):
     cluster.start("n2", "n3").leader("n2", "n3")
     cluster["n1"].put_image(image)
     cluster.start("n1", wait=False)
-    assert "it has writes that the cluster has lost" in cluster.await_end("n1")
+    assert "contains writes that the cluster has lost" in cluster.await_end("n1")
     assert cluster.rows("n1") == LOST
 
 
@@ -190,7 +190,7 @@ def test_a_former_disk_that_is_further_does_not_displace_the_member(cluster):
     cluster.kill("n1")
     cluster["n1"].put_image(image)
     cluster.start("n1", wait=False)
-    assert "it has writes that the cluster has lost" in cluster.await_end("n1")
+    assert "contains writes that the cluster has lost" in cluster.await_end("n1")
     assert cluster["n2"].group().state.roster.rows == members
 
 

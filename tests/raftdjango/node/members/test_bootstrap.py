@@ -86,7 +86,7 @@ def test_differing_lists(machines):
     await_log(machines.start(), "n1", "n4: http://n4}. Make them equal on every node")
     machines.network.mend()
     for name in ("n1", "n2"):
-        assert "Make them equal" in await_reason(machines, name, "is refused by n3")
+        assert "Make them equal" in await_reason(machines, name, "was rejected by n3")
     machines.pass_time(60)
     assert not any(cluster_id(machines, name) for name in machines.names)
 
@@ -97,7 +97,7 @@ def test_differing_lists(machines):
 
 def test_the_others_form_a_cluster_once_the_one_that_refuses_them_is_gone(machines):
     set_nodes(machines, "n3", machines.urls | {"n4": "http://n4"})
-    await_reason(machines.start(), "n1", "is refused by n3")
+    await_reason(machines.start(), "n1", "was rejected by n3")
     machines.stop("n3")
     machines.pass_time(5)
     assert not cluster_id(machines, "n1"), "n3 may be restarting"

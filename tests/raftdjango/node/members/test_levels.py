@@ -37,7 +37,7 @@ class Leader:
             ),
             transferring=False,
         )
-        self._raft = mock.Mock(**{"compaction.lead.return_value": 0})
+        self._raft = mock.Mock(**{"compaction.update_unneeded_index.return_value": 0})
         state.tasks.start(Facts(state, self._raft).run())
         sleep(0)
 
@@ -47,7 +47,7 @@ class Leader:
     def lead(self) -> list[int]:
         """Return the levels that the leader proposes in its next round."""
         proposed: list[int] = []
-        self._raft.proposals.submit_own = lambda body: proposed.append(body.format_version)
+        self._raft.proposals.submit_internal = lambda body: proposed.append(body.format_version)
         sleep(FACTS_S)
         return proposed
 

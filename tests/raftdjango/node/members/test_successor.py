@@ -77,7 +77,7 @@ def test_a_node_that_lost_an_entry_does_not_vote_for_one_that_lacks_it(cluster, 
     cluster.pass_time(10)
     reason = await_reason(cluster, victim, f"{behind}: it has not heard from a leader")
     assert f"{leader}: " in reason
-    assert "its log has lost its end" in reason
+    assert "The log is truncated" in reason
     assert "will not vote" in reason
     assert cluster.status(behind)["leader"] is None
     assert path.read_bytes() == damaged
@@ -115,7 +115,7 @@ def test_the_leader_meets_damage_when_it_reads_old_entries(monkeypatch):
         notes.write(5)  # More than the leader keeps in memory.
         damage.flip_bit(path, offsets[-1] - 2)
         cluster.start(behind)
-        assert "its log is damaged" in await_healing(cluster, victim)
+        assert "The log is corrupt" in await_healing(cluster, victim)
         await_three_voters(cluster)
         notes.assert_everywhere()
 

@@ -212,7 +212,7 @@ def test_what_a_member_lacks_is_kept_unless_it_is_away(
         MemberStatus("n3", True, match_index, silent_ms),
     )
     status: Any = SimpleNamespace(commit_index=90, members=members)
-    assert found.lead(status, led_ms) == needed
+    assert found.update_unneeded_index(status, led_ms) == needed
 
 
 @pytest.mark.parametrize(
@@ -232,13 +232,13 @@ def test_the_log_is_kept_for_a_machine_that_is_not_yet_a_learner(role, admitted_
     row = SimpleNamespace(node_id="n2", role=role)
     state.roster = SimpleNamespace(rows={"n2": row}, rows_index=admitted_at)
     compactor = compaction.LogCompactor(state, None, on_failure=None)
-    compactor.hold(50)
+    compactor.record_unneeded_index(50)
     status = SimpleNamespace(
         commit_index=90,
         members=[MemberStatus("n1", True, 100, 0)],
         membership=SimpleNamespace(members={"n1"}),
     )
-    assert compactor.lead(status, 90_000) == needed
+    assert compactor.update_unneeded_index(status, 90_000) == needed
 
 
 def test_a_node_alone_compacts_its_log():
@@ -263,7 +263,7 @@ def test_a_database_that_cannot_be_synced_keeps_the_log(cluster):
     notes = Notes(cluster, "n1")
     notes.write(ENOUGH)
     await_compaction(cluster, "n2", "n3")
-    wait_until(lambda: "cannot sync the database" in cluster.log_of("n1"), "the warning")
+    wait_until(lambda: "could not be synced" in cluster.log_of("n1"), "the warning")
     assert first_index(cluster, "n1") == 1
     cluster["n1"].before_io = lambda path: None
     await_compaction(cluster, "n1")

@@ -35,7 +35,7 @@ def test_a_database_that_fails_stops_applying_and_says_so(cluster):
     cluster["n1"].before_applying = mock.Mock(side_effect=EnvironmentFault("disk I/O error"))
     with pytest.raises(CommitUncertain, match="disk I/O error"):
         write(cluster, client, 1)
-    with pytest.raises(ClusterUnavailable, match="stopped applying: disk I/O error"):
+    with pytest.raises(ClusterUnavailable, match="stopped applying entries: disk I/O error"):
         write(cluster, client, 2)
     status = cluster.status("n1")
     assert not status["ready"]
@@ -62,7 +62,7 @@ def test_who_keeps_the_write_lock_is_named_and_then_all_goes_on(node, monkeypatc
         status = node.status()
         assert not status["ready"]
         assert f"write lock is held by process {os.getpid()}" in status["not_ready_reason"]
-        assert "read the log" in await_problem(Kind.SQLITE_LOCKED, node.status)
+        assert "check the raftnode's log" in await_problem(Kind.SQLITE_LOCKED, node.status)
         wait_until(lambda: f"held by process {os.getpid()}" in caplog.text, "the log to name it")
         holder.execute("ROLLBACK")
     assert uncertain.value.resolve(NODE_TIMEOUT_S) is True

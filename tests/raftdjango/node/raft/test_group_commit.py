@@ -57,7 +57,7 @@ class Leader:
         end = self.now + seconds
         while self.timers and self.timers[0].at <= end:
             timer = self.timers.pop(0)
-            self.now = timer.at - group_commit.TIMER_S / 2  # Early, as real ones can be.
+            self.now = timer.at - group_commit.TIMER_TOLERANCE_S / 2  # Early, as real ones can be.
             timer.callback()
             self.step()
         self.now = end
@@ -139,9 +139,9 @@ def test_batches_shrink_to_single_proposals_when_none_come_during_a_round(busy):
 def test_proposals_do_not_wait_for_a_commit_that_is_late(leader, writers):
     leader.propose(writers)
     longest_s = min(writers * group_commit.WAIT_PER_WRITER_S, group_commit.WAIT_S_MAX)
-    leader.wait(longest_s - 3 * group_commit.TIMER_S)
+    leader.wait(longest_s - 3 * group_commit.TIMER_TOLERANCE_S)
     assert leader.batches == [1]
-    leader.wait(3.1 * group_commit.TIMER_S)
+    leader.wait(3.1 * group_commit.TIMER_TOLERANCE_S)
     assert leader.batches == [1, writers - 1]
 
 

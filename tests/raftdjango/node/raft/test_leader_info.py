@@ -12,7 +12,7 @@ from raftcore.status import MemberStatus
 from raftdjango.entries import FORMAT_VERSION
 from raftdjango.node.link.peers import Peers
 from raftdjango.node.members.info_exchange import Facts
-from raftdjango.node.raft.leader_info import facts_of, leader_facts
+from raftdjango.node.raft.leader_info import build_member_info, current_leader_info
 from raftdjango.node.status.member import member_rows
 from tests.support.node.states import member_state
 from tests.support.simulated_nodes.clockwork import sleep
@@ -52,46 +52,46 @@ def test_leader_tells_the_others(loop) -> None:
         FORMAT_VERSION,
         LEADER,
     )
-    raft.compaction.lead.return_value = 7
+    raft.compaction.update_unneeded_index.return_value = 7
     state.tasks.start(Facts(state, raft).run())
     sleep(0)
-    expected = facts_of(LEADER)
+    expected = build_member_info(LEADER)
     expected.held, expected.format_version = 7, FORMAT_VERSION
     told = [call.args for call in state.transport.send.call_args_list]
     assert told == [("n2", expected), ("n3", expected)]
 
 
 def test_leader_believes_itself_at_once() -> None:
-    assert leader_facts(Peers(), LEADER) == (facts_of(LEADER), 0)
+    assert current_leader_info(Peers(), LEADER) == (build_member_info(LEADER), 0)
 
 
 @pytest.fixture
 def peers(loop) -> Peers:
     """What a follower knows that has just heard the leader."""
     peers = Peers()
-    peers.note("n1", facts_of(LEADER))
+    peers.note("n1", build_member_info(LEADER))
     return peers
 
 
 def test_word_of_the_present_leader_ages(peers) -> None:
     sleep(0.3)
-    assert leader_facts(peers, FOLLOWER) == (facts_of(LEADER), 300)
+    assert current_leader_info(peers, FOLLOWER) == (build_member_info(LEADER), 300)
 
 
 def test_word_of_another_leader_or_term_counts_no_more(peers) -> None:
     for changes in ({"leader": None}, {"leader": "n3"}, {"term": 5}, {"leader": None, "term": 5}):
-        assert leader_facts(peers, replace(FOLLOWER, **changes)) is None
+        assert current_leader_info(peers, replace(FOLLOWER, **changes)) is None
 
 
 def test_late_word_of_a_deposed_leader_replaces_nothing(peers) -> None:
     sleep(0.1)
-    peers.note("n3", facts_of(replace(LEADER, node_id="n3", leader="n3", term=3)))
+    peers.note("n3", build_member_info(replace(LEADER, node_id="n3", leader="n3", term=3)))
     sleep(0.1)
-    assert leader_facts(peers, FOLLOWER) == (facts_of(LEADER), 200)
+    assert current_leader_info(peers, FOLLOWER) == (build_member_info(LEADER), 200)
 
 
 def test_rows_of_a_follower() -> None:
-    rows = {row["id"]: row for row in member_rows(FOLLOWER, {}, facts_of(LEADER), 300)}
+    rows = {row["id"]: row for row in member_rows(FOLLOWER, {}, build_member_info(LEADER), 300)}
     found = {name: (row["match_index"], row["lag"], row["role"]) for name, row in rows.items()}
     assert found == {
         "n1": (100, 0, "leader"),
@@ -100,7 +100,7 @@ def test_rows_of_a_follower() -> None:
     }, "n3 was never heard by this leader, which then knows nothing of it"
     contacts = {name: row["last_contact_ms"] for name, row in rows.items()}
     assert contacts == {"n1": 7, "n2": 0, "n3": None}
-    told = facts_of(LEADER)
+    told = build_member_info(LEADER)
     told.members[2].last_contact_ms = 50
     rows = {row["id"]: row for row in member_rows(FOLLOWER, {}, told, 300)}
     n3 = rows["n3"]
@@ -110,7 +110,7 @@ def test_rows_of_a_follower() -> None:
 
 
 def test_a_new_leader_knows_nothing_of_a_member_that_it_has_not_heard() -> None:
-    rows = {row["id"]: row for row in member_rows(LEADER, {}, facts_of(LEADER), 0)}
+    rows = {row["id"]: row for row in member_rows(LEADER, {}, build_member_info(LEADER), 0)}
     n3 = rows["n3"]
     assert (n3["role"], n3["match_index"], n3["lag"], n3["last_contact_ms"]) == (None,) * 4
     assert (rows["n2"]["role"], rows["n2"]["lag"]) == ("follower", 10)

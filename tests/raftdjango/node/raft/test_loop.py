@@ -206,8 +206,8 @@ async def test_a_change_of_role_is_told(driver):
 async def test_a_member_that_lacks_entries_is_tried_again_only_on_request_and_once(driver):
     await driver.turn(SendSnapshot("b", "snapshot", 0))
     assert driver.core.heard == driver.sent == []
-    driver.raft_loop.retry_lacking()
-    driver.raft_loop.retry_lacking()
+    driver.raft_loop.resume_after_snapshots()
+    driver.raft_loop.resume_after_snapshots()
     assert driver.core.heard == [("b", "snapshot", True)]
 
 

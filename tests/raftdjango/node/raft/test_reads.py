@@ -12,7 +12,7 @@ from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.node.limits import WAITING_READS_MAX
 from raftdjango.node.link.batches import Assembly, cut, decode_batch, encode_batch
 from raftdjango.node.link.lanes import CONTROL
-from raftdjango.node.raft.proposals.pending import NodeRefusal, Reason
+from raftdjango.node.raft.proposals.pending import FailureReason, RequestFailure
 from raftdjango.node.raft.reads import IndexReads
 from raftdjango.wire.peer_pb2 import Batch
 from tests.support.node.nodes import NODE_TIMEOUT_S, write
@@ -47,13 +47,13 @@ class FakeGroup:
         self.asked.append(self.last_id)
         return self.last_id
 
-    def refresh(self, *, deadline: float, refreshed: Any) -> None:
+    def refresh(self, *, deadline: float, on_refreshed: Any) -> None:
         """As `BarrierReads`."""
-        self.entries.append(refreshed)
+        self.entries.append(on_refreshed)
 
     def ask(self, timeout_s: float = 10.0, **how: Any) -> list[Any]:
         got: list[Any] = []
-        self.reads.refresh(deadline=self.time + timeout_s, refreshed=got.append, **how)
+        self.reads.refresh(deadline=self.time + timeout_s, on_refreshed=got.append, **how)
         return got
 
     def ready(self, index: int) -> None:
@@ -123,10 +123,10 @@ def test_a_read_waits_until_the_cluster_has_formed(view):
 @pytest.mark.parametrize(
     ("state", "why"),
     [
-        ({}, "the leader, n1, did not answer"),
-        ({"leader": None}, "no leader is known"),
-        ({"leader": "me"}, "no majority of the others has confirmed"),
-        ({"commit_index": 3}, "3 committed entries are not applied"),
+        ({}, "The leader, n1, did not respond"),
+        ({"leader": None}, "No leader is known"),
+        ({"leader": "me"}, "a majority has not confirmed"),
+        ({"commit_index": 3}, "not yet applied 3 committed entries"),
         ({"holder": "process 7"}, "write lock is held by process 7"),
     ],
 )
@@ -137,7 +137,7 @@ def test_at_the_deadline_it_says_what_is_missing(view, state, why):
     view.pass_time(0.9)
     assert got == []
     view.pass_time(0.2)
-    assert got[0].reason is Reason.UNAVAILABLE
+    assert got[0].reason is FailureReason.UNAVAILABLE
     assert got[0].message.startswith("Node me could not be brought up to date in time")
     assert why in got[0].message
     view.ready(5)
@@ -149,12 +149,12 @@ def test_at_the_deadline_of_one_that_waits_to_ask_again(view):
     view.lead(None, 2)
     view.refuse("leader lost")
     view.pass_time(1.1)
-    assert "no leader is known" in got[0].message
+    assert "No leader is known" in got[0].message
     assert len(view.reads) == 0
 
 
 def test_a_node_that_stops_refuses_all(view):
-    refusal = NodeRefusal(Reason.STOPPING, "bye")
+    refusal = RequestFailure(FailureReason.STOPPING, "bye")
     asked = view.ask()
     view.lead(None, 2)
     parked = view.ask()
@@ -165,7 +165,7 @@ def test_a_node_that_stops_refuses_all(view):
 def test_too_many_are_busy(view):
     for _ in range(WAITING_READS_MAX):
         view.ask()
-    assert view.ask()[0].reason is Reason.BUSY
+    assert view.ask()[0].reason is FailureReason.BUSY
     view.ready(1)
     assert view.ask() == []
     view.refuse("busy")
@@ -173,11 +173,11 @@ def test_too_many_are_busy(view):
 
 
 def test_a_reader_that_cannot_be_told_does_not_affect_the_others(view, caplog):
-    view.reads.refresh(deadline=view.time + 1, refreshed=lambda end: 1 / 0)
+    view.reads.refresh(deadline=view.time + 1, on_refreshed=lambda end: 1 / 0)
     got = view.ask()
     view.ready(2)
     assert got == [2]
-    assert "could not be told" in caplog.text
+    assert "Could not deliver the result" in caplog.text
 
 
 def test_who_wants_an_entry_gets_one(view):

@@ -8,7 +8,7 @@ import pytest
 
 from raftdjango.applier import Applied
 from raftdjango.entries import ApplyResult, ApplyResultKind, Barrier, decode_command
-from raftdjango.node.raft.proposals.pending import NodeRefusal, Reason
+from raftdjango.node.raft.proposals.pending import FailureReason, RequestFailure
 from raftdjango.node.raft.reads import BarrierReads
 
 
@@ -17,16 +17,16 @@ class Rounds:
         self.begun: list = []
         self.reads = BarrierReads(SimpleNamespace(cluster_time_ms=lambda: 0, now=lambda: 0.0), self)
 
-    def submit(self, proposal_id, command, *, deadline, settled):
+    def submit(self, proposal_id, command, *, deadline, on_settled):
         assert decode_command(command).body == Barrier()
-        self.begun.append(settled)
+        self.begun.append(on_settled)
 
     def end(self, index: int) -> None:
         self.begun.pop(0)(Applied(index, b"id", ApplyResult(ApplyResultKind.APPLIED), 0))
 
     def ask(self) -> list:
         got: list = []
-        self.reads.refresh(deadline=10.0, refreshed=got.append)
+        self.reads.refresh(deadline=10.0, on_refreshed=got.append)
         return got
 
 
@@ -49,7 +49,7 @@ def test_those_who_come_during_a_round_share_the_next(rounds):
 
 def test_doubt_about_an_empty_entry_is_plain_unavailability(rounds):
     got = rounds.ask()
-    rounds.begun.pop()(NodeRefusal(Reason.UNCERTAIN, "?"))
-    assert got[0].reason is Reason.UNAVAILABLE
+    rounds.begun.pop()(RequestFailure(FailureReason.UNCERTAIN, "?"))
+    assert got[0].reason is FailureReason.UNAVAILABLE
     rounds.ask()
     assert len(rounds.begun) == 1

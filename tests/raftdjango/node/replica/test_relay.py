@@ -12,7 +12,7 @@ import pytest
 
 from raftdjango.conf import Settings
 from raftdjango.node.app_socket.frames import parse_frame
-from raftdjango.node.app_socket.server import Answering
+from raftdjango.node.app_socket.server import Responder
 from raftdjango.node.context import Process
 from raftdjango.node.replica import relay as relay_module
 from raftdjango.node.replica.relay import Relay
@@ -25,7 +25,7 @@ from tests.support.waiting import await_until
 LOCK = {"proposal_id": b"token", "stall_timeout_ms": 600_000}
 
 
-class Replica(Answering):
+class Replica(Responder):
     """A relay with one worker. The test plays that worker, the source and the applier."""
 
     def __init__(self) -> None:
@@ -43,7 +43,7 @@ class Replica(Answering):
     def send(self, frame: Frame, *, in_order: bool) -> None:
         self.passed_on.append(Request.FromString(frame.relayed.message))
 
-    def answer(self, answer: Response) -> None:
+    def respond(self, answer: Response) -> None:
         self.answers.append(answer)
 
     def close(self) -> None:
@@ -74,7 +74,7 @@ def on_loop(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
 @pytest.fixture
 def replica(monkeypatch: pytest.MonkeyPatch) -> Replica:
     monkeypatch.setattr(relay_module, "LAPSE_S", 0.001)
-    monkeypatch.setattr(relay_module, "NOTICE_S", 0.001)
+    monkeypatch.setattr(relay_module, "PROGRESS_NOTICE_S", 0.001)
     return Replica()
 
 

@@ -119,7 +119,10 @@ def test_a_member_whose_applier_hangs_is_behind_although_little_is_written(clust
     caplog.set_level(logging.CRITICAL + 1, "raftdjango.node")
     cluster[hung].before_applying = fail
     write(cluster, cluster.client(leader), 2)
-    all_say(cluster, f"Degraded: {hung} is not ready: stopped applying: no file /srv/\\udcff.")
+    all_say(
+        cluster,
+        f"Degraded: {hung} is not ready. The node has stopped applying entries: no file /srv/\\udcff.",
+    )
 
 
 def test_two_followers_that_do_not_hear_each_other_are_no_secret_to_the_leader(cluster):
@@ -175,13 +178,18 @@ def test_a_failover_is_routine_until_no_leader_can_be_elected(cluster, caplog):
     caplog.clear()
     cluster.network.lose(lambda sender, to, item: isinstance(item, RequestVote))
     cluster.kill(leader)
-    wait_until(lambda: "an election is in progress" in cluster.log_of(second), "the election")
+    wait_until(lambda: "An election is in progress" in cluster.log_of(second), "the election")
     cluster.network.mend()
     cluster.leader(second, third)
-    assert not [each for each in warnings_in(caplog) if "no leader" in each]
+    assert not [each for each in warnings_in(caplog) if "no leader" in each.lower()]
     cluster.await_ready(second)
     cluster.kill(third)
-    wait_until(lambda: any("no majority" in each for each in warnings_in(caplog)), "the warning")
+    wait_until(
+        lambda: any(
+            "a majority of the nodes is unreachable" in each for each in warnings_in(caplog)
+        ),
+        "the warning",
+    )
 
 
 def test_a_correct_replacement_logs_no_warning_but_the_outage(cluster, caplog):

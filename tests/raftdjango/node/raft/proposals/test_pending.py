@@ -6,7 +6,7 @@ import pytest
 
 from raftdjango.applier import Applied
 from raftdjango.node.raft.proposals import pending
-from raftdjango.node.raft.proposals.pending import NodeRefusal, Reason
+from raftdjango.node.raft.proposals.pending import FailureReason, RequestFailure
 from raftdjango.wire.placement import NotAppended
 from tests.support.node.fake_group import FakeGroup
 
@@ -29,12 +29,12 @@ def test_a_worker_that_cannot_be_told_does_not_affect_the_others(view, caplog):
         raise RuntimeError("the handler is closed")
 
     view.lead("me", 1)
-    view.proposals.submit(b"a", b"command", deadline=view.time + 9, settled=gone)
+    view.proposals.submit(b"a", b"command", deadline=view.time + 9, on_settled=gone)
     view.submit(b"b")
     view.apply([b"a", b"b"])
     assert view.ends[b"b"].index == 2
     assert len(view.proposals) == 0
-    assert "could not be told" in caplog.text
+    assert "Could not deliver the result" in caplog.text
 
 
 def test_a_follower_forwards_and_its_own_applier_settles(view):
@@ -52,7 +52,7 @@ def test_without_a_leader_it_waits_and_was_never_sent(view):
     view.pass_time(4.9)
     assert not view.ends
     view.pass_time(0.2)
-    assert view.ends[b"a"].reason is Reason.UNAVAILABLE
+    assert view.ends[b"a"].reason is FailureReason.UNAVAILABLE
 
 
 def test_nothing_is_forwarded_while_the_write_lock_is_held(view):
@@ -61,7 +61,7 @@ def test_nothing_is_forwarded_while_the_write_lock_is_held(view):
     view.submit(b"a", timeout_s=5)
     view.submit(b"b", timeout_s=60)
     view.pass_time(5.1)
-    assert view.ends[b"a"].reason is Reason.UNAVAILABLE
+    assert view.ends[b"a"].reason is FailureReason.UNAVAILABLE
     assert "held by process 7 (a shell)" in view.ends[b"a"].message
     assert not view.forwarded
     view.holder = ""
@@ -74,7 +74,7 @@ def test_what_was_passed_on_before_the_lock_was_held_is_uncertain_and_says_why(v
     view.submit(b"a", timeout_s=5)
     view.holder = "process 7 (a shell)"
     view.pass_time(5.1)
-    assert view.ends[b"a"].reason is Reason.UNCERTAIN
+    assert view.ends[b"a"].reason is FailureReason.UNCERTAIN
     assert "held by process 7 (a shell)" in view.ends[b"a"].message
 
 
@@ -89,7 +89,7 @@ def test_what_was_appended_or_sent_is_uncertain_at_the_deadline(view, leader):
     view.lead(leader, 1)
     view.submit(b"a", timeout_s=5)
     view.pass_time(5.1)
-    assert view.ends[b"a"].reason is Reason.UNCERTAIN
+    assert view.ends[b"a"].reason is FailureReason.UNCERTAIN
 
 
 def submit_patiently(view: FakeGroup) -> tuple[list, list]:
@@ -101,7 +101,7 @@ def submit_patiently(view: FakeGroup) -> tuple[list, list]:
         b"a",
         b"command",
         deadline=view.time + 5,
-        settled=ends.append,
+        on_settled=ends.append,
         on_applying=lambda: notices.append(view.time),
     )
     return ends, notices
@@ -126,7 +126,7 @@ def test_later_entries_do_not_keep_a_patient_proposal_waiting(view):
     view.commit_index = 100
     view.apply([b"long"])
     view.pass_time(0.1)
-    assert ends[0].reason is Reason.UNCERTAIN
+    assert ends[0].reason is FailureReason.UNCERTAIN
 
 
 def test_a_patient_proposal_does_not_wait_for_an_applier_that_is_kept_out(view):
@@ -140,18 +140,18 @@ def test_a_patient_proposal_does_not_wait_for_an_applier_that_is_kept_out(view):
 def test_a_patient_proposal_ends_when_the_applier_fails(view):
     ends, _ = submit_patiently(view)
     view.pass_time(6)
-    view.proposals.fail_all(NodeRefusal(Reason.STOPPED_APPLYING, "the disk is full"))
-    assert ends == [NodeRefusal(Reason.UNCERTAIN, "the disk is full")]
+    view.proposals.fail_all(RequestFailure(FailureReason.STOPPED_APPLYING, "the disk is full"))
+    assert ends == [RequestFailure(FailureReason.UNCERTAIN, "the disk is full")]
 
 
 def test_a_refusal_does_not_take_the_doubt_away(view):
     """An earlier repeat of the same id may still be on its way to a leader."""
     view.lead("other", 1)
     view.submit(b"a", timeout_s=5)
-    view.proposals.on_refused(b"a")
+    view.proposals.on_rejected(b"a")
     view.lead(None, 1)
     view.pass_time(5.1)
-    assert view.ends[b"a"].reason is Reason.UNCERTAIN
+    assert view.ends[b"a"].reason is FailureReason.UNCERTAIN
 
 
 def test_a_busy_leader_is_asked_again(view):
@@ -169,13 +169,13 @@ def test_a_leader_that_stays_busy_was_never_given_it(view):
     view.lead("me", 1)
     view.submit(b"a", timeout_s=2)
     view.pass_time(2.1)
-    assert view.ends[b"a"].reason is Reason.UNAVAILABLE
+    assert view.ends[b"a"].reason is FailureReason.UNAVAILABLE
 
 
 def test_a_refused_forward_is_sent_again(view):
     view.lead("other", 1)
     view.submit(b"a")
-    view.proposals.on_refused(b"a")
+    view.proposals.on_rejected(b"a")
     view.pass_time(0.3)
     assert view.forwarded == [("other", b"a")] * 2
 
@@ -218,15 +218,15 @@ def test_what_the_present_leader_accepted_is_not_sent_again(view):
 def test_too_large_is_final(view):
     view.lead("other", 1)
     view.submit(b"a")
-    view.proposals.on_refused(b"a", too_large=True)
-    assert view.ends[b"a"].reason is Reason.TOO_LARGE
+    view.proposals.on_rejected(b"a", too_large=True)
+    assert view.ends[b"a"].reason is FailureReason.TOO_LARGE
 
 
 def test_too_large_here_is_final(view):
     view.refusal = NotAppended.TOO_LARGE
     view.lead("me", 1)
     view.submit(b"a")
-    assert view.ends[b"a"].reason is Reason.TOO_LARGE
+    assert view.ends[b"a"].reason is FailureReason.TOO_LARGE
 
 
 @pytest.mark.parametrize("leader", ["me", "third"])
@@ -240,8 +240,8 @@ def test_too_large_for_the_next_leader_is_uncertain(view, before, leader):
     view.pass_time(3)
     if leader != "me":
         assert view.forwarded[-1] == (leader, b"a")
-        view.proposals.on_refused(b"a", too_large=True)
-    assert view.ends[b"a"].reason is Reason.UNCERTAIN
+        view.proposals.on_rejected(b"a", too_large=True)
+    assert view.ends[b"a"].reason is FailureReason.UNCERTAIN
     assert "TRANSACTION_BYTES_MAX" in view.ends[b"a"].message
 
 
@@ -312,7 +312,7 @@ def test_an_id_that_waits_already_is_not_appended_again(view):
     view.lead("me", 1)
     told = []
     for _ in range(2):
-        view.proposals.submit(b"a", b"x", deadline=200.0, settled=told.append)
+        view.proposals.submit(b"a", b"x", deadline=200.0, on_settled=told.append)
     assert view.appended == [b"a"]
     view.apply([b"a"])
     assert len(told) == 2
@@ -321,7 +321,7 @@ def test_an_id_that_waits_already_is_not_appended_again(view):
 def test_asking_again_extends_the_deadline(view):
     view.submit(b"a", timeout_s=1)
     told = []
-    view.proposals.submit(b"a", b"command", deadline=view.time + 5, settled=told.append)
+    view.proposals.submit(b"a", b"command", deadline=view.time + 5, on_settled=told.append)
     view.pass_time(3)
     assert not told
     assert not view.ends
@@ -335,7 +335,7 @@ def test_nothing_is_taken_before_the_cluster_has_formed():
     view.lead("me", 1)
     view.submit(b"a")
     assert view.appended == []
-    view.proposals.submit(b"form", b"x", deadline=200.0, settled=lambda end: None, internal=True)
+    view.proposals.submit(b"form", b"x", deadline=200.0, on_settled=lambda end: None, internal=True)
     assert view.appended == [b"form"]
     view.proposals.open()
     assert view.appended == [b"form", b"a"]
@@ -345,7 +345,7 @@ def test_too_many_are_refused_as_busy(view, monkeypatch):
     monkeypatch.setattr(pending, "WAITING_PROPOSALS_MAX", 2)
     for name in (b"a", b"b", b"c"):
         view.submit(name)
-    assert view.ends[b"c"].reason is Reason.BUSY
+    assert view.ends[b"c"].reason is FailureReason.BUSY
     assert len(view.proposals) == 2
 
 
@@ -353,7 +353,7 @@ def test_too_many_bytes_are_refused_but_one_always_fits(view, monkeypatch):
     monkeypatch.setattr(pending, "WAITING_BYTES_MAX", 10)
     view.submit(b"a", b"x" * 100)
     view.submit(b"b", b"x")
-    assert view.ends[b"b"].reason is Reason.BUSY
+    assert view.ends[b"b"].reason is FailureReason.BUSY
     view.lead("me", 1)
     view.apply([b"a"])
     assert view.proposals.waiting_bytes == 0
@@ -366,7 +366,7 @@ def test_a_stopping_node_refuses_what_was_never_sent_and_waits_for_the_rest(view
     view.submit(b"sent")
     view.lead(None, 1)
     view.submit(b"unsent")
-    stopping = NodeRefusal(Reason.STOPPING, "stopping")
+    stopping = RequestFailure(FailureReason.STOPPING, "stopping")
     view.proposals.close(stopping)
     view.submit(b"late")
     assert view.ends == {b"unsent": stopping, b"late": stopping}
@@ -379,11 +379,11 @@ def test_a_stopped_applier_leaves_doubt_only_where_there_is_some(view):
     view.submit(b"sent")
     view.lead(None, 1)
     view.submit(b"unsent")
-    view.proposals.fail_all(NodeRefusal(Reason.STOPPED_APPLYING, "disk full"))
+    view.proposals.fail_all(RequestFailure(FailureReason.STOPPED_APPLYING, "disk full"))
     view.submit(b"late")
-    assert view.ends[b"sent"].reason is Reason.UNCERTAIN
-    assert view.ends[b"unsent"].reason is Reason.STOPPED_APPLYING
-    assert view.ends[b"late"].reason is Reason.STOPPED_APPLYING
+    assert view.ends[b"sent"].reason is FailureReason.UNCERTAIN
+    assert view.ends[b"unsent"].reason is FailureReason.STOPPED_APPLYING
+    assert view.ends[b"late"].reason is FailureReason.STOPPED_APPLYING
 
 
 def test_a_duplicate_in_the_log_settles_nothing_twice(view):
@@ -404,12 +404,12 @@ def test_placing_one_may_place_and_settle_others(view, monkeypatch):
             return NotAppended.TOO_LARGE
         placed = append(proposal_id, command)
         if view.appended == [b"holder"]:
-            view.proposals.place_unsent()
+            view.proposals.dispatch_unsent()
         return placed
 
     monkeypatch.setattr(view, "append", ending_a_turn)
     view.lead("me", 2)
-    assert view.ends[b"large"].reason is Reason.TOO_LARGE
+    assert view.ends[b"large"].reason is FailureReason.TOO_LARGE
     assert sorted(set(view.appended)) == [b"holder", b"one"]
     view.apply([b"holder", b"one"])
     assert len(view.proposals) == 0

@@ -63,9 +63,9 @@ def start_node(directory, log):
 def test_the_log_decides(entries, decision):
     log = log_of(*entries)
     found = Decision(log, 1)
-    found.read_on(PROMISE, commit_index=1)
+    found.read_next_batch(PROMISE, commit_index=1)
     assert not found.is_made, "only committed entries count"
-    found.read_on(PROMISE, commit_index=2)
+    found.read_next_batch(PROMISE, commit_index=2)
     assert (found.is_made, found.reason) == decision
     assert rejections_in(log, 0).get(1) == found.reason, "as `recover` finds it"
 

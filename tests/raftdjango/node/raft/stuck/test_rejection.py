@@ -71,7 +71,7 @@ def test_writes_that_fail_on_all_nodes_are_errors_for_their_callers(cluster, fai
     calls = [begin_statement(cluster, f"n{key}", INSERT.format(key)) for key in (1, 2)]
     write(cluster, cluster.client("n3"), 3)
     for call in calls:
-        assert "Nothing was written, because no node could apply this" in call.result().message
+        assert "Nothing was written because no node could apply this" in call.result().message
     failing.clear()
     cluster.assert_equal()
     assert cluster.rows("n3") == [(3, "note 3")]

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 
 from raftdjango.applier import Locked, remove_database
 from raftdjango.node.app_socket.server import AppSocketServer
-from raftdjango.node.database.installing import copy_path
+from raftdjango.node.database.installing import received_snapshot_path
 from raftdjango.node.errors import SnapshotNeeded, StartupError
 from raftdjango.node.tasks import Stopped, cancel_on, offload
 
@@ -137,7 +137,7 @@ class LifeCycle(ABC, Generic[Fetched]):
                         raise StartupError(reason) from error
                     logger.warning("%s End that program's transaction.", reason)
         finally:
-            await offload(remove_database, copy_path(self.context))
+            await offload(remove_database, received_snapshot_path(self.context))
 
     # -- The steps -----------------------------------------------------------------------------
 

@@ -19,11 +19,11 @@ from raftdjango.fileio.space import is_full
 from raftdjango.node.app_socket.sessions import AppSession, ClosedSession
 from raftdjango.node.context import Context
 from raftdjango.node.database.healing_history import HealingHistory
-from raftdjango.node.database.installing import unfinished_copies
-from raftdjango.node.database.stored_state import survey
+from raftdjango.node.database.installing import partial_snapshots
+from raftdjango.node.database.stored_state import read_stored_state
 from raftdjango.node.errors import DatabaseCorrupt, LogLost, MustJoin, SnapshotNeeded
 from raftdjango.node.group import Group, RetainedState
-from raftdjango.node.guards.cloned_disks import refuse_copy
+from raftdjango.node.guards.cloned_disks import reject_cloned_disk
 from raftdjango.node.life_cycle import LifeCycle
 from raftdjango.node.link.lanes import ConnectionTurns
 from raftdjango.node.members.plans import (
@@ -101,7 +101,7 @@ class RaftNode(Node["Member"]):
         check_before_writing(self.settings, self.databases)
 
     async def _check_identity(self) -> None:
-        await refuse_copy(self.settings, self.databases, watermarks.boot_id())
+        await reject_cloned_disk(self.settings, self.databases, watermarks.boot_id())
 
     def _make_group(self, name: str, database: Path) -> Member:
         return Member(self, name, database)
@@ -211,7 +211,7 @@ class Member(LifeCycle[FetchedSnapshot]):
     def _await_snapshot(self, snapshot_needed: SnapshotNeeded) -> None:
         """Choose the plan for a database that cannot be opened."""
         context = self.context
-        applied, members = survey(context.database)
+        applied, members = read_stored_state(context.database)
         if len(members or context.settings.nodes) <= 1:
             raise snapshot_needed  # No other member could provide a snapshot.
         context.format_version = applied.format_version
@@ -330,7 +330,7 @@ class Member(LifeCycle[FetchedSnapshot]):
 
 def _initial_join_request(node: RaftNode, context: Context) -> Join | None:
     """Return the join request to send instead of opening a group that has no data, or None."""
-    if node.join is None and unfinished_copies(context):
+    if node.join is None and partial_snapshots(context):
         # A machine that joined automatically may have restarted during its first download. Opening
         # the empty database would discard that download. A node that has data ignores this request.
         return Join(url=context.settings.url, process=node.id, is_empty=True)

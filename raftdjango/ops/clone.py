@@ -38,7 +38,7 @@ from raftdjango.data_dir.identity import Identity, open_identity
 from raftdjango.fileio.durable import sync_directory, write_atomically
 from raftdjango.models import LockPlace
 from raftdjango.node.database.quarantine import is_lost, quarantine_database
-from raftdjango.node.database.stored_state import survey
+from raftdjango.node.database.stored_state import read_stored_state
 from raftdjango.node.link.calls import CompareClusters
 from raftdjango.node.link.remote import Caller
 from raftdjango.ops.adoption.adopt import prepare_file
@@ -73,7 +73,7 @@ def find_copy(alias: str) -> Path | None:
     database = database_path(alias).resolve()
     kept = database.parent.glob(f"{glob.escape(database.name)}.{KEPT}-*-[12]")
     files = [database, *sorted(kept, reverse=True)]
-    return next((each for each in files if survey(each)[0].cluster_id), None)
+    return next((each for each in files if read_stored_state(each)[0].cluster_id), None)
 
 
 def check_has_data(copies: Mapping[str, Path | None]) -> None:
@@ -99,7 +99,7 @@ def check_is_apart(copies: Mapping[str, Path | None], *, is_first: bool) -> list
     listed = {url.rstrip("/") for url in settings.nodes.values()}
     alone = {settings.nodes.get(settings.node_id, "").rstrip("/")}
     for copy in filter(None, copies.values()):
-        state, members = survey(copy)
+        state, members = read_stored_state(copy)
         old_ids.add(state.cluster_id)
         known = {row.url for row in members if row.url}
         old_urls |= known

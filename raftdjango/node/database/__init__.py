@@ -1,7 +1,19 @@
-"""A node's own database, on a member and on a replica: applied to, watched, compared and replaced.
+"""The local database of a member or a replica: applying entries, checking it and replacing it.
 
-* `local.py` is the open database, and `applier_runner.py` applies entries to it.
-* `corruption.py` watches its files, and `comparing.py` compares it with other nodes'.
-* `snapshots.py` gives other nodes a copy of it, and `installing.py` takes theirs.
-* `uploads.py` keeps the files with which `raftctl restore` replaces it.
+local.py               the open database
+applier_runner.py      passes committed entries to the applier
+long_entry.py          detects an entry that takes a long time to apply
+sqlite_lock_holder.py  identifies the process that holds SQLite's write lock
+stale_indexes.py       decides when to rebuild indexes
+stored_state.py        reads the state of a database that is not open
+
+corruption.py          detects corrupt or deleted database files
+comparing.py           compares the database with the databases of other nodes
+integrity_check.py     checks the database file and computes the digests for a comparison
+quarantine.py          moves corrupt files to quarantine
+healing_history.py     logs automatic repairs and limits their rate
+
+snapshots.py           serves snapshots to other nodes
+installing.py          downloads and installs a snapshot from another node
+uploads.py             stores the files that `raftctl restore` uploads
 """

@@ -1,13 +1,14 @@
-"""Passes committed entries to the applier in batches, and reports their verdicts.
+"""Passes committed entries to the applier in batches and reports the apply results.
 
-The event loop applies a few small entries itself, because waking a thread and being woken by it
-costs about as much as applying them. A thread applies larger batches, and any that have to wait
-because another process holds SQLite's write lock. Only one of the two applies at a time, which
-keeps the order of the log and keeps the connection to one thread at a time.
+Small batches are applied directly on the event loop, because switching to a thread and back costs
+about as much as applying them. A dedicated thread applies larger batches, as well as batches that
+must wait for another process to release SQLite's write lock. The event loop and the thread never
+apply entries at the same time. This preserves the order of the log and ensures that only one thread
+uses the connection at a time.
 
-A node never skips an entry on its own. If one fails, applying stops and the node reports the fault.
-It resumes only when the group is reopened: after a restart, once a full disk has free space, or
-when all members have rejected the entry.
+A node never skips an entry on its own. If an entry cannot be applied, the runner stops and the node
+reports the fault. Applying resumes only when the group is reopened, which happens after a restart,
+after space is freed on a full disk, or after all members have rejected the entry.
 """
 
 from __future__ import annotations
@@ -47,34 +48,34 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 THREAD_IN_A_ROW = 2
-"""How many batches of every `APPLY_INLINE_IN_A_ROW` always go to the thread.
+"""Number of consecutive batches, out of every `APPLY_INLINE_IN_A_ROW`, that must use the thread.
 
-The first runs SQLite's checkpoint. The second takes the sync with which SQLite restarts its
-write-ahead log.
+This keeps two slow operations off the event loop. The first batch runs SQLite's checkpoint, and the
+second batch includes the fsync that SQLite performs when it restarts its write-ahead log.
 """
 
 
 @immutable
 class AppliedBatch:
-    """The result of one call of the applier, and the database's state after it."""
+    """The apply results of a batch of entries, and the state of the database afterward."""
 
     applied: list[Applied]
     last_index: int
     last_term: int
     cluster_id: bytes
-    """The cluster id in the database. Empty before the bootstrap."""
+    """The cluster id stored in the database. It is empty until the cluster is bootstrapped."""
     members: tuple[MemberRow, ...]
-    """The table of members if the batch has changed it. Otherwise empty."""
+    """The rows of the members table if the batch changed that table, and otherwise empty."""
     schema_version: int = 0
     """The index of the last entry that contained SQL statements."""
     format_version: int = 1
-    """The cluster's level."""
+    """The cluster's format version."""
     hand_over_to: str = ""
-    """The member to which an entry of the batch wants leadership transferred, if any."""
+    """The target of a leadership transfer requested by an entry in the batch, or "" if none."""
 
 
 class ApplierOwner(Protocol):
-    """Who hears of the applier's results, on the event loop."""
+    """The object that receives the applier's results and faults on the event loop."""
 
     def on_applied(self, batch: AppliedBatch) -> None: ...
 
@@ -94,177 +95,188 @@ class ApplierRunner:
         name: str,
         find_lock_holder: Callable[[], str] = lambda: "another process",
     ) -> None:
-        """`members` is called in the thread that applies.
+        """Create a runner without starting its thread.
 
-        `find_lock_holder` names the process that has SQLite's write lock. It may be slow, so only
-        the applier's thread calls it, which has to wait for that process anyway.
+        `members` reads the members table. It is called in whichever thread applied the batch.
+
+        `find_lock_holder` identifies the process that holds SQLite's write lock. Because it may be
+        slow, it is called only in the applier thread, which must wait for that process anyway.
         """
         self._find_lock_holder = find_lock_holder
         self._applier = applier
         self._loop = loop
-        self._members = members
+        self._read_members = members
         self._owner = owner
-        self._batches = THREAD_IN_A_ROW
+        self._batch_count = THREAD_IN_A_ROW
         self._pace = Pace(APPLY_INLINE_S)
         self._queue: SimpleQueue[Sequence[Entry]] = SimpleQueue()
         self._backlog: deque[Entry] = deque()
-        """The entries that the thread has dequeued and not applied yet. Only the thread uses it."""
-        self._done: deque[AppliedBatch] = deque()
-        """The batches that the thread has applied and the event loop has not reported yet."""
+        """Entries that have been dequeued but not applied. Only the applier thread uses this."""
+        self._finished_batches: deque[AppliedBatch] = deque()
+        """Batches that the thread has applied but the event loop has not reported yet."""
         self._is_delivery_posted = False
         self._queued_index = 0
         """The index of the last entry that was queued for the thread."""
         self._reported_index = 0
         """The index of the last entry whose result the event loop has received from the thread."""
-        self.has_ended = False
-        """Whether the runner has stopped or failed. It then begins no further batch."""
+        self.is_stopped = False
+        """Whether the runner has been stopped or has failed. If so, it starts no new batches."""
         self.winners = ConflictWinners()
-        self._chore: Callable[[], object] | None = None
-        """What the thread has to do before its next batch. Only the thread resets it."""
-        self._put_bytes = 0
-        self._done_bytes = 0
+        self._job: Callable[[], object] | None = None
+        """A function that the thread must run before its next batch. Only the thread clears it."""
+        self._submitted_bytes = 0
+        self._applied_bytes = 0
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self.locked_since = 0.0
         """The monotonic time since which another process has held SQLite's write lock, or 0."""
         self.lock_holder = ""
-        """The process that held the lock when the thread last failed to get it."""
+        """The process that held SQLite's write lock when the thread last failed to acquire it."""
 
     def start(self) -> None:
-        """Start the thread."""
+        """Start the applier thread."""
         self._thread.start()
 
     def put(self, entries: Sequence[Entry]) -> None:
-        """Apply committed entries now, or queue them for the thread. Call this on the loop."""
-        if self.has_ended:
+        """Apply committed entries immediately or queue them for the applier thread.
+
+        This method must be called on the event loop.
+        """
+        if self.is_stopped:
             return
         size = data_bytes(entries)
-        self._put_bytes += size
+        self._submitted_bytes += size
         if self._is_idle:
-            number, self._batches = self._batches % APPLY_INLINE_IN_A_ROW, self._batches + 1
-            if (
-                number >= THREAD_IN_A_ROW
+            position_in_cycle = self._batch_count % APPLY_INLINE_IN_A_ROW
+            self._batch_count += 1
+            may_apply_on_loop = (
+                position_in_cycle >= THREAD_IN_A_ROW
                 and self._pace.is_fast
                 and len(entries) <= APPLY_INLINE_ENTRIES_MAX
                 and size <= APPLY_INLINE_BYTES_MAX
-                and self._apply_on_loop(entries)
-            ):
+            )
+            if may_apply_on_loop and self._apply_on_loop(entries):
                 return
         self._queued_index = entries[-1].index
         self._queue.put(entries)
 
-    def do_if_idle(self, chore: Callable[[], None]) -> None:
-        """Have the thread use the connection, unless it has work. Call this on the loop."""
+    def schedule_job_if_idle(self, job: Callable[[], None]) -> None:
+        """Call `schedule_job` only if the applier thread has no other work."""
         if self._is_idle:
-            self.do_soon(chore)
+            self.schedule_job(job)
 
-    def do_soon(self, chore: Callable[[], object]) -> bool:
-        """Have the thread use the connection before its next batch. Call this on the loop.
+    def schedule_job(self, job: Callable[[], object]) -> bool:
+        """Run `job` in the applier thread before the next batch, so it can use the connection.
 
-        Return False if another chore is pending or the runner has ended. A chore that raises
-        `Locked` is repeated.
+        Return False if another job is pending or the runner has stopped. A job that raises `Locked`
+        is retried. This method must be called on the event loop.
         """
-        if self._chore is not None or self.has_ended:
+        if self._job is not None or self.is_stopped:
             return False
-        self._chore = chore
+        self._job = job
         self._queue.put(())
         return True
 
     @property
     def _is_idle(self) -> bool:
-        return self._reported_index == self._queued_index and self._chore is None
+        return self._reported_index == self._queued_index and self._job is None
 
     @property
     def pending_bytes(self) -> int:
-        """The size of the entries that were put and are not applied yet."""
-        return self._put_bytes - self._done_bytes
+        """The total size of the entries that have been submitted but not yet applied."""
+        return self._submitted_bytes - self._applied_bytes
 
     def stop(self) -> None:
-        """Stop after the current batch. Call this on the event loop.
+        """Stop after the current batch. This method must be called on the event loop.
 
-        The remaining entries stay in the log, and are applied at the next start.
+        The remaining entries stay in the log and are applied after the next start.
         """
-        self.has_ended = True
+        self.is_stopped = True
         self._queue.put(())
 
     def join(self, timeout_s: float | None) -> bool:
-        """Wait for the thread to end after `stop`. Return False if it did not end in time."""
+        """Wait for the thread to exit after `stop`. Return False if the wait times out."""
         if self._thread.ident is not None:
             self._thread.join(timeout_s)
         return not self._thread.is_alive()
 
-    # -- on the loop ---------------------------------------------------------------------------
+    # -- Methods that run on the event loop -----------------------------------------------------
 
     def _apply_on_loop(self, batch: Sequence[Entry]) -> bool:
-        """Try to apply a batch at once. Return False, with nothing applied, if the thread must."""
+        """Try to apply a batch on the event loop.
+
+        Return False if the batch must be passed to the thread. In that case, nothing was applied.
+        """
         started_at = time.monotonic()
         try:
             applied = self._applier.apply_inline(log_entries(batch))
             if applied is None:
                 return False
-            done = self._summarize(batch, applied)
+            applied_batch = self._summarize(batch, applied)
         except BaseException as error:
             self._fail(error)
             return True
         self._pace.record(time.monotonic() - started_at)
-        self._report(done)
+        self._report(applied_batch)
         return True
 
     def _deliver(self) -> None:
-        # Clear the flag first, so that a batch that finishes from now on is posted again.
+        # Clear the flag first, so that any batch that finishes later schedules a new delivery.
         self._is_delivery_posted = False
-        while self._done:
-            done = self._done.popleft()
-            self._reported_index = done.last_index
-            self._report(done)
+        while self._finished_batches:
+            applied_batch = self._finished_batches.popleft()
+            self._reported_index = applied_batch.last_index
+            self._report(applied_batch)
 
-    def _report(self, done: AppliedBatch) -> None:
+    def _report(self, applied_batch: AppliedBatch) -> None:
         try:
-            self._owner.on_applied(done)
+            self._owner.on_applied(applied_batch)
         except Exception as error:
-            # Workers and the core would wait in vain for this batch, so this is a fault.
-            logger.exception("What was applied could not be told.")
-            self._done.clear()
+            # Treat this as a fault. Otherwise, application processes and the Raft core would keep
+            # waiting for the results of this batch.
+            logger.exception("Failed to report the results of the applied entries.")
+            self._finished_batches.clear()
             self._fail(error)
 
     def _fail(self, error: BaseException) -> None:
-        self.has_ended = True
-        # Nothing counts as pending now, so a leader that cannot apply still appends for the others.
-        self._put_bytes = self._done_bytes
+        self.is_stopped = True
+        # Reset `pending_bytes` so that a leader that can no longer apply entries still appends
+        # entries for the other members.
+        self._submitted_bytes = self._applied_bytes
         self._owner.on_applier_fault(error)
 
-    # -- on the thread -------------------------------------------------------------------------
+    # -- Methods that run in the applier thread -------------------------------------------------
 
     def _run(self) -> None:
         try:
-            while not self.has_ended:
+            while not self.is_stopped:
                 batch = self._next_batch()
-                if self._chore is not None and not self._do_chore(self._chore):
+                if self._job is not None and not self._run_job(self._job):
                     return
                 self._apply(batch)
         except BaseException as error:
             post_to_loop(self._loop, self._fail, error)
 
-    def _do_chore(self, chore: Callable[[], object]) -> bool:
-        """Repeat a chore until it gets SQLite's write lock. Return False if the runner ends first."""
+    def _run_job(self, job: Callable[[], object]) -> bool:
+        """Run a job, retrying while the database is locked. Return False if the runner stops."""
         while True:
             try:
-                chore()
+                job()
             except Locked:
-                if self.has_ended:
+                if self.is_stopped:
                     return False
-                self._note_locked()
+                self._record_lock_holder()
             else:
                 self.locked_since = 0.0
-                self._chore = None
+                self._job = None
                 return True
 
-    def _note_locked(self) -> None:
-        since = self.locked_since or time.monotonic()
+    def _record_lock_holder(self) -> None:
+        locked_since = self.locked_since or time.monotonic()
         self.lock_holder = self._find_lock_holder()
-        self.locked_since = since
+        self.locked_since = locked_since
 
     def _next_batch(self) -> list[Entry]:
-        """Return as many pending entries as fit into a batch. Wait if there are none."""
+        """Return as many pending entries as fit in a batch, blocking if none are pending."""
         backlog = self._backlog
         if not backlog:
             backlog.extend(self._queue.get())
@@ -278,7 +290,7 @@ class ApplierRunner:
         return batch
 
     def _fill_backlog(self) -> None:
-        """Move queued entries to the backlog without waiting, until it has enough for a batch."""
+        """Move queued entries to the backlog until it holds a full batch or the queue is empty."""
         with suppress(Empty):
             while len(self._backlog) < APPLY_BATCH_ENTRIES_MAX:
                 self._backlog.extend(self._queue.get_nowait())
@@ -289,65 +301,75 @@ class ApplierRunner:
             try:
                 applied = self._applier.apply_batch(log_entries(batch))
             except EnvironmentFault as fault:
-                count = len(fault.applied)
-                if count:
-                    self._post_batch(batch[:count], fault.applied)
+                applied_count = len(fault.applied)
+                if applied_count:
+                    self._post_batch(batch[:applied_count], fault.applied)
                 if not isinstance(fault, Locked):
                     raise
-                if self.has_ended:
+                if self.is_stopped:
                     return
-                self._note_locked()
-                batch = batch[count:]
+                self._record_lock_holder()
+                batch = batch[applied_count:]
                 continue
-            # Time spent waiting for SQLite's lock counts, because the next batch may wait as long.
+            # Include the time spent waiting for SQLite's write lock, because the next batch may
+            # have to wait just as long.
             self._pace.record(time.monotonic() - started_at)
             self._post_batch(batch, applied)
             return
 
     def _post_batch(self, batch: list[Entry], applied: list[Applied]) -> None:
         self.locked_since = 0.0
-        self._done.append(self._summarize(batch, applied))
+        self._finished_batches.append(self._summarize(batch, applied))
         if not self._is_delivery_posted:
             self._is_delivery_posted = True
             post_to_loop(self._loop, self._deliver)
 
-    # -- on whichever has entries --------------------------------------------------------------
+    # -- Methods that run in either thread ------------------------------------------------------
 
     def _summarize(self, batch: Sequence[Entry], applied: list[Applied]) -> AppliedBatch:
-        self._done_bytes += data_bytes(batch)
-        applier, last = self._applier, batch[-1]
-        for entry, done in zip(batch, applied, strict=True):
-            self.winners.record(entry.index, entry.data, done.result)
+        self._applied_bytes += data_bytes(batch)
+        applier = self._applier
+        last_entry = batch[-1]
+        for entry, applied_entry in zip(batch, applied, strict=True):
+            self.winners.record(entry.index, entry.data, applied_entry.result)
         state = applier.state
         cluster_id = state.cluster_id or b""
-        members = self._members() if applier.members_changed else ()
+        members = self._read_members() if applier.members_changed else ()
         applier.members_changed = False
-        hand_over_to, applier.hand_over_to = applier.hand_over_to, ""
+        hand_over_to = applier.hand_over_to
+        applier.hand_over_to = ""
         return AppliedBatch(
-            applied,
-            last.index,
-            last.term,
-            cluster_id,
-            members,
-            state.schema_version,
-            state.format_version,
-            hand_over_to,
+            applied=applied,
+            last_index=last_entry.index,
+            last_term=last_entry.term,
+            cluster_id=cluster_id,
+            members=members,
+            schema_version=state.schema_version,
+            format_version=state.format_version,
+            hand_over_to=hand_over_to,
         )
 
 
-def apply_log(applier: Applier, log: LogStore, last: int) -> None:
-    """Apply the log's entries up to `last` to a database that no running group uses."""
+def apply_log(applier: Applier, log: LogStore, last_index: int) -> None:
+    """Apply the log up to `last_index` to a database that is not in use by a running group."""
     try:
-        while (index := applier.state.applied_index + 1) <= last:
-            applier.apply_batch(log_entries(log.entries(index, last, APPLY_BATCH_BYTES_MAX)))
+        while applier.state.applied_index < last_index:
+            next_index = applier.state.applied_index + 1
+            entries = log.entries(next_index, last_index, APPLY_BATCH_BYTES_MAX)
+            applier.apply_batch(log_entries(entries))
     finally:
         applier.finish_checkpoint()
 
 
 def log_entries(entries: Iterable[Entry]) -> list[LogEntry]:
-    """Convert entries of the Raft log to the applier's type."""
-    command = EntryKind.COMMAND
+    """Convert Raft log entries to the `LogEntry` objects that the applier accepts."""
+    command_kind = EntryKind.COMMAND
     return [
-        LogEntry(each.index, each.term, each.time_ms, each.data if each.kind is command else None)
-        for each in entries
+        LogEntry(
+            entry.index,
+            entry.term,
+            entry.time_ms,
+            entry.data if entry.kind is command_kind else None,
+        )
+        for entry in entries
     ]

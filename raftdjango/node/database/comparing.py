@@ -1,10 +1,13 @@
-"""Compares this node's database with other nodes', as of one entry of the log.
+"""Compares this node's database with the databases of other nodes at the same log index.
 
-When a node applies a `Compare` entry, it has SQLite check the file for damage, and computes a digest
-of each table: see `integrity_check.py`. Such an entry is proposed on a schedule, at an operator's request,
-and by a node that notices that another program has written to its database, or that an index is stale.
+When a node applies a `Compare` entry, it runs SQLite's integrity check and computes a digest of
+each table (see `integrity_check.py`). `Compare` entries are proposed on a schedule, at an
+operator's request, and by any node whose database is *suspect*. A database becomes suspect when
+another program writes to it or when a stale index is found. It remains suspect until a later
+comparison confirms that its rows are correct.
 
-Whom a node believes is up to its role: see `members/majority.py` and `replica/comparing.py`.
+If the digests differ, the node's role determines which side is considered correct. A member trusts
+the majority (`members/majority.py`), and a replica trusts its source (`replica/comparing.py`).
 """
 
 from __future__ import annotations
@@ -18,13 +21,13 @@ from collections import Counter
 from concurrent.futures import Future
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from raftdjango.data_dir.divergence_marker import DivergenceMarker, read_marker, write_marker
 from raftdjango.node.context import Part
-from raftdjango.node.database.integrity_check import Damaged, Examination
+from raftdjango.node.database.integrity_check import CorruptionFound, IntegrityCheck
 from raftdjango.node.link.calls import Declined, GetDigests
-from raftdjango.node.problems import Blocks, Kind
+from raftdjango.node.problems import Blocks, Kind, with_reason
 from raftdjango.node.tasks import back_off, offload, post_to_loop, run_periodically
 from raftdjango.wire.peer_pb2 import CallEnvelope
 from raftdjango.wire.releases import too_old
@@ -41,201 +44,221 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-KEPT_MAX = 4
-"""The number of comparisons whose digests are kept for other nodes to fetch."""
-AT_ONCE_MAX = 2
-"""The most comparisons that run at once. Each holds a read transaction, which keeps SQLite from
-resetting its write-ahead log.
-"""
+RETAINED_RESULTS_MAX = 4
+"""Maximum number of comparisons whose digests are retained for other nodes to fetch."""
+CONCURRENT_CHECKS_MAX = 2
+"""Maximum number of integrity checks that run concurrently. Each check holds a read transaction,
+which prevents SQLite from resetting its write-ahead log."""
 POLL_S = 0.5
 PEER_TIMEOUT_S = 600.0
 SLOWEST_BYTES_PER_S = 1 << 20
-"""A peer that shows no progress is given `PEER_TIMEOUT_S`, and the time to read its database at this
-rate. SQLite shows none while it checks the pages.
-"""
+"""The slowest rate at which a peer is expected to read its database. SQLite reports no progress
+while it checks pages, so the time needed at this rate is added to `PEER_TIMEOUT_S`."""
 RETRY_S = 10.0, 900.0
-"""The first and the longest pause between the comparisons that a suspect node proposes. It grows,
-since all machines read all their rows each time.
-"""
-FOREIGN_WRITE = (
-    "Group %s: another program has written to %s. Only Django may do that: what it "
-    "changed is not on the other nodes. The database is compared with theirs. (Rarely, a "
-    "large migration on this machine looks the same; the comparison then finds nothing.)"
+"""The initial and maximum delay between the comparisons that a suspect node proposes. The delay
+increases because each comparison makes every node read its entire database."""
+FOREIGN_WRITE_WARNING = (
+    "Group %s: Another program has written to %s. Only Django may write to this file, because "
+    "changes made by other programs are not replicated. The database will be compared with the "
+    "other nodes. In rare cases, a large migration on this machine also triggers this warning, "
+    "and the comparison then finds no differences."
 )
-STALE_INDEX = (
-    "Group %s: an index in %s does not match its table, and is rebuilt. Unless SQLite, Python or "
-    "the time zone data has been upgraded, the disk may have changed a row. The database is "
-    "compared with the other nodes, if there are any."
+STALE_INDEX_WARNING = (
+    "Group %s: An index in %s does not match its table and will be rebuilt. If you have not "
+    "upgraded SQLite, Python or the time zone data, a disk fault may have altered a row. The "
+    "database will be compared with the other nodes, if there are any."
 )
 
 
 class Comparer(Part, ABC):
-    """Runs the comparisons of one group. Only `_begin` runs off the event loop."""
+    """Runs the comparisons of one group.
 
-    def __init__(self, context: Context, database: LocalDatabase, watch: CorruptionMonitor) -> None:
-        self._context, self._tasks = context, context.tasks
-        self._watch = watch
+    The applier calls `_begin_comparison` and `_suspect_from_applier`, possibly in its own thread.
+    All other methods run on the event loop.
+    """
+
+    def __init__(
+        self, context: Context, database: LocalDatabase, corruption_monitor: CorruptionMonitor
+    ) -> None:
+        self._context = context
+        self._tasks = context.tasks
+        self._corruption_monitor = corruption_monitor
         self._loop = asyncio.get_running_loop()
         self._digests: dict[int, Digests] = {}
-        """This node's digests by the index of the `Compare` entry."""
-        self._examinations: dict[int, Examination] = {}
-        """The work on those that are yet to come."""
+        """This node's digests, keyed by the index of the `Compare` entry."""
+        self._checks: dict[int, IntegrityCheck] = {}
+        """The integrity checks in progress, keyed by the index of the `Compare` entry."""
         self._failures: dict[int, str] = {}
-        """The errors of the latest comparisons that failed, by index."""
-        self._judging_damage = asyncio.Lock()
-        self._sound_index = 0
+        """The error messages of the most recent failed comparisons, keyed by log index."""
+        self._corruption_lock = asyncio.Lock()
+        self._last_intact_index = 0
         """The index of the latest comparison whose check found no corruption on this node."""
-        self._running = 0
-        self._propose_at, self._pauses = 0.0, back_off(*RETRY_S)
-        self._take_marker(read_marker(context.directory))
+        self._running_count = 0
+        self._next_proposal_at = 0.0
+        self._retry_delays = back_off(*RETRY_S)
+        self._set_marker(read_marker(context.directory))
         self.foreign_write_after = 0
-        """The applied index at another program's last write, or at the last stale index. Only a
-        later comparison can clear the suspicion.
-        """
-        self.equal_at = 0
-        """The index of the last comparison that found this database equal to the others."""
+        """The applied index at which the node last detected a stale index or a write by another
+        program. Only a comparison at a higher index can clear the suspicion."""
+        self.verified_index = 0
+        """The index of the last comparison in which this database matched the other nodes."""
         self.on_comparison: Callable[[int, Future[bool]], None] = lambda index, is_equal: None
-        """Called as a comparison begins, while the database is as of its entry."""
-        self._applier = applier = database.applier
-        watch.compare = self.propose
-        watch.on_stale_indexes = lambda names: self._on_stale(names, applier.state.applied_index)
-        applier.on_compare = self._begin
-        applier.on_foreign_write = partial(self._suspect_from_applier, FOREIGN_WRITE)
-        applier.on_stale_index = partial(self._suspect_from_applier, STALE_INDEX)
+        """Called when a comparison begins, before the applier moves past the `Compare` entry."""
+        applier = database.applier
+        self._applier = applier
+        corruption_monitor.compare = self.propose
+        corruption_monitor.on_stale_indexes = lambda names: self._on_stale_indexes(
+            names, applier.state.applied_index
+        )
+        applier.on_compare = self._begin_comparison
+        applier.on_foreign_write = partial(self._suspect_from_applier, FOREIGN_WRITE_WARNING)
+        applier.on_stale_index = partial(self._suspect_from_applier, STALE_INDEX_WARNING)
 
     @abstractmethod
     def propose(self) -> bool:
-        """Propose a `Compare` entry. Return False if that is not possible now."""
+        """Propose a `Compare` entry. Return False if it cannot be proposed at the moment."""
 
     @abstractmethod
-    async def _judge(self, index: int, mine: Digests) -> list[str] | None:
-        """Return the tables in which this database is wrong, or None if that cannot be told."""
+    async def _find_diverged_tables(self, index: int, own_digests: Digests) -> list[str] | None:
+        """Return the tables that have diverged on this node, or None if that is undetermined."""
 
     @abstractmethod
-    def _on_different(self, tables: str) -> None:
-        """Take the database out of service."""
+    def _on_diverged(self, tables: str) -> None:
+        """Take the database out of service because the given tables have diverged."""
 
-    async def _is_shared(self, index: int, damage: Damaged) -> bool:
-        """Return whether so many nodes have the same damage that this one must stay in service."""
+    async def _is_shared(self, index: int, corruption: CorruptionFound) -> bool:
+        """Return whether enough nodes share the corruption that this node must stay in service."""
         return False
 
     def handlers(self) -> Handlers:
-        return {GetDigests: self.give_digests}
+        return {GetDigests: self.serve_digests}
 
     async def run(self) -> None:
         await run_periodically(1.0, self._propose_if_suspect)
 
     def status(self) -> Status:
-        return {"suspect": self._marker.is_suspect, "compared_index": self.equal_at or None}
+        return {"suspect": self._marker.is_suspect, "compared_index": self.verified_index or None}
 
-    async def give_digests(self, call: GetDigests, caller: object) -> CallEnvelope:
-        """Answer with the digests as of an entry. While they are yet to come, tell the progress."""
-        index, context = call.compared, self._context
+    async def serve_digests(self, call: GetDigests, caller: object) -> CallEnvelope:
+        """Return the digests at the requested index, or the progress if they are not ready yet."""
+        index = call.compared
+        context = self._context
         if index in self._failures:
-            raise Declined(f"its comparison failed: {self._failures[index]}")
+            # Quote the error verbatim, because peers search it for the text of `CorruptionFound`.
+            raise Declined(with_reason("The node's comparison failed.", self._failures[index]))
         if index in self._digests:
             return encode_digests(self._digests[index])
-        if examination := self._examinations.get(index):
-            done, total = examination.progress
+        if check := self._checks.get(index):
+            done, total = check.progress
             return CallEnvelope(offset=done, size=total)
         if reason := context.problems.blocking(Blocks.APPLYING) or context.problems[Kind.DAMAGED]:
             raise Declined(reason)
         if index < context.applied_index:
-            raise Declined(f"it has made no comparison at entry {index}")
+            raise Declined(f"The node has no comparison result for entry {index}.")
         return CallEnvelope()
 
-    async def give_confirmed_digests(self, call: GetDigests, caller: object) -> CallEnvelope:
-        """Do the same for a replica, which believes them. So others must have confirmed them."""
-        answer = await self.give_digests(call, caller)
-        if self.equal_at >= call.compared:
-            return answer
-        return CallEnvelope(offset=answer.offset, size=answer.size)
+    async def serve_confirmed_digests(self, call: GetDigests, caller: object) -> CallEnvelope:
+        """Serve digests to a replica, but only after this node's comparison has confirmed them.
 
-    # -- one comparison ------------------------------------------------------------------------
+        A replica trusts its source, so unconfirmed digests could make a correct replica resync.
+        """
+        response = await self.serve_digests(call, caller)
+        if self.verified_index >= call.compared:
+            return response
+        return CallEnvelope(offset=response.offset, size=response.size)
 
-    def _begin(self, index: int) -> None:
-        """Begin a read transaction as of entry `index`. The applier waits until this returns."""
-        if len(self._examinations) < AT_ONCE_MAX and not self._tasks.is_closed:
-            self._examinations[index] = Examination(self._context.database)
+    # -- Running a comparison -------------------------------------------------------------------
+
+    def _begin_comparison(self, index: int) -> None:
+        """Open a read transaction at entry `index`. The applier is blocked until this returns."""
+        if len(self._checks) < CONCURRENT_CHECKS_MAX and not self._tasks.is_closed:
+            self._checks[index] = IntegrityCheck(self._context.database)
             is_equal: Future[bool] = Future()
             self.on_comparison(index, is_equal)
-            post_to_loop(self._loop, self._start, index, is_equal)
+            post_to_loop(self._loop, self._start_comparison_task, index, is_equal)
 
-    def _start(self, index: int, is_equal: Future[bool]) -> None:
-        examination = self._examinations[index]
+    def _start_comparison_task(self, index: int, is_equal: Future[bool]) -> None:
+        check = self._checks[index]
         task = self._tasks.start(self._compare(index, is_equal))
-        task.add_done_callback(lambda task: examination.stop())
+        task.add_done_callback(lambda task: check.stop())
 
     async def _compare(self, index: int, is_equal: Future[bool]) -> None:
-        for old in sorted(self._digests)[: 1 - KEPT_MAX]:
-            del self._digests[old]
-        self._running += 1
+        _evict_oldest(self._digests)
+        self._running_count += 1
         try:
-            mine = self._digests[index] = await self._examine(index)
-            different = await self._judge(index, mine)
+            own_digests = await self._run_check(index)
+            self._digests[index] = own_digests
+            diverged_tables = await self._find_diverged_tables(index, own_digests)
         except Exception as error:
             self._digests.pop(index, None)
-            for old in sorted(self._failures)[: 1 - KEPT_MAX]:
-                del self._failures[old]
+            _evict_oldest(self._failures)
             self._failures[index] = str(error)
-            logger.warning("A comparison of %s failed: %s", self._context.database, error)
-            if isinstance(error, Damaged):
-                await self._on_damaged(index, error)
+            logger.warning("The comparison of %s failed: %s", self._context.database, error)
+            if isinstance(error, CorruptionFound):
+                await self._handle_corruption(index, error)
         else:
-            if different is not None and not self._context.must_reopen.is_set():
-                self._on_compared(index, different)
+            if diverged_tables is not None and not self._context.must_reopen.is_set():
+                self._on_compared(index, diverged_tables)
         finally:
-            self._running -= 1
-            is_equal.set_result(self.equal_at == index)
+            self._running_count -= 1
+            is_equal.set_result(self.verified_index == index)
 
-    async def _examine(self, index: int) -> Digests:
-        examination = self._examinations[index]
+    async def _run_check(self, index: int) -> Digests:
+        check = self._checks[index]
         try:
-            digests = await offload(examination.run)
+            digests = await offload(check.run)
         finally:
-            del self._examinations[index]
-        if examination.stale_indexes:
-            self._on_stale(examination.stale_indexes, index - 1)  # This comparison can clear it.
-        self._sound_index = max(self._sound_index, index)
-        self._watch.on_check_passed()
+            del self._checks[index]
+        if check.stale_indexes:
+            # Pass the previous index so that the current comparison can clear the suspicion.
+            self._on_stale_indexes(check.stale_indexes, index - 1)
+        self._last_intact_index = max(self._last_intact_index, index)
+        self._corruption_monitor.on_check_passed()
         return digests
 
-    async def _on_damaged(self, index: int, damage: Damaged) -> None:
-        """Have the database replaced, unless the other nodes have found the same damage."""
-        # The first comparison that finds it decides. The others may skip the next one, or may have
-        # repaired their databases by then.
-        async with self._judging_damage:
-            watch = self._watch
-            is_known = damage.finding == watch.shared_finding
-            if not (is_known or await self._is_shared(index, damage)):
-                watch.on_damage(damage.finding)
-            elif index > self._sound_index:
-                # A later check may have passed while this node waited for the others' findings.
-                watch.on_shared_damage(damage.finding)
+    async def _handle_corruption(self, index: int, corruption: CorruptionFound) -> None:
+        """Request a new database, unless the other nodes have found the same corruption."""
+        # Once corruption is known to be shared, do not query the other nodes again. They may skip
+        # a later comparison, or may have repaired their databases by then.
+        async with self._corruption_lock:
+            monitor = self._corruption_monitor
+            is_known_to_be_shared = corruption.finding == monitor.shared_finding
+            if not (is_known_to_be_shared or await self._is_shared(index, corruption)):
+                monitor.on_corruption(corruption.finding)
+            elif index > self._last_intact_index:
+                # The finding is obsolete if a later check passed while this node was querying the
+                # other nodes.
+                monitor.on_shared_corruption(corruption.finding)
 
-    def _patience(self) -> Patience:
-        return Patience(self._context.database.stat().st_size)
+    def _new_deadline(self) -> DigestDeadline:
+        return DigestDeadline(self._context.database.stat().st_size)
 
-    def _on_compared(self, index: int, different: list[str]) -> None:
-        if different:
-            self._on_different(", ".join(different))
+    def _on_compared(self, index: int, diverged_tables: list[str]) -> None:
+        if diverged_tables:
+            self._on_diverged(", ".join(diverged_tables))
             return
-        self._propose_at, self._pauses = self._context.now() + RETRY_S[0], back_off(*RETRY_S)
+        self._next_proposal_at = self._context.now() + RETRY_S[0]
+        self._retry_delays = back_off(*RETRY_S)
         if index > self.foreign_write_after:
             self._on_equal(index)
 
     def _on_equal(self, index: int) -> None:
-        name, self.equal_at = self._context.name, index
-        logger.info("Group %s: at entry %d the database is as the others'", name, index)
+        self.verified_index = index
+        logger.info(
+            "Group %s: The database matches the other nodes at entry %d.", self._context.name, index
+        )
         self._save_marker(DivergenceMarker(copied_at=self._marker.copied_at))
 
-    # -- a suspect database --------------------------------------------------------------------
+    # -- Handling a suspect database ------------------------------------------------------------
 
-    def _on_stale(self, names: set[str], applied_index: int) -> None:
-        """Have these indexes rebuilt, and suspect the rows: see `stale_indexes.py`."""
-        # An index that cannot be rebuilt is found by every check, and has its own warning.
+    def _on_stale_indexes(self, names: set[str], applied_index: int) -> None:
+        """Schedule a rebuild of the indexes and mark the database as suspect.
+
+        `stale_indexes.py` explains why a stale index casts doubt on the rows.
+        """
+        # An index that cannot be rebuilt shows up in every check and has a separate warning.
         if names - self._applier.unbuilt_indexes.keys():
-            self._suspect(applied_index, STALE_INDEX)
+            self._suspect(applied_index, STALE_INDEX_WARNING)
         self._context.stale_indexes |= names
 
     def _suspect_from_applier(self, warning: str) -> None:
@@ -249,81 +272,106 @@ class Comparer(Part, ABC):
         logger.warning(warning, context.name, context.database)
         if not context.is_alone:
             self._save_marker(replace(self._marker, is_suspect=True))
-            self._propose_at = 0.0
+            self._next_proposal_at = 0.0
             self._propose_if_suspect()
 
     def _propose_if_suspect(self) -> None:
         now = self._context.now()
-        is_due = self._marker.is_suspect and not self._running and now >= self._propose_at
-        if is_due and self.propose():
-            self._propose_at = now + next(self._pauses)
+        if not self._marker.is_suspect or self._running_count or now < self._next_proposal_at:
+            return
+        if self.propose():
+            self._next_proposal_at = now + next(self._retry_delays)
 
     def _save_marker(self, marker: DivergenceMarker) -> None:
-        if marker != self._marker:
-            self._take_marker(marker)
-            try:
-                write_marker(self._context.directory, marker)  # This is rare, so the loop may wait.
-            except OSError as error:
-                logger.warning("The result of a comparison will not outlast a restart: %s", error)
-
-    def _take_marker(self, marker: DivergenceMarker) -> None:
-        self._marker, reason = marker, ""
-        if marker.has_lost_commits:
-            reason = "its database has lost commits, and is being compared"
-        elif marker.is_suspect:
-            reason = (
-                "another program or the disk may have changed its database, which is being compared"
+        if marker == self._marker:
+            return
+        self._set_marker(marker)
+        try:
+            # The marker rarely changes, so blocking the event loop is acceptable.
+            write_marker(self._context.directory, marker)
+        except OSError as error:
+            logger.warning(
+                "The comparison result could not be saved and will be lost on restart: %s", error
             )
-        self._context.problems[Kind.SUSPECT] = reason
+
+    def _set_marker(self, marker: DivergenceMarker) -> None:
+        self._marker = marker
+        if marker.has_lost_commits:
+            detail = "The database has lost commits and is being compared with the other nodes."
+        elif marker.is_suspect:
+            detail = (
+                "The database is being compared with the other nodes because another program or "
+                "a disk fault may have modified it."
+            )
+        else:
+            detail = ""
+        self._context.problems[Kind.SUSPECT] = detail
 
 
-# -- asking other nodes ----------------------------------------------------------------------------
+def _evict_oldest(results: dict[int, Any]) -> None:
+    """Delete the results with the lowest log indexes to make room for one new result."""
+    for index in sorted(results)[: 1 - RETAINED_RESULTS_MAX]:
+        del results[index]
+
+
+# -- Exchanging digests with other nodes --------------------------------------------------------
 
 
 def encode_digests(digests: Digests) -> CallEnvelope:
-    """Return the answer to `GetDigests`."""
+    """Encode the digests as a response to `GetDigests`."""
     return CallEnvelope(meta=json.dumps(digests).encode())
 
 
-class Patience:
-    """The wait for one node's digests of a database of this size."""
+class DigestDeadline:
+    """The deadline for receiving a node's digests. It is extended whenever the node progresses."""
 
     def __init__(self, database_bytes: int) -> None:
-        self.limit_s = PEER_TIMEOUT_S + database_bytes / SLOWEST_BYTES_PER_S
-        self._done, self._moved_at = 0, time.monotonic()
+        self.timeout_s = PEER_TIMEOUT_S + database_bytes / SLOWEST_BYTES_PER_S
+        self._last_progress = 0
+        self._last_progress_at = time.monotonic()
 
-    def take(self, answer: CallEnvelope) -> Digests | None:
-        """Return the digests in an answer, or None to ask again. Raise `OSError` to give up."""
-        if answer.meta:
-            digests: Digests = json.loads(answer.meta)
+    def read_response(self, response: CallEnvelope) -> Digests | None:
+        """Return the digests in a response, or None if the caller should poll again.
+
+        Raise `OSError` if the deadline has passed or the node runs an unsupported release.
+        """
+        if response.meta:
+            digests: Digests = json.loads(response.meta)
             return digests
-        if answer.data:
+        if response.data:
             raise OSError(too_old("That node"))
-        if answer.offset != self._done:
-            self._done, self._moved_at = answer.offset, time.monotonic()
-        if time.monotonic() - self._moved_at > self.limit_s:
-            raise OSError("it takes too long")
+        if response.offset != self._last_progress:
+            self._last_progress = response.offset
+            self._last_progress_at = time.monotonic()
+        if time.monotonic() - self._last_progress_at > self.timeout_s:
+            raise OSError("Timed out waiting for the node to compute its digests.")
         return None
 
 
-async def digests_at(node: Callee, index: int, patience: Patience) -> Digests:
-    """Ask a node until it has its digests as of entry `index`, or raise `OSError`."""
-    while (digests := patience.take(await node.call(GetDigests(index)))) is None:
+async def fetch_digests(node: Callee, index: int, deadline: DigestDeadline) -> Digests:
+    """Poll a node until it returns its digests for entry `index`. Raise `OSError` on failure."""
+    while True:
+        response = await node.call(GetDigests(index))
+        digests = deadline.read_response(response)
+        if digests is not None:
+            return digests
         await asyncio.sleep(POLL_S)
-    return digests
 
 
-def diverging_tables(mine: Digests, theirs: Sequence[Digests], *, suspect: bool) -> list[str]:
-    """Return the tables whose digest on this node differs from the most common one.
+def diverging_tables(
+    own_digests: Digests, peer_digests: Sequence[Digests], *, suspect: bool
+) -> list[str]:
+    """Return the tables whose digest on this node differs from the most common digest.
 
-    If no digest has a majority, as when only one other node has answered, a `suspect` node is taken
-    to be the wrong one.
+    If no digest has a majority, for example because only one other node responded, this node is
+    assumed to be wrong if it is `suspect`.
     """
-    odd = []
-    for name in sorted({*mine, *(name for each in theirs for name in each)}):
-        votes = Counter([mine.get(name), *(each.get(name) for each in theirs)])
-        own = votes[mine.get(name)]
-        most = max(votes.values())
-        if own < most or (len(votes) > 1 and own * 2 <= votes.total() and suspect):
-            odd.append(name)
-    return odd
+    diverged_tables = []
+    for table in sorted(set(own_digests).union(*peer_digests)):
+        votes = Counter(digests.get(table) for digests in (own_digests, *peer_digests))
+        own_votes = votes[own_digests.get(table)]
+        is_outvoted = own_votes < max(votes.values())
+        is_disputed = len(votes) > 1 and own_votes * 2 <= votes.total()
+        if is_outvoted or (is_disputed and suspect):
+            diverged_tables.append(table)
+    return diverged_tables

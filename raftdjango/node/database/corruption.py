@@ -1,10 +1,11 @@
-"""Notices that the files of an open database are damaged or lost, and has them replaced.
+"""Detects that the files of an open database are corrupt or missing, and requests a replacement.
 
-An error that looks like damage, be it the applier's or a worker's, is only a suspicion: equal nodes
-may all have it, and none could give the others a copy. So SQLite first checks the whole file.
+An error that suggests corruption, whether in the applier or in an application process, is treated
+only as a suspicion. All nodes could hit the same error, and if they all left service, no node could
+provide a snapshot. The node therefore runs SQLite's integrity check on the whole file first.
 
-Even a finding of that check may be shared, for example if a new version of SQLite is stricter. A
-comparison shows whether it is: see `Comparer._on_damaged`. The node then stays in service.
+Even the integrity check can fail on all nodes, for example if a new version of SQLite is stricter.
+A comparison detects this case (see `Comparer._handle_corruption`), and the node stays in service.
 """
 
 from __future__ import annotations
@@ -45,107 +46,119 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 CHECK_AGAIN_S = 10.0
-"""The least pause after a check that found nothing. It is also ten times as long as that check."""
-BEING_CHECKED = "its database may be damaged, and is being checked"
+"""Minimum delay between two integrity checks. After a slow check, the delay is ten times the
+duration of that check."""
+BEING_CHECKED = "The database may be corrupt and is being checked."
 
 
 class CorruptionMonitor(Part):
-    """Watches the files of one database. A member does more: see `members/healing.py`."""
+    """Monitors the files of one database. Members use the subclass in `members/healing.py`."""
 
     def __init__(self, context: Context) -> None:
-        self._context, self._tasks = context, context.tasks
+        self._context = context
+        self._tasks = context.tasks
         self._path = context.database.resolve()
         self._files = file_identities(self._path)
-        self._check_at = 0.0
+        self._next_check_at = 0.0
+        """The earliest time for the next integrity check, or infinity while a check is running."""
         self.compare: Callable[[], bool] = lambda: False
-        """Proposes a comparison of the nodes' databases, and returns whether that was possible."""
+        """A callback that proposes a comparison and returns whether it was able to do so."""
         self.on_stale_indexes: Callable[[set[str]], None] = lambda names: None
-        """Called with the computed indexes that a check has found not to match their tables."""
+        """Called with the names of the computed indexes that an integrity check found stale."""
         self.shared_finding = ""
-        """What the last comparison has found in the databases of a majority, including this one."""
+        """The corruption that the last comparison found on a majority that includes this node."""
         is_reported = is_corruption_reported(context.directory)
         context.problems[Kind.MAY_BE_DAMAGED] = BEING_CHECKED if is_reported else ""
         if is_reported:
             self._begin_check()
 
     async def run(self) -> None:
-        await run_periodically(1.0, self._look)
+        await run_periodically(1.0, self._tick)
 
-    def on_damage(self, finding: str) -> None:
-        """Have the database replaced, because a check has found this damage in it."""
-        self._on_found(f"its database is damaged ({finding})")
+    def on_corruption(self, finding: str) -> None:
+        """Request a replacement for the database because an integrity check found corruption."""
+        # Do not reword this text. Members of all supported releases search for it in each other's
+        # error responses to find out whether they share the corruption (`members/majority.py`).
+        self._mark_corrupt(f"its database is damaged ({finding})")
 
-    def on_shared_damage(self, finding: str) -> None:
-        """Keep the database in service, because a majority of the members has this finding too."""
+    def on_shared_corruption(self, finding: str) -> None:
+        """Keep the database in service because a majority of members has the same corruption."""
         context = self._context
         self.shared_finding = finding
-        if index := index_named_in(finding):
-            # Several disks do not fail alike, so the rows are sound and the index is wrong.
-            context.stale_indexes.add(index)
+        if index_name := index_named_in(finding):
+            # Separate disks do not fail in the same way, so the rows must be intact and only the
+            # index needs to be rebuilt.
+            context.stale_indexes.add(index_name)
             return
-        warning = f"SQLite finds the same corruption on most members ({finding})"
-        context.problems[Kind.SHARED_DAMAGE] = warning
-        logger.error("Group %s: %s. The node stays in service.", context.name, warning)
+        detail = f"SQLite reports the same corruption on most members ({finding})."
+        context.problems[Kind.SHARED_DAMAGE] = detail
+        logger.error("Group %s: %s The node stays in service.", context.name, detail)
 
     def on_check_passed(self) -> None:
-        """End the warning about shared corruption, because a comparison has found none."""
+        """Clear the warning about shared corruption after a comparison finds the file intact."""
         self.shared_finding = ""
         self._context.problems[Kind.SHARED_DAMAGE] = ""
 
-    def notice_loss(self) -> bool:
-        """Have the database replaced if one of SQLite's files is gone, and return whether it is."""
-        if is_gone := is_lost(self._path) or file_identities(self._path) != self._files:
-            self._on_found("its database file was deleted or replaced")
-        return is_gone
+    def detect_lost_files(self) -> bool:
+        """Request a snapshot and return True if a database file was deleted or replaced."""
+        has_lost_files = is_lost(self._path) or file_identities(self._path) != self._files
+        if has_lost_files:
+            self._mark_corrupt("The database file was deleted or replaced.")
+        return has_lost_files
 
-    def _on_found(self, reason: str) -> None:
+    def _mark_corrupt(self, reason: str) -> None:
         context = self._context
         if not context.corruption and not self._tasks.is_closed:
             context.corruption = reason
-            report_corruption(context.directory)  # After a restart the file is checked again.
+            # The report ensures that the file is checked again if the node restarts.
+            report_corruption(context.directory)
             self._heal(reason)
 
     def _heal(self, reason: str) -> None:
         self._context.reopen(SnapshotNeeded(reason))
 
     def _on_finding(self, finding: str) -> None:
-        self.on_damage(finding)
+        self.on_corruption(finding)
 
-    def _on_sound(self) -> None:
+    def _on_no_corruption(self) -> None:
         self._context.problems[Kind.MAY_BE_DAMAGED] = ""
 
-    def _look(self) -> None:
+    def _tick(self) -> None:
         context = self._context
-        if context.corruption or self.notice_loss() or context.now() < self._check_at:
+        if context.corruption or self.detect_lost_files() or context.now() < self._next_check_at:
             return
         if is_corruption_reported(context.directory):
             self._begin_check()
 
     def _begin_check(self) -> None:
-        if self._check_at < math.inf:
-            self._check_at = math.inf
+        if self._next_check_at < math.inf:
+            self._next_check_at = math.inf
             self._tasks.start(self._check())
 
     async def _check(self) -> None:
-        context, began = self._context, self._context.now()
-        stale: set[str] = set()
+        context = self._context
+        started_at = context.now()
+        stale_indexes: set[str] = set()
         try:
-            finding = await offload(partial(check_file, self._path, on_stale=stale.add))
+            finding = await offload(partial(check_file, self._path, on_stale=stale_indexes.add))
         except (sqlite3.Error, ValueError, MemoryError) as error:
-            logger.warning("%s could not be checked for damage: %s", self._path, error)
+            logger.warning("Could not check %s for corruption: %s", self._path, error)
             finding = ""
-        self._check_at = context.now() + max(CHECK_AGAIN_S, 10 * (context.now() - began))
-        if context.corruption or self.notice_loss():
+        self._next_check_at = context.now() + max(CHECK_AGAIN_S, 10 * (context.now() - started_at))
+        if context.corruption or self.detect_lost_files():
             return
         if finding and finding != self.shared_finding:
             self._on_finding(finding)
             return
-        if stale:
-            self.on_stale_indexes(stale)
+        if stale_indexes:
+            self.on_stale_indexes(stale_indexes)
         elif not finding:
-            logger.info("Damage to %s was reported, but SQLite finds none.", self._path)
+            logger.info(
+                "Corruption was reported in %s, but SQLite's integrity check found none.",
+                self._path,
+            )
         remove_corruption_report(context.directory)
-        self._on_sound()
+        self._on_no_corruption()
 
 
 def check_file(
@@ -154,9 +167,10 @@ def check_file(
     *,
     on_stale: Callable[[str], object] = lambda index: None,
 ) -> str:
-    """Return the first damage in a database file, or "" if it is sound.
+    """Return a description of the first corruption in a database file, or "" if it is intact.
 
-    Without `progress` the check leaves the GIL to other threads, and no signal ends it.
+    Without a `progress` callback, the check releases the GIL for its whole duration and cannot be
+    interrupted by a signal.
     """
     try:
         with (
@@ -171,13 +185,13 @@ def check_file(
 
 
 def file_identities(database: Path) -> dict[Path, int | None]:
-    """Return the inode that has the name of the database now, and those of `-wal` and `-shm`."""
-    paths = (database.with_name(database.name + end) for end in ("", "-wal", "-shm"))
+    """Return the current inode numbers of the database file and its `-wal` and `-shm` files."""
+    paths = (database.with_name(database.name + suffix) for suffix in ("", "-wal", "-shm"))
     return {path: inode(path) for path in paths}
 
 
 def inode(path: Path) -> int | None:
-    """Return which file has this name now, or None if none has."""
+    """Return the inode number of a file, or None if the file does not exist."""
     try:
         return path.stat().st_ino
     except FileNotFoundError:

@@ -1,4 +1,4 @@
-"""Tells the operator what a raftnode heals, and slows it down if the damage keeps coming back."""
+"""Logs each time a node heals itself, and limits the rate of healing if corruption recurs."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import logging
 import time
 from typing import TYPE_CHECKING
 
-from raftdjango.node.problems import sentence, with_reason
+from raftdjango.node.problems import with_reason
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -15,39 +15,46 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 HOUR_S = 3600.0
-AT_ONCE_MAX = 3
-"""How many copies a group takes within an hour without a pause."""
-PAUSE_S = 2.0
-"""Each further copy waits this much longer than the last. That allows 63 in the first hour."""
+UNDELAYED_ATTEMPTS_MAX = 3
+"""Maximum number of healing attempts per hour that a group may make without a delay."""
+DELAY_STEP_S = 2.0
+"""The delay increases by this amount with each additional healing attempt, which limits a group to
+63 attempts in the first hour."""
 
 
 class HealingHistory:
-    """The healings of one group since the raftnode started. Used only on the event loop."""
+    """The healing attempts of one group since the raftnode started. Use only on the event loop."""
 
     def __init__(self, group: str, machine: str) -> None:
         self._group = group
         self._machine = machine
-        self._begun_at: list[float] = []
+        self._attempt_times: list[float] = []
 
     async def pause(self) -> None:
-        """Wait until the next copy is allowed."""
+        """Record a healing attempt, and delay it if there were too many in the last hour."""
         now = time.monotonic()
-        self._begun_at = [*(at for at in self._begun_at if now - at < HOUR_S), now]
-        if (pause_s := PAUSE_S * (len(self._begun_at) - AT_ONCE_MAX)) > 0:
+        self._attempt_times = [
+            started_at for started_at in self._attempt_times if now - started_at < HOUR_S
+        ]
+        self._attempt_times.append(now)
+        delay_s = DELAY_STEP_S * (len(self._attempt_times) - UNDELAYED_ATTEMPTS_MAX)
+        if delay_s > 0:
             logger.warning(
-                "Group %s, node %s: this is copy %d within an hour, so it waits %.0f s. Check the "
-                "disk and the memory of this machine.",
+                "Group %s: Node %s has needed %d snapshots within an hour to heal itself, so it "
+                "will wait %.0f s before the next download. Check this machine's disk and memory.",
                 self._group,
                 self._machine,
-                len(self._begun_at),
-                pause_s,
+                len(self._attempt_times),
+                delay_s,
             )
-            await asyncio.sleep(pause_s)
+            await asyncio.sleep(delay_s)
 
-    def on_healed(self, reason: str, *kept: Path | None) -> str:
-        """Log and return the line that a copy has replaced damaged files, and where those are."""
-        line = with_reason("healed with a copy.", reason)
-        if paths := [str(path) for path in kept if path is not None]:
-            line += f" The damaged files are kept as {' and '.join(paths)}"
-        logger.warning("Group %s, node %s: %s", self._group, self._machine, sentence(line))
-        return line
+    def on_healed(self, reason: str, *quarantined_paths: Path | None) -> str:
+        """Log that a snapshot has replaced corrupt files, and return the `healed` status value."""
+        # Readers of the status, including release 0.4, display this value after "<node> has".
+        summary = with_reason("healed itself from a snapshot.", reason)
+        paths = [str(path) for path in quarantined_paths if path is not None]
+        if paths:
+            summary += f" The corrupt files were moved to {' and '.join(paths)}."
+        logger.warning("Group %s: Node %s has %s", self._group, self._machine, summary)
+        return summary

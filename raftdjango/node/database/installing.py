@@ -1,10 +1,12 @@
-"""Downloads another node's copy of the database, and puts it in the place of this node's.
+"""Downloads a snapshot from another node and installs it as this node's database.
 
-An unfinished copy has its digest in its name, so that the transfer goes on after a restart too,
-unless the database can be opened. That deletes it, since such a node asks for a newer copy.
+The file name of a partial download contains the snapshot's digest, so the download can be resumed
+even after a restart. If the node is able to open its database, it deletes the partial download
+instead, because it would then request a newer snapshot anyway.
 
-A damaged file is moved away first. If the file has no data then, and no process has it open, the
-copy takes its name. Otherwise the copy goes into it in one transaction.
+Before a snapshot is installed, a corrupt database is moved to quarantine. If the database file then
+has no data and no process has it open, the snapshot is renamed over it. Otherwise, the contents of
+the snapshot are copied into the existing file in a single transaction.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ from raftdjango.fileio.space import bytes_needed_to_replace, describe_shortage
 from raftdjango.fileio.transfer import CHUNKS_IN_FLIGHT_MAX, IncomingFile
 from raftdjango.node.database.corruption import file_identities
 from raftdjango.node.database.quarantine import is_lost, quarantine_database
-from raftdjango.node.database.stale_indexes import forget_software
+from raftdjango.node.database.stale_indexes import clear_recorded_versions
 from raftdjango.node.link.calls import GetChunk, GetSnapshot
 from raftdjango.node.link.client import CallFailed
 from raftdjango.node.tasks import back_off, offload
@@ -44,38 +46,41 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-ASK_AGAIN_S = 0.05, 0.2
-"""The first and the longest pause between two requests while the other node makes its copy."""
-PROGRESS_S = 5.0
+POLL_DELAYS_S = 0.05, 0.2
+"""The initial and maximum delay between requests while the sender is preparing a snapshot."""
+PROGRESS_INTERVAL_S = 5.0
 LOCK_WAIT_S = 2.0
-"""How long to wait for SQLite's write lock, in addition to the time that workers have to yield."""
+"""Extra time to wait for SQLite's write lock after application processes should have yielded it."""
 
 
-class Unconfirmed(OSError):
-    """All of a copy is here, but its sender does not say that it has passed the check."""
+class SnapshotUnconfirmed(OSError):
+    """Raised when a download is complete but the sender has not confirmed its integrity check."""
 
 
-def copy_path(context: Context) -> Path:
-    """Return where a downloaded copy waits until it is installed."""
+def received_snapshot_path(context: Context) -> Path:
+    """Return the path at which a downloaded snapshot is stored until it is installed."""
     return context.directory / layout.RECEIVED_SNAPSHOT
 
 
-def unfinished_copies(context: Context) -> dict[bytes, Path]:
-    """Return what transfers that broke off have left, by the digest of the whole."""
+def partial_snapshots(context: Context) -> dict[bytes, Path]:
+    """Return the files left by interrupted downloads, keyed by the complete snapshot's digest."""
     paths = context.directory.glob(layout.PARTIAL_SNAPSHOT.format("[0-9a-f]" * 64))
     return {bytes.fromhex(path.name.split(".")[1]): path for path in paths}
 
 
-def drop_copies(context: Context, but: bytes = b"") -> None:
-    """Delete the copies that were downloaded or begun, except an unfinished one. This blocks."""
-    remove_database(copy_path(context))
-    for digest, path in unfinished_copies(context).items():
-        if digest != but:
+def delete_downloads(context: Context, keep_digest: bytes = b"") -> None:
+    """Delete all downloaded snapshots, except for a partial download with the digest `keep_digest`.
+
+    This function blocks.
+    """
+    remove_database(received_snapshot_path(context))
+    for digest, path in partial_snapshots(context).items():
+        if digest != keep_digest:
             path.unlink(missing_ok=True)
 
 
 class Download:
-    """Fetches a copy, and goes on where it was if it is offered the same one again."""
+    """Downloads a snapshot. An interrupted download resumes if the same snapshot is offered."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -83,157 +88,213 @@ class Download:
 
     @property
     def received(self) -> int:
-        """How many bytes of the copy that was offered last are here."""
+        """The number of bytes downloaded so far from the most recently offered snapshot."""
         return self._file.received if self._file else 0
 
-    async def ask(self, node: Callee, index_min: int) -> CallEnvelope:
-        """Have a node make a copy as of `index_min` or later, and return its description."""
-        pauses = back_off(*ASK_AGAIN_S)
-        while not (head := await node.call(GetSnapshot(index_min))).digest:
+    async def request_snapshot(self, node: Callee, index_min: int) -> CallEnvelope:
+        """Request a snapshot at `index_min` or later, and return its header when it is ready."""
+        delays = back_off(*POLL_DELAYS_S)
+        header = await node.call(GetSnapshot(index_min))
+        while not header.digest:
             self._context.download_progress = 0, 0
-            await asyncio.sleep(next(pauses))
-        if self._file is None or self._file.digest != head.digest:
-            await self._drop(but=head.digest)
-            if path := unfinished_copies(self._context).get(head.digest):
-                await self._go_on_with(path, head)
-        return head
+            await asyncio.sleep(next(delays))
+            header = await node.call(GetSnapshot(index_min))
+        if self._file is None or self._file.digest != header.digest:
+            await self._discard(keep_digest=header.digest)
+            if path := partial_snapshots(self._context).get(header.digest):
+                await self._resume(path, header)
+        return header
 
-    async def _go_on_with(self, path: Path, head: CallEnvelope) -> None:
-        reopen = partial(IncomingFile, path, head.size, head.digest, resume=True)
+    async def _resume(self, path: Path, header: CallEnvelope) -> None:
+        reopen = partial(IncomingFile, path, header.size, header.digest, resume=True)
         try:
             self._file = await offload(reopen)
         except OSError:
-            await self._drop()
+            await self._discard()
         else:
-            logger.info("%d MiB of that copy are here already", self.received >> 20)
+            logger.info("Resuming the snapshot download at %d MiB.", self.received >> 20)
 
-    def lack_of_room(self, head: CallEnvelope) -> str:
-        """Say if the copy does not fit: as a file, and on its way into the database."""
-        context, database = self._context, self._context.database.resolve()
-        # A file that is replaced need not grow, unless it is on a disk without the copy.
-        stays = not context.corruption and (context.applied_index or _is_open(database))
-        needed = head.size + (bytes_needed_to_replace(database, head.size) if stays else head.size)
-        reason = describe_shortage(context.directories, needed - self.received, 1)
-        return reason and f"copy of {head.size >> 20} MiB has to wait for room: {reason}"
+    def describe_space_shortage(self, header: CallEnvelope) -> str | None:
+        """Return a message if there is not enough space to download and install the snapshot."""
+        context = self._context
+        database = context.database.resolve()
+        if not context.corruption and (context.applied_index or _is_open(database)):
+            install_bytes = bytes_needed_to_replace(database, header.size)
+        else:
+            # The database file will be replaced. This requires additional space only if the
+            # snapshot is downloaded to a different disk.
+            install_bytes = header.size
+        needed_bytes = header.size + install_bytes - self.received
+        shortage = describe_shortage(context.directories, needed_bytes, 1)
+        if not shortage:
+            return None
+        return f"There is not enough space for a snapshot of {header.size >> 20} MiB: {shortage}."
 
-    async def take(self, node: Callee, head: CallEnvelope) -> None:
-        """Fetch a copy, and wait until the node has checked it. Or raise `OSError`."""
+    async def receive_snapshot(self, node: Callee, header: CallEnvelope) -> None:
+        """Download the snapshot and wait until the sender has checked its integrity.
+
+        Raise `OSError` if either step fails.
+        """
         try:
             if self._file is None:
-                path = self._context.directory / layout.PARTIAL_SNAPSHOT.format(head.digest.hex())
-                self._file = IncomingFile(path, head.size, head.digest)
-            await self._take_chunks(node, head.name or head.digest, self._file)
+                name = layout.PARTIAL_SNAPSHOT.format(header.digest.hex())
+                path = self._context.directory / name
+                self._file = IncomingFile(path, header.size, header.digest)
+            await self._receive_chunks(node, header.name or header.digest, self._file)
         except OSError as error:
             if not isinstance(error, CallFailed | ConnectionError):
-                await self._drop()  # The file is damaged, or has filled the disk.
+                await self._discard()  # The partial file is corrupt or has filled the disk.
             raise
-        pauses, digest = back_off(*ASK_AGAIN_S), head.digest
-        while not head.name:
-            try:
-                head = await node.call(GetSnapshot(0))
-            except CallFailed as failure:
-                raise Unconfirmed(str(failure)) from failure
-            if head.digest != digest:
-                raise CallFailed("declined", "it has another copy by now")
-            await asyncio.sleep(0 if head.name else next(pauses))
-        file, self._file = self._file, None
-        file.path.replace(copy_path(self._context))
+        await _wait_for_confirmation(node, header)
+        file = self._file
+        self._file = None
+        file.path.replace(received_snapshot_path(self._context))
 
-    async def _take_chunks(self, node: Callee, name: bytes, file: IncomingFile) -> None:
-        context, logged_at = self._context, time.monotonic()
-        coming: deque[asyncio.Task[CallEnvelope]] = deque()
-        chunk_bytes = file.size  # The first chunk shows how large the other node makes them.
+    async def _receive_chunks(self, node: Callee, name: bytes, file: IncomingFile) -> None:
+        context = self._context
+        logged_at = time.monotonic()
+        requests: deque[asyncio.Task[CallEnvelope]] = deque()
+        # The sender chooses the chunk size, so request only one chunk until that size is known.
+        chunk_bytes = file.size
         try:
             while not file.is_complete:
-                offsets = range(file.received, file.size, chunk_bytes)[
-                    len(coming) : CHUNKS_IN_FLIGHT_MAX
-                ]
-                coming += [asyncio.create_task(node.call(GetChunk(name, at))) for at in offsets]
-                if not (data := (await coming.popleft()).data):
-                    raise CallFailed("malformed", "it ends too early")
+                remaining_offsets = range(file.received, file.size, chunk_bytes)
+                for offset in remaining_offsets[len(requests) : CHUNKS_IN_FLIGHT_MAX]:
+                    requests.append(asyncio.create_task(node.call(GetChunk(name, offset))))
+                chunk = await requests.popleft()
+                data = chunk.data
+                if not data:
+                    raise CallFailed("malformed", "The snapshot is shorter than expected.")
                 chunk_bytes = min(chunk_bytes, len(data))
                 await offload(file.add, data)
                 context.download_progress = file.received, file.size
-                if time.monotonic() - logged_at > PROGRESS_S:
-                    here = (
-                        f"{file.received >> 20} of {file.size >> 20} MiB of the database are here"
-                    )
-                    logged_at, context.wait_reason = time.monotonic(), f" ({here})"
-                    logger.info("%s", here)
+                if time.monotonic() - logged_at > PROGRESS_INTERVAL_S:
+                    logged_at = time.monotonic()
+                    self._report_progress(file)
         finally:
             context.wait_reason = ""
-            for task in coming:
-                task.cancel()
-            await asyncio.gather(*coming, return_exceptions=True)
+            for request in requests:
+                request.cancel()
+            await asyncio.gather(*requests, return_exceptions=True)
 
-    async def _drop(self, but: bytes = b"") -> None:
+    def _report_progress(self, file: IncomingFile) -> None:
+        message = (
+            f"The node has downloaded {file.received >> 20} of {file.size >> 20} MiB of the "
+            "snapshot."
+        )
+        self._context.wait_reason = message
+        logger.info("%s", message)
+
+    async def _discard(self, keep_digest: bytes = b"") -> None:
         self._file = None
-        await offload(drop_copies, self._context, but)
+        await offload(delete_downloads, self._context, keep_digest)
+
+
+async def _wait_for_confirmation(node: Callee, header: CallEnvelope) -> None:
+    """Poll the sender until the header has a name, which means that the snapshot is intact."""
+    delays = back_off(*POLL_DELAYS_S)
+    digest = header.digest
+    while not header.name:
+        try:
+            header = await node.call(GetSnapshot(0))
+        except CallFailed as failure:
+            raise SnapshotUnconfirmed(str(failure)) from failure
+        if header.digest != digest:
+            raise CallFailed("declined", "The requested snapshot is no longer available.")
+        await asyncio.sleep(0 if header.name else next(delays))
 
 
 def install(context: Context) -> Path | None:
-    """Replace the closed database with the copy, and return where a damaged one is kept.
+    """Replace the closed database with the downloaded snapshot.
 
-    This blocks. It raises `Locked` if another program keeps SQLite's write lock, and may be called
-    again after any error.
+    Return the quarantine path of the old database, or None if nothing was quarantined. Raise
+    `Locked` if another program does not release SQLite's write lock. This function blocks, and it
+    is safe to retry after any error.
     """
-    database, kept = context.database.resolve(), None
-    if is_lost(copy_path(context)):  # SQLite would take it for an empty database.
-        raise FileNotFoundError(f"the copy {copy_path(context)} was deleted")
-    forget_software(context.directory)
-    # A file that is only empty stays too: nothing shows whether workers have it open.
-    stays = context.applied_index or (database.exists() and is_lost(database))
-    has_leftovers = is_lost(database) and any([*file_identities(database).values()][1:])
-    if is_set_aside := bool(context.corruption) or has_leftovers:
-        kept, context.corruption = quarantine_database(database), ""
+    database = context.database.resolve()
+    snapshot = received_snapshot_path(context)
+    if is_lost(snapshot):  # SQLite would treat a missing snapshot as an empty database.
+        raise FileNotFoundError(f"The downloaded snapshot {snapshot} was deleted.")
+    clear_recorded_versions(context.directory)
+    must_keep_file = _must_keep_file(context, database)
+    has_orphaned_files = _has_orphaned_files(database)
+    is_quarantined = bool(context.corruption) or has_orphaned_files
+    quarantine_path = None
+    if is_quarantined:
+        quarantine_path = quarantine_database(database)
+        context.corruption = ""
+        must_keep_file = False
     try:
-        if (stays and not is_set_aside) or not _move_in(copy_path(context), database):
-            _copy_in(context)
+        if must_keep_file or not _install_by_renaming(snapshot, database):
+            _install_by_copying(context)
     except (sqlite3.Error, UnicodeDecodeError) as error:
-        if is_set_aside or not may_be_corruption(error):
+        if is_quarantined or not may_be_corruption(error):
             raise
-        kept = quarantine_database(database)
-        _copy_in(context)
+        quarantine_path = quarantine_database(database)
+        _install_by_copying(context)
     remove_corruption_report(context.directory)
-    return kept
+    return quarantine_path
+
+
+def _must_keep_file(context: Context, database: Path) -> bool:
+    """Return whether the snapshot must be copied into the database file, not renamed over it."""
+    if context.applied_index:
+        return True
+    # For an empty file, there is no way to detect whether application processes have it open.
+    return database.exists() and is_lost(database)
+
+
+def _has_orphaned_files(database: Path) -> bool:
+    """Return whether a `-wal` or `-shm` file exists although the database is missing or empty."""
+    if not is_lost(database):
+        return False
+    _, wal_inode, shm_inode = file_identities(database).values()
+    return bool(wal_inode or shm_inode)
 
 
 def _is_open(database: Path) -> bool:
-    """Return whether a connection may use the file. The last one deletes SQLite's `-wal`."""
+    """Return whether the database may be open. SQLite deletes `-wal` when it is no longer open."""
     return database.with_name(f"{database.name}-wal").exists()
 
 
-def _move_in(copy: Path, database: Path) -> bool:
-    """Give the copy the name and the rights of a database, or return False if that is in use."""
-    for path in (copy, database):
-        open_database(path).close()  # Both are in WAL mode then, and neither is empty.
-    copy_permissions(database, copy)
-    new, old = copy.stat(), database.stat()
-    if (new.st_uid, new.st_gid) != (old.st_uid, old.st_gid):
+def _install_by_renaming(snapshot: Path, database: Path) -> bool:
+    """Rename the snapshot over the database, preserving the database's owner and permissions.
+
+    Return False if that is not possible, for example because the database is in use.
+    """
+    # Opening each file switches it to WAL mode and ensures that it is not empty.
+    for path in (snapshot, database):
+        open_database(path).close()
+    copy_permissions(database, snapshot)
+    snapshot_stat = snapshot.stat()
+    database_stat = database.stat()
+    if (snapshot_stat.st_uid, snapshot_stat.st_gid) != (database_stat.st_uid, database_stat.st_gid):
         return False
-    sync_file(copy)
+    sync_file(snapshot)
     try:
-        shutil.copystat(database, copy)  # This brings access control lists along.
-        if _is_open(database) or _is_open(copy):
+        shutil.copystat(database, snapshot)  # This also copies access control lists.
+        if _is_open(database) or _is_open(snapshot):
             return False
-        with database.open("r+b", buffering=0) as former:
-            copy.replace(database)
-            # A worker that connects just now must not read this file with the new one's `-wal`.
+        with database.open("r+b", buffering=0) as old_file:
+            snapshot.replace(database)
+            # Invalidate the old file, so that a process that has just opened it cannot read it
+            # together with the new database's `-wal` file.
             with suppress(OSError):
-                former.write(bytes(512))
-                former.truncate()
-    except OSError:  # They are on two file systems, or on two mounts of one.
+                old_file.write(bytes(512))
+                old_file.truncate()
+    except OSError:  # The two files are on different file systems or mount points.
         return False
     sync_directory(database.parent)
     return True
 
 
-def _copy_in(context: Context) -> None:
+def _install_by_copying(context: Context) -> None:
     with (
-        open_for_editing(copy_path(context)) as source,
+        open_for_editing(received_snapshot_path(context)) as source,
         closing(open_database(context.database)) as target,
     ):
-        match_page_size(target, source)  # A file that was adopted in place has kept its page size.
-        # The copy must be durable, since a member's log lacks these entries. A peer could send them
-        # again only as the leader, and may need this node's vote to become that.
+        # A database that was adopted in place may have a different page size than the snapshot.
+        match_page_size(target, source)
+        # The result must be durable because a member's log does not contain the snapshot's entries.
+        # Only a leader could resend them, and electing a leader may require this node's vote.
         copy_into(target, source, context.settings.lock_yield_ms / 1000 + LOCK_WAIT_S)

@@ -1,11 +1,12 @@
-"""A node's own work in a comparison: SQLite checks the file, and the tables get their digests.
+"""The local part of a comparison: running SQLite's integrity check and computing table digests.
 
-A large database is read by a child process of low priority. In the raftnode the driver would take
-the GIL for every row, and each write would wait for it many times. A thread of low priority would
-be worse, since it could be kept waiting while it holds the GIL.
+A large database is read by a low-priority child process. Inside the raftnode, the SQLite driver
+would acquire the GIL for every row, and each write would have to wait for the GIL many times. A
+low-priority thread would be even worse, because it could be preempted while holding the GIL.
 
-The child only saves work. If it brings no digests, for whatever reason, the raftnode reads the
-same snapshot itself. So the child's word never makes a database count as damaged.
+The child process is only an optimization. If it fails to return digests for any reason, the
+raftnode reads the same snapshot itself. A database is therefore never considered corrupt based on
+the child's result alone.
 """
 
 from __future__ import annotations
@@ -32,9 +33,11 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 CHILD_FROM_BYTES = 16 << 20
-"""A smaller database is read in about the time that the child needs for its imports."""
+"""Minimum database size for using a child process. A smaller database can be read in about the time
+that the child would need to import its modules."""
 CHILD_START_S = 1.0
-"""How long the applier waits at most for the child's snapshot. It takes some 30 ms."""
+"""Maximum time that the applier waits for the child to open its snapshot. This usually takes about
+30 ms."""
 _CHILD = """
 import os, sqlite3, sys
 connection = sqlite3.connect(sys.argv[1], uri=True, isolation_level=None)
@@ -45,61 +48,69 @@ import site, threading
 threading.Thread(target=lambda: os.read(0, 1) or os._exit(1), daemon=True).start()
 site.main()
 sys.path[:] = sys.argv[2:]
-from raftdjango.node.database.integrity_check import examine_for_parent
-examine_for_parent(connection)
+from raftdjango.node.database.integrity_check import run_child_check
+run_child_check(connection)
 """
-"""The child's program. Writes wait for its snapshot, so that comes before all slow imports. It ends
-with its standard input, and so with the raftnode.
-"""
+"""The source code of the child process. Writes are blocked until the child has opened its snapshot,
+so it does that before any slow imports. The child exits when its standard input is closed, which
+ensures that it does not outlive the raftnode."""
 NICENESS = 10
-"""Beside a busy process the child gets a tenth of a processor. With less it would starve, while its
-snapshot makes SQLite's write-ahead log grow.
-"""
+"""At this niceness, the child receives a tenth of a CPU when it competes with a busy process. At a
+lower priority it would starve while its open snapshot makes SQLite's write-ahead log grow."""
 
 
-class Damaged(OSError):
-    """SQLite's check has found damage."""
+class CorruptionFound(OSError):
+    """Raised when SQLite's integrity check finds corruption."""
 
     def __init__(self, finding: str) -> None:
+        # Do not reword this text. Members of all supported releases search for it in each other's
+        # error responses to find out whether they share the corruption (`members/majority.py`).
         super().__init__(f"its database is damaged ({finding})")
         self.finding = finding
 
 
-class Examination:
-    """The reading of a database as it is when this object is made. Nothing may commit meanwhile."""
+class IntegrityCheck:
+    """Checks a snapshot of a database and computes its digests.
+
+    The constructor opens the snapshot. No transaction may commit until it returns, because the
+    raftnode and the child process must see the same data.
+    """
 
     def __init__(self, path: Path) -> None:
-        self._path, self._connection = path, open_snapshot(path)
+        self._path = path
+        self._connection = open_snapshot(path)
         self._is_stopped = False
         self.progress = 0, 0
-        """How much is done, and how much there is in all."""
+        """The amount of work completed and the estimated total."""
         self.stale_indexes: set[str] = set()
-        """The computed indexes that do not match their tables. Read this after `run`."""
+        """The computed indexes that do not match their tables. Valid only after `run` returns."""
         self._child: subprocess.Popen[bytes] | None = None
         with suppress(OSError):
             if path.stat().st_size >= CHILD_FROM_BYTES:
                 self._child = _start_child(path)
 
     def run(self) -> Digests:
-        """Return the digests, or raise `Damaged`. This blocks."""
+        """Block until the digests are computed, and return them or raise `CorruptionFound`."""
         with closing(self._connection) as connection:
-            if self._child is not None and (digests := self._hear(self._child)):
-                return digests
+            if self._child is not None:
+                digests = self._read_child_output(self._child)
+                if digests:
+                    return digests
             self._on_progress(0, 0)
-            return examine(connection, self._on_progress, self.stale_indexes)
+            return check_and_digest(connection, self._on_progress, self.stale_indexes)
 
     def stop(self) -> None:
-        """Have `run` fail soon, unless it has ended. Any thread may call this."""
+        """Make `run` raise an error soon if it is still running. This method is thread-safe."""
         self._is_stopped = True
         if self._child is not None:
             self._child.kill()
 
     def _on_progress(self, done: int, total: int) -> None:
         if self._is_stopped:
-            raise InterruptedError("the comparison was given up")
+            raise InterruptedError("The comparison was canceled.")
         self.progress = done, total
 
-    def _hear(self, child: subprocess.Popen[bytes]) -> Digests | None:
+    def _read_child_output(self, child: subprocess.Popen[bytes]) -> Digests | None:
         assert child.stdout is not None
         with child, suppress(ValueError):
             for line in child.stdout:
@@ -111,29 +122,35 @@ class Examination:
                     case {"digests": dict(digests)}:
                         return digests
         if not self._is_stopped:
-            _warn_of_child(self._path, f"has ended with {child.returncode}")
+            _log_fallback(
+                f"The child process that was checking {self._path} exited with status "
+                f"{child.returncode}."
+            )
         return None
 
 
-def examine(connection: sqlite3.Connection, progress: Progress, stale: set[str]) -> Digests:
-    """Return the digests of a snapshot, or raise `Damaged`. The progress is an estimate.
+def check_and_digest(
+    connection: sqlite3.Connection, progress: Progress, stale_indexes: set[str]
+) -> Digests:
+    """Check a snapshot and return its digests. Raise `CorruptionFound` if the check fails.
 
-    The names of stale indexes are added to `stale`.
+    The reported progress is an estimate. The names of stale indexes are added to `stale_indexes`.
     """
-    estimate = ProgressEstimator(connection, progress, 2 * CHECK_STEPS)
-    with estimate.counting():
-        # The digests do not read indexes and free pages.
-        if finding := find_corruption(connection, on_stale=stale.add):
-            raise Damaged(finding)
-    with estimate.counting(weight=2):  # These steps take twice as long.
+    estimator = ProgressEstimator(connection, progress, 2 * CHECK_STEPS)
+    with estimator.counting():
+        # A separate check is needed because the digests do not cover indexes or free pages.
+        if finding := find_corruption(connection, on_stale=stale_indexes.add):
+            raise CorruptionFound(finding)
+    with estimator.counting(weight=2):  # A digest step takes twice as long as a check step.
         digests = database_digests(connection)
-    if not connection.in_transaction:  # The digests may be of a later state.
-        raise OSError("an error has made SQLite end the read transaction")
+    if not connection.in_transaction:
+        # Without the read transaction, the digests may include later writes.
+        raise OSError("SQLite aborted the read transaction because of an error.")
     return digests
 
 
 def _start_child(path: Path) -> subprocess.Popen[bytes] | None:
-    """Return a child that has begun a read transaction, or None if none does so in time."""
+    """Start the child process and wait for it to open its snapshot. Return None on failure."""
     uri = f"{path.absolute().as_uri()}?mode=ro"
     try:
         child = subprocess.Popen(  # noqa: S603
@@ -143,7 +160,7 @@ def _start_child(path: Path) -> subprocess.Popen[bytes] | None:
             start_new_session=True,
         )
     except OSError as error:
-        _warn_of_child(path, f"cannot be started ({error})")
+        _log_fallback(f"Could not start a child process to check {path}: {error}.")
         return None
     assert child.stdout is not None
     with selectors.PollSelector() as selector:
@@ -152,40 +169,43 @@ def _start_child(path: Path) -> subprocess.Popen[bytes] | None:
             return child
     with child:
         child.kill()
-    _warn_of_child(path, f"has not opened it within {CHILD_START_S:g} s")
+    _log_fallback(f"The child process did not open {path} within {CHILD_START_S:g} s.")
     return None
 
 
-def _warn_of_child(path: Path, what: str) -> None:
+def _log_fallback(reason: str) -> None:
     logger.warning(
-        "The process that was to read %s for a comparison %s. The raftnode reads it instead, "
-        "which slows writes down until the comparison has ended.",
-        path,
-        what,
+        "%s The raftnode will read the database itself, which slows down writes until the "
+        "comparison is complete.",
+        reason,
     )
 
 
 def lower_priority() -> None:
-    """Let this process, which is alone in its session, give way to all others."""
+    """Lower the CPU priority of this process, which must be the only process in its session."""
     os.nice(NICENESS)
-    # Linux may share the processors among sessions first: see "autogroup" in sched(7).
+    # Linux may divide CPU time among sessions before it considers the niceness of a process. See
+    # "autogroup" in sched(7).
     with suppress(OSError):
         Path("/proc/self/autogroup").write_text(str(NICENESS))
 
 
-def examine_for_parent(connection: sqlite3.Connection) -> None:
-    """Be the child: write the progress and then the digests as lines of JSON."""
+def run_child_check(connection: sqlite3.Connection) -> None:
+    """Run the check in the child process, writing progress and results to stdout as JSON lines."""
 
-    def tell(**facts: object) -> None:
-        sys.stdout.write(json.dumps(facts) + "\n")
+    def send(**message: object) -> None:
+        sys.stdout.write(json.dumps(message) + "\n")
         sys.stdout.flush()
+
+    def send_progress(done: int, total: int) -> None:
+        send(done=done, total=total)
 
     lower_priority()
     register_functions(connection)
-    stale: set[str] = set()
+    stale_indexes: set[str] = set()
     try:
-        digests = examine(connection, lambda done, total: tell(done=done, total=total), stale)
+        digests = check_and_digest(connection, send_progress, stale_indexes)
     except (OSError, sqlite3.Error) as error:
-        sys.exit(f"A comparison's process gives up: {error}")
-    tell(stale_indexes=sorted(stale))
-    tell(digests=digests)
+        sys.exit(f"The integrity check failed in the child process: {error}")
+    send(stale_indexes=sorted(stale_indexes))
+    send(digests=digests)

@@ -1,4 +1,4 @@
-"""A group's database while it is open, with the applier that commits to it."""
+"""A group's open database, together with the applier that writes to it."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Protocol
 from raftdjango.applier.database import WAL_KEPT_BYTES
 from raftdjango.node.context import Part
 from raftdjango.node.database.applier_runner import ApplierRunner
-from raftdjango.node.database.long_entry import LongEntry
+from raftdjango.node.database.long_entry import LongEntryMonitor
 from raftdjango.node.database.sqlite_lock_holder import process_with_lock
 from raftdjango.node.database.stale_indexes import StaleIndexes
 from raftdjango.node.problems import Kind
@@ -29,22 +29,24 @@ if TYPE_CHECKING:
 APPLIER_LOCK_TIMEOUT_S = 1.0
 """How long the applier waits for SQLite's write lock before it checks whether it should stop."""
 LOCK_WAIT_S = 1.0
-"""A holder counts as blocking the applier this long after the applier's first wait timed out."""
-JOIN_S, POLL_S = 5.0, 0.5
-"""How long the applier may take to finish its batch, and how often it is interrupted after that."""
-WAL_LOOK_S = 5.0
-"""How often the size of SQLite's write-ahead log is looked at."""
+"""Time after the applier's first lock timeout at which the applier is considered blocked."""
+STOP_TIMEOUT_S = 5.0
+"""Time allowed for the applier to finish its current batch when the database is being closed."""
+INTERRUPT_INTERVAL_S = 0.5
+"""Interval between attempts to interrupt the applier once `STOP_TIMEOUT_S` has passed."""
+WAL_CHECK_INTERVAL_S = 5.0
+"""Interval between checks of the size of SQLite's write-ahead log."""
 
 
 class WriteLock(Protocol):
-    """The cluster's write lock, as the workers of this machine take it."""
+    """The cluster's write lock, as used by the application processes on this machine."""
 
     @property
     def is_held_here(self) -> bool: ...
 
 
 class LocalDatabase(Part):
-    """The open database of one group. Used only on the event loop."""
+    """The open database of one group. Use it only on the event loop."""
 
     def __init__(
         self,
@@ -54,7 +56,8 @@ class LocalDatabase(Part):
         owner: ApplierOwner,
     ) -> None:
         self._context = context
-        self.connection, self.applier = connection, applier
+        self.connection = connection
+        self.applier = applier
         loop = asyncio.get_running_loop()
         self.runner = ApplierRunner(
             applier,
@@ -65,61 +68,75 @@ class LocalDatabase(Part):
             find_lock_holder=lambda: process_with_lock(context.database),
         )
         self.stale_indexes = StaleIndexes(context, connection, applier, self.runner, loop)
-        self.long_entry = LongEntry(context.name)
+        self.long_entry = LongEntryMonitor(context.name)
         self.write_lock: WriteLock | None = None
         self.is_in_use = True
-        """Whether a thread may use the connection. Closing it then would crash the process."""
+        """Whether a thread may still be using the connection. Closing the connection while it is in
+        use would crash the process."""
         context.problems.watch(Kind.SQLITE_LOCKED, self._describe_lock)
 
     async def run(self) -> None:
         self.runner.start()
-        self._context.tasks.start(self._keep_wal_small())
-        await run_periodically(1.0, self._look_at_applier)
+        self._context.tasks.start(self._limit_wal_size())
+        await run_periodically(1.0, self._tick)
 
     def status(self) -> Status:
-        return {"long_entry": self.long_entry.facts(), "write_lock_holder": self.held_up() or None}
+        return {"long_entry": self.long_entry.status(), "write_lock_holder": self.held_up() or None}
 
     async def close(self) -> None:
-        """Stop applying, and wait until no thread uses the database, unless the raftnode ends."""
+        """Stop applying entries and wait until no thread is using the database.
+
+        If the raftnode is exiting, do not wait for a slow batch or for the checkpoint to finish.
+        """
         self.runner.stop()
-        is_ending, timeout_s = self._context.process.stop.is_set, JOIN_S
+        stop_event = self._context.process.stop
+        timeout_s = STOP_TIMEOUT_S
         while not await offload(self.runner.join, timeout_s):
-            if is_ending():
+            if stop_event.is_set():
                 return
-            self.applier.interrupt()  # Its entry may never end.
-            timeout_s = POLL_S
-        if not is_ending():
+            self.applier.interrupt()  # The current entry might otherwise run forever.
+            timeout_s = INTERRUPT_INTERVAL_S
+        if not stop_event.is_set():
             await offload(self.applier.finish_checkpoint)
         self.is_in_use = False
 
     @property
     def is_locked(self) -> bool:
-        """Whether another process has kept the applier waiting for SQLite's write lock for long."""
-        since = self.runner.locked_since
-        return bool(since) and time.monotonic() - since >= LOCK_WAIT_S
+        """Whether the applier has been waiting too long for SQLite's write lock."""
+        locked_since = self.runner.locked_since
+        return bool(locked_since) and time.monotonic() - locked_since >= LOCK_WAIT_S
 
     def held_up(self) -> str:
-        """Name the process that has kept the applier waiting for too long, or return ""."""
-        # The holder of the cluster's write lock may keep SQLite's lock: only entries that change no
-        # rows wait for it.
-        if not self.is_locked or (self.write_lock is not None and self.write_lock.is_held_here):
+        """Return a description of the process that is blocking the applier, or "" if none is."""
+        if not self.is_locked:
+            return ""
+        # A process that holds the cluster's write lock is allowed to hold SQLite's lock as well,
+        # because it can only delay entries that change no rows.
+        if self.write_lock is not None and self.write_lock.is_held_here:
             return ""
         return self.runner.lock_holder
 
     def _describe_lock(self) -> str:
         holder = self.held_up()
-        return holder and f"the database's write lock is held by {holder}"
+        if not holder:
+            return ""
+        return f"The database's write lock is held by {holder}."
 
-    async def _keep_wal_small(self) -> None:
-        """Give back the space of a restore. By itself, SQLite does that only in a later COMMIT."""
-        loop, wal = asyncio.get_running_loop(), Path(f"{self._context.database.resolve()}-wal")
+    async def _limit_wal_size(self) -> None:
+        """Truncate the write-ahead log whenever it is oversized, for example after a restore.
+
+        SQLite itself would not reclaim the space until a later commit.
+        """
+        loop = asyncio.get_running_loop()
+        wal = Path(f"{self._context.database.resolve()}-wal")
         while True:
-            await asyncio.sleep(next_tick(loop, WAL_LOOK_S) - loop.time())
+            await asyncio.sleep(next_tick(loop, WAL_CHECK_INTERVAL_S) - loop.time())
             with suppress(OSError):
                 if wal.stat().st_size > WAL_KEPT_BYTES:
-                    self.runner.do_if_idle(self.applier.truncate_wal)
+                    self.runner.schedule_job_if_idle(self.applier.truncate_wal)
 
-    def _look_at_applier(self) -> None:
-        current = None if self.runner.has_ended else self.applier.current
-        self.long_entry.check(*current or (0, None))
+    def _tick(self) -> None:
+        current_entry = None if self.runner.is_stopped else self.applier.current
+        index, command = current_entry or (0, None)
+        self.long_entry.check(index, command)
         self.stale_indexes.tick()

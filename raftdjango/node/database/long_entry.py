@@ -1,4 +1,4 @@
-"""Notices when the applier has been busy with one entry for long, and says which entry that is."""
+"""Detects and reports an entry that takes a long time to apply."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from raftdjango.entries.packed import PackedOperations
 from raftdjango.sql.tokenizer import tokenize
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
 
     from raftdjango.entries import Command
     from raftdjango.wire.status import LongEntryStatus
@@ -20,33 +20,40 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 LONG_S = 3.0
+"""Time after which an entry that is still being applied is reported as long-running."""
 PACKED_OPERATIONS_MAX = 1_000
-"""The event loop decodes no more than so many operations of a packed entry."""
+"""Maximum number of packed operations that the event loop decodes to find table names."""
 TOKENS_MAX = 10_000
-"""The event loop reads no more than so many tokens of an entry's SQL for the names of its tables."""
-_BEFORE_TABLE = frozenset({"TABLE", "INTO", "FROM", "UPDATE", "ON", "EXISTS"})
+"""Maximum number of SQL tokens that the event loop scans to find table names."""
+_KEYWORDS_BEFORE_TABLE = frozenset({"TABLE", "INTO", "FROM", "UPDATE", "ON", "EXISTS"})
 
 
-class LongEntry:
-    """Samples the applier's progress on the event loop, which costs the applier nothing."""
+class LongEntryMonitor:
+    """Samples the applier's progress from the event loop, so the applier incurs no overhead."""
 
     def __init__(self, group: str) -> None:
         self._group = group
         self._index = 0
-        self._since = 0.0
+        self._first_seen_at = 0.0
         self._tables: list[str] | None = None
-        """The tables of the entry at `_index`, once that has taken long."""
+        """The tables that the current entry affects, or None if the entry is not long-running."""
 
     def check(self, index: int, command: Command | None) -> None:
-        """Note the applier's entry, or 0. Log when an entry becomes long, and when it is over."""
+        """Record the entry that is being applied. An `index` of 0 means that the applier is idle.
+
+        Log a message when an entry becomes long-running and another when the applier moves on.
+        """
         if index != self._index:
             if self._tables is not None:
-                logger.info("Group %s has ended its work on entry %d", self._group, self._index)
-            self._index, self._since, self._tables = index, time.monotonic(), None
-        elif index and self._tables is None and time.monotonic() - self._since >= LONG_S:
-            self._tables = tables_of(command)
+                logger.info("Group %s has finished processing entry %d.", self._group, self._index)
+            self._index = index
+            self._first_seen_at = time.monotonic()
+            self._tables = None
+        elif index and self._tables is None and time.monotonic() - self._first_seen_at >= LONG_S:
+            self._tables = table_names(command)
             logger.info(
-                "Group %s is still applying entry %d (tables: %s); later writes wait for it",
+                "Group %s is still applying entry %d (tables: %s). Later writes must wait until "
+                "it finishes.",
                 self._group,
                 index,
                 ", ".join(self._tables) or "unknown",
@@ -54,35 +61,43 @@ class LongEntry:
 
     @property
     def index(self) -> int:
-        """The index of the entry that is taking long, or 0."""
+        """The index of the long-running entry, or 0 if there is none."""
         return 0 if self._tables is None else self._index
 
-    def facts(self) -> LongEntryStatus | None:
-        """Return the status of the entry that is taking long, or None if none is."""
+    def status(self) -> LongEntryStatus | None:
+        """Return the status of the long-running entry, or None if there is none."""
         if self._tables is None:
             return None
-        seconds = round(time.monotonic() - self._since)
+        seconds = round(time.monotonic() - self._first_seen_at)
         return {"index": self._index, "seconds": seconds, "tables": self._tables}
 
 
-def tables_of(command: Command | None) -> list[str]:
-    """Return the tables that an entry names, for people. Values are never among them."""
+def table_names(command: Command | None) -> list[str]:
+    """Return the names of the tables that a command refers to, for display to an operator.
+
+    The result never includes row values.
+    """
     if command is None or not isinstance(command.body, WriteSet):
         return []
     operations = command.body.operations
     names: set[str] = set()
-    if isinstance(operations, PackedOperations):  # Decoding all of them would take seconds.
+    if isinstance(operations, PackedOperations):
         names.update(table.name for table in operations.tables)
+        # Decoding all operations of a large entry would take seconds.
         operations = list(islice(operations, PACKED_OPERATIONS_MAX))
-    names.update(each.table.name for each in operations if not isinstance(each, Statement))
-    return sorted(
-        names.union(_quoted_tables(each.sql for each in operations if isinstance(each, Statement)))
-    )
+    statements = []
+    for operation in operations:
+        if isinstance(operation, Statement):
+            statements.append(operation.sql)
+        else:
+            names.add(operation.table.name)
+    names.update(_quoted_table_names(statements))
+    return sorted(names)
 
 
-def _quoted_tables(statements: Iterator[str]) -> Iterator[str]:
-    """Yield the quoted names that stand where Django's SQL has tables."""
+def _quoted_table_names(statements: Iterable[str]) -> Iterator[str]:
+    """Yield each quoted identifier that appears where Django's SQL would have a table name."""
     tokens = islice((token for sql in statements for token in tokenize(sql)), TOKENS_MAX)
-    for before, token in pairwise(tokens):
-        if before.symbol in _BEFORE_TABLE and token.text.startswith('"'):
+    for previous_token, token in pairwise(tokens):
+        if previous_token.symbol in _KEYWORDS_BEFORE_TABLE and token.text.startswith('"'):
             yield token.unquoted

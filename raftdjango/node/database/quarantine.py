@@ -1,7 +1,8 @@
-"""Moves damaged files out of the way, and keeps them for the operator.
+"""Moves corrupt database files to quarantine, where the operator can inspect them.
 
-Two sets are kept of each kind, so that a failing disk does not fill up: the first, `*.damaged-1`,
-and the latest, `*.damaged-2`. Files are only renamed, which needs no space and reads no bad sector.
+To avoid filling up a failing disk, only two sets of files are kept for each label: the first set
+(`*.damaged-1`) and the most recent set (`*.damaged-2`). The files are renamed rather than copied,
+because renaming needs no free space and does not read any bad sectors.
 """
 
 from __future__ import annotations
@@ -19,54 +20,75 @@ if TYPE_CHECKING:
 
 
 def is_lost(database: Path) -> bool:
-    """Return whether the file is missing or empty. A worker that connects creates an empty one."""
+    """Return whether the database file is missing or empty.
+
+    An empty file counts as lost because connecting to a missing database creates an empty file.
+    """
     return not _size(database)
 
 
 def quarantine_database(database: Path, label: str = "damaged") -> Path | None:
-    """Move the database and SQLite's files beside it away. Return where, if any has content.
+    """Move the database and its `-wal` file to quarantine, and delete SQLite's other files.
 
-    Workers may have them open. They keep the old files among themselves, and SQLite neither
-    checkpoints nor deletes anything when it closes a database that was moved.
+    Return the quarantine path, or None if there was no data to keep.
+
+    This is safe while application processes have the database open. Their connections continue to
+    use the old files, and SQLite does not checkpoint or delete any file when it closes a database
+    that has been moved.
     """
     database = database.resolve()
-    wal = _beside(database, "-wal")
-    kept = None
+    wal = _add_suffix(database, "-wal")
+    destination = None
     if _size(database) or _size(wal):
-        kept = _beside(database, f".{label}-1")
-        if kept.exists() or _beside(kept, "-wal").exists():
-            kept = _beside(database, f".{label}-2")
-            remove_database(kept)
-    # The database goes first: without its `-wal` it might pass for a sound, older one.
-    if kept is not None and _size(database):
-        database.rename(kept)
+        destination = _prepare_destination(database, label)
+    # Move the database first. Without its `-wal` file, it could be mistaken for an intact but
+    # older database.
+    if destination is not None and _size(database):
+        database.rename(destination)
     else:
-        _remove_empty(database)
-    if kept is not None:
+        _remove_empty_database(database)
+    if destination is not None:
         with suppress(FileNotFoundError):
-            wal.rename(_beside(kept, "-wal"))
-    for end in ("-wal", "-shm", "-journal"):
-        _beside(database, end).unlink(missing_ok=True)
-    if kept is not None and kept.exists():
-        database.touch(PRIVATE_MODE)
-        copy_permissions(kept, database)
-    for path in (kept, _beside(kept, "-wal")) if kept else ():
-        with suppress(OSError):  # It may be missing, or another user's.
-            path.chmod(PRIVATE_MODE)
+            wal.rename(_add_suffix(destination, "-wal"))
+    for suffix in ("-wal", "-shm", "-journal"):
+        _add_suffix(database, suffix).unlink(missing_ok=True)
+    if destination is not None:
+        _transfer_permissions(destination, database)
     sync_directory(database.parent)
-    return kept
+    return destination
 
 
-def _remove_empty(database: Path) -> None:
-    # A connection to an empty file deletes the `-wal` of that name at each read, and that will be
-    # the new database's. So the file gets a content, once nobody can open it any more.
+def _prepare_destination(database: Path, label: str) -> Path:
+    """Return the path of the first quarantine slot if it is free, or else clear the second slot."""
+    first_slot = _add_suffix(database, f".{label}-1")
+    if not first_slot.exists() and not _add_suffix(first_slot, "-wal").exists():
+        return first_slot
+    second_slot = _add_suffix(database, f".{label}-2")
+    remove_database(second_slot)
+    return second_slot
+
+
+def _transfer_permissions(quarantined: Path, database: Path) -> None:
+    """Create an empty database with the old file's permissions, and make the old files private."""
+    if quarantined.exists():
+        database.touch(PRIVATE_MODE)
+        copy_permissions(quarantined, database)
+    for path in (quarantined, _add_suffix(quarantined, "-wal")):
+        with suppress(OSError):  # The file may be missing or may belong to another user.
+            path.chmod(PRIVATE_MODE)
+
+
+def _remove_empty_database(database: Path) -> None:
+    # A connection to an empty database deletes the `-wal` file on every read, and that file will
+    # soon belong to the new database. To prevent this, make the old file nonempty after unlinking
+    # it, when no new connection can open it.
     with suppress(FileNotFoundError), database.open("r+b") as file:
         database.unlink()
         os.ftruncate(file.fileno(), 512)
 
 
-def _beside(path: Path, end: str) -> Path:
-    return path.with_name(path.name + end)
+def _add_suffix(path: Path, suffix: str) -> Path:
+    return path.with_name(path.name + suffix)
 
 
 def _size(path: Path) -> int:

@@ -1,9 +1,11 @@
-"""Makes a copy of this node's database for a node that needs one, and serves it in chunks.
+"""Creates a snapshot of this node's database on request, and serves it to other nodes in chunks.
 
-SQLite's backup interface copies the database from within one read transaction, so writes continue
-meanwhile. That interface would pass damaged pages on, so SQLite checks the copy. Its chunks are
-served during the check, but its name is told only afterwards, and no node installs a copy before it
-has heard the name. The file is then unlinked and kept open, so that it cannot outlive this process.
+SQLite's backup API copies the database within a single read transaction, so writes can continue.
+The backup API also copies corrupt pages, so the snapshot must pass an integrity check. Chunks are
+served while that check is running, but the `name` field of the snapshot's header remains empty
+until the check has passed. A receiver never installs a snapshot whose header has no name.
+
+After the check, the file is unlinked but kept open so that it cannot outlive this process.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ from raftdjango.node.context import Part
 from raftdjango.node.database.corruption import check_file
 from raftdjango.node.limits import LOG_KEPT_BYTES, SNAPSHOT_IDLE_S
 from raftdjango.node.link.calls import Declined, GetChunk, GetSnapshot
-from raftdjango.node.problems import Blocks
+from raftdjango.node.problems import Blocks, with_reason
 from raftdjango.node.tasks import offload, run_periodically
 from raftdjango.sql.integrity import may_be_corruption
 from raftdjango.system_tables.schema import AppliedState, read_state
@@ -40,156 +42,176 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 
-class _OpenCopy(NamedTuple):
+class _OpenSnapshot(NamedTuple):
     descriptor: int
     applied_index: int
-    head: CallEnvelope
+    header: CallEnvelope
 
 
 class SnapshotServer(Part):
-    """Keeps at most one copy of a group's database, until no node has asked for a while."""
+    """Serves at most one snapshot of a group's database, and discards it when it becomes idle."""
 
     def __init__(self, context: Context, core: RaftCore | None) -> None:
-        """Without a `core` the copies are for replicas, which need no Raft metadata."""
-        self._context, self._tasks, self._core = context, context.tasks, core
+        """Pass None as `core` to serve replicas, whose snapshots need no Raft metadata."""
+        self._context = context
+        self._tasks = context.tasks
+        self._core = core
         name = layout.SNAPSHOT_FOR_REPLICAS if core is None else layout.SNAPSHOT_FOR_MEMBERS
         self._path = context.directory / name
-        self._copy: _OpenCopy | None = None
-        self._is_making = False
-        self._failure = ""
-        """Why the last copy could not be made. The next request gets this as its answer."""
-        self._asked_at = 0.0
+        self._snapshot: _OpenSnapshot | None = None
+        self._is_creating = False
+        self._last_error: str | None = None
+        """The reason why the last snapshot failed. It is returned to the next node that asks."""
+        self._last_request_at = 0.0
         for leftover in context.directory.glob(layout.SNAPSHOTS):
             leftover.unlink()
 
     def handlers(self) -> Handlers:
-        """Return the calls of members. A `Source` takes those of replicas."""
-        return {} if self._core is None else {GetSnapshot: self.describe, GetChunk: self.read}
+        """Return the handlers for requests from members. `Source` routes requests from replicas."""
+        if self._core is None:
+            return {}
+        return {GetSnapshot: self.describe, GetChunk: self.read}
 
     async def run(self) -> None:
-        await run_periodically(1.0, self._drop_if_idle)
+        await run_periodically(1.0, self._discard_if_idle)
 
     async def close(self) -> None:
-        if self._copy is not None:
-            copy, self._copy = self._copy, None
-            await offload(os.close, copy.descriptor)
-        if self._is_making:
+        snapshot = self._snapshot
+        if snapshot is not None:
+            self._snapshot = None
+            await offload(os.close, snapshot.descriptor)
+        if self._is_creating:
             await offload(remove_database, self._path)
 
     def index_of(self, digest: bytes) -> int:
-        """Return the applied index of the copy if it has this digest, and else 0."""
-        return self._copy.applied_index if self._copy and self._copy.head.digest == digest else 0
+        """Return the applied index of the current snapshot if it has this digest, otherwise 0."""
+        if self._snapshot is not None and self._snapshot.header.digest == digest:
+            return self._snapshot.applied_index
+        return 0
 
     async def describe(self, call: GetSnapshot, caller: object) -> CallEnvelope:
-        """Describe a copy that is new enough, or begin to make one."""
-        self._on_request()
-        if self._failure:
-            failure, self._failure = self._failure, ""
-            raise Declined(f"it could not make one ({failure})")
-        if self._copy is not None and self._copy.applied_index >= call.index_min:
-            return self._copy.head
-        if not self._is_making:
-            self._is_making = True
-            self._tasks.start(self._make(call.index_min))
+        """Return the header of the current snapshot if it is recent enough.
+
+        Otherwise, start creating a new snapshot and return an empty response.
+        """
+        self._accept_request()
+        if error := self._last_error:
+            self._last_error = None
+            raise Declined(with_reason("The node could not create a snapshot.", error))
+        if self._snapshot is not None and self._snapshot.applied_index >= call.index_min:
+            return self._snapshot.header
+        if not self._is_creating:
+            self._is_creating = True
+            self._tasks.start(self._create(call.index_min))
         return CallEnvelope()
 
     async def read(self, call: GetChunk, caller: object) -> CallEnvelope:
-        """Return a chunk of the copy."""
-        self._on_request()
-        if self._copy is None or self._copy.head.digest != call.name:
-            raise Declined("it has another copy by now")
-        # The copy may be replaced while the thread reads, so that gets a descriptor of its own.
-        data = await offload(_read_and_close, os.dup(self._copy.descriptor), call.offset)
+        """Return the requested chunk of the snapshot."""
+        self._accept_request()
+        if self._snapshot is None or self._snapshot.header.digest != call.name:
+            raise Declined("The requested snapshot is no longer available.")
+        # Duplicate the descriptor because the snapshot may be replaced while the thread is reading.
+        data = await offload(_read_and_close, os.dup(self._snapshot.descriptor), call.offset)
         return CallEnvelope(name=call.name, offset=call.offset, data=data)
 
-    def _on_request(self) -> None:
+    def _accept_request(self) -> None:
+        """Reset the idle timer, or raise `Declined` if this node cannot serve snapshots."""
         if reason := self._context.problems.blocking(Blocks.SNAPSHOTS):
             raise Declined(reason)
         if self._tasks.is_closed:
-            raise Declined("its database is being closed")
-        self._asked_at = time.monotonic()
+            raise Declined("The node is closing its database.")
+        self._last_request_at = time.monotonic()
 
-    def _drop_if_idle(self) -> None:
-        if time.monotonic() - self._asked_at > SNAPSHOT_IDLE_S:
+    def _discard_if_idle(self) -> None:
+        if time.monotonic() - self._last_request_at > SNAPSHOT_IDLE_S:
             self._replace(None)
 
-    def _replace(self, copy: _OpenCopy | None) -> None:
-        before, self._copy = self._copy, copy
-        if before is not None:
-            # Freeing a gigabyte takes a second, in which the event loop would miss its heartbeats.
-            self._tasks.start(offload(os.close, before.descriptor))
+    def _replace(self, snapshot: _OpenSnapshot | None) -> None:
+        previous_snapshot = self._snapshot
+        self._snapshot = snapshot
+        if previous_snapshot is not None:
+            # Closing the file frees its disk space, which takes about a second per gigabyte. Use a
+            # thread so that the event loop does not miss its heartbeats.
+            self._tasks.start(offload(os.close, previous_snapshot.descriptor))
 
-    async def _make(self, index_min: int) -> None:
-        database, began = self._context.database, time.monotonic()
+    async def _create(self, index_min: int) -> None:
+        database = self._context.database
+        started_at = time.monotonic()
         try:
-            source, index = await offload(self._begin_reading, index_min)
+            source, index = await offload(self._open_source, index_min)
             try:
-                meta = self._meta(index)  # The log may be compacted while the copy is made.
+                # Read the metadata first, because the log may be compacted during the copy.
+                metadata = self._encode_metadata(index)
             except OSError:
                 source.close()
                 raise
-            await offload(self._write, source)
-            head = await self._offer(index, meta)
+            await offload(self._write_file, source)
+            header = await self._publish(index, metadata)
         except Exception as error:
-            if self._copy is not None and not self._copy.head.name:
+            if self._snapshot is not None and not self._snapshot.header.name:
                 self._replace(None)
             if may_be_corruption(error):
                 report_corruption(self._context.directory)
-            logger.warning("A copy of %s for another node failed: %s", database, error)
-            self._failure = str(error)
+            logger.warning(
+                "Could not create a snapshot of %s for another node: %s", database, error
+            )
+            self._last_error = str(error)
         else:
             logger.info(
-                "Copied %s as of index %d for another node: %d MiB in %.1f s",
+                "Created a snapshot of %s at index %d for another node (%d MiB in %.1f s).",
                 database,
                 index,
-                head.size >> 20,
-                time.monotonic() - began,
+                header.size >> 20,
+                time.monotonic() - started_at,
             )
         with suppress(OSError):
             await offload(remove_database, self._path)
-        self._is_making = False
+        self._is_creating = False
 
-    async def _offer(self, index: int, meta: bytes) -> CallEnvelope:
-        """Serve the written file, and give it its name once it has passed the check."""
-        checking = asyncio.create_task(offload(check_file, self._path))  # This takes the longest.
+    async def _publish(self, index: int, metadata: bytes) -> CallEnvelope:
+        """Start serving the file, and set the header's name once the integrity check has passed."""
+        # Start the integrity check first because it is the slowest step.
+        check_task = asyncio.create_task(offload(check_file, self._path))
         try:
-            digest = await offload(digest_of, self._path, self._go_on)
-            head = CallEnvelope(size=self._path.stat().st_size, digest=digest, meta=meta)
-            head.history.CopyFrom(self._context.history)
-            self._replace(_OpenCopy(os.open(self._path, os.O_RDONLY), index, head))
-            if finding := await checking:
+            digest = await offload(digest_of, self._path, self._abort_if_closed)
+            header = CallEnvelope(size=self._path.stat().st_size, digest=digest, meta=metadata)
+            header.history.CopyFrom(self._context.history)
+            self._replace(_OpenSnapshot(os.open(self._path, os.O_RDONLY), index, header))
+            if finding := await check_task:
                 report_corruption(self._context.directory)
-                raise OSError(f"its database is damaged: {finding}")
+                raise OSError(f"The database is corrupt: {finding}")
         finally:
-            checking.cancel()
-        head.name = digest
-        return head
+            check_task.cancel()
+        header.name = digest
+        return header
 
-    def _begin_reading(self, index_min: int) -> tuple[sqlite3.Connection, int]:
+    def _open_source(self, index_min: int) -> tuple[sqlite3.Connection, int]:
+        """Open a read transaction on the database. Return the connection and its applied index."""
         database = self._context.database
-        # Leave space for the log: helping another node must not stop this one.
-        if reason := describe_shortage(
-            [self._path.parent], database.stat().st_size + LOG_KEPT_BYTES, 1
-        ):
-            raise OSError(reason)
+        # Reserve space for the log so that creating a snapshot cannot fill this node's disk.
+        needed_bytes = database.stat().st_size + LOG_KEPT_BYTES
+        if shortage := describe_shortage([self._path.parent], needed_bytes, 1):
+            raise OSError(shortage)
         source = open_snapshot(database)
-        if (index := (read_state(source) or AppliedState()).applied_index) < max(index_min, 1):
+        state = read_state(source) or AppliedState()
+        if state.applied_index < max(index_min, 1):
             source.close()
-            raise OSError(f"it is behind index {index_min} itself")
-        return source, index
+            raise OSError(f"The database has not reached index {index_min} yet.")
+        return source, state.applied_index
 
-    def _meta(self, index: int) -> bytes:
+    def _encode_metadata(self, index: int) -> bytes:
         if self._core is None:
             return b""
-        if (meta := self._core.snapshot_meta(index)) is None:
-            raise OSError("the log was compacted just now")
-        return encode_snapshot_meta(meta)
+        metadata = self._core.snapshot_meta(index)
+        if metadata is None:
+            raise OSError("The log was compacted while the snapshot was being prepared.")
+        return encode_snapshot_meta(metadata)
 
-    def _write(self, source: sqlite3.Connection) -> None:
+    def _write_file(self, source: sqlite3.Connection) -> None:
         with closing(source):
-            copy_database(source, self._path, progress=self._go_on)
+            copy_database(source, self._path, progress=self._abort_if_closed)
 
-    def _go_on(self, done: int, total: int) -> None:
+    def _abort_if_closed(self, done: int, total: int) -> None:
         self._tasks.check()
 
 

@@ -1,25 +1,28 @@
-"""Names the process that holds SQLite's own write lock, and so keeps the applier waiting."""
+"""Identifies the process that is blocking the applier by holding SQLite's write lock."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
 WAL_WRITE_LOCK = 120
-"""The byte of the `-shm` file whose lock is SQLite's write lock in WAL mode."""
+"""The offset of the byte in the `-shm` file that SQLite locks to write in WAL mode."""
 
 
 def process_with_lock(database: Path) -> str:
-    """Ask the kernel which process holds the lock. This works on Linux, for visible processes.
+    """Return a description of the process that holds SQLite's write lock on the database.
 
-    Reading /proc/locks can take hundreds of milliseconds, so never call this on the event loop.
+    The process can be identified only on Linux, and only if it is visible in /proc. Reading
+    /proc/locks can take hundreds of milliseconds, so never call this function on the event loop.
     """
     try:
         inode = str(Path(f"{database}-shm").stat().st_ino)
         for line in Path("/proc/locks").read_text().splitlines():
-            _, kind, _, mode, pid, place, first, *_ = [*line.split(), *[""] * 7]
-            is_write_lock = (kind, mode, first) == ("POSIX", "WRITE", str(WAL_WRITE_LOCK))
-            if is_write_lock and place.rpartition(":")[2] == inode:
-                return f"process {pid} ({Path(f'/proc/{pid}/comm').read_text().strip()})"
+            match line.split():
+                case [_, "POSIX", _, "WRITE", pid, file_id, start_offset, *_]:
+                    locked_inode = file_id.rpartition(":")[2]
+                    if start_offset == str(WAL_WRITE_LOCK) and locked_inode == inode:
+                        command = Path(f"/proc/{pid}/comm").read_text().strip()
+                        return f"process {pid} ({command})"
     except OSError:
         pass
     return "an unknown process"

@@ -1,19 +1,23 @@
-"""Decides when a node rebuilds its computed indexes; `sql/computed_indexes.py` explains the need.
+"""Decides when a node rebuilds its indexes. `sql/computed_indexes.py` explains why it must.
 
-* **After an upgrade.** A file in the group's directory records the software that has built the
-  indexes. If other software opens the database, the node rebuilds them before it applies an entry
-  or becomes ready. Installing a snapshot deletes that file, since the sender's software may differ.
-* **When a check finds a stale index**, for example because the time zone data has changed while the
-  node was running.
-* **When a majority has the same mismatch in another index**, and a write has failed on it. The node
-  then reopens the database and rebuilds all indexes: see `members/healing.py`.
+A node rebuilds indexes in the following cases:
 
-The applier also rebuilds the indexes by itself, during a restore and when an entry meets a stale
-index.
+* **After an upgrade.** A file in the group's directory records the software versions that built the
+  computed indexes. If the versions have changed, the node rebuilds those indexes before it applies
+  an entry or becomes ready. Installing a snapshot deletes the file, because the sender may be
+  running different versions.
+* **When an integrity check finds a stale index**, for example because the time zone data was
+  updated while the node was running.
+* **When a majority of members has the same mismatch in an ordinary index**, and the mismatch has
+  caused a write to fail. The node then reopens the database and rebuilds all indexes (see
+  `members/healing.py`).
 
-Without an upgrade, the mismatch may also mean that the disk has changed a row. Only the other nodes
-can tell, and the rebuild destroys the evidence. So the database counts as suspect until a comparison
-has found it equal to the others: see `comparing.py`.
+The applier also rebuilds indexes on its own, during a restore and when it encounters a stale index
+while applying an entry.
+
+If there was no upgrade, a mismatch may also mean that a disk fault has altered a row. Rebuilding
+the index destroys the evidence, and only the other nodes can confirm that the rows are correct. The
+database is therefore suspect until a comparison shows that it matches (see `comparing.py`).
 """
 
 from __future__ import annotations
@@ -50,12 +54,12 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 ALL_STALE = {"are_all_stale": True}
-"""Is recorded instead of the versions if the indexes that are not computed are stale too."""
-REBUILDING = "it is rebuilding indexes that other software versions may have computed"
+"""Stored in place of the software versions if ordinary indexes must be rebuilt as well."""
 
 
-def software() -> dict[str, str]:
-    """Return the versions of everything on which the value of an SQL expression may depend."""
+def software_versions() -> dict[str, str]:
+    """Return the versions of all components that can affect the value of an SQL expression."""
+    # These keys are stored on disk. Renaming a key would make every node rebuild its indexes.
     return {
         "SQLite": sqlite3.sqlite_version,
         "Python": platform.python_version(),
@@ -80,7 +84,7 @@ def _time_zone_versions() -> str:
     return ", ".join(versions)
 
 
-def forget_software(group_dir: Path) -> None:
+def clear_recorded_versions(group_dir: Path) -> None:
     """Make the node rebuild its computed indexes the next time it opens the database."""
     with suppress(FileNotFoundError):
         (group_dir / layout.INDEX_VERSIONS).unlink()
@@ -93,7 +97,7 @@ def mark_all_stale(group_dir: Path) -> None:
 
 
 class StaleIndexes:
-    """Has the applier's thread rebuild the indexes of one database."""
+    """Schedules index rebuilds for one database. The rebuilds run in the applier thread."""
 
     def __init__(
         self,
@@ -103,37 +107,41 @@ class StaleIndexes:
         runner: ApplierRunner,
         loop: AbstractEventLoop,
     ) -> None:
-        """Create this before the runner gets its first entry."""
+        """Schedule the initial rebuild, if needed. The runner must not have any entries yet."""
         self._context = context
         self._applier = applier
         self._runner = runner
         self._loop = loop
-        self._software = software()
-        self._retried_at = applier.state.schema_version
-        """The schema version at which the indexes that cannot be rebuilt were last tried."""
+        self._versions = software_versions()
+        self._retried_schema_version = applier.state.schema_version
+        """The schema version at which failed index rebuilds were last attempted."""
         context.problems.watch(Kind.STALE_INDEX, self._describe_failures)
-        recorded = self._recorded_software()
-        if recorded == ALL_STALE:
-            context.problems[Kind.REBUILDING_INDEXES] = "it is rebuilding indexes"
-            runner.do_soon(partial(self._rebuild_all, connection))
-        elif recorded != self._software:
-            # If the schema is corrupt, the rebuild meets the same error and reports it.
+        recorded_versions = self._read_recorded_versions()
+        if recorded_versions == ALL_STALE:
+            context.problems[Kind.REBUILDING_INDEXES] = "The node is rebuilding indexes."
+            runner.schedule_job(partial(self._rebuild_all, connection))
+        elif recorded_versions != self._versions:
+            # If the schema is corrupt, the rebuild will hit the same error and report it.
             with suppress(sqlite3.Error):
                 if computed_indexes(connection):
-                    context.problems[Kind.REBUILDING_INDEXES] = REBUILDING
-            runner.do_soon(self._rebuild_after_upgrade)
+                    context.problems[Kind.REBUILDING_INDEXES] = (
+                        "The node is rebuilding indexes that may have been built with different "
+                        "software versions."
+                    )
+            runner.schedule_job(self._rebuild_after_upgrade)
 
     def tick(self) -> None:
-        """Rebuild the indexes that a check has reported, and retry failures after a migration."""
+        """Rebuild any indexes reported as stale, and retry failed rebuilds after a migration."""
         names = set(self._context.stale_indexes)
         schema_version = self._applier.state.schema_version
-        if schema_version != self._retried_at:
+        if schema_version != self._retried_schema_version:
             names.update(self._applier.unbuilt_indexes)
-        if not names or self._runner.do_soon(partial(self._rebuild, names)):
-            self._context.stale_indexes.clear()
-            self._retried_at = schema_version
+        if names and not self._runner.schedule_job(partial(self._rebuild, names)):
+            return
+        self._context.stale_indexes.clear()
+        self._retried_schema_version = schema_version
 
-    def _recorded_software(self) -> object:
+    def _read_recorded_versions(self) -> object:
         try:
             return json.loads((self._context.directory / layout.INDEX_VERSIONS).read_bytes())
         except (OSError, ValueError):
@@ -143,38 +151,46 @@ class StaleIndexes:
         failures = self._applier.unbuilt_indexes
         if not failures:
             return ""
-        listed = ", ".join(f"{name} ({error})" for name, error in failures.items())
-        return f"queries may miss rows, because a stale index cannot be rebuilt: {listed}"
+        indexes = ", ".join(f"{name} ({error})" for name, error in failures.items())
+        return f"Queries may miss rows because these stale indexes cannot be rebuilt: {indexes}."
 
-    # -- in the applier's thread ---------------------------------------------------------------
+    def _clear_rebuilding_problem(self) -> None:
+        self._context.problems[Kind.REBUILDING_INDEXES] = ""
+
+    # -- Methods that run in the applier thread -------------------------------------------------
 
     def _rebuild_all(self, connection: sqlite3.Connection) -> None:
         context = self._context
         self._rebuild(list(schema_names(connection, "index")))
-        forget_software(context.directory)
-        report_corruption(
-            context.directory
-        )  # The mismatch may have hidden other findings of the check.
-        post_to_loop(self._loop, context.problems.__setitem__, Kind.REBUILDING_INDEXES, "")
+        clear_recorded_versions(context.directory)
+        # Request another integrity check, because the mismatch may have masked other corruption.
+        report_corruption(context.directory)
+        post_to_loop(self._loop, self._clear_rebuilding_problem)
 
     def _rebuild_after_upgrade(self) -> None:
         context = self._context
-        forget_software(context.directory)  # The record must not survive a crash and a downgrade.
-        names = self._rebuild(None)
+        # Clear the old versions first. Otherwise, a crash followed by a downgrade would leave
+        # rebuilt indexes that appear to match the old software.
+        clear_recorded_versions(context.directory)
+        rebuilt_indexes = self._rebuild(None)
         if not self._applier.unbuilt_indexes:
-            # Without the record, the next start merely rebuilds the indexes again.
+            # Failing to record the versions is harmless: the next start repeats the rebuild.
             with suppress(OSError):
-                if names:
+                if rebuilt_indexes:
                     sync_database(context.database)
                 write_atomically(
-                    context.directory / layout.INDEX_VERSIONS, json.dumps(self._software)
+                    context.directory / layout.INDEX_VERSIONS, json.dumps(self._versions)
                 )
-        post_to_loop(self._loop, context.problems.__setitem__, Kind.REBUILDING_INDEXES, "")
+        post_to_loop(self._loop, self._clear_rebuilding_problem)
 
     def _rebuild(self, names: Collection[str] | None) -> list[str]:
-        rebuilt = self._applier.rebuild_indexes(names)
-        if rebuilt:
-            logger.info("Group %s: rebuilt the indexes %s.", self._context.name, ", ".join(rebuilt))
+        rebuilt_indexes = self._applier.rebuild_indexes(names)
+        if rebuilt_indexes:
+            logger.info(
+                "Group %s: Rebuilt these indexes: %s.",
+                self._context.name,
+                ", ".join(rebuilt_indexes),
+            )
         if failures := self._describe_failures():
-            logger.warning("Group %s: %s.", self._context.name, failures)
-        return rebuilt
+            logger.warning("Group %s: %s", self._context.name, failures)
+        return rebuilt_indexes

@@ -1,4 +1,4 @@
-"""Reads the state of a database that is not open, and that may be missing or corrupt."""
+"""Reads the state of a closed database, which may be missing or corrupt."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from raftdjango.system_tables.members import MemberRow
 
 
-def survey(database: Path) -> tuple[AppliedState, tuple[MemberRow, ...]]:
-    """Return the database's state and members, or empty ones if they cannot be read."""
+def read_stored_state(database: Path) -> tuple[AppliedState, tuple[MemberRow, ...]]:
+    """Return the database's applied state and members. Both are empty if it cannot be read."""
     with suppress(sqlite3.Error, EnvironmentFault, ValueError):
         if not is_lost(database):
             with closing(connect_read_only(database)) as connection:

@@ -1,8 +1,9 @@
-"""Receives and keeps the files that are uploaded to replace the database, as by `raftctl restore`.
+"""Receives and stores uploaded files that will replace the database, as in `raftctl restore`.
 
-The entry that names such a file is proposed only when a majority has the file on disk. A file is
-kept until it has replaced the database, or until the cluster time in its name has passed. An entry
-that comes after that time has expired on every node.
+The entry that refers to an uploaded file is proposed only after a majority has the file on disk. A
+node keeps the file until it has replaced the database or until its expiry time has passed. The
+expiry time is a cluster time and is part of the file name. Deleting an expired file is safe,
+because every node treats an entry that arrives after that time as expired.
 """
 
 from __future__ import annotations
@@ -32,29 +33,35 @@ if TYPE_CHECKING:
 
 
 class UploadedFiles:
-    """The uploaded files of one group. Several threads may use it."""
+    """The uploaded files of one group. This class is thread-safe."""
 
     def __init__(self, group_dir: Path, database: Path) -> None:
         self._directory = group_dir / layout.UPLOADS_DIR
         self._database = database
         self._lock = threading.Lock()
         self._incoming: IncomingFile | None = None
-        self._sender, self._heard_at = b"", 0.0
+        self._sender = b""
+        self._last_chunk_at = 0.0
         for leftover in self._directory.glob(layout.PARTIAL_UPLOAD.format("*")):
             leftover.unlink()
 
     def receive(self, upload: Upload) -> int:
-        """Store a chunk, and return how many bytes of its file are here, or raise `Declined`."""
+        """Store a chunk and return the number of bytes of the file received so far.
+
+        Raise `Declined` if another machine is uploading a file or the chunk cannot be stored.
+        """
         with self._lock:
             if self.find(upload.digest) is not None:
                 return upload.size
             file = self._incoming
             if file is not None and file.digest != upload.digest and self._sender != upload.name:
-                raise Declined("another file is on its way there; wait until that is over")
+                raise Declined(
+                    "Another file is being uploaded to this node. Wait for that upload to finish."
+                )
             try:
-                return self._receive(upload)
+                return self._store_chunk(upload)
             except OSError as error:
-                self._drop()
+                self._discard_incoming()
                 raise Declined(str(error)) from error
 
     def find(self, digest: bytes) -> Path | None:
@@ -62,53 +69,63 @@ class UploadedFiles:
         return next(self._directory.glob(layout.UPLOAD.format(digest.hex(), "*")), None)
 
     def is_in_use(self) -> bool:
-        """Return whether there is anything that `sweep` may have to remove."""
-        return self._incoming is not None or any(
-            self._directory.glob(layout.UPLOAD.format("*", "*"))
-        )
+        """Return whether there are any complete or partial uploads for `sweep` to examine."""
+        if self._incoming is not None:
+            return True
+        return any(self._directory.glob(layout.UPLOAD.format("*", "*")))
 
     def sweep(self, time_ms: int) -> None:
-        """Remove expired files and an idle upload. `time_ms` is that of the last applied entry."""
+        """Delete expired files and any stalled upload.
+
+        `time_ms` is the cluster time of the last applied entry.
+        """
         for path in self._directory.glob(layout.UPLOAD.format("*", "*")):
-            if int(path.name.split(".")[1]) < time_ms:
+            expires_at_ms = int(path.name.split(".")[1])
+            if expires_at_ms < time_ms:
                 remove_database(path)
-        if self._incoming is not None and time.monotonic() - self._heard_at > SNAPSHOT_IDLE_S:
+        if self._incoming is not None and time.monotonic() - self._last_chunk_at > SNAPSHOT_IDLE_S:
             self.close()
 
     def close(self) -> None:
-        """Drop an unfinished upload. Complete files stay."""
+        """Discard any partial upload. Complete files are kept."""
         with self._lock:
-            self._drop()
+            self._discard_incoming()
 
-    def _receive(self, upload: Upload) -> int:
+    def _store_chunk(self, upload: Upload) -> int:
         file = self._incoming
         if file is None or file.digest != upload.digest:
-            self._drop()  # A machine sends one file at a time, so it has given up its earlier one.
-            self._directory.mkdir(mode=0o700, exist_ok=True)
-            if reason := space_problem(self._directory, self._database, upload.size):
-                raise OSError(reason)
-            path = self._directory / layout.PARTIAL_UPLOAD.format(upload.digest.hex())
-            self._sender = upload.name
-            file = self._incoming = IncomingFile(path, upload.size, upload.digest)
-        self._heard_at = time.monotonic()
+            file = self._begin_upload(upload)
+        self._last_chunk_at = time.monotonic()
         if upload.data:
             file.put(upload.offset, upload.data)
             if file.is_complete:
-                keep(file.path, file.digest, upload.until_ms)
+                finalize_upload(file.path, file.digest, upload.until_ms)
                 self._incoming = None
         return file.received
 
-    def _drop(self) -> None:
+    def _begin_upload(self, upload: Upload) -> IncomingFile:
+        # A machine uploads one file at a time, so the sender has abandoned any previous upload.
+        self._discard_incoming()
+        self._directory.mkdir(mode=0o700, exist_ok=True)
+        if shortage := describe_restore_shortage(self._directory, self._database, upload.size):
+            raise OSError(shortage)
+        path = self._directory / layout.PARTIAL_UPLOAD.format(upload.digest.hex())
+        self._sender = upload.name
+        self._incoming = IncomingFile(path, upload.size, upload.digest)
+        return self._incoming
+
+    def _discard_incoming(self) -> None:
         if self._incoming is not None:
             self._incoming.path.unlink(missing_ok=True)
             self._incoming = None
 
 
 class Uploads(Part):
-    """Takes a running member's uploads, and gives them to its applier."""
+    """Accepts uploads on a running member and makes the files available to the applier."""
 
     def __init__(self, files: UploadedFiles, applier: Applier) -> None:
-        self._files, self._applier = files, applier
+        self._files = files
+        self._applier = applier
         applier.find_file = files.find
 
     def handlers(self) -> Handlers:
@@ -118,9 +135,11 @@ class Uploads(Part):
         return CallEnvelope(offset=await offload(self._files.receive, upload))
 
     async def run(self) -> None:
+        loop = asyncio.get_running_loop()
         while True:
-            await asyncio.sleep(next_tick(loop := asyncio.get_running_loop(), 1.0) - loop.time())
-            if self._files.is_in_use():  # Deleting gigabytes would hold up the heartbeats.
+            await asyncio.sleep(next_tick(loop, 1.0) - loop.time())
+            if self._files.is_in_use():
+                # Use a thread, because deleting a large file would delay the heartbeats.
                 with suppress(OSError):
                     await offload(self._files.sweep, self._applier.state.time_ms)
 
@@ -128,21 +147,25 @@ class Uploads(Part):
         await offload(self._files.close)
 
 
-def space_problem(directory: Path, database: Path, size: int, stored: int | None = None) -> str:
-    """Return a message if there is too little space to restore a file of this size, else "".
+def describe_restore_shortage(
+    directory: Path, database: Path, size: int, stored: int | None = None
+) -> str:
+    """Return a message if there is too little space to restore `size` bytes, otherwise "".
 
-    First `stored` more bytes go into `folder`, by default the file. The log needs space as well.
+    `stored` is the number of bytes that will be written to `directory` before the restore, and
+    defaults to `size`. The calculation also reserves space for the log.
     """
-    needed = (
-        (size if stored is None else stored)
-        + bytes_needed_to_replace(database, size)
-        + LOG_KEPT_BYTES
-    )
-    return describe_shortage([directory, database.resolve().parent], needed, 1)
+    if stored is None:
+        stored = size
+    needed_bytes = stored + bytes_needed_to_replace(database, size) + LOG_KEPT_BYTES
+    return describe_shortage([directory, database.resolve().parent], needed_bytes, 1)
 
 
-def keep(path: Path, digest: bytes, until_ms: int) -> None:
-    """Rename a complete and synced file in the uploads' folder, so that `find` returns it."""
+def finalize_upload(path: Path, digest: bytes, until_ms: int) -> None:
+    """Give a file its final name so that `UploadedFiles.find` returns it.
+
+    The file must be in the uploads directory and must already be complete and synced to disk.
+    """
     path.replace(path.with_name(layout.UPLOAD.format(digest.hex(), until_ms)))
     sync_directory(path.parent)
     sync_directory(path.parent.parent)

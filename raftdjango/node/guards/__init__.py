@@ -1,17 +1,18 @@
-"""Guards against accidents that break Raft's assumptions about a node's identity.
+"""Guards against accidents that violate Raft's assumptions about a node's identity and storage.
 
-Raft assumes that each member exists once, belongs to one cluster, and never forgets what it has
-stored. Operators can break each assumption, and `docs/internals/guards.md` explains what happens then.
+Raft assumes that each member is unique, belongs to one cluster, and never loses data that it has
+stored. An operator can violate each of these assumptions by mistake. `docs/internals/guards.md`
+describes the consequences.
 
-    copied_disks.py     A cloned disk: two machines have the identity of one member.
-    other_clusters.py   Split brain: the machines in `NODES` have formed two clusters.
-    precedence.py       The rule that decides which of those two clusters stays in service.
-    lost_writes.py      Disks were rolled back, and the cluster has lost committed entries.
-    history.py          The record of committed terms with which such a loss is detected.
+    cloned_disks.py    detects a cloned disk, which gives two machines the same identity
+    split_brain.py     detects that the machines in `NODES` have formed two clusters
+    precedence.py      decides which of the two clusters stays in service
+    lost_writes.py     detects that the cluster has lost committed entries after a disk rollback
+    history.py         records the committed terms that are needed to detect lost writes
 
-The findings of `cloned_disks.py` are stored by `raftdjango/data_dir/known_addresses.py`, where `link/`
-checks them before every call.
+`cloned_disks.py` stores its results through `raftdjango/data_dir/known_addresses.py`, and `link/`
+checks those results before every call.
 
-This package is below `raft/`, which keeps the history up to date. The guards that run in an open
-group therefore know its state only as a `member_context.MemberContext`.
+This package must not import `raft/`, which is a higher layer and keeps the history up to date.
+Guards that run in an open group therefore access its state through `member_context.MemberContext`.
 """

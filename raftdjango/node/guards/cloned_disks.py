@@ -1,14 +1,16 @@
-"""Tells a machine that has moved from a clone of its disk, before the raftnode contacts any peer.
+"""Distinguishes a machine that has moved from a clone of its disk, before Raft starts.
 
-The original and the clone have the same identity, and only one of them may use it. At each start, the
-raftnode therefore calls the address that the cluster knows for this member. It is not listening yet,
-so a node that answers there with the same identity must be the original. The result is stored, because
-the clone would otherwise be accepted during the original's next restart.
+The original and the clone have the same identity, which only one of them may use. On every start,
+the raftnode therefore calls the address that the cluster has recorded for this member. The raftnode
+itself is not listening yet, so a node that responds with the same identity must be the original.
+The result is stored, because the clone would otherwise be accepted while the original is
+restarting.
 
-The original may be down. A clone that is meant to become another site can still be recognised, since
-its `NODES` has none of the other members' addresses. That is also true of a cluster whose machines
-have all moved, so the raftnode calls the old addresses to tell the two cases apart. If no member
-answers, those addresses are never called again, in case the members were only unreachable.
+If the original is down, a clone that is intended for another site can still be recognized, because
+its `NODES` setting contains none of the other members' addresses. The same is true of a cluster
+whose machines have all moved, so the raftnode calls the old addresses to distinguish the two cases.
+If no member responds, the old addresses are never called again, because the members may have been
+only temporarily unreachable.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from raftdjango.data_dir import layout
 from raftdjango.data_dir.identity import Identity, open_identity
 from raftdjango.data_dir.known_addresses import KnownAddresses, clone_reason, mark_as_clone
 from raftdjango.entries import MemberRole, member_name
-from raftdjango.node.database.stored_state import survey
+from raftdjango.node.database.stored_state import read_stored_state
 from raftdjango.node.errors import LogLost, StartupError
 from raftdjango.node.link.calls import CompareClusters
 from raftdjango.node.link.client import HEALING, CallFailed
@@ -38,57 +40,67 @@ if TYPE_CHECKING:
     from raftdjango.conf import Settings
     from raftdjango.system_tables.members import MemberRow
 
-ANSWER_S = 5.0
-OWN_ADDRESS_S = 1.0
-"""A short timeout, since some networks drop the packets that a machine sends to its own address."""
+PROBE_TIMEOUT_S = 5.0
+OWN_ADDRESS_TIMEOUT_S = 1.0
+"""Timeout for probing this machine's own address. It is short because some networks drop the
+packets that a machine sends to itself."""
 
 
-class Found(NamedTuple):
-    """A raftnode of this cluster that has answered."""
+class RunningMember(NamedTuple):
+    """A raftnode of this cluster that responded to a probe."""
 
     incarnation: bytes
     url: str
     """The raftnode's address according to its own settings."""
 
 
-async def refuse_copy(settings: Settings, databases: Mapping[str, Path], boot_id: bytes) -> None:
+async def reject_cloned_disk(
+    settings: Settings, databases: Mapping[str, Path], boot_id: bytes
+) -> None:
     """Raise `StartupError` if this machine's disk is a clone of a member that is still in use."""
     directory = settings.data_dir
     nodes = {name: url.rstrip("/") for name, url in settings.nodes.items()}
-    last = KnownAddresses.read(directory)
+    previous = KnownAddresses.read(directory)
     stat = directory.stat()
-    now = KnownAddresses(f"{boot_id.decode()} {stat.st_dev} {stat.st_ino}", nodes, last.left)
-    # All databases are on the same disks, so it is enough to check one that has a cluster.
+    current = KnownAddresses(
+        place=f"{boot_id.decode()} {stat.st_dev} {stat.st_ino}", nodes=nodes, left=previous.left
+    )
+    # All databases are on the same disks, so checking one that belongs to a cluster is sufficient.
     for group, database in databases.items():
-        identity, rows = _as_member(settings, group, database)
-        if identity is not None:
-            caller = Caller.of_machine(settings, group, identity)
-            known = _addresses(rows, last)
-            await _ask_for_original(caller, known.get(settings.node_id, [settings.url]))
-            if _has_only_new_addresses(settings.node_id, nodes, known):
-                known.pop(settings.node_id, None)
-                left = await _leave(caller, known, is_in_place=now.place == last.place)
-                now = replace(now, left=sorted({*last.left, *left}))
-            break
-    if now.left != last.left:
-        now.write(directory)
-    elif now != last:
-        with suppress(OSError):  # With a full disk, the node must still start and report that.
-            now.write(directory)
+        identity, members = _read_membership(settings, group, database)
+        if identity is None:
+            continue
+        caller = Caller.of_machine(settings, group, identity)
+        addresses = _last_known_addresses(members, previous)
+        await _check_for_original(caller, addresses.get(settings.node_id, [settings.url]))
+        if _has_only_new_addresses(settings.node_id, nodes, addresses):
+            addresses.pop(settings.node_id, None)
+            retired_urls = await _retire_old_addresses(
+                caller, addresses, is_same_disk=current.place == previous.place
+            )
+            current = replace(current, left=sorted({*previous.left, *retired_urls}))
+        break
+    if current.left != previous.left:
+        current.write(directory)
+    elif current != previous:
+        # If the disk is full, the node must still start so that it can report the problem.
+        with suppress(OSError):
+            current.write(directory)
 
 
-async def member_at(
-    caller: Caller, name: str, url: str, timeout_s: float = ANSWER_S, *, own_url: str = ""
-) -> Found | None:
-    """Return the raftnode `name` of this cluster, or None if it does not answer at `url`.
+async def probe_member(
+    caller: Caller, name: str, url: str, timeout_s: float = PROBE_TIMEOUT_S, *, own_url: str = ""
+) -> RunningMember | None:
+    """Check whether the member `name` of this cluster is running at `url`. Return None if not.
 
-    `own_url` tells that raftnode that the caller may be a clone, and where it runs. Raise
-    `CallFailed` if the raftnode at `url` is healing, and therefore cannot state its identity.
+    Passing `own_url` informs the member that the caller may be a clone running at that address.
+    Raise `CallFailed` if the raftnode at `url` is healing and therefore cannot identify itself.
     """
     try:
         async with asyncio.timeout(timeout_s):
             with caller.at(name, [url], timeout_s) as node:
-                url = (await node.call(CompareClusters(ClusterInfo(url=own_url)))).url
+                response = await node.call(CompareClusters(ClusterInfo(url=own_url)))
+                url = response.url
         identity = node.identity
     except CallFailed as failure:
         if failure.code == HEALING:
@@ -98,106 +110,147 @@ async def member_at(
         return None
     if identity is None or identity.cluster != caller.identity.cluster:
         return None
-    return Found(identity.incarnation, url.rstrip("/"))
+    return RunningMember(identity.incarnation, url.rstrip("/"))
 
 
-def _as_member(
+def _read_membership(
     settings: Settings, group: str, database: Path
 ) -> tuple[Identity | None, Sequence[MemberRow]]:
-    """Return this machine's identity in a cluster, if it has one, and the members that it knows."""
-    applied, rows = survey(database)
+    """Return this machine's identity and the members that are listed in its database.
+
+    The identity is None if the machine does not belong to a cluster.
+    """
+    applied_state, members = read_stored_state(database)
+    identity = _read_identity(settings, group, members)
+    if identity is None:
+        return None, ()
+    cluster_id = identity.cluster_id or applied_state.cluster_id
+    if not cluster_id:
+        return None, members
+    return replace(identity, cluster_id=cluster_id), members
+
+
+def _read_identity(settings: Settings, group: str, members: Sequence[MemberRow]) -> Identity | None:
     name = settings.node_id
     directory = settings.group_dir(group)
-    if not (directory / layout.IDENTITY).exists() and not any(
-        directory.glob(f"{layout.LOG_DIR}/*")
-    ):
-        return None, ()
+    has_identity_file = (directory / layout.IDENTITY).exists()
+    if not has_identity_file and not any(directory.glob(f"{layout.LOG_DIR}/*")):
+        return None
     try:
-        identity = open_identity(directory, group=group, node_id=name)
-    except LogLost:  # The node will rejoin as the member that its database names.
-        own = [row for row in rows if member_name(row.node_id) == name and row.incarnation]
-        if not own:
-            return None, ()
-        identity = Identity(group, name, own[-1].incarnation)
-    identity = replace(identity, cluster_id=identity.cluster_id or applied.cluster_id or b"")
-    return identity if identity.cluster_id else None, rows
+        return open_identity(directory, group=group, node_id=name)
+    except LogLost:
+        # The node will rejoin as the member that is recorded in its database.
+        own_rows = [row for row in members if member_name(row.node_id) == name and row.incarnation]
+        if not own_rows:
+            return None
+        return Identity(group, name, own_rows[-1].incarnation)
 
 
-def _addresses(rows: Sequence[MemberRow], last: KnownAddresses) -> dict[str, list[str]]:
-    """Return the last known addresses of each member, even if the database is lost or behind."""
-    known = {
+def _last_known_addresses(
+    members: Sequence[MemberRow], previous: KnownAddresses
+) -> dict[str, list[str]]:
+    """Return the last known addresses of each member, even if the database is lost or outdated."""
+    addresses = {
         member_name(row.node_id): [row.url]
-        for row in rows
+        for row in members
         if row.role not in {MemberRole.EXPECTED, MemberRole.LEAVING}
     }
-    for name, url in last.nodes.items():
-        if not rows or name in known:
-            known[name] = [*dict.fromkeys([*known.get(name, ()), url])]
-    return known
+    for name, url in previous.nodes.items():
+        if not members or name in addresses:
+            urls = addresses.setdefault(name, [])
+            if url not in urls:
+                urls.append(url)
+    return addresses
 
 
-def _has_only_new_addresses(me: str, nodes: dict[str, str], known: dict[str, list[str]]) -> bool:
-    """Return whether `NODES` has none of the other members' addresses, and is not just outdated."""
+def _has_only_new_addresses(
+    own_name: str, nodes: dict[str, str], addresses: dict[str, list[str]]
+) -> bool:
+    """Return whether the cluster has other members but `NODES` has none of their known addresses.
 
-    def is_as_known(name: str) -> bool:
-        # Turning TLS on moves no machine.
-        return urlsplit(nodes[name]).netloc in {urlsplit(url).netloc for url in known[name]}
+    If `NODES` lists no other member, it may simply be outdated. In that case, this machine's own
+    address is compared instead.
+    """
 
-    listed = nodes.keys() & known.keys()
-    return bool(known.keys() - {me}) and not any(map(is_as_known, listed - {me} or listed))
+    def has_known_address(name: str) -> bool:
+        # Ignore the URL scheme, because enabling TLS does not mean that the machine has moved.
+        return urlsplit(nodes[name]).netloc in {urlsplit(url).netloc for url in addresses[name]}
+
+    if not addresses.keys() - {own_name}:
+        return False
+    listed_members = nodes.keys() & addresses.keys()
+    if other_listed_members := listed_members - {own_name}:
+        listed_members = other_listed_members
+    return not any(map(has_known_address, listed_members))
 
 
-async def _ask_for_original(caller: Caller, urls: Sequence[str]) -> None:
+async def _check_for_original(caller: Caller, urls: Sequence[str]) -> None:
+    """Raise `StartupError` if this machine is a known clone or its original responds at `urls`."""
     settings = caller.settings
-    me = caller.identity
-    if message := clone_reason(settings.data_dir, me.cluster):
+    identity = caller.identity
+    name = identity.node_id
+    if message := clone_reason(settings.data_dir, identity.cluster):
         raise StartupError(message)
     for url in urls:
-        timeout_s = OWN_ADDRESS_S if url == settings.url.rstrip("/") else ANSWER_S
-        found = await _ask(caller, me.node_id, url, timeout_s)
-        if found is not None and found.incarnation == me.incarnation:
+        timeout_s = OWN_ADDRESS_TIMEOUT_S if url == settings.url.rstrip("/") else PROBE_TIMEOUT_S
+        member = await _probe_as_possible_clone(caller, name, url, timeout_s)
+        if member is not None and member.incarnation == identity.incarnation:
             message = (
-                f"This machine is a copy of {me.node_id}, which runs at {url}, so its raftnode "
-                f"does not start. {CLONE_ADVICE} To have it take the place of {me.node_id}, stop that "
-                f"raftnode for good, run manage.py raftctl replace {me.node_id} on another member, "
-                f"move {settings.data_dir} and the database files away here, and start again."
+                f"The raftnode cannot start because this machine is a clone of {name}, which is "
+                f"running at {url}. {CLONE_ADVICE} To replace {name} with this machine instead, "
+                "permanently stop the original raftnode and run manage.py raftctl replace "
+                f"{name} on another member. Then, on this machine, move {settings.data_dir} and "
+                "the database files elsewhere and start the raftnode again."
             )
-            mark_as_clone(settings.data_dir, me.cluster, message)
+            mark_as_clone(settings.data_dir, identity.cluster, message)
             raise StartupError(message)
 
 
-async def _leave(caller: Caller, known: dict[str, list[str]], *, is_in_place: bool) -> list[str]:
-    """Return the old addresses that must never be called again, now that `NODES` has none of them.
+async def _retire_old_addresses(
+    caller: Caller, addresses: dict[str, list[str]], *, is_same_disk: bool
+) -> list[str]:
+    """Return the old member addresses that must never be called again.
 
-    `is_in_place` means that the data directory has not moved since the last start, so it is not a
-    clone. Otherwise, raise `StartupError` if a member is still running at its old address.
+    `is_same_disk` means that the data directory has not moved since the last start, so it cannot be
+    a clone. Otherwise, raise `StartupError` if a member is still running at its old address.
     """
-    addresses = [(name, url) for name, urls in known.items() for url in urls]
-    if is_in_place:
-        # The machines of a cluster may get their new addresses one after the other, as for TLS.
-        asking = (member_at(caller, name, url) for name, url in addresses)
-        answers = await asyncio.gather(*asking, return_exceptions=True)
-        return [] if any(answers) else [url for _, url in addresses]
-    answers = await asyncio.gather(*(_ask(caller, name, url, ANSWER_S) for name, url in addresses))
-    for (name, url), found in zip(addresses, answers, strict=True):
-        # An old address may be another name for the new one.
+    targets = [(name, url) for name, urls in addresses.items() for url in urls]
+    old_urls = [url for _, url in targets]
+    if is_same_disk:
+        # The members may be switching to new addresses one at a time, for example to enable TLS.
+        probes = (probe_member(caller, name, url) for name, url in targets)
+        responses = await asyncio.gather(*probes, return_exceptions=True)
+        return [] if any(responses) else old_urls
+    await _check_old_addresses(caller, targets)
+    return old_urls
+
+
+async def _check_old_addresses(caller: Caller, targets: Sequence[tuple[str, str]]) -> None:
+    """Raise `StartupError` if any member is still running at its old address."""
+    probes = (_probe_as_possible_clone(caller, name, url, PROBE_TIMEOUT_S) for name, url in targets)
+    members = await asyncio.gather(*probes)
+    for (name, url), member in zip(targets, members, strict=True):
+        # The old address may be an alias for the new address.
         new_url = caller.settings.nodes.get(name, "").rstrip("/")
-        if isinstance(found, Found) and found.url != new_url:
+        if member is not None and member.url != new_url:
             raise StartupError(
-                f"This machine seems to be a copy of {caller.identity.node_id}, so its raftnode "
-                f"does not start: {name} of its cluster runs at {url}, and RAFTDJANGO['NODES'] has "
-                f"no other member's address. {CLONE_ADVICE} If it is the member itself, keep the address "
-                f"of {name} in NODES until that has moved too."
+                "The raftnode cannot start because this machine appears to be a clone of "
+                f"{caller.identity.node_id}. Member {name} of the same cluster is running at "
+                f"{url}, but RAFTDJANGO['NODES'] contains none of the other members' addresses. "
+                f"{CLONE_ADVICE} If this machine is not a clone, keep the current address of "
+                f"{name} in NODES until {name} has also moved."
             )
-    return [url for _, url in addresses]
 
 
-async def _ask(caller: Caller, name: str, url: str, timeout_s: float) -> Found | None:
+async def _probe_as_possible_clone(
+    caller: Caller, name: str, url: str, timeout_s: float
+) -> RunningMember | None:
     try:
-        return await member_at(caller, name, url, timeout_s, own_url=caller.settings.url)
+        return await probe_member(caller, name, url, timeout_s, own_url=caller.settings.url)
     except CallFailed as failure:
         raise StartupError(
-            f"This machine may be a copy of {caller.identity.node_id}: a raftnode runs at {url}, "
-            f"where {name} was, and cannot say who it is while it is being healed. Start again "
-            f"when it is healed or stopped. {CLONE_ADVICE}"
+            f"This machine may be a clone of {caller.identity.node_id}. A raftnode is running at "
+            f"{url}, the last known address of {name}, but it cannot identify itself while it is "
+            "healing. Try again after that raftnode has healed or has been stopped. "
+            f"{CLONE_ADVICE}"
         ) from failure

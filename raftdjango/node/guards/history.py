@@ -1,8 +1,9 @@
-"""Records the terms in which this node's entries were committed, including compacted entries.
+"""Records the terms of this node's committed entries, including entries that have been compacted.
 
-Raft gives all members the same history, unless a disk is rolled back to a snapshot. Two members can
-then commit different entries at the same index, even in terms with the same number. A leader never
-contradicts itself, so the index and the time at which each term began are enough to detect that.
+Raft guarantees that all members have the same history, unless a disk is rolled back to an earlier
+state. After a rollback, two members can commit different entries at the same index, even with the
+same term number. A leader never creates two different entries for the same index, so comparing the
+index and the time at which each term began is enough to detect this divergence.
 """
 
 from __future__ import annotations
@@ -28,30 +29,34 @@ if TYPE_CHECKING:
     from raftcore.types import Entry
 
 TERMS_MAX = 10_000
+"""Maximum number of terms in a history. Older terms are discarded."""
+
+_start_index = attrgetter("index")
 
 
 def read_history(group_dir: Path, log: LogReader, applied_index: int) -> History:
-    """Return the history up to the applied index, from the saved terms and then from the log."""
+    """Rebuild the history up to `applied_index` from the saved terms and the log."""
     history = History()
-    saved = History()
+    saved_history = History()
     with suppress(OSError):
-        saved = decode((group_dir / layout.TERMS).read_bytes())
-    if saved.terms and saved.last_index >= log.first_index - 1:
+        saved_history = decode((group_dir / layout.TERMS).read_bytes())
+    if saved_history.terms and saved_history.last_index >= log.first_index - 1:
         history.last_index = log.first_index - 1
-        history.terms.extend(term for term in saved.terms if term.index < log.first_index)
+        history.terms.extend(term for term in saved_history.terms if term.index < log.first_index)
     elif log.snapshot is not None and log.snapshot.index == log.first_index - 1:
         history.last_index = log.snapshot.index
         history.terms.add(index=log.snapshot.index, term=log.snapshot.term)
     index = log.first_index
     while index <= applied_index:
         extend(history, log.entries(index, index, 1))
+        # Skip ahead to the first entry of the next term.
         index = bisect_right(range(applied_index + 1), log.term(index), lo=index, key=log.term)
     history.last_index = applied_index
     return history
 
 
 def decode(encoded: bytes) -> History:
-    """Decode a history that was saved or sent. Return an empty history if the data is corrupt."""
+    """Decode a saved or received history. Return an empty history if the data is corrupt."""
     try:
         return History.FromString(encoded)
     except DecodeError:
@@ -59,7 +64,7 @@ def decode(encoded: bytes) -> History:
 
 
 def extend(history: History, entries: Sequence[Entry]) -> None:
-    """Add the committed entries that follow the history."""
+    """Update the history with newly committed entries."""
     terms = history.terms
     if not terms or entries[-1].term != terms[-1].term:
         for entry in entries:
@@ -73,31 +78,45 @@ def extend(history: History, entries: Sequence[Entry]) -> None:
 
 
 def save_history(group_dir: Path, encoded: bytes) -> None:
-    """Save the terms before a compaction or a snapshot removes their entries. This blocks."""
+    """Write the encoded history to disk. This function blocks.
+
+    Call it before a compaction or a snapshot removes entries from the log.
+    """
     write_atomically(group_dir / layout.TERMS, encoded)
 
 
-def first_difference(one: History, other: History) -> int:
-    """Return an index at which two histories differ, or 0 if they agree as far as both know."""
-    if not one.terms or not other.terms:
+def first_difference(left: History, right: History) -> int:
+    """Return the first index at which two histories differ, or 0 if they agree where they overlap.
+
+    The histories may have diverged earlier, at an index that only one of them covers.
+    """
+    if not left.terms or not right.terms:
         return 0
-    first = max(one.terms[0].index, other.terms[0].index)
-    last = min(one.last_index, other.last_index)
-    begin = attrgetter("index")
-    indexes = {first}
-    for terms in (one.terms, other.terms):
-        indexes.update(map(begin, terms[bisect_right(terms, first, key=begin) :]))
-    for index in sorted(index for index in indexes if index <= last):
-        mine, theirs = (h.terms[bisect_right(h.terms, index, key=begin) - 1] for h in (one, other))
-        if mine.term != theirs.term or (mine.time_ms and theirs.time_ms and mine != theirs):
+    first_index = max(left.terms[0].index, right.terms[0].index)
+    last_index = min(left.last_index, right.last_index)
+    term_starts = {first_index}
+    for terms in (left.terms, right.terms):
+        later_terms = terms[bisect_right(terms, first_index, key=_start_index) :]
+        term_starts.update(map(_start_index, later_terms))
+    for index in sorted(term_starts):
+        if index <= last_index and _terms_differ_at(left, right, index):
             return index
     return 0
 
 
-def how_to_bring_back(group: str, file: str) -> str:
-    """Return the advice for a file with writes that the cluster has lost."""
+def _terms_differ_at(left: History, right: History, index: int) -> bool:
+    left_term = left.terms[bisect_right(left.terms, index, key=_start_index) - 1]
+    right_term = right.terms[bisect_right(right.terms, index, key=_start_index) - 1]
+    if left_term.term != right_term.term:
+        return True
+    are_starts_known = bool(left_term.time_ms and right_term.time_ms)
+    return are_starts_known and left_term != right_term
+
+
+def describe_row_recovery(group: str, file: str) -> str:
+    """Return instructions for recovering rows from a file that contains lost writes."""
     return (
-        "Bring the missing rows of each table back: "
-        f"{raftctl('restore', group)} {shlex.quote(file)} --missing-rows TABLE. Rows that were changed "
-        "or deleted, or whose keys were used again, stay as the cluster has them."
+        "To recover the missing rows, run this command for each table: "
+        f"{raftctl('restore', group)} {shlex.quote(file)} --missing-rows TABLE. The command does "
+        "not recover updates, deletions, or rows whose primary keys have since been reused."
     )

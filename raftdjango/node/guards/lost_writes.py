@@ -1,14 +1,16 @@
-"""Detects that a member has committed entries which the others have lost, and saves its database.
+"""Detects committed entries that the rest of the cluster has lost, and preserves their data.
 
-This happens when disks are rolled back, so that a majority no longer has those entries. Each
-`MemberReport` carries the sender's most recent terms. It also carries the result of the sender's own
-comparison with the receiver, since only the member that is further ahead may know enough terms.
+Committed entries are lost when disks are rolled back so that a majority no longer has them. To
+detect this, each `MemberReport` includes the sender's most recent terms. The report also includes
+the result of the sender's own comparison with the receiver, because only the member that is further
+ahead may have enough terms to find the difference.
 
 Members whose histories have diverged ignore each other. A member that is left without a majority
-leaves service, and keeps its database until the operator resyncs it. The divergence is not stored,
-because the next reports after a restart reveal it again.
+takes itself out of service and keeps its database until the operator resyncs it. The divergence is
+not stored on disk, because the first reports after a restart reveal it again.
 
-The resync saves the database in a file, which the status names until the operator moves it away.
+Before resyncing, the member saves its database to a separate file. The status lists that file until
+the operator moves it elsewhere.
 """
 
 from __future__ import annotations
@@ -26,10 +28,10 @@ from raftdjango.conf import raftctl
 from raftdjango.entries import MemberRole, member_name
 from raftdjango.fileio.durable import replacing
 from raftdjango.node.context import Part
-from raftdjango.node.database.stored_state import survey
-from raftdjango.node.guards.history import decode, first_difference, how_to_bring_back
+from raftdjango.node.database.stored_state import read_stored_state
+from raftdjango.node.guards.history import decode, describe_row_recovery, first_difference
 from raftdjango.node.link.calls import Declined, Resync
-from raftdjango.node.problems import Kind
+from raftdjango.node.problems import Kind, join_sentences
 from raftdjango.node.tasks import offload
 from raftdjango.wire.peer_pb2 import History, MemberReport
 
@@ -47,48 +49,50 @@ TERMS_PER_REPORT = 4
 
 
 class LostWrites(Part):
-    """Compares this member's history with the others', and answers `raftctl resync`."""
+    """Compares this member's history with those of its peers, and handles `raftctl resync`."""
 
     def __init__(self, state: MemberContext, resync: Callable[[], None]) -> None:
-        """`resync` replaces the database with a snapshot from another member."""
+        """`resync` is a callback that replaces the database with another member's snapshot."""
         self._state = state
         self._resync = resync
         self._is_saving = False
-        self._kept = _kept_beside(state.database)
-        state.problems.watch(Kind.KEPT_WRITES, self._describe_kept)
+        self._saved_files = _find_saved_files(state.database)
+        state.problems.watch(Kind.KEPT_WRITES, self._describe_saved_file)
 
     def handlers(self) -> Handlers:
         return {Resync: self._on_resync}
 
     def describe(self, member: str, report: MemberReport) -> None:
-        """Add this node's history to a report, and the result of comparing it with the receiver's."""
-        mine = self._state.history
-        report.history.last_index = mine.last_index
-        report.history.terms.extend(mine.terms[-TERMS_PER_REPORT:])
-        if (theirs := self._state.peers[member].last(MemberReport)) is not None:
-            report.diverged_at = first_difference(mine, theirs.history)
-            report.compared_index = min(mine.last_index, theirs.history.last_index)
+        """Add this node's recent terms to a report, and state where `member` diverges from them."""
+        history = self._state.history
+        report.history.last_index = history.last_index
+        report.history.terms.extend(history.terms[-TERMS_PER_REPORT:])
+        peer_report = self._state.peers[member].last(MemberReport)
+        if peer_report is not None:
+            report.diverged_at = first_difference(history, peer_report.history)
+            report.compared_index = min(history.last_index, peer_report.history.last_index)
 
     def on_report(self, sender: str, report: MemberReport) -> None:
-        """Compare the sender's history with this node's."""
+        """Compare the sender's history with this node's history."""
         state = self._state
         peer = state.peers[sender]
-        before = peer.diverged_at
+        had_diverged = bool(peer.diverged_at)
         peer.diverged_at = first_difference(state.history, report.history) or report.diverged_at
-        if peer.diverged_at and not before:
+        if peer.diverged_at and not had_diverged:
             logger.critical(
-                "Group %s: %s and %s have committed different entries from index %d on. Was a disk "
-                "put back to a snapshot? Wipe neither, and see: manage.py raftctl status.",
+                "Group %s: %s and %s have committed different entries, starting at index %d. A "
+                "disk may have been rolled back to an earlier state. Do not wipe either machine. "
+                "For instructions, run: manage.py raftctl status.",
                 state.name,
                 state.machine,
                 member_name(sender),
                 peer.diverged_at,
             )
-        if peer.diverged_at or before:
-            self._judge()
+        if peer.diverged_at or had_diverged:
+            self._update_service_state()
 
     def status(self) -> Status:
-        return {"other_history": sorted(map(member_name, self._differing()))}
+        return {"other_history": sorted(map(member_name, self._diverged_peers()))}
 
     async def _on_resync(self, call: Resync, caller: object) -> None:
         state = self._state
@@ -97,17 +101,20 @@ class LostWrites(Part):
                 self._is_saving = True
                 state.tasks.start(self._save_and_resync())
         elif not state.cluster_id:
-            # The node gets a snapshot when it is admitted, and must not wait for a second snapshot.
-            raise Declined("it is in no cluster yet")
+            # The node will download a snapshot when it is admitted, so it needs no second snapshot.
+            raise Declined("The node has not joined a cluster yet.")
         elif state.is_alone:
-            raise Declined("there is no other member to take a copy from")
-        elif self._differing():
+            raise Declined("There is no other member that could provide a snapshot.")
+        elif self._diverged_peers():
             names = " and ".join(self.status()["other_history"])
-            raise Declined(f"it has other writes than {names}, and may be the only one with them")
+            raise Declined(
+                f"The node has diverged from {names} and may hold the only copy of some writes."
+            )
         else:
             self._resync()
 
-    def _differing(self) -> dict[str, int]:
+    def _diverged_peers(self) -> dict[str, int]:
+        """Return the index at which each diverged member's history differs from this node's."""
         state = self._state
         return {
             member: peer.diverged_at
@@ -115,84 +122,102 @@ class LostWrites(Part):
             if peer.diverged_at and member in state.roster.rows
         }
 
-    def _judge(self) -> None:
+    def _update_service_state(self) -> None:
+        """Leave service if no majority of voters shares this history, and resume once one does."""
         state = self._state
-        differing = self._differing()
+        diverged_peers = self._diverged_peers()
         voters = {row.node_id for row in state.roster.rows.values() if row.role is MemberRole.VOTER}
-        if len(voters - differing.keys()) >= majority(len(voters)):
+        if len(voters - diverged_peers.keys()) >= majority(len(voters)):
             if state.problems[Kind.LOST_WRITES]:
                 state.reopen()
-        elif differing and not state.problems[Kind.LOST_WRITES]:
+        elif diverged_peers and not state.problems[Kind.LOST_WRITES]:
             self._leave_service()
 
-    def _leave_service(self, more: str = "") -> None:
+    def _leave_service(self, resync_failure: str = "") -> None:
         state = self._state
-        state.problems[Kind.LOST_WRITES] = (
-            f"it has writes that the cluster has lost, from entry {min(self._differing().values())} "
-            f"on{more}. Do not wipe it. Have it keep them in a file, from which they can be brought "
-            f"back: {raftctl('resync', state.name)} {state.machine}"
+        diverged_at = min(self._diverged_peers().values())
+        state.problems[Kind.LOST_WRITES] = join_sentences(
+            f"The node has writes that the cluster has lost, starting at entry {diverged_at}.",
+            resync_failure,
+            "Do not wipe this machine. To save the writes to a file from which you can recover "
+            f"them, run: {raftctl('resync', state.name)} {state.machine}.",
         )
 
     async def _save_and_resync(self) -> None:
-        """Save the database, and then rejoin as a new member, since the log has diverged too."""
+        """Save the database, and then rejoin as a new member because the log has also diverged."""
         state = self._state
-        kept = _path_for_saving(state.database, state.applied_state)
+        path = _saved_file_path(state.database, state.applied_state)
         try:
-            await offload(_save, state.database, kept, state.apply_log_to)
+            await offload(_save_database, state.database, path, state.apply_log_to)
             state.mark_log_as_lost()
         except Exception as error:
             self._is_saving = False
-            self._leave_service(f", and is not resynced because {kept} cannot be written ({error})")
+            self._leave_service(f"The resync failed because {path} could not be written: {error}.")
         else:
             state.reopen()
 
-    def _describe_kept(self) -> str:
+    def _describe_saved_file(self) -> str:
         state = self._state
-        if not (kept := next(filter(Path.exists, self._kept), None)):
+        path = next(filter(Path.exists, self._saved_files), None)
+        if path is None:
             return ""
         return (
-            f"{state.machine} has kept writes that the cluster has lost, in {kept}. On "
-            f"{state.machine}: {how_to_bring_back(state.name, str(kept))} Then move the file to "
-            "another folder."
+            f"{state.machine} has saved writes that the cluster has lost. They are in {path} on "
+            "that machine, so perform the following steps there. "
+            f"{describe_row_recovery(state.name, str(path))} When you have finished, move the file "
+            "to another directory."
         )
 
 
-def keep_if_lost(database: Path, terms: bytes, *, has_joined: bool) -> None:
-    """Save a database whose last entry is not among the `terms` of the snapshot that will replace it.
+def save_if_writes_lost(database: Path, terms: bytes, *, has_joined: bool) -> None:
+    """Save the database if it has writes that are missing from the snapshot that will replace it.
 
-    A node whose database is closed receives no reports, so it cannot detect lost writes in the usual
-    way. If the node `has_joined` to get this snapshot, the snapshot includes everything that the
-    cluster had committed by then, so a database that is further ahead has lost writes. This blocks.
+    A node receives no reports while its database is closed, so it cannot detect lost writes in the
+    usual way. Instead, this function compares the last applied entry with `terms`, the snapshot's
+    encoded history. This function blocks.
+
+    `has_joined` means that the node joined the cluster to obtain the snapshot. The snapshot then
+    includes all entries committed before the join, so any later entry in the database was lost.
     """
-    applied, _ = survey(database)
-    theirs = decode(terms)
-    mine = History(last_index=applied.applied_index)
-    mine.terms.add(index=applied.applied_index, term=applied.applied_term)
-    is_further = has_joined and 0 < theirs.last_index < mine.last_index
-    kept = _path_for_saving(database, applied)
-    if (is_further or first_difference(mine, theirs)) and not kept.exists():
-        _save(database, kept)
+    applied_state, _ = read_stored_state(database)
+    snapshot_history = decode(terms)
+    own_history = History(last_index=applied_state.applied_index)
+    own_history.terms.add(index=applied_state.applied_index, term=applied_state.applied_term)
+    is_ahead = has_joined and 0 < snapshot_history.last_index < own_history.last_index
+    path = _saved_file_path(database, applied_state)
+    if (is_ahead or first_difference(own_history, snapshot_history)) and not path.exists():
+        _save_database(database, path)
 
 
-def _kept_beside(database: Path) -> list[Path]:
+def _find_saved_files(database: Path) -> list[Path]:
     database = database.resolve()
     return sorted(database.parent.glob(f"{glob.escape(database.name)}.lost-writes-*[0-9]"))
 
 
-def _path_for_saving(database: Path, applied: AppliedState) -> Path:
-    database = database.resolve()  # The next deployment may remove a symlink's directory.
-    end = f"lost-writes-{applied.applied_term}-{applied.applied_index}"
-    return database.with_name(f"{database.name}.{end}")
+def _saved_file_path(database: Path, applied_state: AppliedState) -> Path:
+    # Resolve symlinks, because the next deployment may delete the directory that contains the link.
+    database = database.resolve()
+    suffix = f"lost-writes-{applied_state.applied_term}-{applied_state.applied_index}"
+    return database.with_name(f"{database.name}.{suffix}")
 
 
-def _save(database: Path, kept: Path, apply_log: Callable[[Path], None] | None = None) -> None:
-    """Copy the database and apply the rest of the log, since any entry may have been acknowledged."""
-    with replacing(kept, kept.with_name(f"{kept.name}.part")) as part:
-        remove_database(part)
+def _save_database(
+    database: Path, destination: Path, apply_log: Callable[[Path], None] | None = None
+) -> None:
+    """Copy the database to `destination`, and apply the rest of the log to the copy if possible.
+
+    The unapplied entries matter because any of them may have been acknowledged to a client.
+    """
+    with replacing(destination, destination.with_name(f"{destination.name}.part")) as partial_file:
+        remove_database(partial_file)
         with closing(open_snapshot(database)) as source:
-            copy_database(source, part, progress=lambda done, total: None)
+            copy_database(source, partial_file, progress=lambda done, total: None)
         if apply_log is not None:
-            # Stop at an entry that restores a backup, since the rows before it are worth keeping.
+            # Stop at an entry that restores a backup. The rows written before it are still useful.
             with suppress(FileMissing):
-                apply_log(part)
-    logger.critical("%s has writes that the cluster has lost. They are kept in %s.", database, kept)
+                apply_log(partial_file)
+    logger.critical(
+        "%s contains writes that the cluster has lost. They have been saved in %s.",
+        database,
+        destination,
+    )

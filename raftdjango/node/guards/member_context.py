@@ -1,4 +1,4 @@
-"""The part of a member's state that the guards use."""
+"""The interface through which the guards access a member's state."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ class MemberContext(Context, ABC):
 
     @abstractmethod
     def apply_log_to(self, snapshot: Path) -> None:
-        """Apply the rest of the log to a snapshot, including uncommitted entries. This blocks.
+        """Apply the rest of the log to a snapshot, including uncommitted entries.
 
-        Raise `FileMissing` at an entry that restores a backup.
+        Raise `FileMissing` on reaching an entry that restores a backup. This method blocks.
         """
 
     @abstractmethod
     def mark_log_as_lost(self) -> None:
-        """Make the next opening treat the log as lost, so that this machine rejoins the cluster."""
+        """Mark the log as lost so that this machine rejoins the cluster when the group reopens."""

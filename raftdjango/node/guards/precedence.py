@@ -1,7 +1,8 @@
-"""Decides which of two clusters stays in service after a split brain. It uses no sockets.
+"""Decides which of two clusters stays in service after a split brain.
 
-Both sides compare the same two `ClusterInfo`, so they reach the same decision. The cluster that
-yields accepts no writes, so it cannot overtake the other cluster and reverse the decision.
+Both clusters compare the same pair of `ClusterInfo` messages, so they reach the same decision. The
+cluster that yields rejects all writes, so it cannot overtake the other cluster and reverse the
+decision. This module does no network I/O; `split_brain.py` exchanges the messages.
 """
 
 from __future__ import annotations
@@ -25,86 +26,121 @@ if TYPE_CHECKING:
 
 UNCOUNTED = -1
 ROWS_MAX = 5_000_000
-"""Counting this many rows takes about a second. Larger clusters are compared by applied index."""
+"""Maximum number of rows to count, which takes about a second. If both clusters have this many
+rows, the remaining criteria, such as the applied index, determine precedence."""
 
 
 def count_rows(database: Path) -> int:
-    """Return how many rows the project has, up to `ROWS_MAX`. This blocks."""
-    rows = 0
+    """Return the number of rows in the project's tables, up to `ROWS_MAX`. This function blocks."""
+    row_count = 0
     with suppress(sqlite3.Error), closing(connect_read_only(database)) as connection:
-        virtual = virtual_tables(connection)
+        skipped_tables = virtual_tables(connection)
         for table in filter(is_project_name, names(connection, "table")):
-            if table not in virtual:
+            if table not in skipped_tables:
                 sql = f"SELECT count(*) FROM (SELECT 1 FROM main.{quote(table)} LIMIT ?)"  # noqa: S608
-                rows += connection.execute(sql, (ROWS_MAX - rows,)).fetchone()[0]
-    return rows
+                row_count += connection.execute(sql, (ROWS_MAX - row_count,)).fetchone()[0]
+    return row_count
 
 
-def why_precedes(first: ClusterInfo, second: ClusterInfo) -> str:
-    """Return the reason why the first cluster takes precedence, or "" if the second cluster does."""
-    is_fork = first.id[-ORIGIN_BYTES:] == second.id[-ORIGIN_BYTES:]
-    longer = first.applied_index - second.applied_index
-    later = recovery_count(first.id) - recovery_count(second.id) if is_fork else 0
-    # The first criterion in which the clusters differ decides.
-    for lead, reason in (
-        (later, "raftctl recover has made it from the other one"),
-        (first.has_tables - second.has_tables, "only it has tables"),
-        (first.rows - second.rows, "it has more rows"),
-        (second.wants_to_join - first.wants_to_join, "the other one was started with --join"),
-        (longer, "it has applied more entries"),
-    ):
+def precedence_reason(first: ClusterInfo, second: ClusterInfo) -> str | None:
+    """Return a sentence that explains why `first` takes precedence, or None if `second` does."""
+    name = _short_id(first)
+    recovery_lead = 0
+    if first.id[-ORIGIN_BYTES:] == second.id[-ORIGIN_BYTES:]:
+        recovery_lead = recovery_count(first.id) - recovery_count(second.id)
+    # The criteria are listed in order of priority. A positive value favors the first cluster.
+    criteria = (
+        (
+            recovery_lead,
+            (
+                f"Cluster {name} takes precedence because raftctl recover created it from the "
+                "other cluster."
+            ),
+        ),
+        (
+            first.has_tables - second.has_tables,
+            f"Cluster {name} takes precedence because only it has tables.",
+        ),
+        (
+            first.rows - second.rows,
+            f"Cluster {name} takes precedence because it has more rows.",
+        ),
+        (
+            second.wants_to_join - first.wants_to_join,
+            f"Cluster {name} takes precedence because the other cluster was started with --join.",
+        ),
+        (
+            first.applied_index - second.applied_index,
+            f"Cluster {name} takes precedence because it has applied more entries.",
+        ),
+    )
+    for lead, reason in criteria:
         if lead:
-            return reason if lead > 0 else ""
-    return "the two are alike, and its id is the lower one" if first.id < second.id else ""
+            return reason if lead > 0 else None
+    if first.id < second.id:
+        return f"The clusters are tied, so cluster {name} takes precedence because its id is lower."
+    return None
 
 
 def describe_conflict(staying: ClusterInfo, yielding: ClusterInfo, group: str) -> str:
-    """Return the advice for the operator. The nodes of both clusters show the same text.
+    """Describe a split brain and how to resolve it. Both clusters display the same message.
 
-    The advice covers only one group, because the yielding machines may hold the only data of another.
+    The advice applies to a single group, because the machines of the yielding cluster may hold the
+    only copy of another group's data.
     """
-    kept = _name(staying)
-    wiped = _name(yielding)
-    text = (
-        f"there are two clusters: {_describe(staying)} and {_describe(yielding)}. {kept} stays in "
-        f"service, since {why_precedes(staying, yielding) or 'it did when they met'}; {wiped} "
-        "takes no writes. "
-    )
-    is_alone = len(yielding.names) == 1 and yielding.has_tables
-    if not yielding.has_leader and not is_alone:
-        text += (
-            f"But {yielding.url} has no leader and may be behind, so first see what the other "
-            f"members of {wiped} say, if any are left. "
+    staying_id = _short_id(staying)
+    yielding_id = _short_id(yielding)
+    reason = precedence_reason(staying, yielding)
+    if reason is None:
+        reason = f"Cluster {staying_id} took precedence when the conflict was first detected."
+    sentences = [
+        _describe_clusters(staying, yielding),
+        reason,
+        f"Cluster {staying_id} stays in service, and cluster {yielding_id} rejects writes.",
+    ]
+    is_single_node = len(yielding.names) == 1 and yielding.has_tables
+    if not yielding.has_leader and not is_single_node:
+        sentences.append(
+            f"The node at {yielding.url} has no leader and may be behind, so first check the "
+            f"status of any remaining members of cluster {yielding_id}."
         )
     if yielding.has_tables or not yielding.has_leader:
-        text += (
-            f"What was written to {wiped} alone exists nowhere else, so first save it on "
-            f"{yielding.url}: {raftctl('backup', group)} FILE. If that is the data that "
-            f"you want, run {raftctl('restore', group)} FILE on {staying.url}, which "
-            "replaces the data there. "
+        sentences.append(
+            f"Data that was written only to cluster {yielding_id} exists nowhere else, so back it "
+            f"up by running this command on {yielding.url}: {raftctl('backup', group)} FILE. If "
+            f"you want to keep that data instead, run {raftctl('restore', group)} FILE on "
+            f"{staying.url}, which replaces the data of cluster {staying_id}."
         )
     else:
-        text += f"{wiped} has no tables, so nothing is lost with it. "
-    return text + (
-        f"To end this, stop all raftnodes of {wiped}, move their folder DATA_DIR/{group} and the "
-        "file of this database away, and start them again. If the two are meant to be apart, "
-        "correct NODES, and give each its own SECRET"
+        sentences.append(f"Cluster {yielding_id} has no tables, so nothing is lost by removing it.")
+    sentences.append(
+        f"To resolve the conflict, stop all raftnodes of cluster {yielding_id}, move their "
+        f"directory DATA_DIR/{group} and this database's file elsewhere, and start them again. If "
+        "the clusters are meant to be separate, correct NODES and give each cluster its own SECRET."
     )
+    return " ".join(sentences)
 
 
 def describe_leaderless(staying: ClusterInfo, other: ClusterInfo, group: str) -> str:
-    """Warn about a cluster that would win if it had a leader, and may hold the only real data."""
+    """Return a warning that the other cluster would take precedence if it had a leader."""
     return (
-        f"there are two clusters: {_describe(staying)} and {_describe(other)}. {_name(staying)} "
-        f"stays in service only while {_name(other)} has no leader. Before you wipe either, save "
-        f"what {other.url} has, which may exist nowhere else: {raftctl('backup', group)} FILE"
+        f"{_describe_clusters(staying, other)} Cluster {_short_id(staying)} stays in service only "
+        f"while cluster {_short_id(other)} has no leader. Before you wipe either cluster, back up "
+        f"the data on {other.url}, which may exist nowhere else: {raftctl('backup', group)} FILE."
     )
 
 
-def _name(facts: ClusterInfo) -> str:
-    return facts.id.hex()[:8]
+def _describe_clusters(first: ClusterInfo, second: ClusterInfo) -> str:
+    return f"There are two clusters: {_label(first)} and {_label(second)}."
 
 
-def _describe(facts: ClusterInfo) -> str:
-    size = f"{facts.rows} rows" if facts.HasField("rows") else f"{facts.applied_index} entries"
-    return f"{_name(facts)} ({', '.join(facts.names)}; {size})"
+def _short_id(cluster: ClusterInfo) -> str:
+    return cluster.id.hex()[:8]
+
+
+def _label(cluster: ClusterInfo) -> str:
+    if cluster.HasField("rows"):
+        size = f"{cluster.rows} rows"
+    else:
+        size = f"{cluster.applied_index} entries"
+    return f"{_short_id(cluster)} ({', '.join(cluster.names)}; {size})"

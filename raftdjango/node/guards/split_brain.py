@@ -1,12 +1,14 @@
-"""Detects a split brain among the machines that this node knows, and takes one cluster out of service.
+"""Detects a split brain among the known machines, and takes one of the two clusters out of service.
 
-Once a second, a node exchanges `ClusterInfo` with each machine in `NODES` or in the table of members
-that it has not accepted as a peer. A healthy cluster has no such machine. `precedence.py` decides
-which cluster yields. Only a cluster that has a leader can make another cluster yield, so a former
-member that returns after `raftctl recover` does no harm. A node that yields tells the other members of
-its cluster, since they may be unable to reach the other cluster themselves.
+Once a second, a node exchanges `ClusterInfo` with each machine that is listed in `NODES` or in the
+members table but has not been accepted as a peer. A healthy cluster has no such machines.
+`precedence.py` decides which cluster yields. Only a cluster that has a leader can make another
+cluster yield, so a former member that returns after `raftctl recover` does no harm. A node that
+yields notifies the other members of its cluster, because they may be unable to reach the other
+cluster themselves.
 
-Nothing is stored. A conflict ends when the other cluster has been silent for `REMEMBER_S`.
+Conflicts are not stored on disk. A conflict expires when the other cluster has not responded for
+`CONFLICT_EXPIRY_S`.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ from raftdjango.node.guards.precedence import (
     count_rows,
     describe_conflict,
     describe_leaderless,
-    why_precedes,
+    precedence_reason,
 )
 from raftdjango.node.link.calls import CompareClusters
 from raftdjango.node.problems import Kind
@@ -39,225 +41,271 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-FIRST_ANSWERS_S = 3.0
-"""How long a start waits for the first answers. An unresponsive name server would take longer."""
-ANSWER_S = 2.0
-REMEMBER_S = 8.0
-"""How long a conflict lasts after the other cluster's last answer. Most restarts are shorter."""
-REMEMBER_TOLD_S = 3.0
-"""How long a conflict lasts if another member of this cluster has reported it."""
-COPY_SHOWN_S = 60.0
+FIRST_RESPONSES_TIMEOUT_S = 3.0
+"""Maximum time that a single-node cluster waits for the other machines at startup. Without this
+limit, an unresponsive DNS server would delay the startup for longer."""
+RESPONSE_TIMEOUT_S = 2.0
+CONFLICT_EXPIRY_S = 8.0
+"""Time after the other cluster's last response at which a conflict expires. Most restarts take less
+time, so they do not interrupt the conflict."""
+RELAYED_CONFLICT_EXPIRY_S = 3.0
+"""Time after which a conflict expires if it was reported by another member of this cluster."""
+CLONE_WARNING_S = 60.0
+"""How long the status shows the warning about a cloned disk."""
 
 
 class _Outcome(Enum):
     STAYS = auto()
     YIELDS = auto()
-    """The node reports this outcome to the other members of its cluster."""
+    """The node's cluster yields. The node reports this outcome to the other members."""
     TOLD_TO_YIELD = auto()
+    """Another member has reported that the node's cluster yields."""
     MAY_YIELD = auto()
-    """The node has no leader, so its row count and applied index may be behind its cluster's."""
+    """The node yields but does not report the outcome. It has no leader, so its row count and
+    applied index may be out of date."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Conflict:
-    other: ClusterInfo
+    other_cluster: ClusterInfo
     outcome: _Outcome
     """The outcome for this node's cluster."""
-    text: str
-    until: float
+    message: str
+    expires_at: float
 
 
 class SplitBrainGuard(Part):
     """Tracks the conflicts between one group and other clusters."""
 
     def __init__(self, state: MemberContext, *, wants_to_join: bool) -> None:
-        """`wants_to_join` says whether the raftnode was started with `--join`."""
+        """`wants_to_join` indicates whether the raftnode was started with `--join`."""
         self._state = state
         self._roster = state.roster
         self._wants_to_join = wants_to_join
         self._conflicts: dict[bytes, _Conflict] = {}
-        """The current conflicts, by the id of the other cluster."""
-        self._logged: dict[bytes, bool] = {}
-        """For each other cluster, whether the last log message said that this cluster stays."""
-        self._counting: asyncio.Task[int] | None = None
-        """Counts the rows once for each conflict, so that later writes cannot reverse the outcome."""
-        self._is_count_sure = False
-        self._met_at = 0.0
-        self._asking: set[tuple[str, str]] = set()
-        is_alone = bool(state.cluster_id) and state.is_alone
-        self._unasked = {
-            name for name, _ in state.roster.nodes if is_alone and name != state.machine
-        }
-        """The machines that a single-node cluster must try to reach before it serves.
+        """The current conflicts, keyed by the id of the other cluster."""
+        self._logged_outcomes: dict[bytes, bool] = {}
+        """For each conflict, whether the last logged outcome was that this cluster stays."""
+        self._row_count_task: asyncio.Task[int] | None = None
+        """The task that counts the rows. The count is reused for the duration of a conflict so that
+        later writes cannot reverse the outcome."""
+        self._is_row_count_current = False
+        self._last_contact_at = 0.0
+        self._pending_requests: set[tuple[str, str]] = set()
+        self._unchecked_machines: set[str] = set()
+        """The machines that a single-node cluster must try to reach before it becomes ready.
 
         Such a cluster needs no election, so it would otherwise accept writes immediately.
         """
-        self._waits_until = state.now() + FIRST_ANSWERS_S
-        self._publish()
+        if state.cluster_id and state.is_alone:
+            self._unchecked_machines = {name for name, _ in state.roster.nodes} - {state.machine}
+        self._startup_deadline = state.now() + FIRST_RESPONSES_TIMEOUT_S
+        self._update_problems()
 
     def handlers(self) -> Handlers:
-        return {CompareClusters: self._answer}
+        return {CompareClusters: self._on_compare_clusters}
 
     async def run(self) -> None:
         await run_periodically(1.0, self._tick)
 
     def _tick(self) -> None:
-        """Forget expired conflicts, and start the exchanges that are due."""
         state = self._state
-        roster = self._roster
-        for other, conflict in list(self._conflicts.items()):
-            if conflict.until < state.now():
-                del self._conflicts[other]
-                self._logged.pop(other, None)
+        self._expire_conflicts()
+        if self._startup_deadline < state.now():
+            self._unchecked_machines.clear()
+        self._update_problems()
+        if state.cluster_id:
+            self._start_exchanges()
+
+    def _expire_conflicts(self) -> None:
+        state = self._state
+        for cluster_id, conflict in list(self._conflicts.items()):
+            if conflict.expires_at < state.now():
+                del self._conflicts[cluster_id]
+                self._logged_outcomes.pop(cluster_id, None)
                 logger.info(
-                    "Group %s: the conflict with cluster %s is over.", state.name, other.hex()[:8]
+                    "Group %s: The conflict with cluster %s is over.",
+                    state.name,
+                    cluster_id.hex()[:8],
                 )
-        if not self._conflicts and self._met_at + REMEMBER_S < state.now():
-            self._counting = None
-        if self._waits_until < state.now():
-            self._unasked.clear()
-        self._publish()
-        if not state.cluster_id:
-            return
-        facts = self._facts()
-        members = [(name, row.url) for name, row in roster.members.items()]
-        for name, url in dict.fromkeys([*roster.nodes, *members]):
-            is_due = facts.HasField("yields_to") or not state.transport.is_admitted(name)
-            if is_due and url and name != state.machine and (name, url) not in self._asking:
-                self._asking.add((name, url))
-                state.tasks.start(self._ask(name, url, facts))
+        if not self._conflicts and self._last_contact_at + CONFLICT_EXPIRY_S < state.now():
+            self._row_count_task = None
 
-    async def _answer(self, call: CompareClusters, caller: PeerIdentity) -> ClusterInfo:
+    def _start_exchanges(self) -> None:
+        """Contact each machine that is not a peer, or all machines if this cluster yields."""
+        state = self._state
+        own_info = self._cluster_info()
+        member_addresses = [(name, row.url) for name, row in self._roster.members.items()]
+        for name, url in dict.fromkeys([*self._roster.nodes, *member_addresses]):
+            is_due = own_info.HasField("yields_to") or not state.transport.is_admitted(name)
+            is_pending = (name, url) in self._pending_requests
+            if is_due and url and name != state.machine and not is_pending:
+                self._pending_requests.add((name, url))
+                state.tasks.start(self._exchange_info(name, url, own_info))
+
+    async def _on_compare_clusters(
+        self, call: CompareClusters, caller: PeerIdentity
+    ) -> ClusterInfo:
         if call.cluster.url and not call.cluster.id:
-            self._on_copy(caller, call.cluster.url.rstrip("/"))
-        await self._count_if_other(call.cluster)
-        mine = self._facts()
-        self._judge(mine, call.cluster)
-        self._publish()
-        return mine
+            self._on_clone_probe(caller, call.cluster.url.rstrip("/"))
+        await self._count_rows_if_other_cluster(call.cluster)
+        own_info = self._cluster_info()
+        self._compare(own_info, call.cluster)
+        self._update_problems()
+        return own_info
 
-    def _on_copy(self, caller: PeerIdentity, url: str) -> None:
-        """Warn about a clone that is looking for its original. See `cloned_disks.py`."""
+    def _on_clone_probe(self, caller: PeerIdentity, url: str) -> None:
+        """Warn the operator if a startup probe comes from a clone (see `cloned_disks.py`)."""
         state = self._state
         member = self._roster.members.get(caller.node_id)
         is_moving = caller.node_id != state.machine and (caller.node_id, url) in self._roster.nodes
         if member is not None and member.incarnation == caller.incarnation and not is_moving:
-            text = f"A copy of {caller.node_id} was started as {url}, and was turned away."
-            logger.warning("Group %s: %s", state.name, text)
-            until = state.now() + COPY_SHOWN_S
-            state.problems.watch(Kind.COPIED, lambda: text if state.now() < until else "")
+            message = f"A clone of {caller.node_id} tried to start at {url} and was rejected."
+            logger.warning("Group %s: %s", state.name, message)
+            expires_at = state.now() + CLONE_WARNING_S
+            state.problems.watch(Kind.COPIED, lambda: message if state.now() < expires_at else "")
 
-    async def _ask(self, name: str, url: str, mine: ClusterInfo) -> None:
+    async def _exchange_info(self, name: str, url: str, own_info: ClusterInfo) -> None:
         transport = self._state.transport
-        theirs = None
-        with suppress(OSError), transport.caller().at(name, [url], ANSWER_S) as node:
-            theirs = await node.cluster_facts(mine)
-            if theirs is None:
+        other_info = None
+        with suppress(OSError), transport.caller().at(name, [url], RESPONSE_TIMEOUT_S) as node:
+            other_info = await node.cluster_facts(own_info)
+            if other_info is None:
                 transport.old_peers.reject(name, url)
-            elif theirs.id:
-                # An upgraded machine of another cluster is never admitted, so nothing else would
-                # replace the error about its release with the current reason.
+            elif other_info.id:
+                # Clear any error about an unsupported release. A machine in another cluster is
+                # never accepted as a peer, so the error would otherwise remain after an upgrade.
                 transport.old_peers.forget_fault(name)
-        if theirs is not None:
-            await self._count_if_other(theirs)
-            mine.rows = self._rows
-            self._judge(mine, theirs)
-        self._asking.discard((name, url))
-        self._unasked.discard(name)
-        self._publish()
+        if other_info is not None:
+            await self._count_rows_if_other_cluster(other_info)
+            own_info.rows = self._row_count
+            self._compare(own_info, other_info)
+        self._pending_requests.discard((name, url))
+        self._unchecked_machines.discard(name)
+        self._update_problems()
 
-    async def _count_if_other(self, theirs: ClusterInfo) -> None:
+    async def _count_rows_if_other_cluster(self, other_info: ClusterInfo) -> None:
         state = self._state
-        if not state.cluster_id or theirs.id in {b"", state.cluster_id}:
+        if not state.cluster_id or other_info.id in {b"", state.cluster_id}:
             return
-        self._met_at = state.now()
-        # A node that was behind when it counted may have fewer rows than its cluster.
-        is_stale = self._counting is not None and self._counting.done() and not self._is_count_sure
-        if self._counting is None or is_stale:
-            self._is_count_sure = self._facts().has_leader
-            self._counting = state.tasks.start(offload(count_rows, state.database))
-        await asyncio.wait([self._counting])
+        self._last_contact_at = state.now()
+        task = self._row_count_task
+        # Count again if the node was behind during the last count, which may have missed rows.
+        if task is None or (task.done() and not self._is_row_count_current):
+            self._is_row_count_current = self._cluster_info().has_leader
+            task = state.tasks.start(offload(count_rows, state.database))
+            self._row_count_task = task
+        await asyncio.wait([task])
 
     @property
-    def _rows(self) -> int:
-        task = self._counting
-        return task.result() if task and task.done() and not task.cancelled() else UNCOUNTED
+    def _row_count(self) -> int:
+        task = self._row_count_task
+        if task is not None and task.done() and not task.cancelled():
+            return task.result()
+        return UNCOUNTED
 
-    def _facts(self) -> ClusterInfo:
+    def _cluster_info(self) -> ClusterInfo:
         state = self._state
-        members = self._roster.members
-        # Leave out the first members that have never run.
-        names = sorted(
-            name
-            for name, row in members.items()
-            if row.role is not MemberRole.LEAVING and (row.incarnation or name == state.machine)
+        winning_clusters = (
+            conflict.other_cluster
+            for conflict in self._conflicts.values()
+            if conflict.outcome is _Outcome.YIELDS
         )
-        conflicts = self._conflicts.values()
-        winners = (conflict.other for conflict in conflicts if conflict.outcome is _Outcome.YIELDS)
         return ClusterInfo(
             id=state.cluster_id,
             url=state.settings.url,
-            names=names,
+            names=self._active_member_names(),
             applied_index=state.applied_index,
             has_tables=state.applied_state.schema_version > 0,
-            wants_to_join=self._wants_to_join and len(members) == 1,
+            wants_to_join=self._wants_to_join and len(self._roster.members) == 1,
             has_leader=state.leader is not None and state.has_caught_up,
-            rows=self._rows,
-            yields_to=next(winners, None),
+            rows=self._row_count,
+            yields_to=next(winning_clusters, None),
         )
 
-    def _judge(self, mine: ClusterInfo, theirs: ClusterInfo) -> None:
-        # A node without `rows` is too old, and would decide by other rules.
-        if not mine.id or not theirs.id or not theirs.HasField("rows"):
-            return
-        if theirs.id == mine.id:
-            if theirs.HasField("yields_to"):
-                self._note(mine, theirs.yields_to, _Outcome.TOLD_TO_YIELD)
-        elif UNCOUNTED in {mine.rows, theirs.rows}:
-            return
-        elif why_precedes(theirs, mine):
-            before = self._conflicts.get(theirs.id)
-            # An election in the other cluster does not end the conflict.
-            if theirs.has_leader or (before is not None and before.outcome is not _Outcome.STAYS):
-                self._note(mine, theirs, _Outcome.YIELDS if mine.has_leader else _Outcome.MAY_YIELD)
-            elif mine.has_leader:
-                self._note(mine, theirs, _Outcome.STAYS)
-        elif mine.has_leader:
-            self._note(mine, theirs, _Outcome.STAYS)
+    def _active_member_names(self) -> list[str]:
+        """Return the members' names, omitting members that are leaving or have never started."""
+        own_name = self._state.machine
+        return sorted(
+            name
+            for name, row in self._roster.members.items()
+            if row.role is not MemberRole.LEAVING and (row.incarnation or name == own_name)
+        )
 
-    def _note(self, mine: ClusterInfo, other: ClusterInfo, outcome: _Outcome) -> None:
-        before = self._conflicts.get(other.id)
-        was = before.outcome if before is not None else None
-        # Two clusters with nearly equal applied indexes must not take turns yielding. If both have
-        # yielded, their indexes stop changing, and the winner resumes when its conflict expires.
-        if was in {_Outcome.YIELDS, _Outcome.TOLD_TO_YIELD} and outcome is _Outcome.STAYS:
+    def _compare(self, own_info: ClusterInfo, other_info: ClusterInfo) -> None:
+        """Record a conflict if `other_info` describes another cluster or relays a conflict."""
+        # A node that omits `rows` runs an old release, which uses different precedence rules.
+        if not own_info.id or not other_info.id or not other_info.HasField("rows"):
             return
-        if was is _Outcome.YIELDS and outcome is _Outcome.TOLD_TO_YIELD:
+        if other_info.id == own_info.id:
+            if other_info.HasField("yields_to"):
+                self._record_conflict(own_info, other_info.yields_to, _Outcome.TOLD_TO_YIELD)
             return
-        other.ClearField("yields_to")
+        outcome = self._decide_outcome(own_info, other_info)
+        if outcome is not None:
+            self._record_conflict(own_info, other_info, outcome)
+
+    def _decide_outcome(self, own_info: ClusterInfo, other_info: ClusterInfo) -> _Outcome | None:
+        """Return the outcome for this node's cluster, or None if it cannot be determined yet."""
+        if UNCOUNTED in {own_info.rows, other_info.rows}:
+            return None
+        if precedence_reason(other_info, own_info):
+            conflict = self._conflicts.get(other_info.id)
+            is_yielding = conflict is not None and conflict.outcome is not _Outcome.STAYS
+            # Keep yielding even if the other cluster temporarily has no leader during an election.
+            if other_info.has_leader or is_yielding:
+                return _Outcome.YIELDS if own_info.has_leader else _Outcome.MAY_YIELD
+        return _Outcome.STAYS if own_info.has_leader else None
+
+    def _record_conflict(
+        self, own_info: ClusterInfo, other_info: ClusterInfo, outcome: _Outcome
+    ) -> None:
+        conflict = self._conflicts.get(other_info.id)
+        if conflict is not None and not _may_change_outcome(conflict.outcome, outcome):
+            return
+        other_info.ClearField("yields_to")
         stays = outcome is _Outcome.STAYS
-        if not stays:
-            text = describe_conflict(other, mine, self._state.name)
-        elif why_precedes(other, mine):
-            text = describe_leaderless(mine, other, self._state.name)
-        else:
-            text = describe_conflict(mine, other, self._state.name)
-        if mine.has_leader and other.has_leader and self._logged.get(other.id) != stays:
-            self._logged[other.id] = stays
-            logger.error("Group %s: %s.", self._state.name, text)
-        lasts_s = REMEMBER_TOLD_S if outcome is _Outcome.TOLD_TO_YIELD else REMEMBER_S
-        self._conflicts[other.id] = _Conflict(other, outcome, text, self._state.now() + lasts_s)
+        message = self._describe(own_info, other_info, stays=stays)
+        have_leaders = own_info.has_leader and other_info.has_leader
+        if have_leaders and self._logged_outcomes.get(other_info.id) != stays:
+            self._logged_outcomes[other_info.id] = stays
+            logger.error("Group %s: %s", self._state.name, message)
+        is_relayed = outcome is _Outcome.TOLD_TO_YIELD
+        expiry_s = RELAYED_CONFLICT_EXPIRY_S if is_relayed else CONFLICT_EXPIRY_S
+        self._conflicts[other_info.id] = _Conflict(
+            other_info, outcome, message, expires_at=self._state.now() + expiry_s
+        )
 
-    def _publish(self) -> None:
+    def _describe(self, own_info: ClusterInfo, other_info: ClusterInfo, *, stays: bool) -> str:
+        group = self._state.name
+        if not stays:
+            return describe_conflict(other_info, own_info, group)
+        if precedence_reason(other_info, own_info):
+            return describe_leaderless(own_info, other_info, group)
+        return describe_conflict(own_info, other_info, group)
+
+    def _update_problems(self) -> None:
         problems = self._state.problems
-        conflicts = self._conflicts.values()
-        lost = next(
-            (conflict.text for conflict in conflicts if conflict.outcome is not _Outcome.STAYS), ""
-        )
-        problems[Kind.YIELDS] = lost
-        problems[Kind.OTHER_CLUSTER] = lost or next((conflict.text for conflict in conflicts), "")
-        problems[Kind.ASKS_FOR_OTHER_CLUSTERS] = (
-            f"it asks {', '.join(sorted(self._unasked))} whether there is another cluster"
-            if self._unasked
-            else ""
-        )
+        conflicts = list(self._conflicts.values())
+        lost_conflicts = [
+            conflict for conflict in conflicts if conflict.outcome is not _Outcome.STAYS
+        ]
+        problems[Kind.YIELDS] = _first_message(lost_conflicts)
+        problems[Kind.OTHER_CLUSTER] = _first_message(lost_conflicts or conflicts)
+        detail = ""
+        if self._unchecked_machines:
+            names = ", ".join(sorted(self._unchecked_machines))
+            detail = f"The node is contacting {names} to check whether another cluster exists."
+        problems[Kind.ASKS_FOR_OTHER_CLUSTERS] = detail
+
+
+def _may_change_outcome(previous: _Outcome, new: _Outcome) -> bool:
+    # Two clusters with nearly equal applied indexes must not take turns yielding. If both have
+    # yielded, their indexes stop changing, and the winner resumes when its conflict expires.
+    if new is _Outcome.STAYS:
+        return previous not in {_Outcome.YIELDS, _Outcome.TOLD_TO_YIELD}
+    return not (previous is _Outcome.YIELDS and new is _Outcome.TOLD_TO_YIELD)
+
+
+def _first_message(conflicts: list[_Conflict]) -> str:
+    return conflicts[0].message if conflicts else ""

@@ -21,9 +21,9 @@ from raftdjango.fileio.space import is_full
 from raftdjango.fileio.transfer import CorruptedInTransit
 from raftdjango.node.database.installing import (
     Download,
-    Unconfirmed,
-    drop_copies,
-    unfinished_copies,
+    SnapshotUnconfirmed,
+    delete_downloads,
+    partial_snapshots,
 )
 from raftdjango.node.errors import StartupError
 from raftdjango.node.link.calls import NEED_NOT_JOIN, GetSnapshot, JoinCluster
@@ -140,7 +140,7 @@ class Fetcher:
             try:
                 with self._caller.at(name, urls, RESPONSE_TIMEOUT_S) as member:
                     result = await ask(name, member)
-            except (CallFailed, CorruptedInTransit, Unconfirmed, Malformed) as error:
+            except (CallFailed, CorruptedInTransit, SnapshotUnconfirmed, Malformed) as error:
                 reason = str(error)
             except OSError as error:
                 if not is_full(error, self._context.directory):
@@ -197,9 +197,9 @@ class Fetcher:
             raise CallFailed("wrong_cluster", "it belongs to another cluster")
 
         self._was_admitted_before = bool(self.identity.cluster_id) and not request.replaces
-        if not self._was_admitted_before and unfinished_copies(context):
+        if not self._was_admitted_before and partial_snapshots(context):
             # Those snapshots predate the entry that added this incarnation.
-            await offload(drop_copies, context)
+            await offload(delete_downloads, context)
         self.identity = with_cluster(self.identity, cluster_id)
         write_identity(self._identity_dir, self.identity)
         self._caller = Caller.of_machine(context.settings, context.name, self.identity)
@@ -214,7 +214,7 @@ class Fetcher:
 
         That snapshot predates this run's request to join, but already lists this machine as a member.
         """
-        if self._was_admitted_before and (unfinished := unfinished_copies(self._context)):
+        if self._was_admitted_before and (unfinished := partial_snapshots(self._context)):
             head = await member.call(GetSnapshot(0))
             if head.digest in unfinished:
                 return decode_snapshot_meta(head.meta).index
@@ -227,7 +227,7 @@ class Fetcher:
         cluster_id = self.identity.cluster_id
         try:
             resumable_index = await self._resumable_index(member)
-            head = await self._download.ask(member, resumable_index or index_min)
+            head = await self._download.request_snapshot(member, resumable_index or index_min)
         except CallFailed as error:
             # A member that is behind may not know yet that this machine has joined.
             is_same_cluster = error.sender is not None and error.sender.cluster == cluster_id
@@ -236,16 +236,18 @@ class Fetcher:
             raise
         if member.identity is None or member.identity.cluster != cluster_id:
             raise CallFailed("wrong_cluster", "it belongs to another cluster")
-        if shortage := self._download.lack_of_room(head):
+        if shortage := self._download.describe_space_shortage(head):
             context.download_progress = None
-            logger.warning("A %s", shortage)
-            await wait_until(lambda: not self._download.lack_of_room(head), pause_s=ASK_AGAIN_S)
+            logger.warning("%s", shortage)
+            await wait_until(
+                lambda: not self._download.describe_space_shortage(head), pause_s=ASK_AGAIN_S
+            )
         self._clear_errors()
 
         meta = decode_snapshot_meta(head.meta)
         started_at = time.monotonic()
         self._ask_first(name)  # If the transfer is interrupted, only this member can resume it.
-        await self._download.take(member, head)
+        await self._download.receive_snapshot(member, head)
         logger.info(
             "Took a copy of the database from %s, as of index %d: %d MiB in %.1f s",
             name,

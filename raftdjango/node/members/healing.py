@@ -18,7 +18,7 @@ from raftdjango.applier.restoring import copy_into
 from raftdjango.client.lost_database import is_nearly_empty
 from raftdjango.data_dir.corruption_report import remove_corruption_report, report_corruption
 from raftdjango.node.database.corruption import BEING_CHECKED, CorruptionMonitor, inode
-from raftdjango.node.database.integrity_check import Damaged
+from raftdjango.node.database.integrity_check import CorruptionFound
 from raftdjango.node.database.quarantine import is_lost, quarantine_database
 from raftdjango.node.database.stale_indexes import mark_all_stale
 from raftdjango.node.errors import DatabaseCorrupt
@@ -42,7 +42,7 @@ TAKES_A_COPY = "it takes a copy from another member"
 class Healer(CorruptionMonitor):
     """Watches the database of a member, and sorts damage out from the applier's other errors."""
 
-    is_shared: Callable[[Damaged], Awaitable[bool]]
+    is_shared: Callable[[CorruptionFound], Awaitable[bool]]
     """Returns whether a majority has left service with this finding. The group sets it."""
 
     def __init__(self, state: GroupState, database: LocalDatabase, rejection: Rejection) -> None:
@@ -60,17 +60,19 @@ class Healer(CorruptionMonitor):
 
     def on_applier_fault(self, error: BaseException) -> None:
         """Handle the error that has stopped the applier."""
-        if self._state.corruption or self.notice_loss():
+        if self._state.corruption or self.detect_lost_files():
             return
         if may_be_corruption(error):
             self._applier_error = error
-            self._state.problems[Kind.DAMAGED] = f"{BEING_CHECKED} ({describe_corruption(error)})"
+            self._state.problems[Kind.DAMAGED] = (
+                f"{BEING_CHECKED} SQLite reported: {describe_corruption(error)}."
+            )
             report_corruption(self._state.directory)
             self._begin_check()
         else:
             self._rejection.on_applier_fault(error)
 
-    def notice_loss(self) -> bool:
+    def detect_lost_files(self) -> bool:
         if self._rescue is not None or (path := self._lost_file()) is None:
             return self._rescue is not None
         reason, state = f"its database file {path} was deleted or emptied", self._state
@@ -80,7 +82,7 @@ class Healer(CorruptionMonitor):
             # A stop must not cancel this, since the data exists nowhere else.
             self._rescue = asyncio.create_task(self._write_anew(reason))
         else:
-            self._on_found(reason)
+            self._mark_corrupt(reason)
         return True
 
     def _heal(self, reason: str) -> None:
@@ -93,10 +95,10 @@ class Healer(CorruptionMonitor):
             state.problems[Kind.DAMAGED] = f"{reason}; {TAKES_A_COPY}"
             state.request_snapshot(reason)
 
-    def _look(self) -> None:
+    def _tick(self) -> None:
         if self._state.corruption and not self._state.is_alone:  # It may have had no peer at first.
             self._heal(self._state.corruption)
-        super()._look()
+        super()._tick()
 
     def _on_finding(self, finding: str) -> None:
         """Let a comparison judge a mismatch in an index, which the other members may have too.
@@ -107,13 +109,13 @@ class Healer(CorruptionMonitor):
         index = index_named_in(finding)
         can_compare = self._applier_error is None and finding != self._compared_finding
         if not index or self._state.is_alone or index in self._database.applier.unbuilt_indexes:
-            self.on_damage(finding)
+            self.on_corruption(finding)
         elif can_compare and self.compare():
             self._compared_finding = finding
         else:
-            self._tasks.start(self._rebuild_or_heal(Damaged(finding)))
+            self._tasks.start(self._rebuild_or_heal(CorruptionFound(finding)))
 
-    async def _rebuild_or_heal(self, damage: Damaged) -> None:
+    async def _rebuild_or_heal(self, damage: CorruptionFound) -> None:
         """Rebuild the indexes if a majority has the same mismatch, and otherwise take a snapshot.
 
         Each member publishes its finding before it asks for those of the others, and keeps it
@@ -123,7 +125,7 @@ class Healer(CorruptionMonitor):
         state = self._state
         state.problems[Kind.DAMAGED] = str(damage)
         if not await self.is_shared(damage):
-            self.on_damage(damage.finding)
+            self.on_corruption(damage.finding)
             return
         if state.corruption or state.must_reopen.is_set():
             return
@@ -131,7 +133,7 @@ class Healer(CorruptionMonitor):
             mark_all_stale(state.directory)
         except OSError as error:
             logger.warning("Group %s cannot rebuild its indexes: %s", state.name, error)
-            self.on_damage(damage.finding)
+            self.on_corruption(damage.finding)
             return
         logger.warning(
             "Group %s: most members have the same mismatch (%s), so all indexes are rebuilt.",
@@ -141,8 +143,8 @@ class Healer(CorruptionMonitor):
         remove_corruption_report(state.directory)
         state.reopen()
 
-    def _on_sound(self) -> None:
-        super()._on_sound()
+    def _on_no_corruption(self) -> None:
+        super()._on_no_corruption()
         self._compared_finding = ""
         error, self._applier_error = self._applier_error, None
         if error is not None:
@@ -165,7 +167,7 @@ class Healer(CorruptionMonitor):
         try:
             await offload(self._copy_open_database)
         except (sqlite3.Error, OSError) as error:
-            self._on_found(f"{reason}, and could not be written anew ({error})")
+            self._mark_corrupt(f"{reason}, and could not be written anew ({error})")
         else:
             report_corruption(state.directory)  # An emptied file reads as zeros.
             state.reopen()

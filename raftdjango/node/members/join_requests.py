@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.entries import ChangeMember, member_id, member_name
 from raftdjango.node.context import Part
-from raftdjango.node.guards.cloned_disks import member_at
+from raftdjango.node.guards.cloned_disks import probe_member
 from raftdjango.node.link.calls import NEED_NOT_JOIN, Declined, JoinCluster
 from raftdjango.node.link.client import CallFailed, why_not_at
 from raftdjango.node.members.admission import (
@@ -127,7 +127,9 @@ class JoinRequests(Part):
             return Probe(member, failure=found or None)
         # The call fails if the rejoining machine itself is at that address, which is fine.
         with suppress(CallFailed):
-            if await member_at(state.transport.caller(), member_name(member.node_id), member.url):
+            if await probe_member(
+                state.transport.caller(), member_name(member.node_id), member.url
+            ):
                 return Probe(member, failure="the member answers there")
         return Probe(member, failure=None)
 

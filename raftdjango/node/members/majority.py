@@ -16,7 +16,7 @@ from raftcore.types import Role
 from raftdjango.conf import raftctl
 from raftdjango.data_dir.divergence_marker import RESYNCS_MAX, DivergenceMarker
 from raftdjango.entries import RESTORE_FORMAT_VERSION, Compare
-from raftdjango.node.database.comparing import Comparer, digests_at, diverging_tables
+from raftdjango.node.database.comparing import Comparer, diverging_tables, fetch_digests
 from raftdjango.node.link.calls import Declined
 from raftdjango.node.link.remote import TIMEOUT_S
 from raftdjango.node.problems import Kind
@@ -26,7 +26,7 @@ from raftdjango.sql.integrity import index_named_in
 if TYPE_CHECKING:
     from raftdjango.applier.digests import Digests
     from raftdjango.node.database.corruption import CorruptionMonitor
-    from raftdjango.node.database.integrity_check import Damaged
+    from raftdjango.node.database.integrity_check import CorruptionFound
     from raftdjango.node.database.local import LocalDatabase
     from raftdjango.node.link.calls import GetDigests
     from raftdjango.node.raft.proposals.pending import Proposals
@@ -64,12 +64,12 @@ class MemberComparer(Comparer):
             self._proposals.submit_internal(Compare())
         return is_possible
 
-    async def give_digests(self, call: GetDigests, caller: object) -> CallEnvelope:
+    async def serve_digests(self, call: GetDigests, caller: object) -> CallEnvelope:
         if self._state.roster.is_left_out:
             raise Declined("it waits to be let into the cluster")
-        return await super().give_digests(call, caller)
+        return await super().serve_digests(call, caller)
 
-    async def is_shared_by_damaged_members(self, damage: Damaged) -> bool:
+    async def is_shared_by_damaged_members(self, damage: CorruptionFound) -> bool:
         """Return whether a majority, including this node, has left service with this finding."""
         return await self._is_shared(NO_COMPARISON, damage)
 
@@ -78,7 +78,7 @@ class MemberComparer(Comparer):
         self._state.problems[Kind.RESYNCING] = reason
         self._state.request_snapshot(reason)
 
-    async def _judge(self, index: int, mine: Digests) -> list[str] | None:
+    async def _find_diverged_tables(self, index: int, mine: Digests) -> list[str] | None:
         state = self._state
         if state.is_alone:
             return []  # The only node of a cluster is right by definition.
@@ -96,11 +96,11 @@ class MemberComparer(Comparer):
             return None
         return odd if theirs else None
 
-    async def _is_shared(self, index: int, damage: Damaged) -> bool:
+    async def _is_shared(self, index: int, damage: CorruptionFound) -> bool:
         if self._state.is_alone:
             return False
         sound, errors = await self._ask_others(index)
-        # Members of all supported releases quote `Damaged` when they decline to give digests.
+        # Members of all supported releases quote `CorruptionFound` when they decline to give digests.
         sharing = 1 + sum(str(damage) in error for error in errors)
         if sharing < majority(1 + len(sound) + len(errors)):
             return False
@@ -115,16 +115,16 @@ class MemberComparer(Comparer):
         for name, urls in [(name, state.roster.addresses(name)) for name in others]:
             try:
                 with state.transport.caller().at(name, urls, TIMEOUT_S) as member:
-                    digests.append(await digests_at(member, index, self._patience()))
+                    digests.append(await fetch_digests(member, index, self._new_deadline()))
             except OSError as error:
                 logger.info("%s does not take part in a comparison: %s", name, error)
                 errors.append(str(error))
         return digests, errors
 
-    def _on_different(self, tables: str) -> None:
+    def _on_diverged(self, tables: str) -> None:
         marker, copied_at = self._marker, self._marker.copied_at
         if marker.has_lost_commits:
-            self._watch.on_damage(f"it has lost commits, and differs in {tables}")
+            self._corruption_monitor.on_corruption(f"it has lost commits, and differs in {tables}")
             return
         if self._state.settings.auto_resync and not marker.differs:
             # Count one copy, however often this node restarts before it is installed.

@@ -28,10 +28,10 @@ from typing import TYPE_CHECKING
 from raftcore.starting import align
 from raftdjango.applier import EnvironmentFault
 from raftdjango.data_dir.divergence_marker import mark_replaced
-from raftdjango.node.database.installing import copy_path, install
+from raftdjango.node.database.installing import install, received_snapshot_path
 from raftdjango.node.errors import LogLost
 from raftdjango.node.guards.history import save_history
-from raftdjango.node.guards.lost_writes import keep_if_lost
+from raftdjango.node.guards.lost_writes import save_if_writes_lost
 from raftdjango.node.members.fetching import Admitted, Fetcher
 from raftdjango.node.raft.catching_up import catch_up
 from raftdjango.node.raft.opening import open_log
@@ -51,7 +51,7 @@ logger = logging.getLogger("raftdjango.node")
 
 @dataclass(frozen=True, slots=True)
 class FetchedSnapshot:
-    """A snapshot that has been downloaded to `copy_path()`, and is ready to be installed."""
+    """A snapshot that has been downloaded to `received_snapshot_path()`, and is ready to be installed."""
 
     plan: Plan
     meta: SnapshotMeta
@@ -165,7 +165,9 @@ def install_snapshot(
     plan = snapshot.plan
     # A corrupt file is kept in any case, and may be impossible to copy.
     if not context.corruption:
-        keep_if_lost(context.database, snapshot.history, has_joined=isinstance(plan, RejoinPlan))
+        save_if_writes_lost(
+            context.database, snapshot.history, has_joined=isinstance(plan, RejoinPlan)
+        )
     save_history(context.directory, snapshot.history)
     kept_log = plan.successor.take_over() if isinstance(plan, RejoinPlan) else None
     if not continue_log(context, snapshot.meta, visible_index):
@@ -191,7 +193,7 @@ def continue_log(context: Context, meta: SnapshotMeta, visible_index: int) -> bo
         if log.first_index > meta.index + 1:
             return False
         try:
-            catch_up(copy_path(context), log, last)
+            catch_up(received_snapshot_path(context), log, last)
         except EnvironmentFault as fault:
             logger.warning("The copy cannot catch up with %s: %s", context.database, fault)
             return False

@@ -314,7 +314,7 @@ class Replication(Part):
             state.process.fail(
                 f"{state.roster.removed} Keep {state.database.resolve()} and its -wal file. The "
                 f"database contains writes that the cluster has lost, starting at entry {index}. "
-                + history.how_to_bring_back(state.name, "FILE")
+                + history.describe_row_recovery(state.name, "FILE")
             )
         elif applied_index >= state.applied_index:
             # Only trust a peer that is at least as up to date as this node.

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.client import proposal_ids
 from raftdjango.entries import Command, Compare, encode_command
-from raftdjango.node.database.comparing import POLL_S, Comparer, digests_at
+from raftdjango.node.database.comparing import POLL_S, Comparer, fetch_digests
 from raftdjango.node.replica.uplink import SourceLost
 from raftdjango.wire.application_pb2 import Propose, Request
 
@@ -42,13 +42,13 @@ class ReplicaComparer(Comparer):
         self._relay.send_own(Request(timeout_ms=PROPOSE_MS, propose=propose))
         return self._state.link is not None
 
-    async def _judge(self, index: int, mine: Digests) -> list[str]:
-        state, patience = self._state, self._patience()
-        give_up_at = state.now() + patience.limit_s
+    async def _find_diverged_tables(self, index: int, mine: Digests) -> list[str]:
+        state, patience = self._state, self._new_deadline()
+        give_up_at = state.now() + patience.timeout_s
         while state.now() < give_up_at:
             if state.link is not None:
                 with suppress(SourceLost):  # The next source has digests, too.
-                    theirs = await digests_at(state.link, index, patience)
+                    theirs = await fetch_digests(state.link, index, patience)
                     return sorted({name for name, _ in mine.items() ^ theirs.items()})
             await asyncio.sleep(POLL_S)
         raise OSError("the source gives no digests")
@@ -57,5 +57,5 @@ class ReplicaComparer(Comparer):
         if not self._state.snapshot_needed:  # Otherwise the marker may say why, and must stay.
             super()._suspect(applied_index, warning)
 
-    def _on_different(self, tables: str) -> None:
+    def _on_diverged(self, tables: str) -> None:
         self._state.differs(f"its database differs from the cluster's in {tables}")

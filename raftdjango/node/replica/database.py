@@ -102,7 +102,7 @@ class ReplicaDatabase(LocalDatabase):
 
     def on_applied(self, batch: AppliedBatch) -> None:
         state = self._state
-        if state.must_reopen.is_set() or self.runner.has_ended:
+        if state.must_reopen.is_set() or self.runner.is_stopped:
             return
         entries = [self._unapplied.popleft() for _ in batch.applied]
         for entry, applied in zip(entries, batch.applied, strict=True):
@@ -124,7 +124,7 @@ class ReplicaDatabase(LocalDatabase):
         elif is_full(error, state.database.parent):
             state.fault = f"the disk of {state.database} is full"
             state.reopen()
-        elif not self.watch.notice_loss():
+        elif not self.watch.detect_lost_files():
             reason = f"its applier has stopped: {str(error).rstrip('.')}"
             state.corruption = reason if may_be_corruption(error) else ""
             state.reopen(SnapshotNeeded(reason))

@@ -12,7 +12,7 @@ from raftdjango.data_dir.divergence_marker import read_marker
 from raftdjango.entries import FORMAT_VERSION
 from raftdjango.fileio.transfer import CorruptedInTransit
 from raftdjango.node.context import Part
-from raftdjango.node.database.installing import Download, Unconfirmed, unfinished_copies
+from raftdjango.node.database.installing import Download, SnapshotUnconfirmed, partial_snapshots
 from raftdjango.node.errors import SnapshotNeeded
 from raftdjango.node.link.client import CallFailed
 from raftdjango.node.link.signing import Signer
@@ -163,7 +163,7 @@ class Follower(Part):
             if url == self._url:
                 await use(link)
                 return True
-        except (SourceLost, CallFailed, CorruptedInTransit, Unconfirmed) as lost:
+        except (SourceLost, CallFailed, CorruptedInTransit, SnapshotUnconfirmed) as lost:
             if reason := f"{lost}".rstrip("."):
                 reason = reason if isinstance(lost, SourceLost) else f"it gives no copy: {reason}"
                 self._note_failure(url, reason)
@@ -204,19 +204,19 @@ class Follower(Part):
     async def _download(self, download: Download, link: Uplink) -> None:
         state, self._spool = self._state, Spool(self._state.directory)
         visible_index = 0 if read_marker(state.directory).has_forked else state.applied_index
-        begun = next(iter(unfinished_copies(state)), b"")
+        begun = next(iter(partial_snapshots(state)), b"")
         link.send(Frame(follow=Follow(name=state.machine, visible_index=visible_index, mark=begun)))
         await link.wait_for(self._admitted)
         reason = state.snapshot_needed.reason if state.snapshot_needed else ""
         logger.info("Group %s: %s. Copying that of %s.", state.name, reason, link.url)
         state.fault, state.failures = "", {}
         while True:
-            head = await download.ask(link, self._admitted.result())
-            if reason := download.lack_of_room(head):
-                raise OSError(f"a {reason}")
+            head = await download.request_snapshot(link, self._admitted.result())
+            if shortage := download.describe_space_shortage(head):
+                raise OSError(shortage)
             had_bytes = download.received
             try:
-                await download.take(link, head)
+                await download.receive_snapshot(link, head)
             except CallFailed:  # The source has made a newer copy for another replica.
                 continue
             except SourceLost as lost:

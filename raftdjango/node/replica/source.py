@@ -76,7 +76,7 @@ class SourceHost(Protocol):
 
 def calls_of_replicas(copies: SnapshotServer, comparer: Comparer) -> Handlers:
     """Return the handlers of the only calls that a replica may make."""
-    digests = comparer.give_confirmed_digests
+    digests = comparer.serve_confirmed_digests
     return {GetSnapshot: copies.describe, GetChunk: copies.read, GetDigests: digests}
 
 

@@ -26,7 +26,7 @@ from raftdjango.fileio.durable import IncrementalFlusher
 from raftdjango.fileio.modes import PRIVATE_MODE
 from raftdjango.fileio.progress import copying_and_checking
 from raftdjango.fileio.space import describe_shortage
-from raftdjango.node.database.uploads import space_problem
+from raftdjango.node.database.uploads import describe_restore_shortage
 from raftdjango.ops.backups.file_kinds import check_kind, unpack
 from raftdjango.ops.backups.plain_sqlite import (
     CorruptCopy,
@@ -65,7 +65,7 @@ def prepare_file(
     Raise `OperationAborted`, with all obstacles at once, if the database cannot be replicated.
     `is_open` says that this process has a connection to `source`.
     """
-    lacking = partial(space_problem, path.parent, database_path(alias))
+    lacking = partial(describe_restore_shortage, path.parent, database_path(alias))
     with _refusing(source):
         _copy(source, path, lacking, progress, is_open=is_open)
         check_is_of(alias, path)

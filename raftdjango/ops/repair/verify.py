@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from raftdjango.conf import get_settings, group_of
 from raftdjango.entries import RESTORE_FORMAT_VERSION, Compare
 from raftdjango.fileio.progress import no_progress
-from raftdjango.node.database.comparing import POLL_S, Patience, diverging_tables
+from raftdjango.node.database.comparing import POLL_S, DigestDeadline, diverging_tables
 from raftdjango.node.link.calls import GetDigests
 from raftdjango.node.link.remote import Caller
 from raftdjango.ops.health.audit_trail import note
@@ -64,10 +64,12 @@ def compare_members(
         progress(sum(parts_done.values()), PARTS * len(parts_done))
 
     def ask(member: MemberStatus) -> Digests | str:
-        patience = Patience(size)
+        patience = DigestDeadline(size)
         try:
             with caller.member(member["id"], member["address"]) as node:
-                while (digests := patience.take(answer := node.ask(GetDigests(index)))) is None:
+                while (
+                    digests := patience.read_response(answer := node.ask(GetDigests(index)))
+                ) is None:
                     show(member, answer.offset, answer.size)
                     time.sleep(POLL_S)
         except OSError as error:

@@ -28,7 +28,7 @@ from raftdjango.entries import RESTORE_FORMAT_VERSION, Command, Restore, encode_
 from raftdjango.exceptions import CommitUncertain
 from raftdjango.fileio.durable import sync_file
 from raftdjango.fileio.transfer import CHUNKS_IN_FLIGHT_MAX, digest_of
-from raftdjango.node.database.uploads import keep
+from raftdjango.node.database.uploads import finalize_upload
 from raftdjango.node.link.calls import Upload
 from raftdjango.node.link.remote import Caller
 from raftdjango.ops.adoption.adopt import prepare_file
@@ -120,7 +120,7 @@ class PendingRestore:
                 )
                 % {"troubles": "\n".join(f"  * {failure}" for failure in failures)}
             )
-        keep(self.path, digest, until_ms)
+        finalize_upload(self.path, digest, until_ms)
         return digest, failures
 
     def commit(self, digest: bytes) -> int:

@@ -21,7 +21,7 @@ from raftdjango.conf import database_path, get_settings, group_of
 from raftdjango.data_dir import layout
 from raftdjango.fileio.progress import no_progress
 from raftdjango.node.database.corruption import check_file
-from raftdjango.node.database.uploads import space_problem
+from raftdjango.node.database.uploads import describe_restore_shortage
 from raftdjango.ops.backups.backup import write_backup
 from raftdjango.ops.backups.plain_sqlite import CorruptCopy
 from raftdjango.ops.errors import OperationAborted
@@ -126,7 +126,9 @@ def create_undo_point(
             return UndoPoint()
     if timeline := _complete_timeline(alias):
         return UndoPoint(timeline)
-    if reason := space_problem(directory, database, restored_bytes, stored=database.stat().st_size):
+    if reason := describe_restore_shortage(
+        directory, database, restored_bytes, stored=database.stat().st_size
+    ):
         raise OperationAborted(
             gettext("There is no room for a backup: %(reason)s.") % {"reason": reason}
         )

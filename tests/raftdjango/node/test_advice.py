@@ -97,7 +97,7 @@ def a_member_with_lost_writes_is_resynced(cluster, patch):
     cluster.kill("n1")
     await_reason(cluster.start("n1"), "n1", "that the cluster has lost")
     raftctl_resync(cluster, "n1")
-    yield "n1", "Then move the file to another folder."
+    yield "n1", "move the file to another directory."
     take_kept_rows(cluster)  # cluster/test_accidents.py runs the restore.
 
 
@@ -188,7 +188,7 @@ def a_machine_has_run_alone(cluster, patch):
     cluster.add("n4")
     run_alone(cluster, "n4")
     cluster.start("n4")
-    yield "n4", "and the file of this database away, and start them again"
+    yield "n4", "and this database's file elsewhere, and start them again"
     cluster.stop("n4")
     cluster.lose_disk("n4")
     cluster.start("n4")

@@ -36,7 +36,9 @@ def test_copied_disks_stop_beside_a_production_that_writes(bare_cluster, tmp_pat
         for name in staging.names:
             assert staging.nodes[name].wait(TIMEOUT_S) != 0
             assert "run manage.py raftctl clone" in staging.log_of(name)
-            assert f"A copy of {name} was started as {staging.urls[name]}" in cluster.log_of(name)
+            assert f"A clone of {name} tried to start at {staging.urls[name]}" in cluster.log_of(
+                name
+            )
         writers.progress()
         acknowledged, failures = writers.finish()
     assert not failures
@@ -99,7 +101,7 @@ def test_writes_that_only_one_machine_has_come_back(bare_cluster, tmp_path):
         wait_until(lambda n=name: "the cluster has lost" in summary(cluster, n), "the advice")
     (resync,) = re.findall(r"raftctl (.*?)\.(?: |$)", summary(cluster, "n2"))
     cluster.raftctl("n2", *shlex.split(resync), "--yes")
-    wait_until(lambda: "n1 has kept writes" in summary(cluster, "n2"), "the next advice")
+    wait_until(lambda: "n1 has saved writes" in summary(cluster, "n2"), "the next advice")
     advice = summary(cluster, "n2").replace("TABLE", "project.Item")
     (restore,) = map(shlex.split, re.findall(r"raftctl (.*?)\.(?: |$)", advice))
     cluster.raftctl("n1", *restore, "--yes")

@@ -229,7 +229,7 @@ def test_a_row_changed_by_another_program_is_noticed_and_mended(cluster: Cluster
     worker.call("create_item", "row-c")
     assert raftctl(cluster, victim, "verify").returncode == 0
     for name in cluster.names:
-        assert cluster.log_of(name).count("another program") == (name == victim)
+        assert cluster.log_of(name).count("Another program") == (name == victim)
 
 
 def test_one_machine_that_is_left_goes_on_and_others_join(cluster: Cluster) -> None:
@@ -262,7 +262,7 @@ def test_one_machine_that_is_left_goes_on_and_others_join(cluster: Cluster) -> N
     for name in gone:
         wait_until(
             lambda name=name: (
-                "since raftctl recover" in cluster.status(name).get("not_ready_reason", "")
+                "because raftctl recover" in cluster.status(name).get("not_ready_reason", "")
             ),
             f"{name} to yield",
         )

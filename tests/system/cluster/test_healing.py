@@ -49,7 +49,7 @@ def cluster(running: Cluster) -> Iterator[Cluster]:
 
 
 def healings(cluster: Cluster, name: str) -> int:
-    return cluster.log_of(name).count("healed with a copy")
+    return cluster.log_of(name).count("healed itself from a snapshot")
 
 
 def await_healing(cluster: Cluster, name: str, before: int) -> str:

@@ -25,7 +25,7 @@ def test_a_second_cluster_yields_and_a_stray_waits(bare_cluster: Cluster, tmp_pa
     with pytest.raises(WorkerError, match="two clusters"):
         cluster.worker("n2").call("create_item", "beside")
     wait_until(lambda: cluster.status("n1").get("other_cluster"), "n1 to warn")
-    assert "n1: there are two clusters" in cluster.raftctl("n1", "status")
+    assert "n1: There are two clusters" in cluster.raftctl("n1", "status")
     cluster.raftctl("n2", "backup", str(tmp_path / "saved.sqlite3"))
 
     cluster.dismiss_workers()

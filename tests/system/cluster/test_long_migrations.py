@@ -226,5 +226,5 @@ def test_a_table_larger_than_any_entry_is_updated_and_rebuilt_in_flat_memory(tmp
         assert cluster.worker("n1").call("growth_of_memory", "0004") < 30
         sizes = "SELECT count(*) FROM growing_order WHERE length(text) > 4000"
         assert worker.call("rows", sizes) == [[10_000]]
-        assert "another program" not in cluster.log_of("n1")
+        assert "Another program" not in cluster.log_of("n1")
         cluster.lose_database("n1")  # It has over 100 MB.

@@ -339,7 +339,7 @@ def test_health_is_503_with_the_reason_while_the_node_cannot_apply(machine):
     ):
         intruder.execute("BEGIN IMMEDIATE")
         writing = thread.submit(write, client, version, 1)
-        reason = "the database's write lock is held by"
+        reason = "database's write lock is held by"
         wait_until(lambda: reason in refusal().get("detail", ""), "a node that is not ready")
         assert refusal()["leader"] == "n1", "it leads, and yet is not ready"
     writing.result()

@@ -9,7 +9,7 @@ from tests.support.harness import damage
 from tests.support.waiting import wait_until
 from tests.system.workloads.cluster import WorkloadCluster
 
-HEALED = "healed with a copy"
+HEALED = "healed itself from a snapshot"
 
 
 def damage_log(cluster: WorkloadCluster, rng: random.Random) -> str:
@@ -51,4 +51,4 @@ def _healed(cluster: WorkloadCluster, name: str, act: Callable[[str], None]) -> 
 
     healed = cluster.await_ready(name)["healed"]
     wait_until(has_all_voters, f"a vote for {name}")
-    return f"{name} has {healed.partition(' The damaged files')[0]}"
+    return f"{name} has {healed.partition(' The corrupt files')[0]}"

@@ -30,7 +30,7 @@ from raftdjango.applier.errors import may_be_caused_by_entry
 from raftdjango.client import proposal_ids
 from raftdjango.entries import Barrier, Command, MemberRole, Reject, encode_command, member_name
 from raftdjango.node.context import Part
-from raftdjango.node.database.long_entry import tables_of
+from raftdjango.node.database.long_entry import table_names
 from raftdjango.node.link.calls import RejectEntry
 from raftdjango.node.problems import Blocks, Kind
 from raftdjango.node.raft import faults
@@ -214,7 +214,7 @@ class Rejection(Part):
         reports = self._recent_reports(index)
         return {
             "index": index,
-            "tables": tables_of(command) if current_index == index else [],
+            "tables": table_names(command) if current_index == index else [],
             "error": str(self._error) if self._error and not self._promise else None,
             "restarted": [
                 member_name(member) for member, report in reports.items() if report.has_restarted
@@ -433,7 +433,7 @@ class Rejection(Part):
             self._is_decision_saved = True
             self._stopped_at = state.now()
             _log_decision(state.name, promise.index, decision.reason)
-        if self._database.runner.has_ended or self._applying_index != promise.index:
+        if self._database.runner.is_stopped or self._applying_index != promise.index:
             state.reopen()
         elif state.now() > self._stopped_at + INTERRUPT_TIMEOUT_S:
             state.process.fail(

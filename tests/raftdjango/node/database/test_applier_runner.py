@@ -293,7 +293,10 @@ def test_a_verdict_that_comes_while_others_are_told_is_told_too(applying):
         applying.on_applied(batch)
         if applying.reported == [1]:
             # The loop has made its last check of the queue when this batch finishes.
-            done, applying.runner._done = applying.runner._done, Late(applying)
+            done, applying.runner._finished_batches = (
+                applying.runner._finished_batches,
+                Late(applying),
+            )
             assert not done
 
     applying.owner.on_applied = more

@@ -21,10 +21,10 @@ from raftdjango.node.database import comparing, integrity_check
 from raftdjango.node.database.comparing import (
     PEER_TIMEOUT_S,
     RETRY_S,
-    Patience,
-    digests_at,
+    DigestDeadline,
     diverging_tables,
     encode_digests,
+    fetch_digests,
 )
 from raftdjango.node.database.snapshots import SnapshotServer
 from raftdjango.node.link.calls import Declined, GetChunk, GetDigests
@@ -152,20 +152,20 @@ def test_a_peer_is_awaited_while_it_may_be_working(
             return encode_digests(digests)
         return CallEnvelope(offset=clock.now * moves)
 
-    with nullcontext() if is_awaited else pytest.raises(OSError, match="too long"):
-        assert finish(digests_at(SimpleNamespace(call=call), 5, Patience(size))) == digests
+    with nullcontext() if is_awaited else pytest.raises(OSError, match="Timed out"):
+        assert finish(fetch_digests(SimpleNamespace(call=call), 5, DigestDeadline(size))) == digests
 
 
 def test_progress_is_told_and_the_work_ends_with_the_group(node: Any) -> None:
     n = node()
     with (
-        mock.patch.object(comparing, "Examination") as kind,
+        mock.patch.object(comparing, "IntegrityCheck") as kind,
         mock.patch.object(comparing, "offload", lambda work: asyncio.Event().wait()),
     ):
         kind.return_value.progress = 3, 10
         n.applier.on_compare(5)
         assert n.told(5) == CallEnvelope(offset=3, size=10)
-        for_replica = n.comparer.give_confirmed_digests(GetDigests(5), None)
+        for_replica = n.comparer.serve_confirmed_digests(GetDigests(5), None)
         assert finish(for_replica) == CallEnvelope(offset=3, size=10)
         kind.return_value.stop.assert_not_called()
         finish(n.state.tasks.close())
@@ -175,7 +175,7 @@ def test_progress_is_told_and_the_work_ends_with_the_group(node: Any) -> None:
 def test_a_replica_gets_no_digests_that_nobody_has_confirmed(node: Any) -> None:
     n = node()
     n.compare(5, "are down")
-    assert finish(n.comparer.give_confirmed_digests(GetDigests(5), None)) == CallEnvelope()
+    assert finish(n.comparer.serve_confirmed_digests(GetDigests(5), None)) == CallEnvelope()
 
 
 def test_a_comparison_that_failed_is_not_waited_for(node: Any) -> None:
@@ -318,7 +318,7 @@ def test_a_node_that_is_behind_is_waited_for(node: Any) -> None:
     n.compare(4)
     assert n.told(4) == encode_digests(n.digests)
     n.state.applied_index = 6
-    with pytest.raises(Declined, match="no comparison at entry 5"):
+    with pytest.raises(Declined, match="no comparison result for entry 5"):
         n.told(5)
 
 

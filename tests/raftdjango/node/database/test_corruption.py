@@ -39,12 +39,13 @@ def notes(cluster):
 
 def await_healing(cluster, name: str) -> str:
     """Wait until a node has healed and is ready. Return the line in its status."""
-    wait_until(lambda: "healed with a copy" in cluster.log_of(name), f"{name} to heal")
+    wait_until(lambda: "healed itself from a snapshot" in cluster.log_of(name), f"{name} to heal")
     return cluster.await_ready(name)["healed"]
 
 
 def kept_files(healed: str) -> list[Path]:
-    return [Path(path) for path in healed.partition(" are kept as ")[2].split(" and ")]
+    paths = healed.partition(" were moved to ")[2].removesuffix(".")
+    return [Path(path) for path in paths.split(" and ")]
 
 
 def overwrite_the_header(database: Path) -> None:
@@ -173,8 +174,8 @@ def test_the_sender_of_a_copy_does_not_pass_its_damage_on(cluster, notes):
     cluster.start("n3")
     for name in ("n1", "n3"):
         await_healing(cluster, name)
-    assert "for another node failed: its database is damaged" in cluster.log_of("n1")
-    assert cluster.log_of("n3").count("healed with a copy") == 1
+    assert "for another node: The database is corrupt" in cluster.log_of("n1")
+    assert cluster.log_of("n3").count("healed itself from a snapshot") == 1
     notes.assert_everywhere()
 
 

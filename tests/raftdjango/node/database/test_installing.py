@@ -13,8 +13,8 @@ from unittest import mock
 import pytest
 
 from raftdjango.applier import open_database
-from raftdjango.node.database.installing import Download, copy_path, install
-from raftdjango.node.database.uploads import space_problem
+from raftdjango.node.database.installing import Download, install, received_snapshot_path
+from raftdjango.node.database.uploads import describe_restore_shortage
 from raftdjango.node.limits import LOG_KEPT_BYTES
 from raftdjango.wire.peer_pb2 import CallEnvelope
 
@@ -39,12 +39,12 @@ def context(tmp_path):
         settings=SimpleNamespace(lock_yield_ms=0),
     )
     make(context.database, "old")
-    make(copy_path(context), "new")
+    make(received_snapshot_path(context), "new")
     return context
 
 
 def is_moved_in(context) -> bool:
-    inode = copy_path(context).stat().st_ino
+    inode = received_snapshot_path(context).stat().st_ino
     install(context)
     with closing(sqlite3.connect(context.database)) as connection:
         assert read(connection) == "new"
@@ -81,7 +81,7 @@ def test_it_goes_into_a_file_that_a_worker_has_open(context):
 
 @pytest.mark.parametrize("page_size", [1024, 8192])
 def test_it_goes_into_a_file_with_another_page_size(context, page_size):
-    with closing(sqlite3.connect(copy_path(context))) as copy:
+    with closing(sqlite3.connect(received_snapshot_path(context))) as copy:
         copy.executescript(f"""
             PRAGMA journal_mode = DELETE; PRAGMA page_size = {page_size}; VACUUM;
             PRAGMA journal_mode = WAL;
@@ -119,7 +119,7 @@ def test_it_goes_into_a_file_on_another_file_system(context):
 @pytest.mark.parametrize("applied_index", [0, 1])
 def test_a_copy_that_was_deleted_does_not_empty_the_database(context, applied_index):
     context.applied_index = applied_index
-    copy_path(context).unlink()
+    received_snapshot_path(context).unlink()
     with pytest.raises(FileNotFoundError):
         install(context)
     with closing(sqlite3.connect(context.database)) as connection:
@@ -135,10 +135,12 @@ def test_the_free_space_that_is_asked_for_is_that_of_the_manual(context, monkeyp
 
     present, download = context.database.stat().st_size, Download(context)
     size = present + 1000
-    assert_needs(2 * size, lambda: download.lack_of_room(CallEnvelope(size=size)))
+    assert_needs(2 * size, lambda: download.describe_space_shortage(CallEnvelope(size=size)))
     with closing(open_database(context.database)):
-        assert_needs(2 * size + 1000, lambda: download.lack_of_room(CallEnvelope(size=size)))
+        assert_needs(
+            2 * size + 1000, lambda: download.describe_space_shortage(CallEnvelope(size=size))
+        )
     assert_needs(
         2 * size + 1000 + LOG_KEPT_BYTES,
-        lambda: space_problem(context.directory, context.database, size),
+        lambda: describe_restore_shortage(context.directory, context.database, size),
     )

@@ -18,7 +18,11 @@ import pytest
 from raftdjango.applier import open_database, open_snapshot
 from raftdjango.applier.digests import Digests, database_digests
 from raftdjango.node.database import integrity_check
-from raftdjango.node.database.integrity_check import Damaged, Examination, examine
+from raftdjango.node.database.integrity_check import (
+    CorruptionFound,
+    IntegrityCheck,
+    check_and_digest,
+)
 from raftdjango.sql import estimates
 from tests.support.waiting import wait_until
 
@@ -53,14 +57,14 @@ def digests_now(path: Path) -> Digests:
 
 def child_that(does: str) -> str:
     """Return the child's program with another last line."""
-    assert integrity_check._CHILD.endswith("\nexamine_for_parent(connection)\n")
-    return integrity_check._CHILD.replace("examine_for_parent(connection)", does)
+    assert integrity_check._CHILD.endswith("\nrun_child_check(connection)\n")
+    return integrity_check._CHILD.replace("run_child_check(connection)", does)
 
 
 def test_the_child_reads_the_database_as_it_was(path: Path, writer: Any) -> None:
-    before, examination = digests_now(path), Examination(path)
+    before, examination = digests_now(path), IntegrityCheck(path)
     writer.execute("DELETE FROM t WHERE id = 7")
-    with mock.patch.object(integrity_check, "examine", side_effect=AssertionError):
+    with mock.patch.object(integrity_check, "check_and_digest", side_effect=AssertionError):
         assert examination.run() == before != digests_now(path)
     assert 0 < examination.progress[0] < examination.progress[1]
 
@@ -77,16 +81,16 @@ def test_the_node_does_the_work_of_a_child_that(
     else:
         then = "os.kill(os.getpid(), 9)" if fault == "is killed" else "print('hello', flush=True)"
         monkeypatch.setattr(integrity_check, "_CHILD", f"import os; os.write(1, b'+'); {then}")
-    before, examination = digests_now(path), Examination(path)
+    before, examination = digests_now(path), IntegrityCheck(path)
     writer.execute("DELETE FROM t WHERE id = 7")
     assert examination.run() == before
-    assert "The raftnode reads it instead" in caplog.text
+    assert "will read the database itself" in caplog.text
 
 
 def test_the_child_checks_an_index_that_needs_djangos_functions(path: Path, writer: Any) -> None:
     writer.create_function("REVERSE", 1, str, deterministic=True)
     writer.execute("INSERT INTO t (name) VALUES ('ab')")
-    examination = Examination(path)
+    examination = IntegrityCheck(path)
     assert examination.run() == digests_now(path)
     assert examination.stale_indexes == {"reversed"}
 
@@ -97,15 +101,15 @@ def test_a_mismatch_in_a_plain_index_is_damage(path: Path, writer: Any) -> None:
         PRAGMA writable_schema = ON;
         UPDATE sqlite_master SET sql = replace(sql, '(name)', '(price)') WHERE name = 'plain';
     """)
-    with pytest.raises(Damaged, match="missing from index plain"):
-        Examination(path).run()
+    with pytest.raises(CorruptionFound, match="missing from index plain"):
+        IntegrityCheck(path).run()
 
 
 @pytest.mark.parametrize("has_child", [True, False])
 def test_work_that_is_stopped_ends(path: Path, monkeypatch: Any, has_child: bool) -> None:
     monkeypatch.setattr(integrity_check, "CHILD_FROM_BYTES", 0 if has_child else 1 << 40)
     monkeypatch.setattr(integrity_check, "_CHILD", child_that(NEVER_ENDS))
-    examination = Examination(path)
+    examination = IntegrityCheck(path)
 
     def find_corruption(connection: sqlite3.Connection, **options: Any) -> None:
         examination.stop()
@@ -121,14 +125,14 @@ def test_work_that_is_stopped_ends(path: Path, monkeypatch: Any, has_child: bool
 def test_the_child_has_a_low_priority_and_ends_with_its_node(path: Path) -> None:
     tell = "print(os.getpid(), os.getsid(0), os.nice(0), file=sys.stderr)"
     program = child_that(
-        "from raftdjango.node.database import examining as e;"
-        f"e.examine = lambda connection, progress, stale: {tell} or {NEVER_ENDS};"
-        "examine_for_parent(connection)"
+        "from raftdjango.node.database import integrity_check as e;"
+        f"e.check_and_digest = lambda connection, progress, stale: {tell} or {NEVER_ENDS};"
+        "run_child_check(connection)"
     )
     node = (
-        "import pathlib, sys; from raftdjango.node.database import examining as e;"
+        "import pathlib, sys; from raftdjango.node.database import integrity_check as e;"
         "e.CHILD_FROM_BYTES, e.CHILD_START_S, e._CHILD = 0, 600, sys.argv[1];"
-        "e.Examination(pathlib.Path(sys.argv[2])).run()"
+        "e.IntegrityCheck(pathlib.Path(sys.argv[2])).run()"
     )
     command = [sys.executable, "-c", node, program, str(path)]
     with subprocess.Popen(command, stderr=subprocess.PIPE) as process:
@@ -160,12 +164,12 @@ def test_no_digests_are_given_once_an_error_has_ended_the_snapshot(path: Path) -
         pytest.raises(OSError, match="transaction"),
         closing(open_snapshot(path)) as connection,
     ):
-        examine(connection, lambda done, total: None, set())
+        check_and_digest(connection, lambda done, total: None, set())
 
 
 def test_the_progress_is_near_the_truth(path: Path) -> None:
     told: list[tuple[int, int]] = []
     with closing(open_snapshot(path)) as connection:
-        examine(connection, lambda done, total: told.append((done, total)), set())
+        check_and_digest(connection, lambda done, total: told.append((done, total)), set())
     assert all(one[0] < next_one[0] < next_one[1] for one, next_one in pairwise(told))
     assert 0.5 < told[-1][0] / told[0][1] < 2

@@ -72,7 +72,7 @@ def software(cluster, monkeypatch):
 
     monkeypatch.setattr(database, "register_functions", register_with_hex)
     monkeypatch.setattr(
-        stale_indexes, "software", lambda: {"SQLite": functions[running_on()].__name__}
+        stale_indexes, "software_versions", lambda: {"SQLite": functions[running_on()].__name__}
     )
     cluster.kill()
     cluster.start().leader()
@@ -116,7 +116,7 @@ def test_machines_are_upgraded_one_at_a_time(cluster, software):
 def test_a_restart_with_the_same_software_rebuilds_nothing(cluster, software):
     software.upgrade("n2")
     software.upgrade("n2")
-    assert cluster.log_of("n2").count("rebuilt the indexes by_code") == 1
+    assert cluster.log_of("n2").count("Rebuilt these indexes: by_code") == 1
 
 
 @carries_out(Kind.REBUILDING_INDEXES)
@@ -125,7 +125,7 @@ def test_a_node_is_not_ready_until_its_indexes_are_rebuilt(cluster, software):
     cluster.stop("n2")
     software.functions["n2"] = lambda text: may_finish.wait() and NEW(text)
     cluster.start("n2")
-    assert "Wait until" in await_problem(Kind.REBUILDING_INDEXES, partial(cluster.status, "n1"))
+    assert "Wait for" in await_problem(Kind.REBUILDING_INDEXES, partial(cluster.status, "n1"))
     assert not cluster.status("n2")["may_serve_reads"]
     may_finish.set()
     await_all_healthy(cluster)
@@ -140,7 +140,7 @@ def test_a_snapshot_of_other_software_is_rebuilt(cluster, software, is_new):
     else:
         software.upgrade(name)
         cluster.lose_database(name)
-        wait_until(lambda: "healed with a copy" in cluster.log_of(name), "the snapshot")
+        wait_until(lambda: "healed itself from a snapshot" in cluster.log_of(name), "the snapshot")
         cluster.await_ready(name)
     assert software.findings(name) == []
 
@@ -174,7 +174,7 @@ def test_a_replica_rebuilds_its_indexes_without_a_new_snapshot(cluster, software
     assert software.findings("r1") == []
     assert cluster.rows("r1", NAMES) == [("Bergen",)]
     # The replica avoids the leader, so its source depends on the election.
-    assert sum(cluster.log_of(name).count("Copied ") for name in ("n1", "n2", "n3")) == 1
+    assert sum(cluster.log_of(name).count("Created a snapshot") for name in ("n1", "n2", "n3")) == 1
 
 
 def test_a_backup_gets_rebuilt_indexes(cluster, software, tmp_path):
@@ -243,7 +243,7 @@ def test_a_corrupt_row_is_not_forgotten_once_its_index_is_rebuilt(cluster, softw
     damage.flip_bit(path, path.read_bytes().index(b"Bergen"))
     report_corruption(cluster.settings("n2").group_dir(GROUP))
     cluster.start("n2", wait=False)
-    wait_until(lambda: "rebuilt the indexes by_code" in cluster.log_of("n2"), "the rebuild")
+    wait_until(lambda: "Rebuilt these indexes: by_code" in cluster.log_of("n2"), "the rebuild")
     cluster.stop("n2")
     # With only two members up, no majority can tell which of them is wrong.
     cluster.start("n1", "n2", wait=False)
@@ -300,13 +300,13 @@ def test_a_write_meets_a_mismatch_that_all_members_share(cluster, software, runn
 def test_a_write_meets_a_mismatch_of_one_node(cluster, software):
     spoil_plain_index(cluster, ["n2"])
     run_sql(cluster.client("n1"), "DELETE FROM place WHERE id = 2")
-    wait_until(lambda: "healed with a copy" in cluster.log_of("n2"), "n2 to heal")
+    wait_until(lambda: "healed itself from a snapshot" in cluster.log_of("n2"), "n2 to heal")
 
 
 def test_a_mismatch_of_one_node_is_corruption(cluster, software):
     spoil_plain_index(cluster, ["n2"])
     report_corruption(cluster.settings("n2").group_dir(GROUP))
-    wait_until(lambda: "healed with a copy" in cluster.log_of("n2"), "n2 to heal")
+    wait_until(lambda: "healed itself from a snapshot" in cluster.log_of("n2"), "n2 to heal")
     assert software.findings("n2") == []
 
 

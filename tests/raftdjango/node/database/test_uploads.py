@@ -53,7 +53,7 @@ def test_a_node_that_was_restarted_gets_it_from_the_beginning(
 
 
 def test_a_damaged_one_is_not_kept(files: UploadedFiles, tmp_path: Path) -> None:
-    with pytest.raises(Declined, match="damaged"):
+    with pytest.raises(Declined, match="corrupted in transit"):
         files.receive(part(0, DATA[::-1]))
     assert not list((tmp_path / "given").iterdir())
     assert files.receive(part(0, DATA)) == len(DATA)
@@ -62,13 +62,15 @@ def test_a_damaged_one_is_not_kept(files: UploadedFiles, tmp_path: Path) -> None
 def test_one_at_a_time(files: UploadedFiles, monkeypatch: pytest.MonkeyPatch) -> None:
     files.receive(part(0, DATA[:10]))
     other = part(0, DATA, digest=bytes(32), sender=b"n2")
-    with pytest.raises(Declined, match="another file"):
+    with pytest.raises(Declined, match="Another file"):
         files.receive(other)
     # That refusal ended neither.
     assert files.receive(part(10, DATA[10:20])) == 20
     monkeypatch.setattr(uploaded, "SNAPSHOT_IDLE_S", 0)
     files.sweep(0)
-    with pytest.raises(Declined, match="damaged"):  # Its turn has come, but its digest is made up.
+    with pytest.raises(
+        Declined, match="corrupted in transit"
+    ):  # Its turn has come, but its digest is made up.
         files.receive(other)
 
 

@@ -28,7 +28,7 @@ def cluster(monkeypatch):
     with formed(2) as cluster:
         yield cluster
         cluster.assert_equal()
-        assert not any("another program" in cluster.log_of(name) for name in cluster.running)
+        assert not any("Another program" in cluster.log_of(name) for name in cluster.running)
 
 
 def wal_bytes(cluster, name: str) -> int:
@@ -59,7 +59,7 @@ def test_once_a_reader_has_ended_which_holds_up_no_write(cluster, name):
         reader.execute("BEGIN")
         assert reader.execute("SELECT count(*) FROM note").fetchall() == [(0,)]
         write_long_note(cluster, name, 1, LARGE)
-        cluster.pass_time(2 * local.WAL_LOOK_S)
+        cluster.pass_time(2 * local.WAL_CHECK_INTERVAL_S)
         write(cluster, cluster.client(name), 2)
         assert wal_bytes(cluster, name) > LARGE
     await_small(cluster, name)
@@ -86,4 +86,4 @@ def test_it_does_not_hide_the_write_of_another_program(monkeypatch):
             shell.execute("INSERT INTO note (id, text) VALUES (9, ?)", ["x" * LARGE])
         await_small(cluster, "n2")
         write(cluster, cluster.client("n2"), 1)
-        wait_until(lambda: "another program has written" in cluster.log_of("n2"), "n2 to notice")
+        wait_until(lambda: "Another program has written" in cluster.log_of("n2"), "n2 to notice")

@@ -51,9 +51,9 @@ def test_staging_from_copied_disks_stops_and_production_only_warns(cluster):
     with notes.steadily():
         for name in MEMBERS:
             why = refusal_of(cluster, copy_of(cluster, name))
-            assert f"a copy of {name}, which runs at http://{name}" in why
+            assert f"a clone of {name}, which is running at http://{name}" in why
             assert "manage.py raftctl clone" in why
-        warning = "A copy of n2 was started as http://staging-n2, and was turned away."
+        warning = "A clone of n2 tried to start at http://staging-n2 and was rejected."
         for name in MEMBERS:
             wait_until(lambda n=name: warning in str(health(cluster, n)["problems"]), "a warning")
     notes.assert_everywhere()
@@ -87,10 +87,10 @@ def test_staging_is_refused_by_the_other_members_if_the_original_is_down(cluster
     copy = copy_of(cluster, "n2")
     cluster.stop("n2")
     why = refusal_of(cluster, copy)
-    assert "n1 of its cluster runs at http://n1" in why
+    assert "n1 of the same cluster is running at http://n1" in why
     assert "manage.py raftctl clone" in why
 
-    assert "keep the address of n1 in NODES" in why
+    assert "keep the current address of n1 in NODES" in why
     cluster[copy].settings = replace(cluster.settings(copy), nodes=STAGING | {"n1": "http://n1"})
     cluster.start(copy).await_ready(copy)
     cluster.assert_equal()
@@ -107,7 +107,7 @@ def test_a_damaged_copy_does_not_heal_into_the_original_s_place(cluster, damage)
             directory.glob("*.wal") if damage == "log" else [directory.parent / "identity.json"]
         ):
             path.unlink()
-    assert "a copy of n2" in refusal_of(cluster, copy)
+    assert "a clone of n2" in refusal_of(cluster, copy)
 
 
 def test_a_member_asks_the_original_before_it_lets_a_copy_heal(cluster):
@@ -132,7 +132,7 @@ def test_members_refuse_a_copy_that_does_not_reach_the_original(cluster):
     with notes.steadily():
         cluster.start(copy)
         assert "raftctl clone" in await_reason(
-            cluster, copy, "a copy of n2, which runs at http://n2"
+            cluster, copy, "a clone of n2, which is running at http://n2"
         )
         cluster.pass_time(10)
     cluster.kill(copy)
@@ -210,7 +210,7 @@ def test_all_machines_move_at_once_to_other_disks(cluster, are_aliases):
             cluster.network.machines[f"http://{name}"] = cluster[name]
     for name in MEMBERS:
         cluster.start(name)
-    assert not any("A copy of" in cluster.log_of(name) for name in MEMBERS)
+    assert not any("A clone of" in cluster.log_of(name) for name in MEMBERS)
     notes.through("n2").write()
     notes.assert_everywhere()
     wait_until(lambda: addresses(cluster) == STAGING, "the new addresses")
@@ -225,4 +225,4 @@ def test_all_machines_get_new_addresses_one_after_the_other(cluster):
         notes.through(name).write()
     notes.assert_everywhere()
     wait_until(lambda: addresses(cluster) == STAGING, "the new addresses")
-    assert not any("A copy of" in cluster.log_of(name) for name in MEMBERS)
+    assert not any("A clone of" in cluster.log_of(name) for name in MEMBERS)

@@ -68,7 +68,9 @@ def test_all_say_who_has_the_writes_and_a_resync_keeps_them(
     for _ in range(2):
         cluster.start("n1")
         await_advice(
-            cluster, "n1 is not ready: it has writes that the cluster has lost", *cluster.names
+            cluster,
+            "n1 is not ready. The node has writes that the cluster has lost",
+            *cluster.names,
         )
         cluster.pass_time(20)
         notes.through("n3").write()
@@ -120,7 +122,7 @@ def test_no_copy_replaces_them_before_a_leader_that_has_itself_taken_one_has_com
     until = cluster.now + 10
     cluster.network.lose(is_lost)
     cluster.start("n1").pass_time(20)
-    await_advice(cluster, "n1 is not ready: it has writes", *cluster.names)
+    await_advice(cluster, "n1 is not ready. The node has writes", *cluster.names)
     assert cluster.rows("n1") == LOST
 
 
@@ -148,7 +150,7 @@ def test_a_power_cut_that_takes_them_from_the_database_leaves_them_in_the_log(cl
         shutil.copy(before / name, cluster["n1"].directory)
     Notes(cluster, "n2").write(3)
     cluster.start("n1")
-    await_advice(cluster, "n1 is not ready: it has writes", *cluster.names)
+    await_advice(cluster, "n1 is not ready. The node has writes", *cluster.names)
     ask(cluster, "n1", Resync(), through="n2")
     wait_until(lambda: cluster.status("n1").get("from_copy"), "the copy")
     assert take_kept_rows(cluster) == LOST
@@ -203,7 +205,7 @@ def test_the_file_is_kept_on_the_disk_of_a_linked_database(cluster):
     cluster.database("n1").symlink_to(disk / "db.sqlite3")
     await_reason(cluster.start("n1"), "n1", "manage.py raftctl resync n1")
     ask(cluster, "n1", Resync(), through="n2")
-    await_advice(cluster, "n1 has kept writes", *cluster.names)
+    await_advice(cluster, "n1 has saved writes", *cluster.names)
     assert take_kept_rows(cluster, disk) == LOST
 
 
@@ -229,7 +231,7 @@ def test_a_member_that_only_stalled_finds_it_out(cluster):
     lose_writes(cluster)
     Notes(cluster, "n2").write(3)
     cluster["n1"].process.go_on()
-    await_advice(cluster, "it has writes that the cluster has lost", *cluster.names)
+    await_advice(cluster, "node has writes that the cluster has lost", *cluster.names)
     assert cluster.rows("n1") == LOST
 
 
@@ -240,10 +242,10 @@ def test_without_a_majority_to_judge_neither_is_resynced(cluster):
     cluster.start("n1")
     await_advice(cluster, "Do not wipe either machine. Start all raftnodes", "n1", "n2")
     for name in ("n1", "n2"):
-        with pytest.raises(CallFailed, match="may be the only one with them"):
+        with pytest.raises(CallFailed, match="may hold the only copy"):
             ask(cluster, name, Resync())
     cluster.start("n3")
-    await_advice(cluster, "n1 is not ready: it has writes", *cluster.names)
+    await_advice(cluster, "n1 is not ready. The node has writes", *cluster.names)
 
 
 def test_a_snapshot_that_loses_nothing_raises_no_alarm(cluster):

@@ -8,8 +8,12 @@ from itertools import combinations, product
 import pytest
 
 from raftdjango.data_dir.cluster_id import recovered_id
-from raftdjango.node.guards.precedence import describe_conflict, why_precedes
-from raftdjango.node.guards.split_brain import FIRST_ANSWERS_S, REMEMBER_S, SplitBrainGuard
+from raftdjango.node.guards.precedence import describe_conflict, precedence_reason
+from raftdjango.node.guards.split_brain import (
+    CONFLICT_EXPIRY_S,
+    FIRST_RESPONSES_TIMEOUT_S,
+    SplitBrainGuard,
+)
 from raftdjango.node.link.calls import CompareClusters
 from raftdjango.node.link.old_peers import OldPeers
 from raftdjango.node.problems import Kind
@@ -39,7 +43,7 @@ def test_exactly_one_of_any_two_precedes() -> None:
     ]
     for one, other in combinations(clusters, 2):
         if one.id != other.id:
-            assert bool(why_precedes(one, other)) != bool(why_precedes(other, one))
+            assert bool(precedence_reason(one, other)) != bool(precedence_reason(other, one))
 
 
 @pytest.mark.parametrize(
@@ -54,7 +58,7 @@ def test_exactly_one_of_any_two_precedes() -> None:
     ],
 )
 def test_which_stays(staying: ClusterInfo, yielding: ClusterInfo, why: str) -> None:
-    assert why in why_precedes(staying, yielding)
+    assert why in precedence_reason(staying, yielding)
     text = describe_conflict(staying, yielding, "default")
     assert ("raftctl backup" in text) == yielding.has_tables
     assert ("nothing is lost" in text) != yielding.has_tables
@@ -68,7 +72,7 @@ def test_a_node_that_may_be_behind_does_not_say_that_nothing_is_lost() -> None:
 
 def test_the_advice_spares_the_other_databases_of_the_machines() -> None:
     text = describe_conflict(facts(Y, 2), facts(X), "events")
-    assert "move their folder DATA_DIR/events and" in text
+    assert "move their directory DATA_DIR/events and" in text
     assert text.count("--database events FILE") == 2
 
 
@@ -105,11 +109,14 @@ def test_only_a_cluster_with_a_leader_makes_another_yield_and_only_while_it_answ
     node = Node()
     node.answer(facts(Y, 3, has_leader=False, rows=9))
     assert not node.problems[Kind.YIELDS]
-    assert "has no leader. Before you wipe either, save" in node.problems[Kind.OTHER_CLUSTER]
+    assert (
+        "has no leader. Before you wipe either cluster, back up"
+        in node.problems[Kind.OTHER_CLUSTER]
+    )
     node.answer(facts(Y, 3, rows=9))
-    sleep(REMEMBER_S - 1)
+    sleep(CONFLICT_EXPIRY_S - 1)
     node.answer(facts(Y, 3, has_leader=False, rows=9))
-    sleep(REMEMBER_S - 1)
+    sleep(CONFLICT_EXPIRY_S - 1)
     assert node.problems[Kind.YIELDS], "an election there changes nothing"
     sleep(2)
     assert not node.problems[Kind.YIELDS]
@@ -144,8 +151,8 @@ def test_a_cluster_of_one_waits_for_the_first_answers_but_not_for_long(loop) -> 
     sleep(0)
     node.asked["b"][1].set_result(None)
     sleep(0)
-    assert "asks c whether" in node.problems[Kind.ASKS_FOR_OTHER_CLUSTERS]
-    sleep(FIRST_ANSWERS_S + 1)
+    assert "contacting c to check" in node.problems[Kind.ASKS_FOR_OTHER_CLUSTERS]
+    sleep(FIRST_RESPONSES_TIMEOUT_S + 1)
     assert not node.problems[Kind.ASKS_FOR_OTHER_CLUSTERS]
 
 

@@ -230,11 +230,11 @@ def test_two_clusters_meet(machines):
 
     # The empty cluster yields, although it is the larger one.
     for name in ("n2", "n3"):
-        assert "nothing is lost with it" in await_reason(cluster, name, "since only it has tables")
+        assert "nothing is lost" in await_reason(cluster, name, "because only it has tables")
         assert not cluster.status(name)["may_serve_reads"]
     with pytest.raises(ClusterUnavailable, match="two clusters"):
         make_table(cluster.client("n2"))
-    assert "there are two clusters" in cluster.await_ready("n1")["other_cluster"]
+    assert "There are two clusters" in cluster.await_ready("n1")["other_cluster"]
 
     wipe(cluster, "n2", "n3")
     cluster.start("n2", "n3")
@@ -251,7 +251,7 @@ def test_one_machine_with_the_data_stays_beside_two_that_have_only_migrated(mach
         run_sql(machines.client("n2"), f"CREATE TABLE empty{number} (id)")
     machines.start("n1")
     for name in ("n2", "n3"):
-        await_reason(machines, name, "since it has more rows")
+        await_reason(machines, name, "because it has more rows")
     run_sql(machines.client("n1"), "DELETE FROM note")
     machines.pass_time(60)
     assert machines.status("n1")["ready"], "a verdict is not reversed by later writes"
@@ -273,7 +273,7 @@ def test_strays_disturb_no_member(cluster):
     cluster["n4"].joins = True
     with pytest.raises(ClusterUnavailable, match="two clusters"):
         run_sql(cluster.start("n4").client("n4"), "DELETE FROM note")
-    assert "exists nowhere else" in await_reason(cluster, "n4", "since it has more rows")
+    assert "exists nowhere else" in await_reason(cluster, "n4", "because it has more rows")
 
     await_log(cluster, "copy", "may be merely restarting")
     cluster.start("n2").await_ready("n2")

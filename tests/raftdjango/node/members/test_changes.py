@@ -287,5 +287,5 @@ def test_a_machine_that_waits_to_be_let_in_refuses_a_resync(cluster):
     remove(cluster, "n3")
     wipe(cluster, "n3")
     await_reason(cluster.start("n3"), "n3", "asks to be let in")
-    with pytest.raises(OSError, match="it is in no cluster yet"):
+    with pytest.raises(OSError, match="has not joined a cluster yet"):
         ask(cluster, "n3", Resync())

@@ -154,7 +154,7 @@ def test_a_replica_leaves_a_source_that_cannot_check_its_copy(cluster, monkeypat
 
     monkeypatch.setattr(snapshots, "check_file", check_file)
     cluster.add_replica("r1", "n1")
-    wait_until(lambda: "it could not make one" in cluster.log_of("r1"), "r1 to give up", 20)
+    wait_until(lambda: "could not create a snapshot" in cluster.log_of("r1"), "r1 to give up", 20)
     cluster.kill("n1", "n2", "n3")
     wait_until(lambda: cluster.status("r1")["copied_bytes"] is None, "r1 to show no copy", 20)
 
@@ -163,14 +163,16 @@ def test_a_copy_fills_no_disk(cluster, notes):
     """Neither that of the node that makes it nor that of the one that needs it."""
     cluster["n1"].free_bytes, cluster["n3"].free_bytes = 9 << 20, 1000
     cluster.start("n3")
-    wait_until(lambda: "has to wait for room" in cluster.log_of("n3"), "n3 to wait")
+    wait_until(lambda: "not enough space for a snapshot" in cluster.log_of("n3"), "n3 to wait")
     cluster.pass_time(3)
     assert not list(cluster.directory.rglob("copy.*"))
     cluster["n3"].free_bytes = 9 << 20
     notes.assert_everywhere()
     log = cluster.log_of("n3")
-    assert f"{NO_COPY_FROM_N1}: it could not make one (the disk is nearly full: 9 MiB" in log
-    assert log.count("has to wait for room: the disk is nearly full: 0 MiB are free") == 1
+    assert f"{NO_COPY_FROM_N1}: could not create a snapshot (the disk is nearly full: 9 MiB" in log
+    assert (
+        log.count("not enough space for a snapshot: the disk is nearly full: 0 MiB are free") == 1
+    )
 
 
 def test_a_peer_that_is_no_use_is_named_and_the_next_one_asked(cluster, notes):
@@ -233,10 +235,10 @@ def test_a_copy_that_is_not_asked_for_any_more_is_dropped(cluster):
     assert ask(cluster) == CallEnvelope()
     head = await_copy(cluster, 0)
     assert ask(cluster, name=head.name).data
-    with pytest.raises(OSError, match="another copy"):
+    with pytest.raises(OSError, match="no longer available"):
         ask(cluster, name=b"another")
     cluster.pass_time(SNAPSHOT_IDLE_S + 5)
-    with pytest.raises(OSError, match="another copy"):
+    with pytest.raises(OSError, match="no longer available"):
         ask(cluster, name=head.name)
 
 
@@ -247,6 +249,6 @@ def test_a_copy_is_as_new_as_asked_for(cluster):
     index = cluster.status("n1")["applied_index"]
     second = await_copy(cluster, index)
     assert second.name != first.name
-    with pytest.raises(OSError, match=f"behind index {index + 1000}"):
+    with pytest.raises(OSError, match=f"not reached index {index + 1000}"):
         await_copy(cluster, index + 1000)
     assert await_copy(cluster, 1).name == second.name

@@ -147,7 +147,7 @@ def test_killed_while_it_heals(cluster, notes, moment):
         before = inode()
         cluster.start("n3", wait=False)
         cluster.kill_when("n3", lambda: inode() != before)
-        assert "healed with a copy" not in cluster.log_of("n3")
+        assert "healed itself from a snapshot" not in cluster.log_of("n3")
         cluster.start("n3").await_ready("n3")
     await_three_voters(cluster)
     notes.assert_everywhere()
@@ -187,7 +187,7 @@ def test_each_of_several_databases_heals_while_the_other_runs(monkeypatch):
         cluster.assert_equal()
         for name in ("n2", "n3"):
             assert cluster[name].is_announced
-            assert cluster.log_of(name).count("healed with a copy") == 1
+            assert cluster.log_of(name).count("healed itself from a snapshot") == 1
 
 
 def test_the_only_node_keeps_its_log_and_says_what_to_do():

@@ -101,7 +101,7 @@ def test_a_fresh_read_waits_for_the_first_copy(cluster):
 
 def test_a_lost_or_damaged_database_is_copied_anew(cluster):
     cluster.database("r1").unlink()
-    await_copy(cluster, "its database file was deleted or replaced")
+    await_copy(cluster, "database file was deleted or replaced")
     cluster.kill("r1")
     damage.checkpoint(cluster.database("r1"))
     damage.overwrite_page(cluster.database("r1"), 1)

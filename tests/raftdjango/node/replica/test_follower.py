@@ -26,7 +26,7 @@ from raftdjango.entries import (
     WriteSet,
     encode_command,
 )
-from raftdjango.node.database.uploads import keep
+from raftdjango.node.database.uploads import finalize_upload
 from raftdjango.ops.backups.backup import write_backup
 from tests.support.node.nodes import (
     GROUP,
@@ -231,7 +231,9 @@ def test_a_restore_reaches_all_replicas(chain, tmp_path):
     digest = hashlib.sha256(backup.read_bytes()).digest()
     for name in chain.names:
         (given := chain.settings(name).group_dir(GROUP) / "given").mkdir(exist_ok=True)
-        keep(shutil.copy(backup, given / "sent"), digest, member.cluster_time_ms() + 60_000)
+        finalize_upload(
+            shutil.copy(backup, given / "sent"), digest, member.cluster_time_ms() + 60_000
+        )
     outcome = member.propose(*command(Restore(digest), client=member), timeout_s=NODE_TIMEOUT_S)
     assert outcome.apply_result.kind is ApplyResultKind.APPLIED, outcome
     worker.refresh(timeout_s=NODE_TIMEOUT_S)

@@ -155,7 +155,7 @@ def test_unpacking_stops_before_the_disk_is_full(
     whole = stock_database(tmp_path / "db").read_bytes() + bytes(20 << 20)
     (tmp_path / "packed").write_bytes(gzip.compress(whole, 1))
     monkeypatch.setattr(
-        "raftdjango.ops.adoption.adopt.space_problem",
+        "raftdjango.ops.adoption.adopt.describe_restore_shortage",
         lambda directory, database, size, stored: "full" * (size > 3 << 20),
     )
     assert "not enough free space" in refusal(tmp_path / "packed")

@@ -13,7 +13,7 @@ from raftdjango.applier import statements
 from raftdjango.entries import ApplyResultKind, Barrier, Pins, Statement, WriteSet
 from raftdjango.exceptions import CommitUncertain
 from raftdjango.node.context import Context, Process
-from raftdjango.node.database.installing import copy_path, install
+from raftdjango.node.database.installing import install, received_snapshot_path
 from raftdjango.node.members.plans import continue_log
 from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, command, make_table
 from tests.support.simulated_nodes.cluster import Cluster
@@ -72,7 +72,7 @@ def test_a_copy_from_before_a_rejected_entry_catches_up_without_it(node):
 
     context = Context(Process(node.settings), GROUP, database)
     context.corruption = "its database is damaged"
-    path.rename(copy_path(context))
+    path.rename(received_snapshot_path(context))
     assert continue_log(context, meta, last)
     install(context)
     assert node.rows() == [(2, "applied")]

@@ -112,7 +112,7 @@ class StaffAuthentication(BasicAuthentication):
         if token and compare_digest(given.strip(), token.encode()):
             return Monitor(), None
         _check_limit(request)
-        server.wrong_logins.add(request.META["REMOTE_ADDR"], "a wrong token")
+        server.failed_logins.add(request.META["REMOTE_ADDR"], "a wrong token")
         raise AuthenticationFailed("This is not the node's RAFTDJANGO['MONITORING_TOKEN'].")
 
     def authenticate_credentials(
@@ -125,12 +125,12 @@ class StaffAuthentication(BasicAuthentication):
             return super().authenticate_credentials(userid, password, request)
         except AuthenticationFailed:
             what = f"a wrong password for {userid[:150]!r}"
-            request.META[REQUEST_KEY].wrong_logins.add(request.META["REMOTE_ADDR"], what)
+            request.META[REQUEST_KEY].failed_logins.add(request.META["REMOTE_ADDR"], what)
             raise
 
 
 def _check_limit(request: Request) -> None:
-    if wait_s := request.META[REQUEST_KEY].wrong_logins.wait_s(request.META["REMOTE_ADDR"]):
+    if wait_s := request.META[REQUEST_KEY].failed_logins.wait_s(request.META["REMOTE_ADDR"]):
         raise Throttled(wait_s, "Too many wrong logins have come from this address.")
 
 

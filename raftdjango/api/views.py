@@ -209,7 +209,7 @@ class CallView(SignedView):
         state = self.group.state
         envelope, batch = self.verified_batch(request, state.transport)
         answer = self.server.run_on_loop(
-            state.transport.answer(state.handlers, route, envelope.sender, batch)
+            state.transport.handle_request(state.handlers, route, envelope.sender, batch)
         )
         response = Response(answer.SerializeToString())
         _sign(response, state.transport, envelope, request._request.path)

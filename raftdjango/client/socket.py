@@ -467,7 +467,7 @@ class SocketClient:
             status = send(application_pb2.Request(get_status=application_pb2.GetStatus())).status
             release = LAST_UNANNOUNCED if "copied_bytes" in json.loads(status.json) else ""
         if not is_supported(release):
-            message = as_sentence(too_old("This machine's raftnode", release))
+            message = too_old("This machine's raftnode", release)
             raise _failure(message, has_remedy=True, maybe_accepted=maybe_accepted)
 
     def _handshake_request(

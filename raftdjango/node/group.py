@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
     from raftcore.types import Entry
     from raftdjango.node.database.applier_runner import AppliedBatch
-    from raftdjango.node.link.lanes import ConnectionTurns
+    from raftdjango.node.link.lanes import ConnectionLimits
     from raftdjango.node.raft.state import GroupState
     from raftdjango.node.status.audit_trail.keeper import AuditTrailKeeper
     from raftdjango.node.status.machine import MachineInfo
@@ -57,7 +57,7 @@ class RetainedState:
     """The state that is kept when a group is closed and reopened."""
 
     machine: MachineInfo
-    turns: ConnectionTurns
+    turns: ConnectionLimits
     audit_trail: AuditTrailKeeper
     first_ready: asyncio.Event
     app_socket: Sized
@@ -175,8 +175,8 @@ class Group:
             previous_rows = state.roster.rows
             self._bootstrap.on_members(batch.cluster_id, batch.members, batch.last_index)
             self._audit_trail.on_members(previous_rows, state.roster.rows)
-            if state.roster.evicted:
-                state.process.fail(state.roster.evicted)
+            if state.roster.eviction_reason:
+                state.process.fail(state.roster.eviction_reason)
         self.raft.on_applied(batch)
 
     def on_applier_fault(self, error: BaseException) -> None:

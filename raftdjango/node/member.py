@@ -25,7 +25,7 @@ from raftdjango.node.errors import DatabaseCorrupt, LogLost, MustJoin, SnapshotN
 from raftdjango.node.group import Group, RetainedState
 from raftdjango.node.guards.cloned_disks import reject_cloned_disk
 from raftdjango.node.life_cycle import LifeCycle
-from raftdjango.node.link.lanes import ConnectionTurns
+from raftdjango.node.link.lanes import ConnectionLimits
 from raftdjango.node.members.plans import (
     FetchedSnapshot,
     JoinPlan,
@@ -87,7 +87,7 @@ class RaftNode(Node["Member"]):
         if join is not None:
             join.process = self.id
         self.machine = MachineInfo(self.http)
-        self.turns = ConnectionTurns()
+        self.turns = ConnectionLimits()
 
     async def run(self) -> None:
         self.tasks.start(run_periodically(BALANCE_S, self._balance))

@@ -129,7 +129,7 @@ def _cluster_at(name: str, url: str) -> bytes:
     settings, group = get_settings(), group_of(replicated_aliases()[0])
     caller = Caller.of_machine(settings, group, Identity(group, settings.node_id, bytes(16)))
     with suppress(OSError), caller.at(name, [url], PROBE_TIMEOUT_S) as remote:
-        return remote.ask(CompareClusters(ClusterInfo())).id
+        return remote.call_blocking(CompareClusters(ClusterInfo())).id
     return b""
 
 

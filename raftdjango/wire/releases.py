@@ -41,20 +41,19 @@ def is_supported(release: str) -> bool:
 def too_old(subject: str, release: str = "") -> str:
     """Return the error message for a process that runs an unsupported release.
 
-    The message names both releases, so that it makes sense in the logs of either side. It has no
-    final period.
+    The message names both releases, so that it makes sense in the logs of either side.
     """
     name = release if _major_minor(release) > (0, 1) else UNNUMBERED
     return (
         f"{subject} runs raftdjango {name}, but raftdjango {__version__} works only with "
         f"{OLDEST_SUPPORTED} or later. Upgrade the cluster one release at a time, or stop all "
-        "raftnodes and application processes and start them with the same release"
+        "raftnodes and application processes and start them with the same release."
     )
 
 
 def app_too_old(release: str) -> str:
-    """Return the error message for an outdated application process, without a final period."""
+    """Return the error message for an outdated application process."""
     return (
-        f"{too_old('An application process', release)}. Restart all application processes on a "
-        "machine after upgrading its raftnode"
+        f"{too_old('An application process', release)} Restart all application processes on a "
+        "machine after upgrading its raftnode."
     )

@@ -21,7 +21,7 @@ from raftdjango.node.limits import (
     APP_FRAME_OVERHEAD,
     APP_INPUT_BYTES_MAX,
 )
-from raftdjango.node.link.sockets import sending_at_once
+from raftdjango.node.link.sockets import disable_write_buffering
 from raftdjango.node.resources import is_reserved
 from raftdjango.wire import application_pb2
 
@@ -205,7 +205,7 @@ class Connection(Responder, asyncio.Protocol):
         self._is_reading_paused = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = sending_at_once(transport)
+        self._transport = disable_write_buffering(transport)
         if self._server.is_stopped:
             # The connection was accepted just before the server stopped. If it stayed open, the
             # client would keep sending requests to a stopped group.

@@ -395,7 +395,7 @@ def check_hello(
     if not is_supported(request.hello.release):
         # Use `UNAVAILABLE` because clients of every release raise its message as an error, while
         # still reporting an unconfirmed commit as uncertain.
-        message = sentence(app_too_old(request.hello.release))
+        message = app_too_old(request.hello.release)
         connection.send_error(request.sequence, application_pb2.ErrorResponse.UNAVAILABLE, message)
         connection.close()
         return False

@@ -169,7 +169,7 @@ class SplitBrainGuard(Part):
         transport = self._state.transport
         other_info = None
         with suppress(OSError), transport.caller().at(name, [url], RESPONSE_TIMEOUT_S) as node:
-            other_info = await node.cluster_facts(own_info)
+            other_info = await node.exchange_cluster_info(own_info)
             if other_info is None:
                 transport.old_peers.reject(name, url)
             elif other_info.id:

@@ -1,13 +1,15 @@
-"""The links between nodes, which are signed and run over HTTP.
+"""Signed communication between nodes over HTTP.
 
-Members send each other messages in batches, without waiting for an answer:
+Members send each other batches of messages without waiting for a response:
 
-* `transport.py` keeps a link to each member, and `roster.py` decides who may take part.
-* `lanes.py` queues the messages for one peer, and keeps the connections to it open.
-* `stream.py` sends frames over one such connection, and `batches.py` encodes them.
-* `peers.py` keeps what each member has last reported.
+* `transport.py` maintains a link to each member, and `roster.py` decides which peers to admit.
+* `lanes.py` queues the messages for one peer and keeps the connections to that peer open.
+* `stream.py` sends frames over a connection, and `batches.py` encodes their contents.
+* `peers.py` stores the latest reports from each member.
 
-A node or a command that needs an answer makes a call: `calls.py` has the calls, and `remote.py`
-makes them. Below both, `client.py` makes HTTP requests, `signing.py` signs and verifies them,
-`lookup.py` resolves host names, and `http/` is the server.
+A node or a management command that needs a response makes a remote procedure call. `calls.py`
+defines the calls, and `remote.py` sends them.
+
+Batches and calls share the lower layers: `client.py` makes HTTP requests, `signing.py` signs and
+verifies them, `lookup.py` resolves host names, and `http/` contains the server.
 """

@@ -1,14 +1,14 @@
-"""Encodes the items for a peer as one `Batch` message, and decodes them again.
+"""Encoding and decoding of the items that nodes exchange in `Batch` messages.
 
-A large batch is cut into pieces, so that it never blocks a connection for long. Each piece travels
-as a `Fragment` in a batch of its own. Joined together, the pieces contain:
+A large batch is split into fragments so that it never blocks a connection for long. Each `Fragment`
+is sent in its own batch. The concatenated fragments contain:
 
 1. The length of the `Batch`, in `HEAD_BYTES` bytes.
 2. The `Batch`, without the data of its entries and the commands of its proposals.
-3. These *payloads*, one after another. `Batch.payload_lengths` has their lengths.
+3. The omitted data and commands, called *payloads*. `Batch.payload_lengths` lists their lengths.
 
-This way a payload is copied only once on each node. Every copy of tens of megabytes blocks the
-event loop.
+With this layout, each node copies a payload only once. This matters because copying tens of
+megabytes blocks the event loop.
 """
 
 from __future__ import annotations
@@ -33,22 +33,22 @@ if TYPE_CHECKING:
     from raftdjango.node.link.roster import Nodes
 
 NEWER_MESSAGES = (ReadIndex, ReadIndexResponse)
-"""The types of Raft messages that travel in `Batch.newer_raft`."""
-LISTS: dict[type, str] = {
+"""The types of Raft messages that are sent in `Batch.newer_raft`."""
+REPEATED_FIELDS: dict[type, str] = {
     pb.ForwardResponse: "answers",
     pb.LockMessage: "locks",
     pb.StuckEntry: "stuck",
     pb.Activity: "activity",
 }
-"""The repeated field of `Batch` for each type of item that travels as it is."""
+"""The repeated `Batch` field for each item type that is sent without further encoding."""
 HEAD_BYTES = 4
 """The size of the length field at the start of a large batch."""
-PIECE_BYTES = 500 * 1024
-"""The amount of data in one piece."""
+FRAGMENT_BYTES = 500 * 1024
+"""Maximum amount of data in one fragment."""
 OVERHEAD_BYTES = 4 * 1024 * 1024
-"""By how much a large batch may exceed `TRANSACTION_BYTES_MAX`."""
+"""The number of bytes by which a large batch may exceed `TRANSACTION_BYTES_MAX`."""
 ITEM_BYTES = 64
-"""A generous estimate of the encoded size of an item or an entry, without its data."""
+"""A generous estimate of the encoded size of an item or an entry, excluding its data."""
 
 
 def size_of(item: PeerItem) -> int:
@@ -61,7 +61,7 @@ def size_of(item: PeerItem) -> int:
 
 
 def make_batch(items: Iterable[PeerItem], *, bootstrap_nodes: Nodes = ()) -> pb.Batch:
-    """Return a batch of the items. `bootstrap_nodes` is the sender's `NODES` setting."""
+    """Return a batch containing the items. `bootstrap_nodes` is the sender's `NODES` setting."""
     batch = pb.Batch()
     for item in items:
         if isinstance(item, Forward):
@@ -69,10 +69,10 @@ def make_batch(items: Iterable[PeerItem], *, bootstrap_nodes: Nodes = ()) -> pb.
         elif not isinstance(item, Message):
             field = batch.newer_raft if type(item) in NEWER_MESSAGES else batch.raft
             field.append(encode_message(item))
-        elif name := LISTS.get(type(item)):
+        elif name := REPEATED_FIELDS.get(type(item)):
             getattr(batch, name).append(item)
         elif isinstance(item, pb.MemberInfo):
-            batch.member_info.CopyFrom(item)  # Later facts replace earlier ones.
+            batch.member_info.CopyFrom(item)  # Only the most recent `MemberInfo` is sent.
         elif isinstance(item, pb.MemberReport):
             batch.report.CopyFrom(item)
     for node_id, url in bootstrap_nodes:
@@ -81,19 +81,19 @@ def make_batch(items: Iterable[PeerItem], *, bootstrap_nodes: Nodes = ()) -> pb.
 
 
 def encode_batch(items: Iterable[PeerItem], *, bootstrap_nodes: Nodes = ()) -> bytes:
-    """Return the result of `make_batch` as bytes."""
+    """Return a serialized batch containing the items."""
     return make_batch(items, bootstrap_nodes=bootstrap_nodes).SerializeToString()
 
 
 def decode_batch(batch: pb.Batch) -> list[PeerItem]:
-    """Return the items of a batch, or raise `raftcore.errors.Malformed`."""
+    """Return the items in a batch. Raise `Malformed` if an item cannot be decoded."""
     items: list[PeerItem] = []
     for field, value in batch.ListFields():  # Usually only one field is set.
         match field.name:
             case "raft" | "newer_raft":
                 items += map(decode_message, value[:])
             case "forwards":
-                items += [Forward(each.proposal_id, each.command) for each in value[:]]
+                items += [Forward(forward.proposal_id, forward.command) for forward in value[:]]
             case "answers" | "locks" | "stuck" | "activity":
                 items += value[:]
             case "report" | "member_info":
@@ -102,55 +102,61 @@ def decode_batch(batch: pb.Batch) -> list[PeerItem]:
 
 
 def nodes_of(batch: pb.Batch) -> Nodes:
-    """Return the `NODES` setting that the sender has put into the batch."""
+    """Return the `NODES` setting that the sender included in the batch."""
     return tuple((node.id, node.url) for node in batch.bootstrap_nodes)
 
 
-# -- large ones ------------------------------------------------------------------------------------
+# -- Large batches ---------------------------------------------------------------------------------
 
 
-def cut(
+def encode_fragments(
     items: Iterable[PeerItem], *, bootstrap_nodes: Nodes = (), with_digest: bool = False
 ) -> Iterator[bytes]:
-    """Encode the items as a large batch, and yield its pieces, each as a serialized batch.
+    """Encode the items as a large batch, and yield each of its fragments as a serialized `Batch`.
 
-    `with_digest` labels each piece with the digest of the whole. POST requests need that, because a
-    peer may receive them twice.
+    If `with_digest` is true, each fragment includes the digest of the entire batch. POST requests
+    need the digest because the peer may receive a request twice.
     """
     parts = _large_batch_parts(items, bootstrap_nodes)
     size = sum(map(len, parts))
-    digest = hashlib.blake2b(digest_size=16)
-    for part in parts if with_digest else ():
-        digest.update(part)
-    piece = pb.Fragment(digest=digest.digest() if with_digest else b"", size=size)
+    fragment = pb.Fragment(digest=_digest_of(parts) if with_digest else b"", size=size)
     data = b""
     for part in parts:
         view = memoryview(part)
-        while len(data) + len(view) > PIECE_BYTES:
-            rest = PIECE_BYTES - len(data)
-            piece.data, view = data + view[:rest], view[rest:]
-            yield pb.Batch(fragment=piece).SerializeToString()
-            piece.offset += PIECE_BYTES
+        while len(data) + len(view) > FRAGMENT_BYTES:
+            free_bytes = FRAGMENT_BYTES - len(data)
+            fragment.data = data + view[:free_bytes]
+            view = view[free_bytes:]
+            yield pb.Batch(fragment=fragment).SerializeToString()
+            fragment.offset += FRAGMENT_BYTES
             data = b""
         data += view
-    piece.data = data
-    yield pb.Batch(fragment=piece).SerializeToString()
+    fragment.data = data
+    yield pb.Batch(fragment=fragment).SerializeToString()
+
+
+def _digest_of(parts: Iterable[bytes]) -> bytes:
+    digest = hashlib.blake2b(digest_size=16)
+    for part in parts:
+        digest.update(part)
+    return digest.digest()
 
 
 def _large_batch_parts(items: Iterable[PeerItem], bootstrap_nodes: Nodes) -> list[bytes]:
     """Return the byte strings that make up a large batch when they are concatenated."""
     stripped: list[PeerItem] = []
-    entries, commands = [], []
+    entries: list[bytes] = []
+    commands: list[bytes] = []
     for item in items:
         if isinstance(item, AppendEntries):
             entries += [entry.data for entry in item.entries]
             # A membership entry also keeps its data in the batch, because the receiver validates it
             # while decoding.
-            bare = [
+            stripped_entries = [
                 entry if entry.kind is EntryKind.MEMBERSHIP else replace(entry, data=b"")
                 for entry in item.entries
             ]
-            stripped.append(replace(item, entries=tuple(bare)))
+            stripped.append(replace(item, entries=tuple(stripped_entries)))
         elif isinstance(item, Forward):
             commands.append(item.command)
             stripped.append(replace(item, command=b""))
@@ -162,8 +168,8 @@ def _large_batch_parts(items: Iterable[PeerItem], bootstrap_nodes: Nodes) -> lis
     return [len(head).to_bytes(HEAD_BYTES, "big"), head, *entries, *commands]
 
 
-class Assembly:
-    """Collects the pieces of a large batch. Its length is the number of bytes received so far."""
+class BatchAssembler:
+    """Reassembles a large batch from fragments. `len()` returns the number of bytes received."""
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
@@ -174,56 +180,62 @@ class Assembly:
     def __len__(self) -> int:
         return len(self._received)
 
-    def add(self, piece: pb.Fragment) -> list[PeerItem] | None:
-        """Add a piece. Return the batch's items if it is complete now, and otherwise None.
+    def add(self, fragment: pb.Fragment) -> list[PeerItem] | None:
+        """Add a fragment, and return the items if it completes the batch or None otherwise.
 
-        Ignore a piece that would leave a gap: the sender can resume at `len(self)`. Raise
-        `Malformed` if the pieces do not make a valid batch.
+        A fragment that would leave a gap is ignored, and the sender can resume at `len(self)`.
+        Raise `Malformed` if the fragments do not form a valid batch.
         """
-        if not 0 < piece.size <= self._bytes_max:
-            raise Malformed(f"{piece.size} bytes, and this node takes up to {self._bytes_max}")
-        if piece.offset + len(piece.data) > piece.size:
-            raise Malformed("a piece reaches beyond its batch's end")
-        if piece.offset == 0 or (piece.digest, piece.size) != self._batch_id:
+        self._check_bounds(fragment)
+        if fragment.offset == 0 or (fragment.digest, fragment.size) != self._batch_id:
             self._clear()
-            self._batch_id = piece.digest, piece.size
-        if piece.offset <= len(self._received):
-            new = piece.data[len(self._received) - piece.offset :]
-            self._received += new
-            if piece.digest:
-                self._digest.update(new)
-        if len(self._received) < piece.size:
+            self._batch_id = fragment.digest, fragment.size
+        if fragment.offset <= len(self._received):
+            new_data = fragment.data[len(self._received) - fragment.offset :]
+            self._received += new_data
+            if fragment.digest:
+                self._digest.update(new_data)
+        if len(self._received) < fragment.size:
             return None
-        whole, digest = self._received, self._digest.digest()
+        data = self._received
+        digest = self._digest.digest()
         self._clear()
-        if piece.digest and piece.digest != digest:
-            raise Malformed("the pieces do not give the batch that they claim")
-        return _decode_large_batch(whole)
+        if fragment.digest and fragment.digest != digest:
+            raise Malformed("The reassembled batch does not match its digest.")
+        return _decode_large_batch(data)
+
+    def _check_bounds(self, fragment: pb.Fragment) -> None:
+        if not 0 < fragment.size <= self._bytes_max:
+            raise Malformed(
+                f"The batch size is {fragment.size} bytes, but this node accepts only 1 to "
+                f"{self._bytes_max} bytes."
+            )
+        if fragment.offset + len(fragment.data) > fragment.size:
+            raise Malformed("A fragment extends past the end of its batch.")
 
     def _clear(self) -> None:
         self._received = bytearray()
         self._digest = hashlib.blake2b(digest_size=16)
 
 
-def _decode_large_batch(whole: bytearray) -> list[PeerItem]:
-    """Return the items of a complete large batch, or raise `Malformed`."""
-    view = memoryview(whole)
+def _decode_large_batch(data: bytearray) -> list[PeerItem]:
+    """Return the items in a reassembled batch. Raise `Malformed` if the batch is invalid."""
+    view = memoryview(data)
     end = HEAD_BYTES + int.from_bytes(view[:HEAD_BYTES], "big")
     try:
         batch = pb.Batch.FromString(bytes(view[HEAD_BYTES:end]))
     except DecodeError as error:
-        raise Malformed(f"the pieces give no batch: {error}") from error
+        raise Malformed(f"Could not decode the reassembled batch: {error}") from error
     items = decode_batch(batch)
-    if end + sum(batch.payload_lengths) != len(whole) or len(batch.payload_lengths) != sum(
-        map(_payload_count, items)
-    ):
-        raise Malformed("the pieces give a batch whose parts do not fit")
-    parts = _payloads(view, end, batch.payload_lengths)
-    return [_with_payloads(item, parts) for item in items]
+    lengths = batch.payload_lengths
+    if end + sum(lengths) != len(data) or len(lengths) != sum(map(_payload_count, items)):
+        raise Malformed("The payload lengths do not match the contents of the reassembled batch.")
+    payloads = _payloads(view, end, lengths)
+    return [_with_payloads(item, payloads) for item in items]
 
 
 def _payload_count(item: PeerItem) -> int:
-    """Return how many of a large batch's payloads belong to this item."""
+    """Return the number of payloads that an item contributes to a large batch."""
     if isinstance(item, AppendEntries):
         return len(item.entries)
     return 1 if isinstance(item, Forward) else 0
@@ -235,9 +247,10 @@ def _payloads(view: memoryview, start: int, lengths: Sequence[int]) -> Iterator[
         start += length
 
 
-def _with_payloads(item: PeerItem, parts: Iterator[bytes]) -> PeerItem:
+def _with_payloads(item: PeerItem, payloads: Iterator[bytes]) -> PeerItem:
+    """Return the item with its payloads restored, consuming them from the iterator."""
     if isinstance(item, AppendEntries):
         return replace(
-            item, entries=tuple([replace(entry, data=next(parts)) for entry in item.entries])
+            item, entries=tuple([replace(entry, data=next(payloads)) for entry in item.entries])
         )
-    return replace(item, command=next(parts)) if isinstance(item, Forward) else item
+    return replace(item, command=next(payloads)) if isinstance(item, Forward) else item

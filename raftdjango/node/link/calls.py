@@ -1,9 +1,11 @@
-"""The calls between nodes: questions that await an answer, unlike the messages in streams.
+"""Remote procedure calls between nodes. Unlike a message on a stream, a call has a response.
 
-Each call is one class here. A part answers it by naming a coroutine in its `handlers`, which gets
-the call and the caller's identity, and returns the answer or raises `Declined`. `remote.py` makes
-calls. A new call derives from `Call` and names a route; the two other bases only encode the calls
-that predate it, whose encoding must not change.
+Each type of call is a class in this module, and `remote.py` sends the calls. A part handles a call
+by registering a coroutine in its `handlers`. The coroutine receives the call and the caller's
+identity, and either returns the result or raises `Declined`.
+
+To add a call, subclass `Call` and set `route`. The two private base classes exist only for older
+calls, whose encoding must not change. The field names of all calls are part of the wire format.
 """
 
 from __future__ import annotations
@@ -20,15 +22,15 @@ if TYPE_CHECKING:
     from raftdjango.node.context import Handlers
     from raftdjango.node.link.signing import PeerIdentity
 
-Answer = TypeVar("Answer")
+Result = TypeVar("Result")
 
 CALLS: list[type[Call[Any]]] = []
 NEED_NOT_JOIN = "first_member"
-"""The code with which `JoinCluster` is declined for one of the first members."""
+"""The error code for a `JoinCluster` call from a machine that is one of the initial members."""
 
 
 class Declined(Exception):
-    """A node does not do what a call asks for. The message says why."""
+    """Raised by a handler to decline a call. The message gives the reason."""
 
     def __init__(self, reason: str, code: str = "declined") -> None:
         super().__init__(reason)
@@ -36,14 +38,14 @@ class Declined(Exception):
 
 
 @dataclass(frozen=True)
-class Call(Generic[Answer]):
-    """A call whose fields and answer travel as JSON, in a POST request to `<group>/<route>`."""
+class Call(Generic[Result]):
+    """A call that is sent as JSON in a POST request to `<group>/<route>`, and returns JSON."""
 
     route: ClassVar[str]
     field: ClassVar[str] = "call"
-    """The field of the `Batch` in which request and response are."""
+    """The `Batch` field that contains the request and the response."""
     is_for_members: ClassVar[bool] = True
-    """If not, any machine that knows the secret may ask."""
+    """Whether only members may make the call. If false, any machine with the secret may make it."""
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
@@ -55,26 +57,28 @@ class Call(Generic[Answer]):
 
     @classmethod
     def decode(cls, batch: Batch) -> Self | None:
-        """Return the call in a request to this call's route, or None if it is another."""
+        """Decode a request to this call's route, or return None if it contains a different call."""
         try:
-            given = _from_json(batch) or {}
-            # A later release may send more fields.
-            return cls(
-                **{each.name: given[each.name] for each in fields(cls) if each.name in given}
-            )
+            values = _from_json(batch) or {}
+            # Ignore unknown fields, which a later release may send.
+            names = [field.name for field in fields(cls)]
+            return cls(**{name: values[name] for name in names if name in values})
         except (ValueError, TypeError) as error:
-            raise Malformed(f"{cls.__name__}: {error}") from error
+            raise Malformed(f"Invalid {cls.__name__} request: {error}") from error
 
-    def encode_answer(self, answer: Answer) -> Batch:
-        return _to_json(answer)
+    def encode_result(self, result: Result) -> Batch:
+        return _to_json(result)
 
-    def decode_answer(self, batch: Batch) -> Answer:
+    def decode_result(self, batch: Batch) -> Result:
         return _from_json(batch)  # type: ignore[no-any-return]
 
 
 @dataclass(frozen=True)
-class _CopyCall(Call[Answer]):
-    """A call whose fields are those of a `CallEnvelope`. The first one tells it from the others."""
+class _EnvelopeCall(Call[Result]):
+    """A call that is encoded as a `CallEnvelope`.
+
+    All such calls share one route, so the presence of a call's first field identifies its type.
+    """
 
     route = "copy"
 
@@ -83,52 +87,53 @@ class _CopyCall(Call[Answer]):
 
     @classmethod
     def decode(cls, batch: Batch) -> Self | None:
-        names = [each.name for each in fields(cls)]
-        is_named = any(each.name == names[0] for each, _ in batch.call.ListFields())
-        if not is_named and cls is not GetSnapshot:
+        names = [field.name for field in fields(cls)]
+        has_first_field = any(field.name == names[0] for field, _ in batch.call.ListFields())
+        if not has_first_field and cls is not GetSnapshot:
             return None
         return cls(*[getattr(batch.call, name) for name in names])
 
 
-class _MessageAnswer(Call[Answer]):
-    """A call whose answer is a protobuf message."""
+class _ProtobufResultCall(Call[Result]):
+    """A call whose result is a protobuf message."""
 
-    def encode_answer(self, answer: Any) -> Batch:
-        return Batch(**{self.field: answer})
+    def encode_result(self, result: Any) -> Batch:
+        return Batch(**{self.field: result})
 
-    def decode_answer(self, batch: Batch) -> Answer:
+    def decode_result(self, batch: Batch) -> Result:
         return getattr(batch, self.field)  # type: ignore[no-any-return]
 
 
-# -- the calls -------------------------------------------------------------------------------------
+# -- Calls -----------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
 class GetStatus(Call[Status]):
-    """A worker whose own raftnode is down asks for this node's status."""
+    """Request a node's status, on behalf of an application process whose own raftnode is down."""
 
     route = "overview"
 
 
 @dataclass(frozen=True)
 class GetActivity(Call[dict[str, Any]]):
-    """Such a worker asks for the writes of the last hour."""
+    """Request the last hour's write activity, for an application process whose raftnode is down."""
 
     route = "activity"
 
 
 @dataclass(frozen=True)
-class RejectEntry(_CopyCall[None]):
-    """`raftctl reject` asks its own machine's node to begin a rejection."""
+class RejectEntry(_EnvelopeCall[None]):
+    """Ask the local node to start rejecting a stuck entry. Sent by `raftctl reject`."""
 
     reject: StuckEntry
 
 
 @dataclass(frozen=True)
-class Upload(_CopyCall[CallEnvelope], _MessageAnswer[CallEnvelope]):
-    """The node `name` sends a chunk of a file that may become the database until a cluster time.
+class Upload(_EnvelopeCall[CallEnvelope], _ProtobufResultCall[CallEnvelope]):
+    """Upload one chunk of a file that is intended to replace the database.
 
-    The answer's `offset` says how much of the file has arrived.
+    `name` identifies the sending node, and `until_ms` is the cluster time at which the upload
+    expires. In the result, `offset` is the number of bytes received so far.
     """
 
     until_ms: int
@@ -140,46 +145,51 @@ class Upload(_CopyCall[CallEnvelope], _MessageAnswer[CallEnvelope]):
 
 
 @dataclass(frozen=True)
-class GetDigests(_CopyCall[CallEnvelope], _MessageAnswer[CallEnvelope]):
-    """Asks for the digest of each table as of a `Compare` entry, in `meta` and `data`.
+class GetDigests(_EnvelopeCall[CallEnvelope], _ProtobufResultCall[CallEnvelope]):
+    """Request the digest of each table as of a `Compare` entry.
 
-    An answer with neither means "ask again": `offset` of `size` is done.
+    The digests are returned in `meta` and `data`. If both are empty, the caller must try again
+    later, and `offset` and `size` indicate the progress.
     """
 
     compared: int
 
 
 @dataclass(frozen=True)
-class Resync(_CopyCall[None]):
-    """`raftctl resync` has a node replace its database with another member's."""
+class Resync(_EnvelopeCall[None]):
+    """Ask a node to replace its database with another member's. Sent by `raftctl resync`."""
 
     resync: bool = True
 
 
 @dataclass(frozen=True)
-class GetChunk(_CopyCall[CallEnvelope], _MessageAnswer[CallEnvelope]):
-    """Asks for the `data` at an offset of the copy that `GetSnapshot` has named."""
+class GetChunk(_EnvelopeCall[CallEnvelope], _ProtobufResultCall[CallEnvelope]):
+    """Request the data at an offset in the snapshot whose name `GetSnapshot` returned."""
 
     name: bytes
     offset: int
 
 
 @dataclass(frozen=True)
-class GetSnapshot(_CopyCall[CallEnvelope], _MessageAnswer[CallEnvelope]):
-    """Asks for `name`, `size`, `digest` and `meta` of a copy that includes an entry.
+class GetSnapshot(_EnvelopeCall[CallEnvelope], _ProtobufResultCall[CallEnvelope]):
+    """Request the `name`, `size`, `digest` and `meta` of a snapshot that includes `index_min`.
 
-    An answer without a name means "ask again": the node is making the copy, or checks it. During
-    the check the answer has the rest, and the `digest` serves as the name for `GetChunk`.
+    If the result has no name, the node is still creating or verifying the snapshot, and the caller
+    must try again later. During verification the other fields are already set, and the caller can
+    pass `digest` to `GetChunk` as the name.
     """
 
     index_min: int
 
 
 @dataclass(frozen=True)
-class JoinCluster(_MessageAnswer[Join]):
-    """A machine asks to become a member. The answer has the index of the entry that added it."""
+class JoinCluster(_ProtobufResultCall[Join]):
+    """Ask to become a member. The result contains the index of the entry that added the caller."""
 
-    route, field, is_for_members = "members", "join", False
+    route = "members"
+    field = "join"
+    is_for_members = False
+
     join: Join
 
     def encode(self) -> Batch:
@@ -191,10 +201,13 @@ class JoinCluster(_MessageAnswer[Join]):
 
 
 @dataclass(frozen=True)
-class CompareClusters(_MessageAnswer[ClusterInfo]):
-    """A node tells of its cluster, and the answer tells of the other node's."""
+class CompareClusters(_ProtobufResultCall[ClusterInfo]):
+    """Send information about the caller's cluster, and request the same from the other node."""
 
-    route, field, is_for_members = "messages", "cluster", False
+    route = "messages"
+    field = "cluster"
+    is_for_members = False
+
     cluster: ClusterInfo
 
     def encode(self) -> Batch:
@@ -205,19 +218,23 @@ class CompareClusters(_MessageAnswer[ClusterInfo]):
         return cls(batch.cluster) if batch.HasField("cluster") else None
 
 
-# -- answering -------------------------------------------------------------------------------------
+# -- Dispatch --------------------------------------------------------------------------------------
 
 
 def decode_call(route: str, batch: Batch) -> Call[Any] | None:
-    """Return the call in a request, or None if the batch has messages instead."""
-    calls = (kind.decode(batch) for kind in CALLS if kind.route == route)
+    """Return the call in a request, or None if the batch contains messages instead of a call."""
+    calls = (call_type.decode(batch) for call_type in CALLS if call_type.route == route)
     return next((call for call in calls if call is not None), None)
 
 
-async def answer_call(handlers: Handlers, call: Call[Any], caller: PeerIdentity) -> Batch:
-    """Have a call answered. Raise `Declined` only if its response has no field for a refusal."""
+async def handle_call(handlers: Handlers, call: Call[Any], caller: PeerIdentity) -> Batch:
+    """Run the handler for a call and return the encoded response.
+
+    If the handler raises `Declined`, return the error in the response. If the response type has no
+    error field, let the exception propagate.
+    """
     try:
-        return call.encode_answer(await handlers[type(call)](call, caller))
+        return call.encode_result(await handlers[type(call)](call, caller))
     except Declined as error:
         if call.field != "call":
             raise

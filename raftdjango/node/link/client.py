@@ -1,7 +1,7 @@
-"""Makes signed HTTP requests to a peer, and verifies the responses.
+"""The HTTP client that sends signed requests to a peer and verifies the responses.
 
-`PostClient` sends ordinary POST requests and blocks, so it is for threads. `open_stream` runs on
-the event loop, and asks the peer to upgrade the connection to a stream.
+`PostClient` sends ordinary POST requests. It blocks, so it must not be used on the event loop.
+`open_stream` runs on the event loop and asks the peer to upgrade the connection to a stream.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from aiohappyeyeballs import start_connection
 from google.protobuf.message import DecodeError
 
 from raftdjango.node.link.direct import DirectAdapter, DirectSession, direct_socket
-from raftdjango.node.link.http.tls import UnusableFile, client_context, explain
+from raftdjango.node.link.http.tls import UnusableFile, client_context, describe_tls_error
 from raftdjango.node.link.http.wire import exchange
 from raftdjango.node.link.lookup import HostLookup
 from raftdjango.node.link.roster import is_routine
 from raftdjango.node.link.signing import RESPONSE_HEADER
-from raftdjango.node.link.sockets import sending_at_once, streams_of
+from raftdjango.node.link.sockets import disable_write_buffering, wrap_in_streams
 from raftdjango.node.link.stream import SILENT
 from raftdjango.wire.peer_pb2 import Batch
 
@@ -43,36 +43,47 @@ CONTENT_TYPE = "application/x-protobuf"
 PROTOCOL = "raftdjango"
 """The name of the stream protocol in the `Upgrade` header."""
 ATTEMPTS = 3
-"""How often a request is sent at most. It is repeated when the peer has a new boot id."""
+"""Maximum number of times to send a request. It is sent again if the peer's boot id has changed."""
 UNREACHABLE = "unreachable"
-"""The failure code for a peer that did not respond at all."""
+"""The error code for a peer that did not respond at all."""
 NO_STREAM = "no_stream"
-"""The code with which a peer refuses a request for a stream that came without `Upgrade`."""
+"""The error code for a stream request that reached the peer without an `Upgrade` header."""
 UNKNOWN_GROUP = "unknown_group"
-"""The code with which a peer says that its settings lack the database."""
+"""The error code that a peer returns if the database is missing from its settings."""
 HEALING = "healing"
-"""The code with which a peer says that its database is closed, so that it cannot sign."""
+"""The error code that a peer returns while its database is closed and it cannot sign responses."""
 STOPPING = "stopping"
-"""The code with which a peer says that it has closed its database in order to exit."""
-REFUSAL_S = 10.0
-"""A refusal counts until calls have failed otherwise for so long: its cure is a restart."""
+"""The error code that a peer returns after it has closed its database in order to exit."""
+REJECTION_EXPIRY_S = 10.0
+"""How long requests must fail for other reasons before a peer's earlier rejection is forgotten.
+
+Fixing the cause of a rejection requires a restart, so a brief outage must not clear it.
+"""
 WITHOUT_CLUSTER = UNKNOWN_GROUP, "starting"
-"""The codes of a raftnode that has no cluster of this database. The second has `--join`."""
+"""The error codes of a raftnode that does not belong to any cluster for this database.
+
+A raftnode returns "starting" if it was started with `--join`.
+"""
 PROCESS_HEADER = "Raftnode-Process"
-"""The header of `health/live` with the random id of the process that answers."""
+"""The `health/live` response header that contains the random id of the responding process."""
 BAD_GATEWAY = (502, 503, 504)
-"""The statuses with which proxies say that the server behind them does not answer."""
+"""The HTTP status codes that a proxy returns when its upstream server does not respond."""
 SECONDS_PER_MEBIBYTE = 2.0
-"""A request's timeout grows by this much with its size. Entries cannot cross a slower network."""
+"""Extra timeout per MiB of request body. Entries cannot be replicated over a slower network."""
 CONNECT_S = 2.0
-OTHER_ADDRESS_S = 0.25
-"""If a connection takes longer than this, the host's next IP address is tried in parallel."""
-ANSWER_BYTES_MAX = 8 * 1024 * 1024
-"""The size of the largest response that the protocol allows."""
+HAPPY_EYEBALLS_DELAY_S = 0.25
+"""How long to wait for a connection before trying the host's next IP address in parallel."""
+RESPONSE_BYTES_MAX = 8 * 1024 * 1024
+"""Maximum size of a response that the protocol allows."""
+UNKNOWN_ADDRESS = "The address of the node is not known."
+UNSTABLE_BOOT_ID = "The request failed because the node's boot id changed on every attempt."
 
 
 class CallFailed(OSError):
-    """A request has failed or was refused. `code` is for programs, and `detail` for people."""
+    """A request to another node failed or was rejected.
+
+    `code` is a machine-readable error code, and `detail` is a human-readable message.
+    """
 
     def __init__(
         self,
@@ -86,17 +97,17 @@ class CallFailed(OSError):
         self.code = code
         self.detail = detail
         self.sender = sender
-        """The node that refused, or None if the response was not signed."""
+        """The node that rejected the request, or None if there was no signed response."""
         self.applied_index = applied_index
-        """That node's applied index at the time, or 0 if it did not say."""
+        """The applied index of the rejecting node, or 0 if the response did not include it."""
         self.terms = terms
-        """Its encoded `History`."""
-        self.is_refusal = sender is not None
-        """Whether a raftnode has answered that may have the database."""
+        """The encoded `History` of the rejecting node."""
+        self.is_rejection = sender is not None
+        """Whether the error came from a raftnode that may have the database."""
 
 
 class Peer:
-    """The state that all connections to one peer share: its URL, its boot id and its failures."""
+    """State shared by all connections to one peer: its URL, boot id and recent failures."""
 
     def __init__(
         self,
@@ -107,122 +118,154 @@ class Peer:
         ca_file: str = "",
         certified_host: str | None = None,
     ) -> None:
-        """`addresses` are the URLs at which the peer may be reached, the most likely one first.
+        """Initialize the peer with its candidate URLs, starting with the most likely.
 
-        `certified_host` is the host that its certificate must name, by default that of the URL.
+        `certified_host` is the host name that the peer's certificate must match. It defaults to the
+        host in the URL.
         """
         self.node_id = node_id
         self.ca_file = ca_file
         self.certified_host = certified_host
         self._addresses = tuple(address.rstrip("/") for address in addresses)
         self.url = self._addresses[0] if addresses else ""
-        """The address that is in use now. A peer without one has to call this node."""
+        """The URL currently in use. If it is empty, the peer has to connect to this node."""
         self.path = path
         self.boot = b""
         self._lookups: dict[tuple[str, int], HostLookup] = {}
         self._failures: dict[tuple[str, str], tuple[str, str]] = {}
-        """The code and the text of the last failure, by lane and URL."""
-        self._has_logged = False
+        """The error code and message of the latest failure, keyed by lane and URL."""
+        self._was_tried = False
         self._is_stopped = False
-        self.refuses = False
-        """Whether a raftnode that may have the database has refused this node lately."""
-        self._absent_since: float | None = None
-        self.fails_at_once = False
-        """Whether the last call failed outright, for example because nothing listens on the port.
+        self.is_rejecting = False
+        """Whether this node was recently rejected by a raftnode that may have the database."""
+        self._failing_since: float | None = None
+        """The time of the first failure since the latest rejection."""
+        self.fails_immediately = False
+        """Whether the latest request failed without a timeout, for example on a closed port.
 
-        A peer whose calls only time out may be running, and overloaded or paused.
+        A peer whose requests only time out may still be running, but overloaded or paused.
         """
 
     def move(self, addresses: Sequence[str]) -> bool:
-        """Replace the peer's addresses. If they differ, begin with the first and return True."""
-        moved = tuple(address.rstrip("/") for address in addresses)
-        if moved == self._addresses:
+        """Switch to a new list of addresses, and return whether the list has changed."""
+        new_addresses = tuple(address.rstrip("/") for address in addresses)
+        if new_addresses == self._addresses:
             return False
-        self._addresses, self.url, self._has_logged = moved, moved[0] if moved else "", False
-        self._failures = {key: was for key, was in self._failures.items() if key[1] in moved}
+        self._addresses = new_addresses
+        self.url = new_addresses[0] if new_addresses else ""
+        self._was_tried = False
+        self._failures = {
+            (lane, url): failure
+            for (lane, url), failure in self._failures.items()
+            if url in new_addresses
+        }
         return True
 
     def try_next_address(self, url: str) -> None:
-        """Switch to the peer's next address, unless `url` is no longer the one in use."""
+        """Switch to the peer's next address, unless `url` is no longer the current address."""
         if url and url == self.url:
-            place = self._addresses.index(url) + 1
-            self.url = self._addresses[place % len(self._addresses)]
+            next_position = self._addresses.index(url) + 1
+            self.url = self._addresses[next_position % len(self._addresses)]
 
     def lookup(self, host: str, port: int) -> HostLookup:
-        """Return the look-up of a host, which all connections to this peer share."""
+        """Return the DNS cache for a host, which is shared by all connections to this peer."""
         return self._lookups.setdefault((host, port), HostLookup(host, port))
 
-    def note_response(self, lane: str) -> None:
-        """Record that the peer responded on a lane. Log it on first contact and on recovery."""
-        self.fails_at_once = False
-        if self._has_logged and not self._failures:
+    def record_response(self, lane: str) -> None:
+        """Record a response on a lane, and log it on first contact or after a failure."""
+        self.fails_immediately = False
+        if self._was_tried and not self._failures:
             return
-        self._has_logged, self.refuses = True, False
+        self._was_tried = True
+        self.is_rejecting = False
         self._is_stopped = False
-        self._failures = {key: was for key, was in self._failures.items() if key[0] != lane}
+        self._failures = {
+            (failed_lane, url): failure
+            for (failed_lane, url), failure in self._failures.items()
+            if failed_lane != lane
+        }
         if not self._failures:
-            logger.info("Peer %s (%s) answers.", self.node_id, self.url)
+            logger.info("Connected to peer %s (%s).", self.node_id, self.url)
 
-    def note_failure(
+    def record_failure(
         self,
         lane: str,
         code: str,
         reason: str,
         url: str = "",
         *,
-        is_refusal: bool = False,
+        is_rejection: bool = False,
         is_timeout: bool = False,
     ) -> None:
-        """Record a failure or a refusal on a lane. Log it unless it is already recorded.
+        """Record a failure or a rejection on a lane, and log it unless it is a repeat.
 
-        `url` is the address that failed, by default the one in use.
+        `url` is the address that failed. It defaults to the current address.
         """
-        self._has_logged, url, now = True, url or self.url, time.monotonic()
-        self.fails_at_once = not is_timeout and code != SILENT
-        if is_refusal:
-            self.refuses, self._absent_since = True, None
-        elif self._absent_since is None:
-            self._absent_since = now
-        elif now - self._absent_since >= REFUSAL_S:
-            self.refuses = False
-        known = [was[0] for key, was in self._failures.items() if key[1] == url]
+        self._was_tried = True
+        url = url or self.url
+        self.fails_immediately = not is_timeout and code != SILENT
+        self._update_rejection(is_rejection=is_rejection)
+        is_new = self._is_new_failure(url, code)
         self._failures[lane, url] = code, reason
-        # After a peer has announced its stop, it is no news that it cannot be reached.
-        if code not in known and not (code == UNREACHABLE and self._is_stopped):
+        if is_new:
             level = logging.INFO if code == STOPPING or is_routine(reason) else logging.WARNING
             logger.log(level, "Peer %s (%s): %s", self.node_id, url, reason)
         if code != UNREACHABLE:
             self._is_stopped = code == STOPPING
 
+    def _update_rejection(self, *, is_rejection: bool) -> None:
+        """Set `is_rejecting` on a rejection, and clear it once the rejection has expired."""
+        now = time.monotonic()
+        if is_rejection:
+            self.is_rejecting = True
+            self._failing_since = None
+        elif self._failing_since is None:
+            self._failing_since = now
+        elif now - self._failing_since >= REJECTION_EXPIRY_S:
+            self.is_rejecting = False
+
+    def _is_new_failure(self, url: str, code: str) -> bool:
+        # A peer that has announced its shutdown is expected to become unreachable.
+        if code == UNREACHABLE and self._is_stopped:
+            return False
+        return not any(
+            failed_url == url and known_code == code
+            for (_, failed_url), (known_code, _) in self._failures.items()
+        )
+
     @property
     def was_tried(self) -> bool:
-        """Whether a call has had an outcome, good or bad."""
-        return self._has_logged
+        """Whether any request to the peer has either succeeded or failed."""
+        return self._was_tried
 
     @property
-    def lacks_group(self) -> bool:
-        """Whether the peer has last answered that it does not have the database."""
+    def is_missing_group(self) -> bool:
+        """Whether the peer's latest response said that it does not have the database."""
         return any(code == UNKNOWN_GROUP for code, _ in self._failures.values())
 
-    def fault(self) -> str:
-        """Describe what is wrong with the connections, unless the peer is merely not there."""
-        faults = {
+    def fault(self) -> str | None:
+        """Describe the connection errors, or return None if the peer is healthy or simply down."""
+        reasons = {
             url: reason
             for (_, url), (code, reason) in self._failures.items()
             if code not in (UNREACHABLE, SILENT, STOPPING)
         }
-        return "; ".join(f"at {url}: {reason.rstrip('.')}" for url, reason in faults.items())
+        if not reasons:
+            return None
+        return " ".join(
+            f"Error connecting to {url}: {reason.rstrip('.')}." for url, reason in reasons.items()
+        )
 
 
 class Reply(NamedTuple):
-    """The contents of a successful response whose signature is verified."""
+    """The contents of a successful response whose signature has been verified."""
 
     sender: PeerIdentity
     batch: Batch
 
 
 class SignedRequest:
-    """The headers for one POST request with `batch` as its body, and the check of its response."""
+    """Provides the signed headers for one POST request, and verifies the response."""
 
     def __init__(
         self, peer: Peer, signer: Signer, identity: PeerIdentity, batch: bytes, path: str
@@ -236,16 +279,18 @@ class SignedRequest:
         self.headers = {"Content-Type": CONTENT_TYPE, "Authorization": authorization}
 
     def reply(self, status: int, headers: Mapping[str, str], content: bytes) -> Reply | None:
-        """Verify and decode the response. Return None if the peer has a new boot id: send again.
+        """Verify and decode the response.
 
-        Raise `CallFailed` for an error response, and `InvalidSignature` for a bad signature.
+        Return None if the peer has a new boot id, in which case the request must be sent again.
+        Raise `CallFailed` for an error response and `InvalidSignature` for a bad signature.
         """
         header = headers.get(RESPONSE_HEADER.lower())
         if header is None:
-            # Anyone could have sent an unsigned response, so it is only good for the log, and for waiting.
-            failure = _unsigned_refusal(status, content)
-            fields = _json(content)
-            failure.is_refusal = "leader" in fields and fields.get("code") not in WITHOUT_CLUSTER
+            # Anyone could have sent an unsigned response, so it is trusted only as a reason to log
+            # an error and to wait.
+            failure = _unsigned_response_error(status, content)
+            fields = _parse_json_object(content)
+            failure.is_rejection = "leader" in fields and fields.get("code") not in WITHOUT_CLUSTER
             raise failure
         peer = self._peer
         envelope = self._signer.verify_response(
@@ -255,13 +300,16 @@ class SignedRequest:
             peer.boot = envelope.boot
         if status in (200, 101):
             return _parse_reply(envelope.sender, content)
-        fields = _json(content)
+        fields = _parse_json_object(content)
         if fields.get("code") == "stale_boot":
             return None
-        code, detail = str(fields.get("code", "refused")), str(fields.get("detail", "refused"))
-        index, terms = fields.get("applied_index"), bytes.fromhex(fields.get("terms", ""))
+        applied_index = fields.get("applied_index")
         raise CallFailed(
-            code, detail, envelope.sender, index if isinstance(index, int) else 0, terms
+            code=str(fields.get("code", "refused")),
+            detail=str(fields.get("detail", "The node rejected the request.")),
+            sender=envelope.sender,
+            applied_index=applied_index if isinstance(applied_index, int) else 0,
+            terms=bytes.fromhex(fields.get("terms", "")),
         )
 
 
@@ -269,10 +317,11 @@ def _parse_reply(sender: PeerIdentity, content: bytes) -> Reply:
     try:
         return Reply(sender, Batch.FromString(content))
     except DecodeError as error:
-        raise CallFailed("malformed", f"its answer cannot be read ({error})") from error
+        raise CallFailed("malformed", f"Could not decode the node's response: {error}.") from error
 
 
-def _json(content: bytes) -> dict[str, Any]:
+def _parse_json_object(content: bytes) -> dict[str, Any]:
+    """Parse a JSON object, or return an empty dictionary if `content` is anything else."""
     try:
         fields = json.loads(content)
     except ValueError:
@@ -280,58 +329,84 @@ def _json(content: bytes) -> dict[str, Any]:
     return fields if isinstance(fields, dict) else {}
 
 
-def _unsigned_refusal(status: int, content: bytes) -> CallFailed:
-    fields = _json(content)
-    if fields.get("code") == "bad_signature":
-        reason = (
-            "it has another secret. Set the same RAFTDJANGO['SECRET'] on every node, and restart "
-            "each raftnode that began with another"
+def _unsigned_response_error(status: int, content: bytes) -> CallFailed:
+    """Return the exception for an unsigned response from a raftnode, proxy or other server."""
+    fields = _parse_json_object(content)
+    code = fields.get("code")
+    if code == "bad_signature":
+        return CallFailed(
+            f"http_{status}",
+            "The node uses a different secret. Set the same RAFTDJANGO['SECRET'] on every node, "
+            "and restart any raftnode that was started with a different value.",
         )
-        return CallFailed(f"http_{status}", reason)
-    if fields.get("code") == UNKNOWN_GROUP:
-        reason = "it does not have this database. Restart it with the same DATABASES"
-        return CallFailed(UNKNOWN_GROUP, reason)
-    if fields.get("code") == STOPPING:
-        return CallFailed(STOPPING, "its raftnode is stopping")
+    if code == UNKNOWN_GROUP:
+        return CallFailed(
+            UNKNOWN_GROUP,
+            "The node does not have this database. Restart it with the same DATABASES setting as "
+            "the other nodes.",
+        )
+    if code == STOPPING:
+        return CallFailed(STOPPING, "The raftnode is stopping.")
     detail = str(fields.get("detail", ""))[:500]
-    if status in BAD_GATEWAY and not detail:
-        return CallFailed(UNREACHABLE, f"not reachable (its proxy answers {status})")
-    if status == 400 and b"HTTPS" in content and not detail:
-        # nginx and Caddy say this in words of their own.
-        detail = "This port speaks TLS only. Call it at an https address."
-    detail = detail or "something that is no raftnode's answer"
-    code = HEALING if fields.get("code") == HEALING else f"http_{status}"
-    return CallFailed(code, f"answered {status}, unsigned: {detail}")
+    if not detail:
+        if status in BAD_GATEWAY:
+            return CallFailed(UNREACHABLE, _describe_proxy_error(status))
+        if status == 400 and b"HTTPS" in content:
+            # nginx and Caddy each have their own error page for plain HTTP on a TLS port.
+            detail = "This port accepts only TLS connections. Use an https URL."
+        else:
+            detail = "The response does not appear to come from a raftnode."
+    return CallFailed(
+        HEALING if code == HEALING else f"http_{status}",
+        f"Received an unsigned response with HTTP status {status}: {detail}",
+    )
+
+
+def _describe_proxy_error(status: int) -> str:
+    return f"The node is not reachable: its proxy returned HTTP status {status}."
 
 
 def describe_failure(error: OSError) -> tuple[str, str]:
-    """Return a code and a text for a failed connection. The code is `UNREACHABLE` unless it is a
-    fault of TLS.
+    """Return an error code and a message for a failed connection.
+
+    The code is `UNREACHABLE`, except for TLS errors, whose message also serves as their code.
     """
-    # `requests` wraps the system's error several times.
-    cause: BaseException | None = error
-    while cause is not None and not isinstance(cause, UnusableFile | ssl.SSLError):
-        error = cause if isinstance(cause, OSError) else error
-        is_wrapper = type(cause).__module__.startswith(("requests", "urllib3"))
-        cause = (cause.__cause__ or cause.__context__) if is_wrapper else None
-    if isinstance(cause, ssl.SSLEOFError | ssl.SSLZeroReturnError):
-        return UNREACHABLE, "not reachable (it closed the connection)"
-    if cause is not None:
-        reason = explain(cause) if isinstance(cause, ssl.SSLError) else str(cause)
+    error = _unwrap(error)
+    if isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError):
+        return UNREACHABLE, "The node is not reachable: it closed the connection."
+    if isinstance(error, ssl.SSLError):
+        reason = describe_tls_error(error)
         return reason, reason
-    # asyncio's text omits that a connection was refused.
-    is_of_system = error.errno is not None and error.errno > 0
-    reason = os.strerror(error.errno or 0) if is_of_system else error.strerror or str(error)
-    return UNREACHABLE, f"not reachable ({reason or type(error).__name__})"
+    if isinstance(error, UnusableFile):
+        return str(error), str(error)
+    if error.errno is not None and error.errno > 0:
+        # Use the system's message, because asyncio's omits details such as "Connection refused".
+        reason = os.strerror(error.errno)
+    else:
+        reason = error.strerror or str(error)
+    return UNREACHABLE, f"The node is not reachable: {reason.rstrip('.') or type(error).__name__}."
 
 
-# -- POST ------------------------------------------------------------------------------------------
+def _unwrap(error: OSError) -> OSError:
+    """Return the underlying `OSError`, which `requests` and `urllib3` wrap several times."""
+    cause: BaseException | None = error
+    while cause is not None:
+        if isinstance(cause, OSError):
+            error = cause
+        is_wrapper = type(cause).__module__.startswith(("requests", "urllib3"))
+        if not is_wrapper or isinstance(cause, UnusableFile | ssl.SSLError):
+            break
+        cause = cause.__cause__ or cause.__context__
+    return error
+
+
+# -- POST requests ---------------------------------------------------------------------------------
 
 
 def new_session(ca_file: str, certified_host: str | None = None) -> requests.Session:
-    """Return a session for calling a node. The arguments are those of `Peer`."""
+    """Return a session for requests to a node. See `Peer` for the meaning of the arguments."""
     session = DirectSession()
-    session.trust_env = False  # Ignore HTTP_PROXY, which is meant for the internet.
+    session.trust_env = False  # Ignore HTTP_PROXY, which is intended for internet traffic.
     session.verify = str(ca_file) or certifi.where()
     session.headers.clear()
     adapter = DirectAdapter(pool_maxsize=1, max_retries=0)
@@ -341,22 +416,26 @@ def new_session(ca_file: str, certified_host: str | None = None) -> requests.Ses
     return session
 
 
-def why_not_at(url: str, process: str, ca_file: str) -> str:
-    """Return "" if this raftnode process answers at `url`, or else what is there. This blocks."""
+def probe_address(url: str, process: str, ca_file: str) -> str | None:
+    """Check that the raftnode with the random id `process` is listening at `url`.
+
+    Return None if it is, and an error message otherwise. This function blocks.
+    """
     try:
         with new_session(ca_file) as session:
-            live = f"{url}/raft/v1/health/live"
-            response = session.get(live, timeout=CONNECT_S, allow_redirects=False)
+            liveness_url = f"{url}/raft/v1/health/live"
+            response = session.get(liveness_url, timeout=CONNECT_S, allow_redirects=False)
     except OSError as error:
         return describe_failure(error)[1]
     if response.status_code in BAD_GATEWAY:
-        return f"not reachable (its proxy answers {response.status_code})"
-    is_there = process and response.headers.get(PROCESS_HEADER) == process
-    return "" if is_there else "another process answers there"
+        return _describe_proxy_error(response.status_code)
+    if process and response.headers.get(PROCESS_HEADER) == process:
+        return None
+    return "A different process is listening at that address."
 
 
 class PostClient:
-    """Sends POST requests to one peer, one at a time. It blocks, so it is for threads."""
+    """A blocking client that sends POST requests to one peer, one request at a time."""
 
     def __init__(self, timeout_s: float, peer: Peer, signer: Signer) -> None:
         self._timeout_s = timeout_s
@@ -365,16 +444,16 @@ class PostClient:
         self._session = new_session(peer.ca_file, peer.certified_host)
 
     def stop(self) -> None:
-        """Close the connection, as soon as a request in flight has ended."""
-        # A connection that is in use is closed when it returns to the closed pool.
+        """Close the connection as soon as any request in progress has finished."""
+        # A connection that is in use is closed when it is returned to the closed pool.
         self._session.close()
 
     def post(self, batch: bytes, identity: PeerIdentity, route: str = "") -> Reply:
-        """Send a batch to the peer's path followed by `route`, and return the reply.
+        """Send a batch to the peer's path with `route` appended, and return the reply.
 
-        Raise `CallFailed`, `InvalidSignature`, or `requests.RequestException` (an `OSError`).
+        Raise `CallFailed`, `InvalidSignature` or another `OSError` if the request fails.
         """
-        # `requests` applies the timeout for connecting to sending as well.
+        # `requests` also applies the connect timeout to sending the request body.
         timeout_s = self._timeout_s + len(batch) / 2**20 * SECONDS_PER_MEBIBYTE
         path = self._peer.path + route
         for _ in range(ATTEMPTS):
@@ -390,17 +469,17 @@ class PostClient:
             headers = {name.lower(): value for name, value in response.headers.items()}
             with response:
                 content = b""
-                for part in response.iter_content(ANSWER_BYTES_MAX // 4):
-                    content += part
-                    if len(content) > ANSWER_BYTES_MAX:
-                        raise ConnectionError("the answer is too long")
+                for chunk in response.iter_content(RESPONSE_BYTES_MAX // 4):
+                    content += chunk
+                    if len(content) > RESPONSE_BYTES_MAX:
+                        raise ConnectionError("The response is too large.")
             reply = request.reply(response.status_code, headers, content)
             if reply is not None:
                 return reply
-        raise CallFailed("stale_boot", "it keeps changing its boot id")
+        raise CallFailed("stale_boot", UNSTABLE_BOOT_ID)
 
 
-# -- streams ---------------------------------------------------------------------------------------
+# -- Streams ---------------------------------------------------------------------------------------
 
 
 class OpenedStream(NamedTuple):
@@ -411,75 +490,81 @@ class OpenedStream(NamedTuple):
     request: Envelope
     writer: asyncio.StreamWriter
     data: bytes
-    """The bytes that were read beyond the end of the HTTP response."""
+    """Any bytes that were read past the end of the HTTP response."""
 
 
 async def open_stream(
     peer: Peer, lane: str, signer: Signer, identity: PeerIdentity, batch: bytes
 ) -> OpenedStream:
-    """Ask a peer for a stream, or raise `CallFailed`, `InvalidSignature` or `OSError`."""
+    """Open a stream to a peer. Raise `CallFailed`, `InvalidSignature` or `OSError` on failure."""
     try:
-        return await _ask_for_stream(peer, lane, signer, identity, batch)
-    except CallFailed as refusal:
-        if refusal.code != NO_STREAM:
+        return await _request_stream(peer, lane, signer, identity, batch)
+    except CallFailed as error:
+        if error.code != NO_STREAM:
             raise
-    # HAProxy removes the header `Upgrade` from a request that has a body. The peer has read the
-    # batch by now, so ask again without it.
-    return await _ask_for_stream(peer, lane, signer, identity, b"")
+    # HAProxy strips the `Upgrade` header from requests that have a body. The peer has already read
+    # the batch from the first request, so retry with an empty body.
+    return await _request_stream(peer, lane, signer, identity, b"")
 
 
-async def _ask_for_stream(
+async def _request_stream(
     peer: Peer, lane: str, signer: Signer, identity: PeerIdentity, batch: bytes
 ) -> OpenedStream:
     if not peer.url:
-        raise CallFailed(UNREACHABLE, "its address is not known")
-    # The peer's other lane may switch to another address meanwhile.
-    path, url = f"{peer.path}/{lane}", urlsplit(peer.url)
-    host, is_tls = url.hostname or "", url.scheme == "https"
-    found = await peer.lookup(host, url.port or (443 if is_tls else 80)).addresses()
+        raise CallFailed(UNREACHABLE, UNKNOWN_ADDRESS)
+    path = f"{peer.path}/{lane}"
+    # Read the URL only once, because the other lane may switch addresses while this lane waits.
+    url = urlsplit(peer.url)
+    host = url.hostname or ""
+    is_tls = url.scheme == "https"
+    default_port = 443 if is_tls else 80
+    address_infos = await peer.lookup(host, url.port or default_port).addresses()
     tls = client_context(peer.ca_file) if is_tls else None
     for _ in range(ATTEMPTS):
         async with asyncio.timeout(CONNECT_S):
-            reader, writer = await _connect(found, tls, host)
+            reader, writer = await _connect(address_infos, tls, host)
             try:
                 request = SignedRequest(peer, signer, identity, batch, path)
-                headers = {"Host": url.netloc, "Connection": "Upgrade", "Upgrade": PROTOCOL}
-                head = h11.Request(
-                    method="POST",
-                    target=path,
-                    headers=[
-                        *{**headers, **request.headers, "Content-Length": str(len(batch))}.items()
-                    ],
-                )
-                answer = await exchange(reader, writer, head, batch)
-                reply = request.reply(answer.status, answer.headers, answer.body)
-                if reply is not None and answer.status == 101:
-                    return OpenedStream(reply.sender, request.envelope, writer, answer.rest)
+                headers = {
+                    "Host": url.netloc,
+                    "Connection": "Upgrade",
+                    "Upgrade": PROTOCOL,
+                    **request.headers,
+                    "Content-Length": str(len(batch)),
+                }
+                head = h11.Request(method="POST", target=path, headers=list(headers.items()))
+                response = await exchange(reader, writer, head, batch)
+                reply = request.reply(response.status, response.headers, response.body)
+                if reply is not None and response.status == 101:
+                    return OpenedStream(reply.sender, request.envelope, writer, response.rest)
             except BaseException:
                 writer.transport.abort()
                 raise
         writer.transport.abort()
-    raise CallFailed("stale_boot", "it keeps changing its boot id")
+    raise CallFailed("stale_boot", UNSTABLE_BOOT_ID)
 
 
 async def _connect(
-    found: list[Any], tls: ssl.SSLContext | None, host: str
+    address_infos: list[Any], tls: ssl.SSLContext | None, host: str
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """Connect to the first of the host's IP addresses that responds. Some may drop all packets."""
+    """Connect to whichever of the host's IP addresses responds first.
+
+    The attempts overlap because some addresses may silently drop all packets.
+    """
     connection = await start_connection(
-        found, happy_eyeballs_delay=OTHER_ADDRESS_S, socket_factory=direct_socket
+        address_infos, happy_eyeballs_delay=HAPPY_EYEBALLS_DELAY_S, socket_factory=direct_socket
     )
     try:
-        reader, writer = await streams_of(connection)
+        reader, writer = await wrap_in_streams(connection)
     except BaseException:
         connection.close()
         raise
     if tls is not None:
-        # Once TLS has begun, the transport below it is out of reach.
-        plain = sending_at_once(writer.transport)
+        # Configure the TCP transport now, because it is inaccessible once TLS has started.
+        tcp_transport = disable_write_buffering(writer.transport)
         try:
             await writer.start_tls(tls, server_hostname=host)
         except BaseException:
-            plain.abort()
+            tcp_transport.abort()
             raise
     return reader, writer

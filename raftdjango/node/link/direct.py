@@ -1,10 +1,12 @@
-"""Connections to peers that other apps' patches of the network libraries do not affect.
+"""Connections to peers that bypass other apps' monkey patches of the networking libraries.
 
-An app may patch `requests`, `urllib3`, `socket` or `ssl`, for example to keep its webhooks from
-reaching private addresses. Peers have exactly such addresses. The patches have to stay in place for
-the app's own requests, so this module has private subclasses with the original methods.
+An app may patch `requests`, `urllib3`, `socket` or `ssl`, for example to prevent its webhooks from
+reaching private IP addresses. Such a patch would also block requests to peers. The patches must
+remain in place for the app's own requests, so this module defines private subclasses that retain
+the original methods.
 
-`management/isolation.py` imports this module before any app's `models` or `ready()` has run.
+`management/isolation.py` imports this module before any app's models are imported and before any
+`ready()` method runs.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ Class = TypeVar("Class", bound=type)
 
 
 def _with_original_methods(subclass: Class) -> Class:
-    """Copy the inherited methods into a class, so that later patches of its bases miss it."""
+    """Copy inherited methods into a class so that later patches to its bases do not affect it."""
     for name in dir(subclass):
         owner = next(base for base in subclass.__mro__ if name in vars(base))
         if isfunction(method := vars(owner)[name]):
@@ -36,7 +38,7 @@ def _with_original_methods(subclass: Class) -> Class:
 
 class _DirectSocket(socket.socket):
     def connect(self, address: Any) -> None:
-        SocketType.connect(self, address)  # This is the class in C, which cannot be patched.
+        SocketType.connect(self, address)  # `SocketType` is a C type and cannot be patched.
 
 
 def direct_socket(address_info: tuple[Any, ...]) -> socket.socket:
@@ -46,13 +48,13 @@ def direct_socket(address_info: tuple[Any, ...]) -> socket.socket:
 
 
 def _connect(connection: HTTPConnection) -> socket.socket:
-    """Connect to the first of the host's IP addresses that accepts."""
+    """Connect to the first of the host's IP addresses that accepts the connection."""
     try:
-        found = getaddrinfo(connection.host, connection.port, type=socket.SOCK_STREAM)
-    except UnicodeError as error:  # The name has an empty or an overlong label.
+        address_infos = getaddrinfo(connection.host, connection.port, type=socket.SOCK_STREAM)
+    except UnicodeError as error:  # A label in the host name is empty or too long.
         raise socket.gaierror(socket.EAI_NONAME, str(error)) from error
     failure = OSError(f"The host {connection.host} has no IP address.")
-    for address_info in found:
+    for address_info in address_infos:
         try:
             return _connect_to(address_info, connection.timeout)
         except OSError as error:
@@ -94,7 +96,7 @@ class _TlsPool(HTTPSConnectionPool):
 
 @_with_original_methods
 class DirectAdapter(HTTPAdapter):
-    """An adapter that uses the connections of this module."""
+    """A transport adapter that uses the unpatched connection classes from this module."""
 
     def __init__(self, *, pool_maxsize: int, max_retries: int) -> None:
         _initialize_adapter(self, pool_maxsize=pool_maxsize, max_retries=max_retries)
@@ -106,4 +108,4 @@ _initialize_adapter = HTTPAdapter.__init__
 
 @_with_original_methods
 class DirectSession(requests.Session):
-    """A session with the original methods of `requests`."""
+    """A `requests` session that retains the original, unpatched methods."""

@@ -1,4 +1,4 @@
-"""The items that a transport carries, and how it reports to its group."""
+"""The item types that a transport carries, and the callbacks that it invokes on its group."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 class Forward:
     """A proposal that a follower sends to the leader.
 
-    This is not the protobuf message, because that would copy the command on every access.
+    This class is used instead of the protobuf message, which copies the command on every access.
     """
 
     proposal_id: bytes
@@ -45,26 +45,26 @@ if TYPE_CHECKING:
 
 
 class Receiver(Protocol):
-    """The callbacks through which a transport reports to its group, on the event loop."""
+    """The callbacks that a transport invokes on its group. They run on the event loop."""
 
     def on_batch(self, sender: NodeId, items: Sequence[PeerItem]) -> None:
         """Handle items from one peer, in the order in which the peer sent them."""
 
     def on_undelivered(self, to: NodeId, items: Sequence[PeerItem]) -> None:
-        """Handle items that may not have arrived. The transport does not send them again."""
+        """Handle items that may not have been delivered. The transport does not resend them."""
 
     def on_cut_off(self, to: NodeId) -> None:
-        """Handle the end of a stream to this peer. The last items sent may not have arrived."""
+        """Handle a closed stream to a peer. The most recently sent items may have been lost."""
 
     def on_gone(self, peer: NodeId) -> None:
-        """Handle the loss of all connections to a peer. Most likely its process has ended."""
+        """Handle the loss of all connections to a peer, whose process has most likely exited."""
 
     def was_removed(self, member: NodeId) -> bool:
-        """Return whether this node's log has removed the member, which can never return."""
+        """Return whether this node's log records the member's removal, which is permanent."""
 
     def on_no_member(self, applied_index: int, terms: bytes) -> None:
         """Handle a peer's claim that this machine is not a member.
 
-        The peer belongs to the same cluster, and has applied the log up to `applied_index`.
-        `terms` is its encoded `History`.
+        The peer belongs to the same cluster and has applied the log up to `applied_index`.
+        `terms` is the peer's encoded `History`.
         """

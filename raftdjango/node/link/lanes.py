@@ -1,8 +1,8 @@
 """The link to one peer, which queues outgoing items and keeps the connections open.
 
-A link has two *lanes*: `control` for heartbeats and other urgent messages, and `entries` for the
-rest. So a large entry never delays a heartbeat. Each lane has a queue, and sends by the first of
-these that is available:
+A link has two *lanes*: `control` for heartbeats and other urgent messages, and `entries` for
+everything else. This ensures that a large entry never delays a heartbeat. Each lane has its own
+queue and uses the first available of these channels:
 
 1. The stream that this node has opened to the peer.
 2. The stream that the peer has opened, if this node cannot connect to the peer.
@@ -15,6 +15,7 @@ import asyncio
 import contextlib
 import logging
 import random
+from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 from raftcore.messages import (
@@ -28,7 +29,13 @@ from raftcore.messages import (
     RequestVoteResponse,
     TimeoutNow,
 )
-from raftdjango.node.link.batches import OVERHEAD_BYTES, cut, decode_batch, encode_batch, size_of
+from raftdjango.node.link.batches import (
+    OVERHEAD_BYTES,
+    decode_batch,
+    encode_batch,
+    encode_fragments,
+    size_of,
+)
 from raftdjango.node.link.client import (
     NO_STREAM,
     UNREACHABLE,
@@ -67,39 +74,41 @@ CONTROL = {
     MemberInfo,
     MemberReport,
 }
-"""The types of items that travel in the control lane."""
+"""The types of items that are sent in the control lane."""
 REPEATED_LOCK_MESSAGES = (LockMessage.HOLD, LockMessage.WAITING, LockMessage.WANTED)
 CONTROL_BYTES_MAX = 1024 * 1024
 BATCH_BYTES = 256 * 1024
-"""The size up to which items are put into one batch. A larger item is sent in pieces."""
+"""Maximum total size of the items in one batch. A larger item is split into fragments."""
 POST_S = 3.0
 """How long a lane uses POST requests before it tries to open a stream again."""
 UNKNOWN_GROUP_S = 4.0
-"""The longest pause between calls of a peer that lacks the database.
+"""Maximum delay between attempts to connect to a peer that does not have the database.
 
-With many new shards, quicker calls would overload it. Once it has the database, it calls itself.
+More frequent attempts would overload the peer when many shards are added. The long delay is
+harmless, because the peer connects to this node as soon as it has the database.
 """
 CONNECTING_MAX = 8
-"""How many lanes may connect to one peer at a time."""
-SLOW_REQUESTS = "no stream can be opened, so messages travel in single requests, which is slower"
-FIRST_PAUSE_S = 0.01
+"""Maximum number of lanes that may be connecting to the same peer at once."""
+SLOW_REQUESTS = "Could not open a stream, so messages are sent in slower individual requests."
+INITIAL_BACKOFF_S = 0.01
 STABLE_S = 1.0
-"""A connection that lasts this long counts as working, and resets the backoff for reconnecting."""
+"""A connection that stays open this long is considered stable and resets the reconnect backoff."""
 
 
 def is_control(item: PeerItem) -> bool:
-    """Return whether an item travels in the control lane."""
-    # Lock confirmations do, so that a holder does not seem silent while its large proposal is sent.
+    """Return whether an item is sent in the control lane."""
+    # Periodic lock messages use the control lane so that a lock holder does not appear unresponsive
+    # while its large proposal is being sent.
     return type(item) in CONTROL or (
         type(item) is LockMessage and item.kind in REPEATED_LOCK_MESSAGES
     )
 
 
-class ConnectionTurns(dict[str, asyncio.Semaphore]):
-    """Lets few lanes of all databases connect to a peer at a time. The keys are the peers' names.
+class ConnectionLimits(dict[str, asyncio.Semaphore]):
+    """Limits concurrent connection attempts across all databases, with one semaphore per peer name.
 
-    The lanes of dozens of shards would keep a node busy calling a peer that is down, and then keep
-    that peer too busy to answer any of them in time.
+    Without a limit, the lanes of dozens of shards would keep a node busy reconnecting to a peer
+    that is down. When the peer came back, it would be too busy to respond to any of them in time.
     """
 
     def __missing__(self, name: str) -> asyncio.Semaphore:
@@ -107,7 +116,7 @@ class ConnectionTurns(dict[str, asyncio.Semaphore]):
 
 
 class LinkOwner(Protocol):
-    """The part of `Transport` that its links use. The methods are documented there."""
+    """The interface that links require from `Transport`, which documents these methods."""
 
     @property
     def identity(self) -> PeerIdentity: ...
@@ -119,17 +128,17 @@ class LinkOwner(Protocol):
 
     def deliver(self, sender: PeerIdentity, items: Sequence[PeerItem]) -> None: ...
 
-    def undelivered(self, to: str, items: Sequence[PeerItem]) -> None: ...
+    def on_undelivered(self, to: str, items: Sequence[PeerItem]) -> None: ...
 
-    def cut_off(self, name: str) -> None: ...
+    def on_disconnected(self, name: str) -> None: ...
 
-    def gone(self, name: str) -> None: ...
+    def on_gone(self, name: str) -> None: ...
 
-    def refused(self, sender: PeerIdentity, refusal: CallFailed) -> None: ...
+    def on_rejected(self, sender: PeerIdentity, error: CallFailed) -> None: ...
 
 
 class PeerLink:
-    """The two lanes to one peer, and the transport's latest decision about admitting that peer."""
+    """The two lanes to one peer, along with the cached result of the peer's admission check."""
 
     def __init__(
         self,
@@ -137,18 +146,26 @@ class PeerLink:
         peer: Peer,
         signer: Signer,
         owner: LinkOwner,
-        turns: asyncio.Semaphore,
+        connection_limit: asyncio.Semaphore,
     ) -> None:
         self.peer = peer
         self.admitted: tuple[PeerIdentity, int] | None = None
-        """The peer's identity and `Roster.revision` at its last admission.
+        """The peer's identity and `Roster.revision` at the time when the peer was last admitted.
 
-        While both are unchanged, the transport does not repeat the check.
+        The transport skips the admission check as long as both values are unchanged.
         """
-        large = settings.transaction_bytes_max + OVERHEAD_BYTES
-        shared = settings, peer, signer, owner, turns
-        self.control = Lane("control", CONTROL_BYTES_MAX, large, *shared)
-        self.entries = Lane("entries", large, large, *shared)
+        large_bytes_max = settings.transaction_bytes_max + OVERHEAD_BYTES
+        new_lane = partial(
+            Lane,
+            large_bytes_max=large_bytes_max,
+            settings=settings,
+            peer=peer,
+            signer=signer,
+            owner=owner,
+            connection_limit=connection_limit,
+        )
+        self.control = new_lane("control", queue_bytes_max=CONTROL_BYTES_MAX)
+        self.entries = new_lane("entries", queue_bytes_max=large_bytes_max)
         self.lanes = {lane.name: lane for lane in (self.control, self.entries)}
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -157,29 +174,31 @@ class PeerLink:
             lane.start(loop)
 
     def stop(self) -> None:
-        """Close both lanes, and drop the queued items."""
+        """Close both lanes and drop the queued items."""
         for lane in self.lanes.values():
             lane.stop()
 
     def move(self, addresses: Sequence[str]) -> None:
-        """Take the peer's present addresses, and leave one that is no longer its first."""
+        """Update the peer's addresses, and reconnect if its preferred address has changed."""
         if self.peer.move(addresses):
             for lane in self.lanes.values():
                 lane.follow_move()
 
-    def fault(self) -> str:
-        """Describe why this node has no streams to the peer, unless the peer is merely down."""
-        return "" if self.control.outgoing and self.entries.outgoing else self.peer.fault()
+    def fault(self) -> str | None:
+        """Describe why no streams can be opened, or return None if the peer is fine or down."""
+        if self.control.outgoing and self.entries.outgoing:
+            return None
+        return self.peer.fault()
 
-    def reaches_another(self, boot: bytes) -> bool:
-        """Return whether a raftnode other than this one answers at the peer's address."""
-        return any(lane.reaches_another(boot) for lane in self.lanes.values())
+    def reaches_other_process(self, boot: bytes) -> bool:
+        """Return whether the process at the peer's address is not the owner of this boot id."""
+        return any(lane.reaches_other_process(boot) for lane in self.lanes.values())
 
     def accept_stream(self, request: Envelope, lane: str, writer: asyncio.StreamWriter) -> None:
-        """Give a stream that the peer has opened to the lane that it names."""
-        # The transport has checked for a cloned disk already, but the original may have answered
-        # at the peer's address since then. The clone would displace the original's stream.
-        if lane in self.lanes and not self.reaches_another(request.boot):
+        """Hand a stream that the peer has opened to the requested lane."""
+        # The transport has already checked for a cloned disk, but the original machine may have
+        # responded at the peer's address since then. The clone must not replace its stream.
+        if lane in self.lanes and not self.reaches_other_process(request.boot):
             self.lanes[lane].accept_stream(request, writer)
         else:
             writer.transport.abort()
@@ -206,39 +225,40 @@ class Lane:
         peer: Peer,
         signer: Signer,
         owner: LinkOwner,
-        turns: asyncio.Semaphore,
+        connection_limit: asyncio.Semaphore,
     ) -> None:
         self.name = name
         self.outgoing: PeerStream | None = None
         """The stream that this node has opened. Both streams carry items in both directions."""
         self.incoming: PeerStream | None = None
         """The stream that the peer has opened."""
-        self._outgoing_boot = self._incoming_boot = b""
+        self._outgoing_boot = b""
+        self._incoming_boot = b""
         self._queue_bytes_max = queue_bytes_max
         self._large_bytes_max = large_bytes_max
         self._peer = peer
         self._signer = signer
         self._owner = owner
-        self._turns = turns
+        self._connection_limit = connection_limit
         self._backoff_s_max = settings.heartbeat_ms / 1000
         self._keepalive_s = settings.election_timeout_ms / 4000
         self._post_timeout_s = settings.election_timeout_ms / 1000
-        self._jitter = random.Random()  # noqa: S311 - spreads retries, guards nothing
+        self._jitter = random.Random()  # noqa: S311 - Retry jitter is not security-sensitive.
         self._loop: asyncio.AbstractEventLoop | None = None
         self._task: asyncio.Task[None] | None = None
         self._url = ""
-        """The address that `_task` has called last."""
+        """The address of the most recent connection attempt."""
         self._queue: list[PeerItem] = []
         self._queue_bytes = 0
         self._posted: list[PeerItem] = []
-        """The items of the POST request that is in flight."""
-        self._pieces: Iterator[bytes] | None = None
-        """The unsent pieces of a large batch."""
-        self._pieces_stream: PeerStream | None = None
-        """The stream that carries those pieces."""
+        """The items in the POST request that is currently in progress."""
+        self._fragments: Iterator[bytes] | None = None
+        """The unsent fragments of a large batch."""
+        self._fragments_stream: PeerStream | None = None
+        """The stream on which the current large batch is being sent."""
         self._outgoing_ended = asyncio.Event()
         self._has_items = asyncio.Event()
-        """Set when items are queued and there is no stream. It wakes `_send_by_post`."""
+        """Wakes `_send_by_post` when items are queued and no stream is open."""
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
         """Start the task that keeps the lane connected."""
@@ -246,7 +266,7 @@ class Lane:
         self._task = loop.create_task(self._run())
 
     def stop(self) -> None:
-        """Close the streams, and drop the queued items."""
+        """Close the streams and drop the queued items."""
         self._loop = None
         if self._task is not None:
             self._task.cancel()
@@ -255,73 +275,90 @@ class Lane:
                 stream.end()
 
     def follow_move(self) -> None:
-        """Connect anew if the peer has another address now. The old one may be without TLS."""
+        """Reconnect if the peer's address has changed, because the old address may not use TLS."""
         if self._loop is not None and self._task is not None and self._url != self._peer.url:
             self._task.cancel()
             if self.outgoing is not None:
                 self.outgoing.end()
             self.start(self._loop)
 
-    # -- out -----------------------------------------------------------------------------------
+    # -- Sending -------------------------------------------------------------------------------
 
     def send(self, item: PeerItem) -> None:
         """Queue an item, or report it as undelivered if the queue is full."""
         size = size_of(item)
         if self._queue and self._queue_bytes + size > self._queue_bytes_max:
-            self._owner.undelivered(self._peer.node_id, [item])
+            self._owner.on_undelivered(self._peer.node_id, [item])
             return
         self._queue.append(item)
         self._queue_bytes += size
 
     def flush(self) -> None:
         """Write queued items for as long as a stream accepts them."""
-        if not self._queue and self._pieces is None:
+        if not self._queue and self._fragments is None:
             return
-        # All pieces of a batch use the same stream, even if a better one opens meanwhile.
-        stream = self._pieces_stream or self.outgoing or self.incoming
+        # All fragments of a batch use the same stream, even if a better stream opens meanwhile.
+        stream = self._fragments_stream or self.outgoing or self.incoming
         if stream is None:
             self._has_items.set()
             return
-        while stream.is_writable and self._pieces is None and self._queue:
+        self._write_batches(stream)
+        if stream.is_writable and self._fragments is not None:
+            self._write_fragment(stream, self._fragments)
+
+    def _write_batches(self, stream: PeerStream) -> None:
+        """Write batches until the queue is empty, the stream is full or a batch needs splitting."""
+        while stream.is_writable and self._fragments is None and self._queue:
             items, size = self._next_items()
             if size > BATCH_BYTES:
-                self._pieces, self._pieces_stream = cut(items), stream
+                self._fragments = encode_fragments(items)
+                self._fragments_stream = stream
             else:
                 stream.write(encode_batch(items))
-        if stream.is_writable and self._pieces is not None:
-            piece = next(self._pieces, None)
-            if piece is None:
-                self._pieces = self._pieces_stream = None
-            else:
-                stream.write(piece)
-            # One piece per iteration of the loop lets heartbeats to all peers out in between.
-            assert self._loop is not None
-            self._loop.call_soon(self.flush)
+
+    def _write_fragment(self, stream: PeerStream, fragments: Iterator[bytes]) -> None:
+        fragment = next(fragments, None)
+        if fragment is None:
+            self._fragments = None
+            self._fragments_stream = None
+        else:
+            stream.write(fragment)
+        # Write only one fragment per event loop iteration so that heartbeats are not delayed.
+        assert self._loop is not None
+        self._loop.call_soon(self.flush)
 
     def _next_items(self) -> tuple[list[PeerItem], int]:
-        """Dequeue the items for one batch, at least one. Return them and their approximate size."""
-        queue, size = self._queue, self._queue_bytes
+        """Dequeue one or more items for a batch, and return them with their approximate size."""
+        queue = self._queue
+        size = self._queue_bytes
         if size <= BATCH_BYTES:
-            self._queue, self._queue_bytes = [], 0
+            self._queue = []
+            self._queue_bytes = 0
             return queue, size
-        count, size = 1, size_of(queue[0])
-        while count < len(queue) and size + (more := size_of(queue[count])) <= BATCH_BYTES:
-            count, size = count + 1, size + more
-        self._queue, self._queue_bytes = queue[count:], self._queue_bytes - size
+        count = 1
+        size = size_of(queue[0])
+        while count < len(queue):
+            item_size = size_of(queue[count])
+            if size + item_size > BATCH_BYTES:
+                break
+            count += 1
+            size += item_size
+        self._queue = queue[count:]
+        self._queue_bytes -= size
         return queue[:count], size
 
-    # -- streams -------------------------------------------------------------------------------
+    # -- Streams -------------------------------------------------------------------------------
 
-    def reaches_another(self, boot: bytes) -> bool:
-        """Return whether this node has a stream to another raftnode than that with this boot id."""
+    def reaches_other_process(self, boot: bytes) -> bool:
+        """Return whether the outgoing stream leads to a process other than the boot id's owner."""
         return self.outgoing is not None and boot[:RUN_BYTES] != self._outgoing_boot[:RUN_BYTES]
 
     def accept_stream(self, request: Envelope, writer: asyncio.StreamWriter) -> None:
-        """Use the stream that the peer has just opened, in place of its previous one."""
+        """Replace the incoming stream with the stream that the peer has just opened."""
         if self.incoming is not None:
             self.incoming.end()
-        there, back = frame_keys(request)
-        self.incoming = self._new_stream(request.sender, (back, there))
+        peer_key, own_key = frame_keys(request)
+        self.incoming = self._new_stream(request.sender, (own_key, peer_key))
         self._incoming_boot = request.boot
         self.incoming.begin(writer)
         self.flush()
@@ -332,31 +369,34 @@ class Lane:
         )
 
     async def _run(self) -> None:
-        """Connect to the peer again and again, with exponential backoff after failures."""
+        """Keep reconnecting to the peer, with exponential backoff after failures."""
         loop = asyncio.get_running_loop()
-        pauses = back_off(FIRST_PAUSE_S, self._backoff_s_max)
+        delays = back_off(INITIAL_BACKOFF_S, self._backoff_s_max)
         while True:
-            await self._turns.acquire()
-            with contextlib.ExitStack() as turn:
-                turn.callback(self._turns.release)
-                began, self._url, is_down = loop.time(), self._peer.url, False
+            await self._connection_limit.acquire()
+            with contextlib.ExitStack() as permit:
+                permit.callback(self._connection_limit.release)
+                started_at = loop.time()
+                self._url = self._peer.url
+                is_down = False
                 try:
-                    await self._connect_and_serve(on_answer=turn.close)
+                    await self._connect_and_serve(on_response=permit.close)
                 except Exception as error:
                     is_down = isinstance(error, OSError) and not isinstance(error, CallFailed)
                     self._on_failure(error)
-                if loop.time() - began > STABLE_S:
-                    pauses = back_off(FIRST_PAUSE_S, self._backoff_s_max)
-                ceiling = next(pauses)
-                # The first calls hold up no other lane, so that all groups learn of a dead peer.
-                if not is_down or ceiling < self._backoff_s_max:
-                    turn.close()
-                if not is_down and self._peer.lacks_group and self.incoming is None:
-                    ceiling = UNKNOWN_GROUP_S
-                await asyncio.sleep(ceiling * self._jitter.uniform(0.5, 1.0))
+                if loop.time() - started_at > STABLE_S:
+                    delays = back_off(INITIAL_BACKOFF_S, self._backoff_s_max)
+                delay_s = next(delays)
+                # Holding the semaphore during the delay throttles attempts to reach a dead peer.
+                # Release it during the first few retries so that every group detects the failure.
+                if not is_down or delay_s < self._backoff_s_max:
+                    permit.close()
+                if not is_down and self._peer.is_missing_group and self.incoming is None:
+                    delay_s = UNKNOWN_GROUP_S
+                await asyncio.sleep(delay_s * self._jitter.uniform(0.5, 1.0))
 
-    async def _connect_and_serve(self, on_answer: Callable[[], None]) -> None:
-        """Open a stream and wait until it ends. If the peer offers none, send POST requests."""
+    async def _connect_and_serve(self, on_response: Callable[[], None]) -> None:
+        """Open a stream and wait until it closes. If the upgrade fails, fall back to POST."""
         try:
             opened = await open_stream(
                 self._peer,
@@ -365,31 +405,32 @@ class Lane:
                 self._owner.identity,
                 self._owner.introduction(),
             )
-        except CallFailed as refusal:
-            # Some proxies block the upgrade. After 401 the peer would refuse the signature of any
-            # other request, too.
-            code = refusal.code
+        except CallFailed as error:
+            # Fall back to POST requests, because some proxies block the upgrade. A 401 is the
+            # exception: the peer would reject the signature of a POST request too.
+            code = error.code
             if code == "http_401" or (code != NO_STREAM and not code.startswith("http_4")):
                 raise
-            on_answer()
-            await self._send_by_post(refusal)
+            on_response()
+            await self._send_by_post(error)
             return
-        on_answer()
+        on_response()
         self.outgoing = self._new_stream(opened.sender, frame_keys(opened.request))
         self._outgoing_boot = opened.request.receiver_boot
-        if self.incoming is not None and self.reaches_another(self._incoming_boot):
-            self.incoming.end()  # The peer has restarted, or a copy got in while it was down.
+        if self.incoming is not None and self.reaches_other_process(self._incoming_boot):
+            # The peer has restarted, or a clone connected while the peer was down.
+            self.incoming.end()
         self._outgoing_ended.clear()
         self.outgoing.begin(opened.writer, opened.data)
         self.flush()
         if await wait_for(self._outgoing_ended, STABLE_S):
-            return  # Most likely the peer no longer admits this node, and has logged why.
-        self._peer.note_response(self.name)
+            return  # The peer has most likely rejected this node and logged the reason.
+        self._peer.record_response(self.name)
         await self._outgoing_ended.wait()
 
     @property
     def _bootstrap_nodes(self) -> Nodes:
-        """The `NODES` setting until the cluster has an id, for the peer's error message."""
+        """The `NODES` setting, for the peer's error messages. Empty once the cluster has an id."""
         return () if self._owner.identity.cluster else self._owner.nodes
 
     # -- StreamOwner ---------------------------------------------------------------------------
@@ -404,88 +445,101 @@ class Lane:
         self._owner.deliver(sender, items)
 
     def on_writable(self) -> None:
-        """Resume sending, because a stream accepts data again."""
+        """Resume sending now that a stream is writable again."""
         self.flush()
 
     def on_end(self, stream: PeerStream, code: str, reason: str) -> None:
-        """Forget a stream that has ended, and report that items may have been lost."""
-        if stream is self._pieces_stream:
-            self._pieces = self._pieces_stream = None
+        """Discard a closed stream and report that items may have been lost."""
+        if stream is self._fragments_stream:
+            self._fragments = None
+            self._fragments_stream = None
         if stream is self.outgoing:
             self.outgoing = None
             self._outgoing_ended.set()
         elif stream is self.incoming:
             self.incoming = None
         if reason:
-            self._peer.note_failure(self.name, code, reason)
+            self._peer.record_failure(self.name, code, reason)
         if self._loop is not None:
-            self._owner.cut_off(self._peer.node_id)
+            self._owner.on_disconnected(self._peer.node_id)
 
     # -- POST ----------------------------------------------------------------------------------
 
-    async def _send_by_post(self, reason: CallFailed) -> None:
+    async def _send_by_post(self, upgrade_error: CallFailed) -> None:
         """Send the queued items in POST requests for `POST_S` seconds."""
         loop = asyncio.get_running_loop()
-        caller = PostClient(self._post_timeout_s, self._peer, self._signer)
+        client = PostClient(self._post_timeout_s, self._peer, self._signer)
         try:
-            # Send no rows to this address before the peer has answered there.
+            # Verify the peer's identity with an empty batch before sending data to this address.
             empty = encode_batch([], bootstrap_nodes=self._bootstrap_nodes)
-            await offload(caller.post, empty, self._owner.identity)
-            self._peer.note_failure(self.name, NO_STREAM, f"{SLOW_REQUESTS}: {reason}", self._url)
+            await offload(client.post, empty, self._owner.identity)
+            self._peer.record_failure(
+                self.name, NO_STREAM, f"{SLOW_REQUESTS} {upgrade_error}", self._url
+            )
             until = loop.time() + POST_S
             while loop.time() < until:
                 if self._queue:
                     for batch in self._next_batches():
-                        reply = await offload(caller.post, batch, self._owner.identity)
+                        reply = await offload(client.post, batch, self._owner.identity)
                         self._owner.deliver(reply.sender, decode_batch(reply.batch))
                     self._posted = []
                 else:
                     self._has_items.clear()
                     await wait_for(self._has_items, until - loop.time())
         finally:
-            caller.stop()
+            client.stop()
 
     def _next_batches(self) -> Iterable[bytes]:
         self._posted, size = self._next_items()
         if size > BATCH_BYTES:
-            return cut(self._posted, bootstrap_nodes=self._bootstrap_nodes, with_digest=True)
+            return encode_fragments(
+                self._posted, bootstrap_nodes=self._bootstrap_nodes, with_digest=True
+            )
         return [encode_batch(self._posted, bootstrap_nodes=self._bootstrap_nodes)]
 
-    # -- failures ------------------------------------------------------------------------------
+    # -- Failures ------------------------------------------------------------------------------
 
     def _on_failure(self, error: Exception) -> None:
-        """Log why the peer cannot be reached, and report the unsent items as undelivered.
+        """Record a connection failure and report the unsent items as undelivered.
 
-        The queue is kept if the peer's own stream can carry it. Raft repeats what is lost.
+        The queue is kept if the incoming stream can still carry it. Raft resends any lost messages.
         """
-        is_refusal = True
+        is_rejection = True
         match error:
-            case CallFailed(code=code, detail=detail, sender=sender, is_refusal=is_refusal):
+            case CallFailed(code=code, detail=detail, sender=sender, is_rejection=is_rejection):
                 if sender is None:
-                    # A proxy has answered, another program, or the peer in the wrong scheme.
+                    # The response came from a proxy or another program, or the URL scheme is wrong.
                     self._peer.try_next_address(self._url)
                 elif sender.cluster:
-                    self._owner.refused(sender, error)
+                    self._owner.on_rejected(sender, error)
             case (
                 InvalidSignature(code=code, detail=detail) | PeerRejected(code=code, detail=detail)
             ):
                 pass
             case OSError():
                 code, detail = describe_failure(error)
-                is_refusal = code != UNREACHABLE  # A raftnode may be behind a fault of TLS.
+                # Treat a TLS error as a rejection, because a raftnode may be listening there.
+                is_rejection = code != UNREACHABLE
                 self._peer.try_next_address(self._url)
             case _:
-                # The lane must survive any error, or the peer would be cut off for good.
-                logger.error("Peer %s: a batch was dropped.", self._peer.node_id, exc_info=error)
-                code, detail = "error", "a batch was dropped, see above"
+                # The lane must survive any error, or it would never reconnect to the peer.
+                logger.error(
+                    "Dropped a batch for peer %s because of an unexpected error.",
+                    self._peer.node_id,
+                    exc_info=error,
+                )
+                code = "error"
+                detail = "A batch was dropped because of an unexpected error. See the node's log."
         is_timeout = isinstance(error, TimeoutError)
-        self._peer.note_failure(
-            self.name, code, detail, self._url, is_refusal=is_refusal, is_timeout=is_timeout
+        self._peer.record_failure(
+            self.name, code, detail, self._url, is_rejection=is_rejection, is_timeout=is_timeout
         )
-        lost, self._posted = self._posted, []
+        lost = self._posted
+        self._posted = []
         if self.incoming is None:
             lost += self._queue
-            self._queue, self._queue_bytes = [], 0
-            self._owner.gone(self._peer.node_id)
+            self._queue = []
+            self._queue_bytes = 0
+            self._owner.on_gone(self._peer.node_id)
         if lost:
-            self._owner.undelivered(self._peer.node_id, lost)
+            self._owner.on_undelivered(self._peer.node_id, lost)

@@ -1,4 +1,4 @@
-"""Resolves a peer's host name, so that neither a slow name server nor a dead peer does harm."""
+"""Caches DNS lookups, so that connections tolerate a slow name server and do not flood it."""
 
 from __future__ import annotations
 
@@ -6,43 +6,49 @@ import asyncio
 import socket
 from typing import Any
 
-AGAIN_S = 2.0
-"""The least time between two look-ups of a name. Connections are tried far more often."""
+REFRESH_S = 2.0
+"""Minimum interval between lookups of a host name. Connection attempts are far more frequent."""
 
 
 class HostLookup:
-    """The IP addresses of one host. It is used on the event loop only.
+    """The cached IP addresses of one host. Use it only on the event loop.
 
-    Only the first connection waits for the name server, for as long as the system's resolver takes:
-    a silent first server costs it five seconds. Later connections use the last answer while a new
-    one is fetched, so they also work while no name server does.
+    Only the first connection waits for the name server. It waits as long as the system resolver
+    takes, which is five seconds if the first name server does not respond. Later connections use
+    the cached result while it is refreshed in the background, so they succeed even if all name
+    servers are down.
     """
 
     def __init__(self, host: str, port: int) -> None:
-        self._host, self._port = host, port
-        self._found: list[Any] = []
+        self._host = host
+        self._port = port
+        self._addresses: list[Any] = []
         self._error: OSError | None = None
-        self._asking: asyncio.Task[None] | None = None
-        self._again_at = float("-inf")
+        self._task: asyncio.Task[None] | None = None
+        self._refresh_at = float("-inf")
 
     async def addresses(self) -> list[Any]:
         """Return the results of `getaddrinfo`, or raise its error if it has never succeeded."""
         loop = asyncio.get_running_loop()
-        if self._asking is None and loop.time() >= self._again_at:
-            self._asking = loop.create_task(self._ask())
-        if not self._found and self._asking is not None:
-            await asyncio.shield(self._asking)  # The peer's other lane waits for it, too.
-        if not self._found and self._error is not None:
+        if self._task is None and loop.time() >= self._refresh_at:
+            self._task = loop.create_task(self._resolve())
+        if not self._addresses and self._task is not None:
+            # Shield the lookup from cancellation, because the other lane may be waiting for it.
+            await asyncio.shield(self._task)
+        if not self._addresses and self._error is not None:
             raise type(self._error)(*self._error.args)
-        return self._found
+        return self._addresses
 
-    async def _ask(self) -> None:
+    async def _resolve(self) -> None:
         loop = asyncio.get_running_loop()
         try:
-            self._found = await loop.getaddrinfo(self._host, self._port, type=socket.SOCK_STREAM)
+            self._addresses = await loop.getaddrinfo(
+                self._host, self._port, type=socket.SOCK_STREAM
+            )
         except OSError as error:
             self._error = error
-        except UnicodeError as error:  # The name has an empty or an overlong label.
+        except UnicodeError as error:  # A label in the host name is empty or too long.
             self._error = socket.gaierror(socket.EAI_NONAME, str(error))
         finally:
-            self._asking, self._again_at = None, loop.time() + AGAIN_S
+            self._task = None
+            self._refresh_at = loop.time() + REFRESH_S

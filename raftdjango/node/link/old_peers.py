@@ -1,10 +1,12 @@
-"""Tells members that run 0.4 from older ones, since neither states its release when it connects.
+"""Distinguishes members that run release 0.4 from members that run an older, unsupported release.
 
-Only reports pass to and from such a member until its current process has sent a `MemberReport` with
-`history`, which 0.4 added. Until then it gets no vote, and its entries and proposals are dropped.
-The version in a report is not evidence: 0.3 reads it from the installed package's metadata, which
-may belong to a later release. Releases 0.1 and 0.2 never report, and show their age by how they
-answer `CompareClusters`.
+Neither announces its release when it connects. Only reports are exchanged with such a member until
+its current process sends a `MemberReport` with the `history` field, which was added in 0.4. Until
+then, the member receives no votes, and its entries and proposals are dropped.
+
+The version in a report is unreliable, because 0.3 reads it from the metadata of the installed
+package, which may belong to a later release. Releases 0.1 and 0.2 never send reports, and are
+recognized by their response to `CompareClusters`.
 
 This module is needed only while `OLDEST_SUPPORTED` is not later than `LAST_UNANNOUNCED`.
 """
@@ -24,22 +26,22 @@ logger = logging.getLogger("raftdjango.node")
 
 
 class OldPeers:
-    """The members of one group that may be too old. It is used on the event loop only."""
+    """Tracks the members of a group whose release may be too old. Use it only on the event loop."""
 
     def __init__(self, group: str) -> None:
         self._group = group
         self._unconfirmed: set[str] = set()
         self._confirmed_runs: dict[str, bytes] = {}
-        """For each peer, the process that has sent a report of 0.4."""
+        """For each peer, the id of the process that has sent a report in the format of 0.4."""
         self.faults: dict[str, str] = {}
         """The error message for each peer that is known to be too old."""
 
     def may_be_old(self, name: str) -> bool:
-        """Return whether nothing but reports may pass to and from this peer."""
+        """Return whether the peer's release is unconfirmed, so that only reports are exchanged."""
         return name in self._unconfirmed
 
     def on_contact(self, peer: PeerIdentity) -> None:
-        """Record which process now speaks for an admitted peer."""
+        """Record whether an admitted peer's current process is known to run a supported release."""
         if peer.release or self._confirmed_runs.get(peer.node_id) == peer.run:
             self._unconfirmed.discard(peer.node_id)
             self.forget_fault(peer.node_id)
@@ -47,7 +49,7 @@ class OldPeers:
             self._unconfirmed.add(peer.node_id)
 
     def on_report(self, peer: PeerIdentity, url: str, report: MemberReport) -> None:
-        """Confirm or reject a peer by the fields of its report."""
+        """Confirm or reject a peer based on the fields that are present in its report."""
         if report.HasField("history"):
             self._confirmed_runs[peer.node_id] = peer.run
             self.on_contact(peer)
@@ -55,11 +57,11 @@ class OldPeers:
             self.reject(peer.node_id, url)
 
     def reject(self, name: str, url: str) -> None:
-        """Record that a peer is too old. Log it unless it is already recorded."""
+        """Record that a peer's release is too old, and log an error the first time."""
         if name not in self.faults:
-            self.faults[name] = f"at {url}: {too_old('That node')}"
-            logger.error("Group %s rejects peer %s %s.", self._group, name, self.faults[name])
+            self.faults[name] = f"Error connecting to {url}: {too_old('That node')}"
+            logger.error("Group %s rejected peer %s. %s", self._group, name, self.faults[name])
 
     def forget_fault(self, name: str) -> None:
-        """Stop reporting a peer as too old, because it has shown a supported release."""
+        """Clear the error for a peer that is now known to run a supported release."""
         self.faults.pop(name, None)

@@ -1,4 +1,4 @@
-"""What each other member has last said, and when. All reports between members end here."""
+"""Stores the latest reports from each of the other members, and when they were received."""
 
 from __future__ import annotations
 
@@ -12,44 +12,48 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class PeerRecord:
-    """What this node knows of another member. Times are monotonic seconds."""
+    """This node's information about another member. Times are in seconds on the monotonic clock."""
 
     known_since: float
-    said: dict[type, tuple[Any, float]] = field(default_factory=dict)
-    """Its last message of each type, and when that came."""
+    messages: dict[type, tuple[Any, float]] = field(default_factory=dict)
+    """The member's latest message of each type, with the time at which it was received."""
     heard_at: float | None = None
-    """When it was last heard by this node, or by a member that has said so."""
+    """The time of the last contact with the member, either direct or reported by another node."""
     gone_at: float | None = None
-    """When its connections ended, unless it has reported since."""
+    """The time at which the member's connections were lost, or None if it has reported since."""
     lag: int = 0
-    """The committed entries that it had not applied when its last report came."""
+    """The number of committed entries that the member had not applied as of its latest report."""
     round_trip_s: float | None = None
     clock_ahead_s: float | None = None
-    """By how much this node's clock is ahead of that member's."""
+    """The number of seconds by which this node's clock is ahead of the member's clock."""
     diverged_at: int = 0
-    """An index at which it has committed another entry than this node, or 0."""
+    """A log index at which the member and this node have committed different entries, or 0."""
     versions: dict[str, str] | None = None
 
     def last(self, kind: type[T], within_s: float = math.inf) -> T | None:
-        """Return its last message of this type, unless that is too old."""
-        return self.said[kind][0] if kind in self.said and self.age_s(kind) < within_s else None
+        """Return the latest message of the given type, or None if there is no recent message."""
+        if kind in self.messages and self.age_s(kind) < within_s:
+            message: T = self.messages[kind][0]
+            return message
+        return None
 
     def age_s(self, kind: type) -> float:
-        """Return for how long no message of this type has come."""
-        return time.monotonic() - (self.said[kind][1] if kind in self.said else self.known_since)
+        """Return the time since the latest message of the given type, or since `known_since`."""
+        since = self.messages[kind][1] if kind in self.messages else self.known_since
+        return time.monotonic() - since
 
 
 class Peers(dict[str, PeerRecord]):
-    """The other members of one group by member id. Used only on the event loop."""
+    """The other members of a group, keyed by member id. Use it only on the event loop."""
 
     def __missing__(self, member: str) -> PeerRecord:
         return self.setdefault(member, PeerRecord(time.monotonic()))
 
-    def note(self, sender: str, message: object) -> None:
-        """Keep a message that has just come."""
-        self[sender].said[type(message)] = message, time.monotonic()
+    def record(self, sender: str, message: object) -> None:
+        """Store a message that has just been received."""
+        self[sender].messages[type(message)] = message, time.monotonic()
 
     def recent(self, kind: type[T], within_s: float = math.inf) -> dict[str, T]:
-        """Return the last messages of this type that are no older than this, by sender."""
-        found = ((member, peer.last(kind, within_s)) for member, peer in self.items())
-        return {member: message for member, message in found if message is not None}
+        """Return each member's latest message of the given type, if it is newer than `within_s`."""
+        latest = ((member, peer.last(kind, within_s)) for member, peer in self.items())
+        return {member: message for member, message in latest if message is not None}

@@ -1,7 +1,8 @@
-"""Makes the calls of `calls.py` to another node, from a raftnode or from a command.
+"""Sends the calls defined in `calls.py` to another node, from a raftnode or a management command.
 
-Until the node has answered, a call tries its addresses and gives up. Afterwards it outlasts a broken
-connection for a while, so that a transfer goes on where it was.
+If the node has never responded, a call tries its addresses and then fails. Once the node has
+responded, later calls retry broken connections for a while, so that a transfer can resume where it
+left off.
 """
 
 from __future__ import annotations
@@ -16,13 +17,14 @@ from raftdjango.data_dir.known_addresses import abandoned_addresses, clone_reaso
 from raftdjango.data_dir.on_demand_files import on_demand_port, read_report
 from raftdjango.node.link.calls import CompareClusters
 from raftdjango.node.link.client import (
+    UNKNOWN_ADDRESS,
     UNREACHABLE,
     CallFailed,
     Peer,
     PostClient,
     describe_failure,
 )
-from raftdjango.node.link.roster import NO_MEMBER, configured_identity
+from raftdjango.node.link.roster import NOT_MEMBER_CODES, configured_identity
 from raftdjango.node.link.signing import InvalidSignature, Signer
 from raftdjango.node.tasks import offload
 
@@ -31,31 +33,33 @@ if TYPE_CHECKING:
 
     from raftdjango.conf import Settings
     from raftdjango.data_dir.identity import Identity
-    from raftdjango.node.link.calls import Answer, Call
+    from raftdjango.node.link.calls import Call, Result
     from raftdjango.node.link.signing import PeerIdentity
     from raftdjango.wire.peer_pb2 import Batch, ClusterInfo
 
 TIMEOUT_S = 30.0
-"""The default timeout of a request. It is long because a node sometimes syncs an upload to disk."""
+"""Default request timeout. It is long because a node may have to flush an upload to disk."""
 FIRST_ATTEMPTS = 2
-"""A node has up to two addresses: that in `NODES`, and that in the table of members."""
-RETRY_S, RETRY_PAUSE_S = 15.0, 0.5
-"""For how long and how often a call is repeated to a node that has answered before."""
+"""Number of attempts without a delay: one for the URL in `NODES`, one for the stored URL."""
+RETRY_S = 15.0
+"""How long to keep retrying a call to a node that has responded before."""
+RETRY_PAUSE_S = 0.5
+"""The delay between retries of a call."""
 NO_ANSWER = "no_answer"
-"""The code of a response that lacks the answer, as that of an older release does."""
+"""The error code for a response that contains no result, which an older release may send."""
 LOOPBACK_FOR_WILDCARD = {"0.0.0.0": "127.0.0.1", "::": "::1", "": "127.0.0.1"}  # noqa: S104
 
 
 class Callee(Protocol):
     """A node that can be called: a `Remote`, or the source at the other end of an `Uplink`."""
 
-    async def call(self, call: Call[Answer]) -> Answer:
-        """Return the node's answer, or raise `OSError`."""
+    async def call(self, call: Call[Result]) -> Result:
+        """Make a call and return its result. Raise `OSError` if the call fails."""
 
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """This machine as it calls the nodes of one group."""
+    """The identity and credentials that this machine uses to call the nodes of one group."""
 
     settings: Settings
     group: str
@@ -64,29 +68,33 @@ class Caller:
 
     @classmethod
     def of_machine(cls, settings: Settings, group: str, identity: Identity | None = None) -> Self:
-        """Call without a running group, by default under the identity in `DATA_DIR`."""
+        """Create a caller without a running group. `identity` defaults to the one in `DATA_DIR`."""
         name = settings.node_id
-        me = identity or open_identity(settings.group_dir(group), group=group, node_id=name)
+        if identity is None:
+            identity = open_identity(settings.group_dir(group), group=group, node_id=name)
         is_on_demand = on_demand_port(settings.data_dir)
         secret = read_report(settings.data_dir).secret if is_on_demand else settings.secret
         return cls(
             settings,
             group,
             Signer(group, name, secret, settings.secret_fallbacks),
-            configured_identity(group, name, settings.nodes, me.incarnation, me.cluster_id),
+            configured_identity(
+                group, name, settings.nodes, identity.incarnation, identity.cluster_id
+            ),
         )
 
     def member(self, name: str, address: str = "", timeout_s: float = TIMEOUT_S) -> Remote:
-        """Return a member, which is at its URL in `NODES` or at the `address` that the cluster has.
+        """Return a `Remote` that tries a member's URL in `NODES` and then the given `address`.
 
-        This machine's own node is called at its listening address, which bypasses any proxy.
+        The local node is called at its listen address instead, which bypasses any proxy.
         """
         settings = self.settings
         if name != settings.node_id:
             return self.at(name, [settings.nodes.get(name, ""), address], timeout_s)
         host, port = settings.listen_address
-        if free_port := on_demand_port(settings.data_dir):
-            host, port = "127.0.0.1", free_port
+        if local_port := on_demand_port(settings.data_dir):
+            host = "127.0.0.1"
+            port = local_port
         host = LOOPBACK_FOR_WILDCARD.get(host, host)
         scheme = "https" if settings.serves_tls else "http"
         url = f"{scheme}://[{host}]:{port}" if ":" in host else f"{scheme}://{host}:{port}"
@@ -95,19 +103,27 @@ class Caller:
     def at(
         self, name: str, urls: Iterable[str], timeout_s: float, certified_host: str | None = None
     ) -> Remote:
-        """Return the node of this name at one of these URLs."""
+        """Return a `Remote` that tries to reach the named node at the given URLs."""
         if clone_reason(self.settings.data_dir, self.identity.cluster):
-            raise CallFailed(UNREACHABLE, "this machine is a copy, and calls no member")
-        left = abandoned_addresses(self.settings.data_dir, self.settings.nodes)
-        if not (known := [url for url in dict.fromkeys(urls) if url and url not in left]):
-            raise CallFailed(UNREACHABLE, "its address is not known")
-        path, ca_file = f"/raft/v1/{self.group}", self.settings.ca_file
-        peer = Peer(name, known, path, ca_file=ca_file, certified_host=certified_host)
+            raise CallFailed(
+                UNREACHABLE, "This machine is a clone, so it does not contact the original cluster."
+            )
+        abandoned = abandoned_addresses(self.settings.data_dir, self.settings.nodes)
+        addresses = [url for url in dict.fromkeys(urls) if url and url not in abandoned]
+        if not addresses:
+            raise CallFailed(UNREACHABLE, UNKNOWN_ADDRESS)
+        path = f"/raft/v1/{self.group}"
+        peer = Peer(
+            name, addresses, path, ca_file=self.settings.ca_file, certified_host=certified_host
+        )
         return Remote(peer, self, timeout_s)
 
 
 class Remote:
-    """Another node, with a connection for each call in progress. Use it in a `with` statement."""
+    """A client for another node, with one connection per concurrent call.
+
+    Use it as a context manager to ensure that the connections are closed.
+    """
 
     def __init__(self, peer: Peer, caller: Caller, timeout_s: float) -> None:
         self._peer = peer
@@ -117,7 +133,7 @@ class Remote:
         self._clients: list[PostClient] = []
         self._is_closed = False
         self.identity: PeerIdentity | None = None
-        """The node's identity, once it has answered."""
+        """The node's identity, or None if the node has not responded yet."""
 
     def __enter__(self) -> Self:
         return self
@@ -127,68 +143,78 @@ class Remote:
         for client in self._clients:
             client.stop()
 
-    async def call(self, call: Call[Answer]) -> Answer:
-        """Return the node's answer, or raise `CallFailed`."""
-        return await offload(self.ask, call)
+    async def call(self, call: Call[Result]) -> Result:
+        """Make a call and return its result. Raise `CallFailed` if the call fails."""
+        return await offload(self.call_blocking, call)
 
-    def ask(self, call: Call[Answer]) -> Answer:
-        """Do what `call` does, for a command, which may block."""
+    def call_blocking(self, call: Call[Result]) -> Result:
+        """Make a call synchronously and return its result. Raise `CallFailed` if the call fails."""
         try:
             client = self._idle.pop()
         except IndexError:
-            self._clients.append(
-                client := PostClient(self._timeout_s, self._peer, self._caller.signer)
-            )
+            client = PostClient(self._timeout_s, self._peer, self._caller.signer)
+            self._clients.append(client)
         try:
-            return self._ask(client, call)
+            return self._call_with_retries(client, call)
         finally:
             self._idle.append(client)
 
-    def _ask(self, client: PostClient, call: Call[Answer]) -> Answer:
-        peer, request = self._peer, call.encode().SerializeToString()
+    def _call_with_retries(self, client: PostClient, call: Call[Result]) -> Result:
+        peer = self._peer
+        request = call.encode().SerializeToString()
         failures: list[CallFailed] = []
-        give_up_at = time.monotonic() + RETRY_S
+        deadline = time.monotonic() + RETRY_S
         while not self._is_closed:
-            url = peer.url  # Another call may move on to the next address meanwhile.
+            url = peer.url  # A concurrent call may switch to the next address during this request.
             try:
                 reply = client.post(request, self._caller.identity, f"/{call.route}")
-            except InvalidSignature as refusal:
-                raise CallFailed(refusal.code, refusal.detail) from refusal
+            except InvalidSignature as error:
+                raise CallFailed(error.code, error.detail) from error
             except CallFailed as failure:
                 if failure.sender is not None:
                     raise
-                failures.append(failure)  # A proxy has answered, or another program.
+                failures.append(failure)  # The response may be from a proxy or another program.
             except OSError as error:
                 failures.append(CallFailed(*describe_failure(error)))
             else:
                 self.identity = reply.sender
-                return read_answer(call, reply.batch)
+                return read_result(call, reply.batch)
             peer.try_next_address(url)
             if len(failures) >= FIRST_ATTEMPTS:
-                if self.identity is None or time.monotonic() > give_up_at:
+                if self.identity is None or time.monotonic() > deadline:
                     break
                 time.sleep(RETRY_PAUSE_S)
-        faults = [each for each in failures if each.code != UNREACHABLE] or failures[:1]
-        reason = "; ".join(dict.fromkeys(each.detail.rstrip(".") for each in faults))
-        raise CallFailed(faults[0].code if faults else UNREACHABLE, reason)
+        raise _combine_failures(failures)
 
-    async def cluster_facts(self, mine: ClusterInfo) -> ClusterInfo | None:
-        """Tell the node of this cluster, and return its facts. None means that it is too old."""
+    async def exchange_cluster_info(self, local_info: ClusterInfo) -> ClusterInfo | None:
+        """Exchange cluster information with the node. Return None if its release is too old."""
         try:
-            theirs = await self.call(CompareClusters(mine))
+            remote_info = await self.call(CompareClusters(local_info))
         except CallFailed as failure:
-            # Releases 0.1 and 0.2 take the call for an empty batch. Later ones answer any caller.
-            if failure.code in {NO_ANSWER, "wrong_cluster", "different_nodes", *NO_MEMBER}:
+            # Releases 0.1 and 0.2 treat this call as an empty batch, so they either reject the
+            # caller or return no result. Later releases respond to any caller.
+            if failure.code in {NO_ANSWER, "wrong_cluster", "different_nodes", *NOT_MEMBER_CODES}:
                 return None
             raise
-        # Release 0.3 describes its cluster without `rows`.
-        return None if theirs.id and not theirs.HasField("rows") else theirs
+        # Release 0.3 does not include `rows` in the description of its cluster.
+        if remote_info.id and not remote_info.HasField("rows"):
+            return None
+        return remote_info
 
 
-def read_answer(call: Call[Answer], batch: Batch) -> Answer:
-    """Return the answer in a response, or raise `CallFailed`."""
+def _combine_failures(failures: list[CallFailed]) -> CallFailed:
+    """Return one exception for all attempts, preferring errors other than `UNREACHABLE`."""
+    relevant = [failure for failure in failures if failure.code != UNREACHABLE]
+    if not relevant:
+        relevant = failures[:1]
+    details = dict.fromkeys(f"{failure.detail.rstrip('.')}." for failure in relevant)
+    return CallFailed(relevant[0].code if relevant else UNREACHABLE, " ".join(details))
+
+
+def read_result(call: Call[Result], batch: Batch) -> Result:
+    """Return the result in a response. Raise `CallFailed` if it has an error or no result."""
     if not batch.HasField(call.field):
-        raise CallFailed(NO_ANSWER, "its answer is none")
+        raise CallFailed(NO_ANSWER, "The node's response does not contain a result.")
     if batch.call.error:
         raise CallFailed("declined", batch.call.error)
-    return call.decode_answer(batch)
+    return call.decode_result(batch)

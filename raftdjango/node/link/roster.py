@@ -1,26 +1,28 @@
-"""Decides how a cluster gets its id, and which nodes belong to it. It uses no sockets.
+"""Decides how a cluster gets its id and which nodes belong to it. This module does no network I/O.
 
 Until the cluster has an id, it is identified by a digest of the group's name and the sorted
 `NODES`. The first leader appends an entry with a random id, and a node *has* the id once it has
-applied that entry. Four accidents must be impossible:
+applied that entry. The rules in this module prevent four accidents:
 
-* Two different lists of `NODES` form two clusters that share nodes. So a node refuses a peer with
-  another digest, and names both lists in the error.
-* A node whose disk was wiped votes twice. So each data directory has a random *incarnation*, which
-  travels with every message. Peers store it at first contact, and the leader *binds* it to the
-  member with a log entry.
-* Wiped nodes form a second cluster beside the first. So a node that has an id does not vote for a
-  node that has none, and a node that has heard of an id from a member no longer tries to form a
-  cluster. (If a majority is wiped at once and no survivor is reachable, it cannot know. Then
-  `other_clusters.py` takes one of the two out of service when they meet.)
-* New nodes form a cluster beside one that refuses them, for its `SECRET` or its `NODES`. So a node
-  neither asks for nor gives a first vote while a peer refuses it: see `Transport.refusing`.
+* Two different `NODES` lists form two overlapping clusters. To prevent this, a node rejects any
+  peer with a different digest, and includes both lists in the error message.
+* A node whose disk was wiped votes twice. To prevent this, each data directory has a random
+  *incarnation*, which is sent with every message. Peers store the incarnation at first contact, and
+  the leader *binds* it to the member with a log entry.
+* Wiped nodes form a second cluster alongside the first. To prevent this, a node that has an id does
+  not vote for a node without an id, and a node stops trying to form a cluster once a member has
+  reported an id to it. (If a majority is wiped at once and no survivor is reachable, the wiped
+  nodes cannot know about the old cluster. In that case `guards/split_brain.py` takes one of the two
+  clusters out of service when they make contact.)
+* New nodes form a cluster alongside an existing cluster that rejects them because of their `SECRET`
+  or `NODES`. To prevent this, a node neither requests nor grants a vote in the first election while
+  a peer is rejecting it. See `Transport.rejecting_peers`.
 
-A first member that starts late has no id either, and must still be admitted. It may *answer* the
-members of the cluster: its votes and acknowledgements are valid, because no other incarnation is
-known to have given any in its name. But it may not lead, and it learns the id from the log. A node
-whose log holds the entry with the id may lead even before it has applied that entry. Otherwise the
-only node with the newest log might never be elected.
+An initial member that starts late has no id either, but must still be admitted. It may *respond* to
+the cluster's members: its votes and acknowledgments are valid because no other incarnation is known
+to have sent any under its name. However, it may not become leader, and it learns the id from the
+log. A node whose log contains the entry with the id may become leader even before it has applied
+that entry. Otherwise, the only node with the most recent log might never be elected.
 """
 
 from __future__ import annotations
@@ -47,25 +49,31 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 LEADERSHIP_MESSAGES = (PreVote, RequestVote, AppendEntries, Heartbeat, TimeoutNow)
-"""The messages of a candidate or leader. Only a node that has the cluster's id may send them."""
+"""The messages that candidates and leaders send. Sending them requires the cluster's id."""
 
 JOIN_AGAIN = (
-    "To have this machine join as a new member, move its DATA_DIR and database file away and "
-    "start it with: manage.py raftnode --join."
+    "To add this machine as a new member, move its DATA_DIR and database file elsewhere and start "
+    "it with manage.py raftnode --join."
 )
 
 NOTHING_TO_DO = "nothing needs to be done."
-"""The ending of a refusal that is a normal step in adding or replacing a machine."""
+"""The suffix of a rejection message that is a normal part of adding or replacing a machine.
 
-NO_MEMBER = frozenset({"not_a_member", "other_incarnation"})
-"""The codes with which a member refuses a machine that is not, or no longer, a member."""
+Do not reword this text: `is_routine` looks for it in messages from other nodes.
+"""
+
+NOT_MEMBER_CODES = frozenset({"not_a_member", "other_incarnation"})
+"""The error codes for rejecting a machine that is not a member or is no longer a member."""
 
 Nodes = tuple[tuple[str, str], ...]
 """A list of nodes, as sorted pairs of name and URL."""
 
 
 class PeerRejected(Exception):
-    """A peer has signed correctly but may not take part. `detail` says why, and what to do."""
+    """A peer's signature is valid, but the peer is not allowed to participate in the group.
+
+    `detail` gives the reason and explains how to fix the problem.
+    """
 
     def __init__(self, code: str, detail: str) -> None:
         super().__init__(detail)
@@ -80,7 +88,7 @@ def sorted_nodes(nodes: Mapping[str, str] | Iterable[tuple[str, str]]) -> Nodes:
 
 
 def digest_of_nodes(group: str, nodes: Nodes) -> bytes:
-    """Return 16 bytes that are equal on all nodes that would form the same cluster."""
+    """Return a 16-byte digest that is the same on all nodes that would form the same cluster."""
     text = json.dumps(["raftdjango forming 1", group, nodes], separators=(",", ":"))
     return hashlib.blake2b(text.encode(), digest_size=16).digest()
 
@@ -99,44 +107,45 @@ def removed(node_id: str) -> str:
 
 
 def is_routine(detail: str) -> bool:
-    """Return whether a refusal with this text deserves no warning in the log.
+    """Return whether a rejection with this message is expected and needs no warning in the log.
 
-    The codes cannot tell, since they must stay those on which earlier releases act.
+    The error code cannot convey this, because earlier releases depend on the existing codes.
     """
     return detail.endswith(NOTHING_TO_DO)
 
 
-def _other_incarnation(peer: PeerIdentity) -> str:
-    """Return the error message for a machine with a member's name but another data directory."""
+def _describe_other_incarnation(peer: PeerIdentity) -> str:
+    """Return the error message for a machine with a member's name but a different DATA_DIR."""
     node_id = peer.node_id
     if not peer.cluster and not peer.logged:
         return (
-            f"Node {node_id!r} has another DATA_DIR than before and no data yet, so it will ask to "
-            "join. If it is a further machine, give it its own NODE_ID. If the former DATA_DIR "
-            "still exists, put it back together with the database file. If it replaces the former "
-            f"machine at another address, run manage.py raftctl replace {node_id}. At the same "
-            f"address, {NOTHING_TO_DO}"
+            f"Node {node_id!r} has a new, empty DATA_DIR, so it will ask to join the cluster. If "
+            "it is an additional machine, give it its own NODE_ID. If the previous DATA_DIR still "
+            "exists, restore it together with the database file. If the node replaces the previous "
+            f"machine at a different address, run manage.py raftctl replace {node_id}. If the "
+            f"address is the same, {NOTHING_TO_DO}"
         )
     return (
-        f"A machine that calls itself {node_id!r} has another DATA_DIR than that member, so it is "
-        "no member. If it is a further machine, give it a NODE_ID of its own. If the former "
-        "DATA_DIR is still there, put it back, together with the database file. If that is lost, "
-        "the machine joins by itself at the member's address; at another one, after manage.py "
+        f"A machine that identifies itself as {node_id!r} is not a member, because its DATA_DIR "
+        "differs from that of the member with this name. If it is an additional machine, give it "
+        "its own NODE_ID. If the previous DATA_DIR still exists, restore it together with the "
+        "database file. If the previous DATA_DIR is lost, the machine joins automatically as long "
+        "as it has the member's address. If it has a different address, first run manage.py "
         f"raftctl replace {node_id}."
     )
 
 
-def describe(nodes: Nodes) -> str:
+def format_nodes(nodes: Nodes) -> str:
     """Format a list of nodes for an error message."""
     return "{" + ", ".join(f"{node_id}: {url}" for node_id, url in nodes) + "}"
 
 
 class Roster:
-    """One node's knowledge of its cluster's id and members. It is used on the event loop only.
+    """A node's view of its cluster's id and membership. Use it only on the event loop.
 
-    The node reports what it learns through `set_cluster`, `set_logged_cluster` and `set_members`.
-    The transport calls `admit` for each peer, and `lets_in` and `lets_out` for each message. Peers
-    are identified by their machines' names, and `members` has the id under which Raft knows each.
+    The node updates the roster through `set_cluster`, `set_logged_cluster` and `set_members`. The
+    transport calls `admit` for each peer, and `may_receive` or `may_send` for each message. Peers
+    are identified by machine name, and `members` provides the Raft member id for each name.
     """
 
     def __init__(
@@ -146,50 +155,51 @@ class Roster:
         nodes: Mapping[str, str],
         incarnation: bytes,
         *,
-        memory: Path | None = None,
-        left: Container[str] = (),
+        state_file: Path | None = None,
+        abandoned_addresses: Container[str] = (),
     ) -> None:
-        """`memory` is the file that keeps what first contacts revealed across restarts.
+        """Initialize the roster from the `NODES` setting.
 
-        `left` has the addresses that must not be called: see `data_dir/known_addresses.py`.
+        `state_file` preserves what the node learned at first contact with each peer across
+        restarts. `abandoned_addresses` must never be contacted (see `data_dir/known_addresses.py`).
         """
-        self.group, self.left = group, left
+        self.group = group
+        self.abandoned_addresses = abandoned_addresses
         self.nodes = sorted_nodes(nodes)
         self.rows = {name: MemberRow(name, url) for name, url in self.nodes}
-        """The rows of the table of members by member id. Before the bootstrap, those of `NODES`."""
+        """The membership table, keyed by member id. Before bootstrap, it is built from `NODES`."""
         self.members = dict(self.rows)
-        """The members by name. If a machine has several rows, this has the newest."""
+        """The members by name. If a machine has several rows, the newest row is used."""
         self.rows_index = 0
-        """The log index as of which `rows` is known."""
+        """The log index that `rows` reflects."""
         self.identity = configured_identity(group, node_id, nodes, incarnation)
         """The identity that this node sends to peers. It is immutable, so threads may read it."""
         self.revision = 0
         """A counter that increases whenever the result of `admit` could change."""
         self._new_id = os.urandom(16)
-        """The id that the cluster gets if this node is its first leader."""
+        """The cluster id to propose if this node becomes the first leader."""
         self._incarnations: dict[str, bytes] = {}
         """The incarnation that each peer had at first contact."""
         self._reported_cluster = b""
-        """The cluster id that a member has reported while this node had none."""
-        self._formed_otherwise: set[str] = set()
-        """The peers that belong to a cluster which was formed from other `NODES` than this node's.
-        """
-        self._state_file = memory
+        """The cluster id that a member reported before this node had a cluster id of its own."""
+        self._peers_with_other_nodes: set[str] = set()
+        """The peers that belong to a cluster that was formed from a different `NODES` setting."""
+        self._state_file = state_file
         self._load()
 
-    # -- what the node learns ------------------------------------------------------------------
+    # -- Updates from the node -----------------------------------------------------------------
 
     def set_cluster(self, cluster_id: bytes, nodes: Mapping[str, str] | Nodes) -> None:
-        """Record the cluster id in the database, at the start or after applying `FormCluster`."""
+        """Record the cluster id read from the database at startup or set by `FormCluster`."""
         formed = sorted_nodes(nodes)
         if {name for name, _ in formed} != {name for name, _ in self.nodes}:
             logger.warning(
-                "The members of group %r are %s, and RAFTDJANGO['NODES'] lists %s. The cluster "
-                "goes by its members. Correct NODES; or, if the members are wrong, change them "
-                "with manage.py raftctl.",
+                "The members of group %r are %s, but RAFTDJANGO['NODES'] lists %s. The cluster's "
+                "membership takes precedence. Correct NODES or, if the membership is wrong, change "
+                "it with manage.py raftctl.",
                 self.group,
-                describe(formed),
-                describe(self.nodes),
+                format_nodes(formed),
+                format_nodes(self.nodes),
             )
         self.set_members([MemberRow(name, url) for name, url in formed])
         self.identity = replace(
@@ -200,14 +210,14 @@ class Roster:
         )
 
     def set_logged_cluster(self, cluster_id: bytes) -> None:
-        """Record the id of the first `FormCluster` in this node's log. Empty means none."""
+        """Record the cluster id of the first `FormCluster` in the log, or b"" if there is none."""
         if not self.identity.cluster and self.identity.logged != cluster_id:
             self.identity = replace(self.identity, logged=cluster_id)
 
     def set_members(self, rows: Iterable[MemberRow], index: int = 0) -> None:
-        """Record the table of members as of a log index, unless a newer one is known.
+        """Record the membership table as of a log index, unless a newer table is already known.
 
-        The table comes from the local database, or from a peer that has applied more.
+        The table comes from the local database or from a peer that has applied more of the log.
         """
         if index < self.rows_index:
             return
@@ -229,53 +239,53 @@ class Roster:
         return bool(self.identity.cluster or self.identity.logged or self._reported_cluster)
 
     @property
-    def is_left_out(self) -> bool:
-        """Whether a cluster exists to which this node does not belong, or not yet."""
-        cluster_exists = bool(self._formed_otherwise or self._reported_cluster)
+    def is_outside_cluster(self) -> bool:
+        """Whether a cluster exists that this node has not joined."""
+        cluster_exists = bool(self._peers_with_other_nodes or self._reported_cluster)
         return cluster_exists and not self.identity.cluster and not self.identity.logged
 
     @property
-    def never_ran(self) -> set[str]:
-        """The first members that neither the log nor this node has heard of."""
-        heard = {*self._incarnations, self.identity.node_id}
-        return {name for name, row in self.members.items() if not row.incarnation} - heard
+    def never_seen(self) -> set[str]:
+        """The initial members that have no incarnation in the log and never contacted this node."""
+        seen = {*self._incarnations, self.identity.node_id}
+        return {name for name, row in self.members.items() if not row.incarnation} - seen
 
     @property
     def is_bound(self) -> bool:
-        """Whether the cluster has an id, and the log binds each member that this node has heard."""
+        """Whether the cluster has an id and every incarnation known here is recorded in the log."""
         return bool(self.identity.cluster) and not self.unbound()
 
     @property
-    def left_out(self) -> str:
-        """The message for the operator while `is_left_out` is true."""
+    def outside_cluster_message(self) -> str:
+        """The message to show to the operator while `is_outside_cluster` is true."""
         return (
-            f"node {self.identity.node_id!r} is not in the cluster that the others have formed, "
-            "and asks to be let in"
+            f"Node {self.identity.node_id!r} is not a member of the cluster that the other nodes "
+            "have formed, and is asking to join it."
         )
 
     def is_first_member(self, name: str, incarnation: bytes) -> bool:
-        """Return whether this data directory is a member from the bootstrap, or may become it."""
+        """Return whether the incarnation is an initial member or may still be bound to one."""
         member = self.members.get(name)
         if member is None or member.node_id != name or member.role is MemberRole.LEAVING:
             return False
         return (member.incarnation or self._incarnations.get(name, incarnation)) == incarnation
 
     def addresses(self, name: str) -> tuple[str, ...]:
-        """Return a member's URLs: the one in the table of members, then the one in `NODES`."""
-        stored = self.members[name].url
-        urls = dict.fromkeys([stored, dict(self.nodes).get(name, stored)])
-        return tuple(url for url in urls if url not in self.left)
+        """Return a member's URL from the membership table, followed by its URL from `NODES`."""
+        stored_url = self.members[name].url
+        urls = dict.fromkeys([stored_url, dict(self.nodes).get(name, stored_url)])
+        return tuple(url for url in urls if url not in self.abandoned_addresses)
 
-    # -- what the leader proposes --------------------------------------------------------------
+    # -- Proposals by the leader ---------------------------------------------------------------
 
     def form_command(self) -> FormCluster | None:
-        """Return the command that gives the cluster an id, or None if the log already has one."""
+        """Return the command that assigns the cluster id, or None if the log already has an id."""
         if self.identity.cluster or self.identity.logged:
             return None
         return FormCluster(cluster_id=self._new_id, group=self.group, nodes=self.nodes)
 
     def unbound(self) -> list[tuple[str, bytes]]:
-        """Return the name and incarnation of each known member that the log does not bind yet."""
+        """Return the name and incarnation of each known member that is not yet bound in the log."""
         known = {**self._incarnations, self.identity.node_id: self.identity.incarnation}
         return sorted(
             (node_id, incarnation)
@@ -284,99 +294,104 @@ class Roster:
         )
 
     @property
-    def evicted(self) -> str:
-        """The reason why this node may no longer take part, or an empty string if it may."""
-        me = self.identity
-        if me.node_id not in self.members:
+    def eviction_reason(self) -> str:
+        """The reason why this node may no longer participate, or "" if it is still a member."""
+        identity = self.identity
+        if identity.node_id not in self.members:
             return self.removed
-        bound = self.members[me.node_id].incarnation or me.incarnation
-        if bound == me.incarnation:
+        if self.members[identity.node_id].incarnation in (b"", identity.incarnation):
             return ""
-        return (
-            f"Another machine has taken the place of node {me.node_id!r} in the cluster. "
-            f"{JOIN_AGAIN}"
-        )
+        return f"Node {identity.node_id!r} has been replaced by another machine. {JOIN_AGAIN}"
 
     @property
     def removed(self) -> str:
-        """The error message for when this node was removed from the cluster."""
+        """The error message to report if this node has been removed from the cluster."""
         return removed(self.identity.node_id)
 
-    # -- what the transport asks ---------------------------------------------------------------
+    # -- Checks for the transport --------------------------------------------------------------
 
     def admit(self, peer: PeerIdentity, peer_nodes: Callable[[], Nodes] = tuple) -> None:
-        """Raise `PeerRejected` unless `peer` may take part. Store a new incarnation."""
+        """Raise `PeerRejected` unless `peer` may participate. Store its incarnation if new."""
         try:
             self._admit(peer, peer_nodes)
-        except PeerRejected as refusal:
+        except PeerRejected as error:
             if not self._is_joining(peer):
                 raise
             raise PeerRejected(
-                refusal.code,
-                f"Node {peer.node_id!r} has no copy of the database yet. It is expected, and joins "
-                f"by itself: {NOTHING_TO_DO}",
+                error.code,
+                f"Node {peer.node_id!r} does not have the database yet. The cluster is expecting "
+                f"this node and it will join automatically, so {NOTHING_TO_DO}",
             ) from None
 
     def _is_joining(self, peer: PeerIdentity) -> bool:
-        """Return whether a new machine is expected or let in, and still waits for its copy."""
-        ids = {member_id(peer.node_id, b""), member_id(peer.node_id, peer.incarnation)}
-        rows = [self.rows[each] for each in ids & self.rows.keys()]
+        """Return whether the peer is an expected or admitted machine that has no snapshot yet."""
+        member_ids = {member_id(peer.node_id, b""), member_id(peer.node_id, peer.incarnation)}
+        rows = [self.rows[row_id] for row_id in member_ids & self.rows.keys()]
         return not peer.cluster and any(row.role is not MemberRole.LEAVING for row in rows)
 
     def _admit(self, peer: PeerIdentity, peer_nodes: Callable[[], Nodes]) -> None:
-        me = self.identity
         if not peer.cluster:
-            self._formed_otherwise.discard(peer.node_id)
-        if me.cluster and peer.cluster and me.cluster != peer.cluster:
-            raise PeerRejected(
-                "wrong_cluster",
-                f"Node {me.node_id!r} belongs to cluster {me.cluster.hex()}, node {peer.node_id!r} "
-                f"to cluster {peer.cluster.hex()}. Nodes of two clusters cannot work together. "
-                "manage.py raftctl status says which of them to wipe.",
-            )
+            self._peers_with_other_nodes.discard(peer.node_id)
+        self._check_cluster_id(peer)
         member = self.members.get(peer.node_id)
-        if me.cluster and member is None:
+        if self.identity.cluster and member is None:
             raise self._not_a_member(peer)
         if member is not None and member.incarnation not in (b"", peer.incarnation):
-            raise PeerRejected("other_incarnation", _other_incarnation(peer))
-        if peer.nodes_digest != me.nodes_digest and not (me.cluster and peer.cluster):
-            if peer.cluster:
-                self._formed_otherwise.add(peer.node_id)
-            if self.is_left_out:
-                raise PeerRejected("different_nodes", f"This {self.left_out}.")
-            their_nodes = peer_nodes()
-            theirs = describe(their_nodes) if their_nodes else "another list"
-            raise PeerRejected(
-                "different_nodes",
-                f"Node {me.node_id!r} has RAFTDJANGO['NODES'] = {self.described_members} "
-                f"for group {self.group!r}, node {peer.node_id!r} has {theirs}. "
-                "Make them equal on every node.",
-            )
+            raise PeerRejected("other_incarnation", _describe_other_incarnation(peer))
+        self._check_nodes_setting(peer, peer_nodes)
         if member is None:
             raise self._not_a_member(peer)
         self._check_incarnation(peer)
         self._check_reported_cluster(peer)
+
+    def _check_cluster_id(self, peer: PeerIdentity) -> None:
+        identity = self.identity
+        if identity.cluster and peer.cluster and identity.cluster != peer.cluster:
+            raise PeerRejected(
+                "wrong_cluster",
+                f"Node {identity.node_id!r} belongs to cluster {identity.cluster.hex()}, but node "
+                f"{peer.node_id!r} belongs to cluster {peer.cluster.hex()}. Nodes from different "
+                "clusters cannot work together. Run manage.py raftctl status to find out which "
+                "nodes to wipe.",
+            )
+
+    def _check_nodes_setting(self, peer: PeerIdentity, peer_nodes: Callable[[], Nodes]) -> None:
+        """Reject a peer with a different `NODES` setting, unless both nodes have a cluster id."""
+        identity = self.identity
+        if peer.nodes_digest == identity.nodes_digest or (identity.cluster and peer.cluster):
+            return
+        if peer.cluster:
+            self._peers_with_other_nodes.add(peer.node_id)
+        if self.is_outside_cluster:
+            raise PeerRejected("different_nodes", self.outside_cluster_message)
+        nodes = peer_nodes()
+        peer_setting = format_nodes(nodes) if nodes else "a different list"
+        raise PeerRejected(
+            "different_nodes",
+            f"Node {identity.node_id!r} has RAFTDJANGO['NODES'] = {self.described_members} for "
+            f"group {self.group!r}, but node {peer.node_id!r} has {peer_setting}. Use the same "
+            "NODES on every node.",
+        )
 
     def _not_a_member(self, peer: PeerIdentity) -> PeerRejected:
         is_expected = any(
             row.role is MemberRole.EXPECTED and member_name(row.node_id) == peer.node_id
             for row in self.rows.values()
         )
+        if is_expected:
+            next_step = "The cluster is expecting the new node, which will join automatically."
+        else:
+            next_step = "If the rejected node has no data, it will ask to join automatically."
         return PeerRejected(
             "not_a_member",
-            f"Node {peer.node_id!r} is not a member of group {self.group!r} as node "
-            f"{self.identity.node_id!r} knows it: {self.described_members}. "
-            + (
-                "It is expected, and joins by itself."
-                if is_expected
-                else "If it has no data, it asks to join by itself."
-            ),
+            f"Node {peer.node_id!r} is not a member of group {self.group!r}. According to node "
+            f"{self.identity.node_id!r}, the members are {self.described_members}. {next_step}",
         )
 
     @property
     def described_members(self) -> str:
-        """The members and their addresses, for an error message."""
-        return describe(tuple((name, row.url) for name, row in sorted(self.members.items())))
+        """The members and their addresses, formatted for an error message."""
+        return format_nodes(tuple((name, row.url) for name, row in sorted(self.members.items())))
 
     def _check_incarnation(self, peer: PeerIdentity) -> None:
         known = self.members[peer.node_id].incarnation or self._incarnations.get(peer.node_id)
@@ -384,7 +399,7 @@ class Roster:
             self._incarnations[peer.node_id] = peer.incarnation
             self._save()
         elif known != peer.incarnation:
-            raise PeerRejected("other_incarnation", _other_incarnation(peer))
+            raise PeerRejected("other_incarnation", _describe_other_incarnation(peer))
 
     def _check_reported_cluster(self, peer: PeerIdentity) -> None:
         if self.identity.cluster or not peer.cluster:
@@ -392,13 +407,13 @@ class Roster:
         if self._reported_cluster and self._reported_cluster != peer.cluster:
             raise PeerRejected(
                 "wrong_cluster",
-                f"Node {self.identity.node_id!r} was told that it belongs to cluster "
-                f"{self._reported_cluster.hex()}, but node {peer.node_id!r} belongs to "
+                f"Node {self.identity.node_id!r} is waiting to join cluster "
+                f"{self._reported_cluster.hex()}, but node {peer.node_id!r} belongs to cluster "
                 f"{peer.cluster.hex()}.",
             )
         if not self._reported_cluster:
             logger.info(
-                "Group %r: node %s says that cluster %s exists; waiting to be let in.",
+                "Group %r: Node %s reports that cluster %s already exists. Waiting to be admitted.",
                 self.group,
                 peer.node_id,
                 peer.cluster.hex(),
@@ -407,24 +422,26 @@ class Roster:
             self.revision += 1
             self._save()
 
-    def lets_in(self, peer: PeerIdentity, message: Message) -> bool:
-        """Return whether a message from an admitted peer may reach the core."""
-        cluster = self.identity.cluster or self._reported_cluster
+    def may_receive(self, peer: PeerIdentity, message: Message) -> bool:
+        """Return whether a message from an admitted peer may be passed to the Raft core."""
         if not isinstance(message, LEADERSHIP_MESSAGES):
             return True
-        return cluster in (peer.cluster, peer.logged) if cluster else not self.is_left_out
+        cluster_id = self.identity.cluster or self._reported_cluster
+        if cluster_id:
+            return cluster_id in (peer.cluster, peer.logged)
+        return not self.is_outside_cluster
 
-    def lets_out(self, message: Message) -> bool:
+    def may_send(self, message: Message) -> bool:
         """Return whether this node may send a message.
 
-        A node that has heard of a cluster whose id it lacks must not campaign or lead.
+        A node must not campaign or lead if it knows that a cluster exists but does not have its id.
         """
-        me = self.identity
-        if me.cluster or not isinstance(message, LEADERSHIP_MESSAGES):
+        identity = self.identity
+        if identity.cluster or not isinstance(message, LEADERSHIP_MESSAGES):
             return True
-        return not self.is_left_out and self._reported_cluster in (b"", me.logged)
+        return not self.is_outside_cluster and self._reported_cluster in (b"", identity.logged)
 
-    # -- first contacts, kept over restarts ----------------------------------------------------
+    # -- Persistence ---------------------------------------------------------------------------
 
     def _load(self) -> None:
         if self._state_file is None or not self._state_file.exists():
@@ -434,9 +451,9 @@ class Roster:
         self._reported_cluster = bytes.fromhex(fields["told"])
 
     def _save(self) -> None:
-        """Store the first contacts durably, before this node answers the peer.
+        """Durably store the known incarnations and cluster id before responding to the peer.
 
-        This blocks the event loop, but happens only a few times in a node's life.
+        This blocks the event loop, but happens only a few times in the lifetime of a node.
         """
         if self._state_file is None:
             return

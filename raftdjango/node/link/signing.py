@@ -1,28 +1,32 @@
-"""Signs and verifies the HTTP requests and responses between peers, and rejects replays.
+"""Signs and verifies HTTP requests and responses between peers, and rejects replayed requests.
 
-A request carries the first of these headers, and a response the second. Both have the same fields::
+Requests carry the first of these headers, and responses carry the second. Both headers have the
+same fields::
 
     Authorization: Raft 1 <fields>
     Authentication-Info: Raft 1 <fields>
 
     <from> <to> <cluster> <logged> <nodes_digest> <incarnation> <boot> <to_boot> <counter> <mac>
 
-An empty field is written as `-`. The mac is keyed BLAKE2b-256 over the direction, the method (or a
-response's status), the path, the group, all other fields and the body. A response repeats the
-counter and the sender's boot id of its request, so it cannot pass for the response to another.
+An empty field is written as `-`. The MAC is a keyed BLAKE2b-256 hash of the direction, the request
+method or response status, the path, the group, all other fields and the body. A response repeats
+the counter and the sender's boot id from its request, so it cannot be passed off as the response to
+a different request.
 
-Replays are rejected without a wall clock. Each process draws a random *boot id*, and a request
-names the boot id of its receiver. A request that was recorded before the receiver restarted is
-therefore stale; the receiver answers it with its new boot id, signed. A request that was recorded
-since then is caught by a sliding window of counters for each sender and boot id.
+Replay protection does not depend on the wall clock. Each process generates a random *boot id*, and
+every request includes the boot id of its receiver. A request that was captured before the receiver
+restarted is therefore stale, and the receiver replies with its new boot id in a signed response. A
+request that was captured after the restart is detected by a sliding window of counters for each
+sender and boot id.
 
-A boot id ends with the sender's release, so every request and response states it under the mac. It
-has no field of its own because release 0.4 rejects further fields, but accepts any boot id.
+A boot id ends with the sender's release, so the release is covered by the MAC of every request and
+response. There is no separate field for it because release 0.4 rejects additional fields but
+accepts any boot id.
 
-Without a secret the mac is `-`, and `raftdjango.node.link.http.server` listens on loopback only.
+If no secret is set, the MAC is `-` and the HTTP server listens only on the loopback interface.
 
-A request that opens a stream is signed like any other. The two keys for the stream's frames are
-derived from the secret and from that request's boot ids and counter.
+A request that opens a stream is signed like any other request. The two keys for the stream's frames
+are derived from the secret and from that request's boot ids and counter.
 """
 
 from __future__ import annotations
@@ -45,13 +49,16 @@ SCHEME = "Raft"
 VERSION = "1"
 RESPONSE_HEADER = "Authentication-Info"
 WINDOW = 4096
-"""By how many later requests a request may be overtaken. A peer has far fewer in flight."""
+"""Maximum number of later requests that may overtake a request. Far fewer are ever in flight."""
 BOOTS_MAX = 64
-"""The most replay windows that a node keeps. Then it draws a new boot id and drops them all."""
+"""Maximum number of replay windows. At the limit, the node discards all and changes its boot id."""
 RUN_BYTES = 4
-"""So much of a boot id stays then, which tells a peer that this is still the same raftnode."""
+"""The length of the boot id prefix that stays the same for the lifetime of a process.
+
+Peers use the prefix to recognize a raftnode whose boot id has changed without a restart.
+"""
 RANDOM_BYTES = 16
-"""The length of the random part of a boot id. The release follows it."""
+"""The length of the random part of a boot id, which is followed by the release."""
 HEADER_MAX = 2048
 
 
@@ -61,9 +68,9 @@ class PeerIdentity:
 
     node_id: str
     cluster: bytes = b""
-    """The cluster id in the node's database. Empty until the node has applied that entry."""
+    """The cluster id in the node's database. Empty until the node has applied `FormCluster`."""
     logged: bytes = b""
-    """A cluster id that is in the node's log but not applied yet. Otherwise empty."""
+    """The cluster id if it is in the node's log but has not been applied yet, or b"" otherwise."""
     nodes_digest: bytes = b""
     """The digest of the nodes with which the cluster was, or would be, bootstrapped."""
     incarnation: bytes = b""
@@ -83,15 +90,18 @@ class Envelope:
     boot: bytes
     """The sender's boot id."""
     receiver_boot: bytes
-    """The receiver's boot id as the sender knows it. Empty at first contact."""
+    """The receiver's boot id, as last seen by the sender. Empty at first contact."""
     counter: int
-    """The number of the request. A response repeats it."""
+    """The sequence number of the request, which is repeated in the response."""
     key: bytes = field(default=b"", repr=False, compare=False)
     """The key with which the header was signed."""
 
 
 class InvalidSignature(Exception):
-    """A request or response failed verification. `code` is for programs, `detail` for people."""
+    """A request or response failed verification.
+
+    `code` is a machine-readable error code, and `detail` is a human-readable message.
+    """
 
     def __init__(self, code: str, detail: str) -> None:
         super().__init__(detail)
@@ -100,24 +110,27 @@ class InvalidSignature(Exception):
 
 
 class StaleBoot(InvalidSignature):
-    """A request is correctly signed, but names another boot id than this process has now."""
+    """A request is correctly signed, but is not addressed to this process's current boot id."""
 
     def __init__(self, envelope: Envelope) -> None:
-        super().__init__("stale_boot", "This node has restarted; send again to its new boot id.")
+        super().__init__(
+            "stale_boot", "This node has restarted. Resend the request with its new boot id."
+        )
         self.envelope = envelope
 
 
 class ReplayWindow:
-    """The counters received from one boot of one sender. They may come out of order by `WINDOW`."""
+    """Detects replayed counters from one sender and boot id. It tolerates limited reordering."""
 
     __slots__ = ("_seen", "_top")
 
     def __init__(self) -> None:
         self._top = 0
         self._seen = 0
+        """A bitmap in which bit n is set if the counter `_top - n` has been received."""
 
     def accept(self, counter: int) -> bool:
-        """Record a counter. Return False if it was seen before, or is too old to tell."""
+        """Record a counter. Return False if it is a duplicate or is too old to be checked."""
         ahead = counter - self._top
         if ahead > 0:
             kept = (self._seen << ahead) if ahead < WINDOW else 0
@@ -130,8 +143,8 @@ class ReplayWindow:
         return True
 
 
-def _parties(sender: PeerIdentity, receiver: str, boot: bytes, receiver_boot: bytes) -> str:
-    """Return the part of a header before the counter and the mac."""
+def _format_parties(sender: PeerIdentity, receiver: str, boot: bytes, receiver_boot: bytes) -> str:
+    """Return the part of a signature header that precedes the counter and the MAC."""
     fields = (
         SCHEME,
         VERSION,
@@ -147,18 +160,21 @@ def _parties(sender: PeerIdentity, receiver: str, boot: bytes, receiver_boot: by
     return " ".join(fields)
 
 
-def _bytes(field: str) -> bytes:
+def _parse_hex(field: str) -> bytes:
     return b"" if field == "-" else bytes.fromhex(field)
 
 
 def _parse_parties(parties: str) -> tuple[PeerIdentity, str, bytes, bytes]:
     parts = parties.split(" ")
     if len(parts) != 10 or parts[0] != SCHEME or len(parties) > HEADER_MAX:
-        raise InvalidSignature("unsigned", "Peers must send the header 'Raft 1 ...'; this is none.")
+        raise InvalidSignature("unsigned", "The 'Raft 1' signature header is missing or invalid.")
     if parts[1] != VERSION:
-        raise InvalidSignature("version", f"This node speaks version {VERSION}, not {parts[1]!r}.")
+        raise InvalidSignature(
+            "version",
+            f"Unsupported signature version {parts[1]!r}. This node supports version {VERSION}.",
+        )
     try:
-        cluster, logged, nodes_digest, incarnation = map(_bytes, parts[4:8])
+        cluster, logged, nodes_digest, incarnation = map(_parse_hex, parts[4:8])
         boot = bytes.fromhex(parts[8])
         sender = PeerIdentity(
             unquote(parts[2]),
@@ -169,17 +185,17 @@ def _parse_parties(parties: str) -> tuple[PeerIdentity, str, bytes, bytes]:
             release=boot[RANDOM_BYTES:].decode("ascii"),
             run=boot[:RUN_BYTES],
         )
-        return sender, unquote(parts[3]), boot, _bytes(parts[9])
+        return sender, unquote(parts[3]), boot, _parse_hex(parts[9])
     except ValueError:
         raise _malformed() from None
 
 
 def _malformed() -> InvalidSignature:
-    return InvalidSignature("unsigned", "The header 'Raft 1 ...' is malformed.")
+    return InvalidSignature("unsigned", "The 'Raft 1' signature header is malformed.")
 
 
 def _decode(header: str) -> tuple[Envelope, str, str]:
-    """Parse a header. Return its envelope, the text that the mac covers, and the mac."""
+    """Parse a signature header and return its envelope, the signed text and the MAC."""
     text, _, mac = header.rpartition(" ")
     parties, _, number = text.rpartition(" ")
     sender, receiver, boot, receiver_boot = _parse_parties(parties)
@@ -197,35 +213,34 @@ def _check_release(peer: PeerIdentity) -> None:
     """Raise `InvalidSignature` if the peer's release is too old. See also `old_peers.py`."""
     release = peer.release or f"{LAST_UNANNOUNCED} or older"
     if not is_supported(release):
-        raise InvalidSignature("old_release", f"{too_old(f'Node {peer.node_id!r}', release)}.")
+        raise InvalidSignature("old_release", too_old(f"Node {peer.node_id!r}", release))
 
 
 def frame_keys(request: Envelope) -> tuple[bytes, bytes]:
-    """Return the keys for the stream that `request` opened: the sender's, then the receiver's.
+    """Return the sender's key and the receiver's key for the stream that `request` opened.
 
     No two streams share keys, because a receiver accepts a counter only once per boot id.
     """
-    about = b"%s %s %d" % (request.boot, request.receiver_boot, request.counter)
+    stream_id = b"%s %s %d" % (request.boot, request.receiver_boot, request.counter)
 
     def key(direction: bytes) -> bytes:
         return hashlib.blake2b(
-            direction + about, key=request.key, person=b"raftdjango frame"
+            direction + stream_id, key=request.key, person=b"raftdjango frame"
         ).digest()
 
     return key(b"there"), key(b"back")
 
 
-def _key(secret: str) -> bytes:
+def _derive_key(secret: str) -> bytes:
     """Derive a key of the length that BLAKE2b needs from a secret of any length."""
     return hashlib.blake2b(secret.encode(), person=b"raftdjango peer").digest()
 
 
 class Signer:
-    """Signs for one node in one group, and verifies the signatures of its peers.
+    """Signs one node's requests and responses for one group, and verifies those of its peers.
 
-    Any thread may call `sign_request`, `sign_response` and `verify_response`, because
-    `itertools.count` is atomic and they change nothing else. Only the event loop may call
-    `verify_request`.
+    `sign_request`, `sign_response` and `verify_response` are thread-safe, because the only state
+    that they modify is an atomic `itertools.count`. Call `verify_request` only on the event loop.
     """
 
     def __init__(
@@ -233,56 +248,56 @@ class Signer:
     ) -> None:
         self._group = group
         self._node_id = node_id
-        self._key = _key(secret) if secret else b""
-        self._accepted = [self._key, *map(_key, fallbacks)] if secret else []
+        self._key = _derive_key(secret) if secret else b""
+        self._accepted = [self._key, *map(_derive_key, fallbacks)] if secret else []
         self.boot = _new_boot()
         self._windows: dict[tuple[str, bytes], ReplayWindow] = {}
         self._counter = itertools.count(1)
 
-    def _mac(self, key: bytes, what: str, path: str, text: str, body: bytes) -> str:
-        head = f"raftdjango peer\n{what}\n{path}\n{self._group}\n{text}\n".encode()
-        # OpenSSL's HMAC releases the GIL for every digest, however short, and getting it back costs
-        # a busy node more than the digest. Keyed BLAKE2 is a MAC by design (RFC 7693, 2.9).
+    def _mac(self, key: bytes, action: str, path: str, text: str, body: bytes) -> str:
+        head = f"raftdjango peer\n{action}\n{path}\n{self._group}\n{text}\n".encode()
+        # OpenSSL's HMAC releases the GIL even for short inputs, and on a busy node reacquiring the
+        # GIL costs more than the digest itself. Keyed BLAKE2 is a secure MAC (RFC 7693, 2.9).
         return hashlib.blake2b(head + body, key=key, digest_size=32).hexdigest()
 
-    def _sign(self, what: str, path: str, envelope: Envelope, body: bytes) -> str:
-        parties = _parties(
+    def _sign(self, action: str, path: str, envelope: Envelope, body: bytes) -> str:
+        parties = _format_parties(
             envelope.sender, envelope.receiver, envelope.boot, envelope.receiver_boot
         )
         text = f"{parties} {envelope.counter}"
-        mac = self._mac(self._key, what, path, text, body) if self._key else "-"
+        mac = self._mac(self._key, action, path, text, body) if self._key else "-"
         return f"{text} {mac}"
 
-    def _verify(self, what: str, path: str, header: str, body: bytes) -> Envelope:
+    def _verify(self, action: str, path: str, header: str, body: bytes) -> Envelope:
         envelope, text, mac = _decode(header)
         if envelope.receiver != self._node_id:
             raise InvalidSignature(
                 "wrong_receiver",
-                f"Meant for node {envelope.receiver!r}, but this is {self._node_id!r}: "
-                "do NODES give each node its own address?",
+                f"The message is addressed to node {envelope.receiver!r}, but this is node "
+                f"{self._node_id!r}. Check that each node has its own address in NODES.",
             )
         if not self._accepted:
             if mac != "-":
                 raise InvalidSignature(
                     "no_secret",
-                    f"Node {self._node_id!r} has no SECRET, its peer has one. Set the same "
+                    f"Node {self._node_id!r} has no SECRET, but its peer does. Set the same "
                     "RAFTDJANGO['SECRET'] on every node.",
                 )
             return envelope
         if mac == "-":
             raise InvalidSignature(
                 "unsigned",
-                f"Node {self._node_id!r} has a SECRET, but this came unsigned. Set the same "
-                "RAFTDJANGO['SECRET'] on every node.",
+                f"Node {self._node_id!r} has a SECRET, but received an unsigned message. Set the "
+                "same RAFTDJANGO['SECRET'] on every node.",
             )
-        given = mac.encode()
+        received_mac = mac.encode()
         for key in self._accepted:
-            if hmac.compare_digest(given, self._mac(key, what, path, text, body).encode()):
+            if hmac.compare_digest(received_mac, self._mac(key, action, path, text, body).encode()):
                 return replace(envelope, key=key)
         raise InvalidSignature(
             "bad_signature",
-            "The signature does not fit. Set the same RAFTDJANGO['SECRET'] on every node, or the "
-            "former one in SECRET_FALLBACKS while it is being changed.",
+            "The signature is invalid. Set the same RAFTDJANGO['SECRET'] on every node. While you "
+            "are rotating the secret, list the previous value in SECRET_FALLBACKS.",
         )
 
     def sign_request(
@@ -307,7 +322,7 @@ class Signer:
             raise StaleBoot(envelope)
         if not self._window(envelope).accept(envelope.counter):
             raise InvalidSignature(
-                "replayed", "This request was received before; it is not taken again."
+                "replayed", "The request was rejected because it has already been received."
             )
         return envelope
 
@@ -325,7 +340,7 @@ class Signer:
     def sign_response(
         self, status: int, path: str, body: bytes, *, request: Envelope, sender: PeerIdentity
     ) -> str:
-        """Return the header of the response to `request`."""
+        """Return the signature header for the response to `request`."""
         envelope = Envelope(
             sender, request.sender.node_id, self.boot, request.boot, request.counter
         )
@@ -341,6 +356,6 @@ class Signer:
             or envelope.receiver_boot != request.boot
             or envelope.sender.node_id != request.receiver
         ):
-            raise InvalidSignature("wrong_answer", "This answer belongs to another request.")
+            raise InvalidSignature("wrong_answer", "The response does not match the request.")
         _check_release(envelope.sender)
         return envelope

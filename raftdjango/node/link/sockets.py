@@ -1,4 +1,4 @@
-"""The socket setup that the worker socket and the streams to peers share."""
+"""Socket helpers shared by the application socket and the streams between peers."""
 
 from __future__ import annotations
 
@@ -9,26 +9,27 @@ if TYPE_CHECKING:
     import socket
 
 
-async def streams_of(
+async def wrap_in_streams(
     connection: socket.socket, **server_tls: Any
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """Return a reader and a writer for a connected socket. If this fails, the caller closes it.
+    """Return a reader and a writer for a connected socket. On error, the caller must close it.
 
-    If `asyncio.open_connection(sock=...)` is cancelled, uvloop before 0.24 closes the descriptor
-    without telling the socket. The socket then closes that number again, which may by then be
-    another connection or a file of the log.
+    This avoids `asyncio.open_connection(sock=...)`. If that call is canceled, uvloop before 0.24
+    closes the file descriptor without updating the socket object. The socket later closes the same
+    descriptor again, although it may by then belong to another connection or to a log file.
     """
-    loop, reader = asyncio.get_running_loop(), asyncio.StreamReader()
+    loop = asyncio.get_running_loop()
+    reader = asyncio.StreamReader()
     protocol = asyncio.StreamReaderProtocol(reader)
     transport, _ = await loop.connect_accepted_socket(lambda: protocol, connection, **server_tls)
     return reader, asyncio.StreamWriter(transport, protocol, reader, loop)
 
 
-def sending_at_once(transport: asyncio.BaseTransport) -> asyncio.Transport:
-    """Return `transport`, set up so that `write` passes data to the socket immediately.
+def disable_write_buffering(transport: asyncio.BaseTransport) -> asyncio.Transport:
+    """Configure a transport to write data to the socket immediately, and return the transport.
 
-    uvloop writes immediately only above its buffer limit. Below it, uvloop first runs all callbacks
-    that are ready, and one of them may be a sync of the log.
+    uvloop writes immediately only if its buffer limit is exceeded. Otherwise, it first runs all
+    pending callbacks, which may include a slow fsync of the log.
     """
     # uvloop's transports do not inherit from asyncio's classes.
     stream = cast("asyncio.Transport", transport)

@@ -1,12 +1,12 @@
-"""A stream is a lasting connection on which two nodes send each other batches, in frames.
+"""Streams: persistent connections over which two nodes exchange batches in signed frames.
 
 A frame consists of a length, a counter, a message authentication code (MAC) and a `Batch`. Each
-connection has its own keys, and the counter of each direction has no gaps, so no frame can be
-changed, dropped or replayed unnoticed. A bad frame ends the stream, and the nodes open a new one.
-Frames are not acknowledged.
+connection has its own keys, and the counters in each direction are consecutive, so no frame can be
+modified, dropped or replayed without detection. An invalid frame closes the stream, and the nodes
+then open a new stream. Frames are not acknowledged.
 
-An idle stream sends an empty frame a few times a second, so silence means that the peer is dead or
-cut off.
+An idle stream sends an empty keepalive frame a few times per second. If nothing arrives, the peer
+must therefore be down or unreachable.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from typing import TYPE_CHECKING, Protocol, cast
 from google.protobuf.message import DecodeError
 
 from raftcore.errors import Malformed
-from raftdjango.node.link.batches import Assembly, decode_batch
+from raftdjango.node.link.batches import BatchAssembler, decode_batch
 from raftdjango.node.link.roster import PeerRejected
-from raftdjango.node.link.sockets import sending_at_once
+from raftdjango.node.link.sockets import disable_write_buffering
 from raftdjango.node.tasks import next_tick
 from raftdjango.wire.peer_pb2 import Batch, NodeIdentity
 
@@ -37,43 +37,47 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 HEADER = Struct(">IQ16s")
-"""A frame's header: the batch's length, the counter, and the MAC over both and the batch."""
+"""The frame header: the batch length, the counter, and a MAC of those two fields and the batch."""
 SIGNED_HEADER = Struct(">IQ")
 """The part of the header that the MAC covers."""
 FRAME_BYTES_MAX = 512 * 1024
-"""The size of the largest batch in one frame."""
+"""Maximum size of the batch in one frame."""
 SILENT = "silent"
-"""The code of a stream that has ended because nothing arrived."""
+"""The error code for a stream that was closed because the peer stopped sending data."""
 SILENT_TICKS_MAX = 4
-"""A stream ends after this many keepalive intervals without a byte from the peer."""
+"""A stream is closed after this many keepalive intervals without any data from the peer."""
 
 
 class StreamOwner(Protocol):
-    """The callbacks through which a stream reports to its lane."""
+    """The callbacks that a stream invokes on its lane."""
 
     @property
     def identity(self) -> PeerIdentity:
         """The identity that this node sends with its messages."""
 
     def deliver(self, sender: PeerIdentity, items: Sequence[PeerItem]) -> None:
-        """Handle items from the peer, or raise `PeerRejected` to end the stream."""
+        """Handle items from the peer, or raise `PeerRejected` to close the stream."""
 
     def on_writable(self) -> None:
-        """Resume sending, because the stream accepts data again."""
+        """Resume sending now that the stream is writable again."""
 
     def on_end(self, stream: PeerStream, code: str, reason: str) -> None:
-        """Handle the end of the stream. `code` is empty if the peer or the network ended it."""
+        """Handle a closed stream. `code` is empty if the peer or the network closed it."""
 
 
 class SignedStream(asyncio.Protocol):
-    """One end of a stream, whatever its frames contain. It is used on the event loop only."""
+    """Base class for one end of a stream. Subclasses interpret the contents of the frames.
+
+    Use it only on the event loop.
+    """
 
     def __init__(self, keys: tuple[bytes, bytes], *, keepalive_s: float) -> None:
-        """`keys` are the MAC keys for outgoing and for incoming frames, in that order."""
+        """Initialize the stream with the MAC keys for outgoing and incoming frames, in order."""
         self.is_writable = False
-        """Whether the socket has accepted all that was written so far."""
+        """Whether the socket has accepted all data written so far."""
         self._out_key, self._in_key = (blake2b(key=key, digest_size=16) for key in keys)
-        self._sent = self._received = 0
+        self._sent = 0
+        self._received = 0
         self._buffer = bytearray()
         self._keepalive_s = keepalive_s
         self._silent_ticks = 0
@@ -84,14 +88,15 @@ class SignedStream(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
 
     def begin(self, writer: asyncio.StreamWriter, data: bytes = b"") -> None:
-        """Take over a connection after the HTTP upgrade. `data` was read from it already."""
-        self._writer = writer  # A writer that is garbage collected closes its connection.
+        """Take over a connection after the HTTP upgrade. `data` holds any bytes already read."""
+        # Keep a reference, because a writer closes its connection when it is garbage collected.
+        self._writer = writer
         if writer.transport.is_closing():
-            # The other end has given up, and only the former protocol was told.
+            # The peer has already disconnected, and only the previous protocol was notified.
             self._transport = cast("asyncio.Transport", writer.transport)
             self._loop.call_soon(self.end, "")
             return
-        self._transport = sending_at_once(writer.transport)
+        self._transport = disable_write_buffering(writer.transport)
         self._transport.set_protocol(self)
         self.is_writable = True
         self._schedule_tick()
@@ -99,19 +104,20 @@ class SignedStream(asyncio.Protocol):
             self.data_received(data)
 
     def end(self, code: str = "stopped", reason: str = "") -> None:
-        """Close the connection, and tell the owner why."""
+        """Close the connection and report the reason to the owner."""
         if self._transport is not None:
-            transport, self._transport = self._transport, None
+            transport = self._transport
+            self._transport = None
             self.is_writable = False
             if self._timer is not None:
                 self._timer.cancel()
             transport.abort()
             self._on_end(code, reason)
 
-    # -- out -----------------------------------------------------------------------------------
+    # -- Sending -------------------------------------------------------------------------------
 
     def write(self, batch: bytes) -> None:
-        """Send these bytes in one frame."""
+        """Send an encoded batch in one frame."""
         # A closing TLS transport would log "SSL connection is closed" for each write.
         if self._transport is None or self._transport.is_closing():
             return
@@ -121,11 +127,11 @@ class SignedStream(asyncio.Protocol):
         self._transport.write(HEADER.pack(len(batch), self._sent, mac) + batch)
 
     def pause_writing(self) -> None:
-        """Stop accepting batches, because the peer or the network does not keep up."""
+        """Stop accepting batches because the peer or the network cannot keep up."""
         self.is_writable = False
 
     def resume_writing(self) -> None:
-        """Accept batches again, because the socket has taken all that was written."""
+        """Start accepting batches again now that the write buffer has drained."""
         if self._transport is not None:
             self.is_writable = True
             self._on_writable()
@@ -137,12 +143,12 @@ class SignedStream(asyncio.Protocol):
         self._schedule_tick()
         self._silent_ticks += 1
         if self._silent_ticks > SILENT_TICKS_MAX:
-            self.end(SILENT, "nothing is heard from it")
+            self.end(SILENT, "The connection timed out because no data was received.")
         elif self.is_writable and not self._has_written:
             self.write(b"")
         self._has_written = False
 
-    # -- in ------------------------------------------------------------------------------------
+    # -- Receiving -----------------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
         """Verify and deliver every complete frame."""
@@ -152,7 +158,7 @@ class SignedStream(asyncio.Protocol):
         while self._transport is not None and len(buffer) >= HEADER.size:
             size, counter, mac = HEADER.unpack_from(buffer)
             if size > FRAME_BYTES_MAX:
-                self.end("too_large", f"it sent a frame of {size} bytes")
+                self.end("too_large", f"Received a frame of {size} bytes, which is too large.")
                 return
             end = HEADER.size + size
             if len(buffer) < end:
@@ -161,14 +167,16 @@ class SignedStream(asyncio.Protocol):
             del buffer[:end]
             self._received += 1
             if counter != self._received:
-                self.end("replayed", f"it sent frame {counter} in place of {self._received}")
+                self.end(
+                    "replayed", f"Expected frame {self._received}, but received frame {counter}."
+                )
             elif not compare_digest(mac, _mac(self._in_key, counter, batch)):
-                self.end("bad_signature", "it sent a frame whose signature does not fit")
+                self.end("bad_signature", "Received a frame with an invalid signature.")
             elif batch:
                 self._on_frame(batch)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """End the stream, because the peer or the network has closed the connection."""
+        """Close the stream after the peer or the network has closed the connection."""
         self.end("")
 
     def _on_frame(self, data: bytes) -> None:
@@ -182,7 +190,7 @@ class SignedStream(asyncio.Protocol):
 
 
 class PeerStream(SignedStream):
-    """One end of a stream between two members, whose frames are batches."""
+    """One end of a stream between two members. Each frame contains a `Batch`."""
 
     def __init__(
         self,
@@ -197,7 +205,7 @@ class PeerStream(SignedStream):
         self._owner = owner
         self._sender = sender
         self._sent_identity: PeerIdentity | None = None
-        self._assembly = Assembly(large_bytes_max)
+        self._assembler = BatchAssembler(large_bytes_max)
 
     def write(self, batch: bytes) -> None:
         """Send a batch in one frame, together with this node's identity if that has changed."""
@@ -229,19 +237,19 @@ class PeerStream(SignedStream):
                     nodes_digest=update.nodes_digest,
                 )
             if batch.HasField("fragment"):
-                items = self._assembly.add(batch.fragment)
+                items = self._assembler.add(batch.fragment)
                 if items is None:
                     return
             else:
                 items = decode_batch(batch)
             self._owner.deliver(self._sender, items)
-        except PeerRejected as refusal:
-            self.end(refusal.code, refusal.detail)
+        except PeerRejected as error:
+            self.end(error.code, error.detail)
         except (DecodeError, Malformed) as error:
-            self.end("malformed", f"it sent a frame that is no batch: {error}")
+            self.end("malformed", f"Received a frame that is not a valid batch: {error}")
         except Exception as error:
-            logger.error("A batch could not be taken.", exc_info=error)
-            self.end("error", "this node failed to take a batch, see above")
+            logger.error("Failed to process a batch from a peer.", exc_info=error)
+            self.end("error", "This node failed to process a batch. See its log for details.")
 
 
 def _mac(key: blake2b, counter: int, batch: bytes) -> bytes:

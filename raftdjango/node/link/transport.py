@@ -1,13 +1,14 @@
-"""Keeps a link to each member of a group, and checks which peers and messages may come in.
+"""Maintains a link to each member of a group, and filters incoming peers and messages.
 
-Everything here runs on the event loop. An item never arrives twice, but may be lost, reordered or
-late, which Raft tolerates.
+All code in this module runs on the event loop. An item is never delivered twice, but it may be
+lost, reordered or delayed. Raft tolerates all three.
 
-An outgoing message passes `Transport.queue`, `Lane.flush` and `PeerStream.write`. On the other node
-it passes `PeerStream.data_received`, `Transport.deliver` and `Receiver.on_batch`.
+An outgoing message passes through `Transport.queue`, `Lane.flush` and `PeerStream.write`. On the
+receiving node it passes through `PeerStream.data_received`, `Transport.deliver` and
+`Receiver.on_batch`.
 
-A peer has a *name*, which identifies its machine, and a *member id*, under which Raft knows it. The
-two differ once a machine has joined again with a new data directory.
+A peer has a *name*, which identifies its machine, and a *member id*, which identifies it in Raft.
+The two differ once a machine has rejoined with a new data directory.
 """
 
 from __future__ import annotations
@@ -21,17 +22,17 @@ from raftcore.messages import Message, PreVote, RequestVote
 from raftdjango.entries import MemberRole, member_name
 from raftdjango.node.link.batches import (
     OVERHEAD_BYTES,
-    Assembly,
+    BatchAssembler,
     decode_batch,
     encode_batch,
     nodes_of,
 )
-from raftdjango.node.link.calls import answer_call, decode_call
+from raftdjango.node.link.calls import decode_call, handle_call
 from raftdjango.node.link.client import CallFailed, Peer
-from raftdjango.node.link.lanes import ConnectionTurns, PeerLink
+from raftdjango.node.link.lanes import ConnectionLimits, PeerLink
 from raftdjango.node.link.old_peers import OldPeers
 from raftdjango.node.link.remote import Caller
-from raftdjango.node.link.roster import NO_MEMBER, PeerRejected, is_routine
+from raftdjango.node.link.roster import NOT_MEMBER_CODES, PeerRejected, is_routine
 from raftdjango.node.link.signing import Signer
 from raftdjango.node.problems import CLONE_ADVICE
 from raftdjango.system_tables.members import MemberRow
@@ -50,14 +51,14 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 _SENDER_FIELDS = {
-    kind: next(
+    message_type: next(
         role
         for role in ("leader", "follower", "candidate", "voter", "member")
-        if hasattr(kind, role)
+        if hasattr(message_type, role)
     )
-    for kind in get_args(Message)
+    for message_type in get_args(Message)
 }
-"""For each type of Raft message, the field that names its sender.
+"""The name of the field that identifies the sender, for each type of Raft message.
 
 The roster filters only these types, because other items do not affect elections.
 """
@@ -69,7 +70,7 @@ def messages_path(group: str) -> str:
 
 
 class Transport:
-    """Sends one group's items to its peers, and receives theirs. No method blocks."""
+    """Exchanges one group's items with its peers. None of the methods block."""
 
     def __init__(
         self,
@@ -77,27 +78,29 @@ class Transport:
         roster: Roster,
         receiver: Receiver,
         *,
-        turns: ConnectionTurns | None = None,
+        connection_limits: ConnectionLimits | None = None,
     ) -> None:
-        """All groups of a raftnode share their `turns`."""
-        group, node_id = roster.group, settings.node_id
+        """Create the links to the peers. All groups in a raftnode share `connection_limits`."""
+        group = roster.group
         self.old_peers = OldPeers(group)
-        self._turns = ConnectionTurns() if turns is None else turns
+        if connection_limits is None:
+            connection_limits = ConnectionLimits()
+        self._connection_limits = connection_limits
         self.group = group
         self.roster = roster
-        self.signer = Signer(group, node_id, settings.secret, settings.secret_fallbacks)
+        self.signer = Signer(group, settings.node_id, settings.secret, settings.secret_fallbacks)
         self._receiver = receiver
         self._settings = settings
         self._path = messages_path(group)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._links: dict[str, PeerLink] = {}
-        """The link to each peer, by the peer's name."""
+        """The link to each peer, keyed by the peer's name."""
         self._unflushed: dict[PeerLink, None] = {}
-        self._flush_is_due = False
-        self._refusals: dict[tuple[str, bytes], str] = {}
-        """The last refusal code by name and incarnation, so that each is logged only once."""
-        self._assemblies: dict[str, Assembly] = {}
-        """The incomplete large batch that each peer is sending in POST requests."""
+        self._is_flush_scheduled = False
+        self._rejections: dict[tuple[str, bytes], str] = {}
+        """The latest rejection code for each name and incarnation, to avoid logging it again."""
+        self._assemblers: dict[str, BatchAssembler] = {}
+        """For each peer, the partly received large batch that it is sending in POST requests."""
         self.on_members()
 
     def start(self) -> None:
@@ -107,18 +110,18 @@ class Transport:
             link.start(self._loop)
 
     def stop(self) -> None:
-        """Close all connections, and drop the queued items."""
+        """Close all connections and drop the queued items."""
         self._loop = None
         for link in self._links.values():
             link.stop()
 
     def on_members(self) -> None:
-        """Add, remove and redirect links, so that they match the members and their addresses."""
+        """Add, remove and update links to match the current members and their addresses."""
         members = self.roster.members
-        self._refusals.clear()
+        self._rejections.clear()
         for name in [name for name in self._links if name not in members]:
             self._links.pop(name).stop()
-            self._assemblies.pop(name, None)
+            self._assemblers.pop(name, None)
         for name in [name for name in members if name != self.identity.node_id]:
             if (link := self._links.get(name)) is not None:
                 link.move(self.roster.addresses(name))
@@ -126,61 +129,65 @@ class Transport:
             peer = Peer(
                 name, self.roster.addresses(name), self._path, ca_file=self._settings.ca_file
             )
-            link = PeerLink(self._settings, peer, self.signer, self, self._turns[name])
+            link = PeerLink(self._settings, peer, self.signer, self, self._connection_limits[name])
             self._links[name] = link
             if self._loop is not None:
                 link.start(self._loop)
 
     def faults(self) -> dict[str, str]:
-        """Return why calls fail, by the name of each peer that is not merely down."""
+        """Return the connection error for each peer by name, omitting peers that are just down."""
         faults = {name: reason for name, link in self._links.items() if (reason := link.fault())}
-        old = self.old_peers.faults.items()
         return faults | {
             name: reason
-            for name, reason in old
+            for name, reason in self.old_peers.faults.items()
             if name in self._links and not self.is_admitted(name)
         }
 
     def may_be_running(self, name: str) -> bool:
-        """Return whether no failed call shows that a silent peer's raftnode is down."""
+        """Return True unless a failed request indicates that the peer's raftnode is down."""
         link = self._links.get(name)
-        return link is not None and not link.peer.fails_at_once
+        return link is not None and not link.peer.fails_immediately
 
     def count_without_group(self) -> int:
-        """Return how many peers answer that their settings lack this database."""
-        return sum(bool(link.fault()) and link.peer.lacks_group for link in self._links.values())
+        """Return the number of peers that report that this database is not in their settings."""
+        return sum(
+            1 for link in self._links.values() if link.fault() and link.peer.is_missing_group
+        )
 
-    def refusing(self) -> list[str]:
-        """Return the peers for which a node without a cluster waits, since they may have one."""
+    def rejecting_peers(self) -> list[str]:
+        """Return the peers that prevent this node from forming a cluster by rejecting it.
+
+        Such a peer may already belong to a cluster, so forming a new one would risk a split brain.
+        """
         if self.roster.knows_of_cluster:
             return []
-        return [name for name, link in self._links.items() if link.peer.refuses]
+        return [name for name, link in self._links.items() if link.peer.is_rejecting]
 
     def _is_premature(self, message: Message) -> bool:
-        """Return whether a message would elect a first leader beside a cluster that may exist."""
+        """Return whether a message starts the first election while a cluster may already exist."""
         if type(message) not in {PreVote, RequestVote} or self.roster.knows_of_cluster:
             return False
-        is_untried = any(
-            not (each.admitted or each.peer.was_tried) for each in self._links.values()
+        has_untried_peer = any(
+            not (link.admitted or link.peer.was_tried) for link in self._links.values()
         )
-        return is_untried or bool(self.refusing())
+        return has_untried_peer or bool(self.rejecting_peers())
 
     def is_admitted(self, name: str) -> bool:
-        """Return whether the last machine that spoke under this name is of this cluster."""
+        """Return whether the machine that most recently used this name belongs to this cluster."""
         link = self._links.get(name)
         return bool(link and link.admitted) and not self.old_peers.may_be_old(name)
 
     def caller(self) -> Caller:
-        """Return this node as it calls others now."""
+        """Return a `Caller` that makes calls with this node's current identity."""
         return Caller(self._settings, self.group, self.signer, self.identity)
 
-    # -- out -----------------------------------------------------------------------------------
+    # -- Sending -------------------------------------------------------------------------------
 
     def send(self, to: str, item: PeerItem) -> None:
-        """Queue an item, and flush it with all else from this iteration of the event loop."""
+        """Queue an item and schedule one flush for all items from this event loop iteration."""
         self.queue(to, item)
-        if not self._flush_is_due and self._loop is not None:
-            self._flush_is_due = True
+        if not self._is_flush_scheduled and self._loop is not None:
+            self._is_flush_scheduled = True
             self._loop.call_soon(self.flush)
 
     def queue(self, to: str, item: Any) -> None:
@@ -188,58 +195,71 @@ class Transport:
         name = member_name(to)
         link = self._links.get(name)
         if link is None or self.roster.members[name].node_id != to:
-            return  # Another machine has taken that member's place.
+            return  # The member has been removed or replaced by another machine.
         if self.old_peers.may_be_old(name) and type(item) is not MemberReport:
             return
         if type(item) not in _SENDER_FIELDS or (
-            self.roster.lets_out(item) and not self._is_premature(item)
+            self.roster.may_send(item) and not self._is_premature(item)
         ):
             link.send(item)
             self._unflushed[link] = None
 
     def flush(self) -> None:
         """Send the queued items now."""
-        self._flush_is_due = False
-        links, self._unflushed = self._unflushed, {}
+        self._is_flush_scheduled = False
+        links = self._unflushed
+        self._unflushed = {}
         for link in links:
             link.flush()
 
-    # -- in ------------------------------------------------------------------------------------
+    # -- Receiving -----------------------------------------------------------------------------
 
     def admit_stream(self, sender: PeerIdentity, introduction: Batch, boot: bytes) -> None:
-        """Admit a peer that asks for a stream, or raise `PeerRejected`.
-
-        The peer may have joined while this node was down, and may be the only node that can lead.
-        This node would then never learn of the peer from its own log. So it adopts the table of
-        members that the peer sends along, if that is newer. The table is committed. A former disk
-        of a member may be further too, with writes that the cluster has lost, but it was removed.
-        """
-        me, table = self.identity, introduction.members
-        known = self.roster.members.get(sender.node_id)
-        is_new = known is None or known.incarnation != sender.incarnation
-        if (
-            is_new
-            and me.cluster
-            and sender.cluster == me.cluster
-            and table.index > self.roster.rows_index
-        ):
-            rows = [
-                MemberRow(row.id, row.url, row.incarnation, MemberRole(row.role))
-                for row in table.rows
-            ]
-            is_former = any(
-                row.incarnation == sender.incarnation and self._receiver.was_removed(row.node_id)
-                for row in rows
-            )
-            if not is_former and any(row.node_id == self._member_id(me.node_id) for row in rows):
-                self.roster.set_members(rows, table.index)
-                self.on_members()
+        """Admit a peer that is requesting a stream, or raise `PeerRejected`."""
+        self._adopt_newer_membership(sender, introduction)
         self.admit(sender, nodes_of(introduction))
-        if (link := self._links[sender.node_id]).reaches_another(boot):
+        link = self._links[sender.node_id]
+        if link.reaches_other_process(boot):
             raise PeerRejected(
                 "copy",
-                f"This machine is a copy of {sender.node_id}, which runs at {link.peer.url}. {CLONE_ADVICE}",
+                f"This machine is a clone of {sender.node_id}, which is running at "
+                f"{link.peer.url}. {CLONE_ADVICE}",
             )
+
+    def _adopt_newer_membership(self, sender: PeerIdentity, introduction: Batch) -> None:
+        """Adopt the membership table sent by an unknown peer if it is newer than the local table.
+
+        The peer may have joined while this node was down, and may be the only node that can become
+        leader. In that case this node would never learn about the peer from its own log. Adopting
+        the table is safe because it is committed.
+
+        The table of a removed member is ignored. A member's old disk can also be ahead of this
+        node, but with writes that the cluster has lost.
+        """
+        identity = self.identity
+        table = introduction.members
+        member = self.roster.members.get(sender.node_id)
+        if member is not None and member.incarnation == sender.incarnation:
+            return
+        if not identity.cluster or sender.cluster != identity.cluster:
+            return
+        if table.index <= self.roster.rows_index:
+            return
+        rows = [
+            MemberRow(row.id, row.url, row.incarnation, MemberRole(row.role)) for row in table.rows
+        ]
+        if self._was_removed(sender, rows):
+            return
+        if any(row.node_id == self._member_id(identity.node_id) for row in rows):
+            self.roster.set_members(rows, table.index)
+            self.on_members()
+
+    def _was_removed(self, sender: PeerIdentity, rows: Sequence[MemberRow]) -> bool:
+        """Return whether the member id that the sender has in `rows` has since been removed."""
+        return any(
+            row.incarnation == sender.incarnation and self._receiver.was_removed(row.node_id)
+            for row in rows
+        )
 
     def open(self, request: Envelope, lane: str, writer: StreamWriter) -> None:
         """Take over the connection on which an admitted peer has requested a stream."""
@@ -249,42 +269,48 @@ class Transport:
         else:
             link.accept_stream(request, lane, writer)
 
-    async def answer(
+    async def handle_request(
         self, handlers: Handlers, route: str, sender: PeerIdentity, batch: Batch
     ) -> Batch:
-        """Return the response to a POST request. Raise as `receive` and `answer_call` do."""
+        """Return the response to a POST request, which contains either a call or messages.
+
+        Exceptions from `receive` and `handle_call` propagate to the caller.
+        """
         if (call := decode_call(route, batch)) is None:
             return self.receive(sender, batch)
         if call.is_for_members:
             self.roster.admit(sender)
-        return await answer_call(handlers, call, sender)
+        return await handle_call(handlers, call, sender)
 
     def receive(self, sender: PeerIdentity, batch: Batch) -> Batch:
-        """Deliver the batch of a POST request, and return the batch for the response.
+        """Deliver the batch from a POST request, and return the batch to send in response.
 
-        Raise `PeerRejected` if the sender is not admitted, and `Malformed` for bad bytes.
+        Raise `PeerRejected` if the sender is not admitted, and `Malformed` if the batch is invalid.
         """
         self.admit(sender, nodes_of(batch))
         if not batch.HasField("fragment"):
             self.deliver(sender, decode_batch(batch))
             return Batch()
         bytes_max = self._settings.transaction_bytes_max + OVERHEAD_BYTES
-        assembly = self._assemblies.setdefault(sender.node_id, Assembly(bytes_max))
-        piece = batch.fragment
-        items = assembly.add(piece)
-        if items is not None:
+        assembler = self._assemblers.setdefault(sender.node_id, BatchAssembler(bytes_max))
+        fragment = batch.fragment
+        items = assembler.add(fragment)
+        if items is None:
+            received = len(assembler)
+        else:
             self.deliver(sender, items)
-        received = len(assembly) if items is None else piece.size
-        return Batch(fragment=Fragment(digest=piece.digest, received=received))
+            received = fragment.size
+        return Batch(fragment=Fragment(digest=fragment.digest, received=received))
 
     def deliver(self, sender: PeerIdentity, items: Sequence[PeerItem]) -> None:
-        """Pass the items that `sender` may send to the receiver, or raise `PeerRejected`."""
+        """Pass a peer's items to the receiver, dropping any that the peer may not send.
+
+        Raise `PeerRejected` if the peer is not admitted.
+        """
         self.admit(sender)
         name = sender.node_id
         if self.old_peers.may_be_old(name):
-            for report in items:
-                if isinstance(report, MemberReport):
-                    self.old_peers.on_report(sender, self._links[name].peer.url, report)
+            self._check_release(sender, items)
             if self.old_peers.may_be_old(name):
                 return
         member = self._member_id(name)
@@ -292,21 +318,27 @@ class Transport:
         item: Any
         for item in items:
             role = _SENDER_FIELDS.get(type(item))
-            # A machine that lost its disk and joined again has forgotten its votes, so it must not
-            # speak under its old member id.
+            # A machine that lost its disk and rejoined has forgotten its votes, so it must not send
+            # messages under its old member id.
             if role is None or (
                 getattr(item, role) == member
-                and self.roster.lets_in(sender, item)
+                and self.roster.may_receive(sender, item)
                 and not self._is_premature(item)
             ):
                 allowed.append(item)
         if allowed:
             self._receiver.on_batch(member, allowed)
 
+    def _check_release(self, sender: PeerIdentity, items: Sequence[PeerItem]) -> None:
+        """Use any reports among the items to determine whether the sender's release is too old."""
+        for item in items:
+            if isinstance(item, MemberReport):
+                self.old_peers.on_report(sender, self._links[sender.node_id].peer.url, item)
+
     def admit(self, sender: PeerIdentity, nodes: Nodes = ()) -> None:
         """Raise `PeerRejected` unless `sender` may participate in the group.
 
-        `nodes` is the sender's `NODES` setting, which only appears in the error message.
+        `nodes` is the sender's `NODES` setting. It is used only in the error message.
         """
         link = self._links.get(sender.node_id)
         if link is not None and link.admitted == (sender, self.roster.revision):
@@ -315,26 +347,28 @@ class Transport:
         try:
             self.roster.admit(sender, lambda: nodes)
             if link is None:
-                # The roster knows the member, but `on_members` has not made its link yet.
-                raise PeerRejected("not_a_member", f"Node {sender.node_id!r} is not known here.")
+                # The member is in the roster, but `on_members` has not created its link yet.
+                raise PeerRejected(
+                    "not_a_member", f"Node {sender.node_id!r} is not yet known to this node."
+                )
         except PeerRejected as error:
-            self._log_refusal(sender, link, error)
+            self._record_rejection(sender, link, error)
             raise
-        self._refusals.pop((sender.node_id, sender.incarnation), None)
+        self._rejections.pop((sender.node_id, sender.incarnation), None)
         link.admitted = sender, self.roster.revision
         self.old_peers.on_contact(sender)
 
-    def _log_refusal(
+    def _record_rejection(
         self, sender: PeerIdentity, link: PeerLink | None, error: PeerRejected
     ) -> None:
-        # Two machines may speak under one name, of which one is admitted.
+        # Include the incarnation, because a rejected machine may use the name of an admitted one.
         machine = sender.node_id, sender.incarnation
-        if self._refusals.get(machine) != error.code:
-            self._refusals[machine] = error.code
+        if self._rejections.get(machine) != error.code:
+            self._rejections[machine] = error.code
             if is_routine(error.detail):
                 logger.info("Group %r: %s", self.group, error.detail)
             else:
-                logger.warning("Group %r refuses a peer: %s", self.group, error.detail)
+                logger.warning("Group %r rejected a peer: %s", self.group, error.detail)
         if link is not None:
             link.admitted = None
 
@@ -351,9 +385,10 @@ class Transport:
         return self.roster.nodes
 
     def introduction(self) -> bytes:
-        """Return the batch with which this node asks a peer for a stream.
+        """Return the encoded batch that this node sends when it requests a stream.
 
-        It holds the `NODES` setting before the bootstrap, and the table of members after it.
+        The batch contains the `NODES` setting until the cluster has been bootstrapped, and the
+        membership table afterwards.
         """
         if not self.identity.cluster:
             return encode_batch([], bootstrap_nodes=self.nodes)
@@ -365,29 +400,29 @@ class Transport:
             )
         return batch.SerializeToString()
 
-    def undelivered(self, to: str, items: Sequence[PeerItem]) -> None:
-        """Report items that may not have arrived."""
+    def on_undelivered(self, to: str, items: Sequence[PeerItem]) -> None:
+        """Notify the receiver of items that may not have been delivered."""
         self._receiver.on_undelivered(self._member_id(to), items)
 
-    def cut_off(self, name: str) -> None:
-        """Report that a stream to a peer has ended."""
+    def on_disconnected(self, name: str) -> None:
+        """Notify the receiver that a stream to a peer has closed."""
         self._receiver.on_cut_off(self._member_id(name))
 
-    def gone(self, name: str) -> None:
-        """Report that there is no stream to a peer, and that none can be opened."""
+    def on_gone(self, name: str) -> None:
+        """Notify the receiver that a peer has no open stream and cannot be reached."""
         self._receiver.on_gone(self._member_id(name))
 
-    def refused(self, sender: PeerIdentity, refusal: CallFailed) -> None:
-        """Handle a refusal by a peer that belongs to a cluster."""
-        # A wiped node must learn even from a refusal that the cluster exists.
+    def on_rejected(self, sender: PeerIdentity, error: CallFailed) -> None:
+        """Handle a rejection from a peer that belongs to a cluster."""
+        # A wiped node must find out that the cluster exists, even if only through a rejection.
         with contextlib.suppress(PeerRejected):
             self.admit(sender)
-        # If the database was lost, only the log still has the cluster id.
-        mine = self.roster.identity.cluster or self.roster.identity.logged
-        if refusal.code in NO_MEMBER and sender.cluster == mine:
-            self._receiver.on_no_member(refusal.applied_index, refusal.terms)
+        # If the database was lost, the cluster id remains only in the log.
+        cluster_id = self.roster.identity.cluster or self.roster.identity.logged
+        if error.code in NOT_MEMBER_CODES and sender.cluster == cluster_id:
+            self._receiver.on_no_member(error.applied_index, error.terms)
 
     def _member_id(self, name: str) -> str:
-        """Return the id under which Raft knows the peer with this name."""
+        """Return the Raft member id of the peer with the given name."""
         member = self.roster.members.get(name)
         return name if member is None else member.node_id

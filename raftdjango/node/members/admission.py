@@ -237,7 +237,7 @@ _LEVEL_TOO_LOW = (
 )
 _NOT_AT_ADDRESS = (
     "{name} is a member already, and may be merely restarting. This machine does not answer at "
-    "that member's address, {probe.member.url}: {probe.failure}. If this is an additional machine, "
+    "that member's address, {probe.member.url}: {probe.failure} If this is an additional machine, "
     "give it its own NODE_ID and address. If {name} is permanently lost, run on a member: "
     "manage.py raftctl replace {name}"
 )

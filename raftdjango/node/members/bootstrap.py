@@ -60,8 +60,11 @@ class Bootstrap(Part):
         self._logged_refusal = ""
         self._load()
         roster, watch = state.roster, state.problems.watch
-        watch(Kind.EVICTED, lambda: roster.evicted)
-        watch(Kind.LEFT_OUT, lambda: roster.left_out if roster.is_left_out else "")
+        watch(Kind.EVICTED, lambda: roster.eviction_reason)
+        watch(
+            Kind.LEFT_OUT,
+            lambda: roster.outside_cluster_message if roster.is_outside_cluster else "",
+        )
         watch(
             Kind.BEING_ADDED, lambda: BEING_ADDED if self._is_new and not state.cluster_id else ""
         )
@@ -134,7 +137,7 @@ class Bootstrap(Part):
 
     async def _form(self) -> None:
         state, nodes = self._state, len(self._roster.nodes)
-        while self._is_new or not self._roster.is_bound or self._roster.never_ran:
+        while self._is_new or not self._roster.is_bound or self._roster.never_seen:
             self.lead()
             me = self._roster.identity
             if me.cluster or me.logged:
@@ -152,7 +155,7 @@ class Bootstrap(Part):
         request = Join(url=state.settings.url, process=state.process.id, is_empty=True)
         while not state.cluster_id:
             await asyncio.sleep(1.0)
-            if not roster.is_left_out:
+            if not roster.is_outside_cluster:
                 continue
             try:
                 fetcher = fetcher or Fetcher(state, roster.members.values())
@@ -169,12 +172,17 @@ class Bootstrap(Part):
         state, roster = self._state, self._roster
         # A machine that waits to replace a removed member gets the messages for that member, so it
         # must not believe its core that it was removed itself.
-        if not roster.is_left_out:
+        if not roster.is_outside_cluster:
             if state.core.removed:
                 state.process.fail(roster.removed)
         elif state.wait_reason != self._logged_refusal:
             self._logged_refusal = state.wait_reason
-            logger.warning("Group %s: %s%s.", state.name, roster.left_out, state.wait_reason)
+            logger.warning(
+                "Group %s: %s%s.",
+                state.name,
+                roster.outside_cluster_message.rstrip("."),
+                state.wait_reason,
+            )
 
 
 def _cluster_id_in(data: bytes) -> bytes:

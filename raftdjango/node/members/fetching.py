@@ -29,7 +29,7 @@ from raftdjango.node.errors import StartupError
 from raftdjango.node.link.calls import NEED_NOT_JOIN, GetSnapshot, JoinCluster
 from raftdjango.node.link.client import CallFailed
 from raftdjango.node.link.remote import Caller
-from raftdjango.node.link.roster import NO_MEMBER, removed
+from raftdjango.node.link.roster import NOT_MEMBER_CODES, removed
 from raftdjango.node.members.versions import differences, versions
 from raftdjango.node.tasks import offload, wait_until
 from raftdjango.wire.peer_pb2 import ClusterInfo, Join
@@ -182,7 +182,7 @@ class Fetcher:
         """Send the request to one member, and store the cluster's id. Raise `CallFailed` if rejected."""
         context = self._context
         # Check the release first, so that an old cluster does not add a member that it cannot use.
-        if await member.cluster_facts(ClusterInfo()) is None:
+        if await member.exchange_cluster_info(ClusterInfo()) is None:
             raise CallFailed("old_release", too_old("That node"))
         try:
             answer = await member.call(JoinCluster(request))
@@ -231,7 +231,11 @@ class Fetcher:
         except CallFailed as error:
             # A member that is behind may not know yet that this machine has joined.
             is_same_cluster = error.sender is not None and error.sender.cluster == cluster_id
-            if error.code in NO_MEMBER and is_same_cluster and error.applied_index >= index_min:
+            if (
+                error.code in NOT_MEMBER_CODES
+                and is_same_cluster
+                and error.applied_index >= index_min
+            ):
                 raise StartupError(removed(context.machine)) from error
             raise
         if member.identity is None or member.identity.cluster != cluster_id:

@@ -79,7 +79,7 @@ class Facts(Part):
             is_behind = (
                 member.id == state.node_id and member.snapshot_index_min > state.applied_index
             )
-            is_told = facts.term == state.term and not state.roster.is_left_out
+            is_told = facts.term == state.term and not state.roster.is_outside_cluster
             if is_behind and is_told and self._has_compared(sender):
                 state.request_snapshot(
                     "it lacks entries that the leader has no more", member.snapshot_index_min
@@ -110,7 +110,9 @@ class Facts(Part):
             return
         told = state.peers.recent(MemberInfo, LEVEL_VALID_S)
         # A first member that has never run must have the level when it comes, as a new one must.
-        others = {member.id for member in status.members} - {state.node_id} - state.roster.never_ran
+        others = (
+            {member.id for member in status.members} - {state.node_id} - state.roster.never_seen
+        )
         common = min(
             [FORMAT_VERSION, *(told[each].format_version if each in told else 0 for each in others)]
         )

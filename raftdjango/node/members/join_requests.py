@@ -11,7 +11,7 @@ from raftdjango.entries import ChangeMember, member_id, member_name
 from raftdjango.node.context import Part
 from raftdjango.node.guards.cloned_disks import probe_member
 from raftdjango.node.link.calls import NEED_NOT_JOIN, Declined, JoinCluster
-from raftdjango.node.link.client import CallFailed, why_not_at
+from raftdjango.node.link.client import CallFailed, probe_address
 from raftdjango.node.members.admission import (
     Applicant,
     Case,
@@ -123,14 +123,16 @@ class JoinRequests(Part):
         """Find out who answers at the address of the member whose name the request claims."""
         state = self._state
         if not request.replaces:
-            found = await offload(why_not_at, member.url, request.process, state.settings.ca_file)
+            found = await offload(
+                probe_address, member.url, request.process, state.settings.ca_file
+            )
             return Probe(member, failure=found or None)
         # The call fails if the rejoining machine itself is at that address, which is fine.
         with suppress(CallFailed):
             if await probe_member(
                 state.transport.caller(), member_name(member.node_id), member.url
             ):
-                return Probe(member, failure="the member answers there")
+                return Probe(member, failure="The member is still running there.")
         return Probe(member, failure=None)
 
     async def _add_member(self, applicant: Applicant, namesake: MemberRow | None) -> int:

@@ -65,7 +65,7 @@ class MemberComparer(Comparer):
         return is_possible
 
     async def serve_digests(self, call: GetDigests, caller: object) -> CallEnvelope:
-        if self._state.roster.is_left_out:
+        if self._state.roster.is_outside_cluster:
             raise Declined("it waits to be let into the cluster")
         return await super().serve_digests(call, caller)
 

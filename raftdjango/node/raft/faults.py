@@ -88,7 +88,7 @@ def on_log_failure(state: GroupState, error: BaseException) -> None:
 def on_core_failure(state: GroupState, error: BaseException) -> None:
     """Handle an error that has stopped the Raft core."""
     logger.debug("The Raft core of group %s failed.", state.name, exc_info=error)
-    if state.roster.is_left_out:
+    if state.roster.is_outside_cluster:
         # A machine that is waiting to be admitted receives messages meant for the member that it
         # replaces. These can violate the core's invariants, but the machine cannot affect the
         # cluster. The operator was already told what to do when the members rejected the machine.

@@ -220,8 +220,8 @@ def _make_roster(settings: Settings, identity: Identity) -> Roster:
             settings.node_id,
             settings.nodes,
             identity.incarnation,
-            memory=path,
-            left=abandoned_addresses(settings.data_dir, settings.nodes),
+            state_file=path,
+            abandoned_addresses=abandoned_addresses(settings.data_dir, settings.nodes),
         )
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise LogLost(f"The file {path} cannot be read ({error}).", path.parent) from error

@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from raftdjango.node.database.applier_runner import AppliedBatch
     from raftdjango.node.database.local import LocalDatabase
     from raftdjango.node.link.interface import PeerItem
-    from raftdjango.node.link.lanes import ConnectionTurns
+    from raftdjango.node.link.lanes import ConnectionLimits
     from raftdjango.node.problems import Problem
     from raftdjango.node.raft.state import GroupState
 
@@ -89,7 +89,7 @@ class Replication(Part):
         state: GroupState,
         database: LocalDatabase,
         owner: ReplicationOwner,
-        turns: ConnectionTurns,
+        connection_limits: ConnectionLimits,
     ) -> None:
         self._state = state
         self._applier = database.runner
@@ -97,7 +97,9 @@ class Replication(Part):
         self._event_loop = asyncio.get_running_loop()
         opened = state.opened
         self._hard_state = opened.store.hard_state
-        state.transport = Transport(state.settings, state.roster, self, turns=turns)
+        state.transport = Transport(
+            state.settings, state.roster, self, connection_limits=connection_limits
+        )
         self.log = LogWriter(
             opened.store,
             self._event_loop,
@@ -228,7 +230,7 @@ class Replication(Part):
     def _log_role_change(self, change: RoleChanged) -> None:
         # A machine that is waiting to be admitted receives occasional messages from a leader. The
         # resulting role changes are of no interest to the operator.
-        level = logging.DEBUG if self._state.roster.is_left_out else logging.INFO
+        level = logging.DEBUG if self._state.roster.is_outside_cluster else logging.INFO
         logger.log(
             level,
             "Group %s: Role changed to %s in term %d (leader: %s).",
@@ -282,7 +284,7 @@ class Replication(Part):
                 loop.hurry(sender)
                 self.locks.on_lock_message(sender, item)
             else:
-                self._state.peers.note(sender, item)
+                self._state.peers.record(sender, item)
                 self._state.handlers[type(item)](sender, item)
 
     def on_undelivered(self, to: str, items: Sequence[PeerItem]) -> None:
@@ -379,12 +381,11 @@ class Replication(Part):
         state = self._state
         if state.core.leader is not None and not state.is_read_only:
             return ""
-        # Each fault has the form "at URL: error".
         peer_errors = [
-            f"This node cannot communicate with {name} {fault}"
+            f"This node cannot communicate with {name}. {fault}"
             for name, fault in state.transport.faults().items()
         ]
-        if rejecting_peers := state.transport.refusing():
+        if rejecting_peers := state.transport.rejecting_peers():
             names = " and ".join(rejecting_peers)
             return join_sentences(
                 "No leader is known. This node will not form a new cluster because it was "

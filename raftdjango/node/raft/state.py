@@ -114,7 +114,7 @@ class GroupState(MemberContext):
         return [
             row
             for name, row in self.roster.members.items()
-            if row.url in self.roster.left and not self.transport.is_admitted(name)
+            if row.url in self.roster.abandoned_addresses and not self.transport.is_admitted(name)
         ]
 
     def cluster_time_ms(self) -> int:

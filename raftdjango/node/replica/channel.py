@@ -7,7 +7,7 @@ import logging
 from collections import deque
 from typing import TYPE_CHECKING
 
-from raftdjango.node.link.batches import OVERHEAD_BYTES, PIECE_BYTES
+from raftdjango.node.link.batches import FRAGMENT_BYTES, OVERHEAD_BYTES
 from raftdjango.node.link.stream import SignedStream
 from raftdjango.wire.replica_pb2 import Fragment, Frame
 
@@ -42,7 +42,7 @@ class Channel(SignedStream):
 
     def send_encoded(self, data: bytes, *, in_order: bool) -> None:
         """Do the same with a frame that is serialized already."""
-        if len(data) <= PIECE_BYTES and not (in_order and self._unsent):
+        if len(data) <= FRAGMENT_BYTES and not (in_order and self._unsent):
             self.write(data)
         else:
             self._unsent.append(memoryview(data))
@@ -61,9 +61,9 @@ class Channel(SignedStream):
             self.on_clear()
         elif self.is_writable:
             data = self._unsent.popleft()
-            if rest := data[PIECE_BYTES:]:
+            if rest := data[FRAGMENT_BYTES:]:
                 self._unsent.appendleft(rest)
-            fragment = Fragment(data=bytes(data[:PIECE_BYTES]), is_last=not rest)
+            fragment = Fragment(data=bytes(data[:FRAGMENT_BYTES]), is_last=not rest)
             self.write(Frame(fragment=fragment).SerializeToString())
             # One piece per iteration of the loop lets a member's heartbeats out in between.
             asyncio.get_running_loop().call_soon(self._on_writable)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 from raftdjango.node.app_socket.frames import parse_frame, parse_large_frame
 from raftdjango.node.app_socket.server import LARGE_FRAME_BYTES, Responder
 from raftdjango.node.archiving.applied import FeedGap
-from raftdjango.node.link.calls import GetChunk, GetDigests, GetSnapshot, answer_call, decode_call
+from raftdjango.node.link.calls import GetChunk, GetDigests, GetSnapshot, decode_call, handle_call
 from raftdjango.node.link.signing import PeerIdentity, Signer, frame_keys
 from raftdjango.node.replica.applied import encode_entries, position_of, size_of
 from raftdjango.node.replica.channel import REPLICA, SOURCE, WINDOW_BYTES, Channel
@@ -299,7 +299,7 @@ class Downlink(Channel):
         call, calls = decode_call("copy", Batch(call=request)), self._source.host.calls
         answer = CallEnvelope(error="its database is closed")
         if call is not None and type(call) in calls:
-            answer = (await answer_call(calls, call, PeerIdentity(REPLICA))).call
+            answer = (await handle_call(calls, call, PeerIdentity(REPLICA))).call
         self.send(Frame(call_id=number, call=answer.SerializeToString()))
 
     # -- workers ---------------------------------------------------------------------------------

@@ -12,7 +12,7 @@ from raftdjango.node.link.client import (
     describe_failure,
     open_stream,
 )
-from raftdjango.node.link.remote import read_answer
+from raftdjango.node.link.remote import read_result
 from raftdjango.node.link.signing import InvalidSignature, PeerIdentity, frame_keys
 from raftdjango.node.replica.channel import REPLICA, SOURCE, WINDOW_BYTES, Channel
 from raftdjango.wire.peer_pb2 import Batch, CallEnvelope
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from raftdjango.conf import Settings
-    from raftdjango.node.link.calls import Answer, Call
+    from raftdjango.node.link.calls import Call, Result
     from raftdjango.node.link.client import OpenedStream
     from raftdjango.node.link.signing import Signer
 
@@ -89,10 +89,10 @@ class Uplink(Channel):
         await self.wait_for(answer)
         return answer.result()
 
-    async def call(self, call: Call[Answer]) -> Answer:
+    async def call(self, call: Call[Result]) -> Result:
         """Return the source's answer to a call, or raise `CallFailed` or `SourceLost`."""
         frame = await self.exchange(Frame(call=call.encode().call.SerializeToString()))
-        return read_answer(call, Batch(call=CallEnvelope.FromString(frame.call)))
+        return read_result(call, Batch(call=CallEnvelope.FromString(frame.call)))
 
     async def wait_for(self, future: asyncio.Future[Any]) -> None:
         """Wait until the future is done, or raise `SourceLost` if the stream ends first."""

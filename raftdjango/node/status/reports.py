@@ -217,8 +217,7 @@ class MemberReports(Part):
         problems = self._state.problems
         faults = status["peer_faults"]
         for peer, fault in faults.items():
-            # Each fault has the form "at URL: error".
-            detail = f"{self._state.machine} cannot communicate with {peer} {fault}"
+            detail = f"{self._state.machine} cannot communicate with {peer}. {fault}"
             yield problems.record(Kind.PEER_FAULT, detail)
         for peer in status["unreached"]:
             if peer not in faults:

@@ -32,7 +32,7 @@ from raftdjango.wire.status import Health, MemberState
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from raftdjango.node.link.calls import Answer, Call
+    from raftdjango.node.link.calls import Call, Result
     from raftdjango.wire.status import MemberStatus, Status
 
 T = TypeVar("T")
@@ -166,7 +166,7 @@ def _has_ended(alias: str) -> bool:
     return False
 
 
-def ask_other_members(alias: str, call: Call[Answer]) -> Answer | None:
+def ask_other_members(alias: str, call: Call[Result]) -> Result | None:
     """Return the answer of the first other member that gives one, or None if none does."""
     addresses, timeout_s = _known_members(alias), patience_s()
     asked = start_threads(
@@ -186,8 +186,8 @@ def status_of_member(alias: str, name: str, address: str, *, timeout_s: float) -
 
 
 def _ask_member(
-    alias: str, name: str, address: str, call: Call[Answer], timeout_s: float
-) -> Answer:
+    alias: str, name: str, address: str, call: Call[Result], timeout_s: float
+) -> Result:
     settings, group = get_settings(), group_of(alias)
     # Without this check the client would give the machine a new identity.
     if not _is_member(alias):
@@ -197,7 +197,7 @@ def _ask_member(
     except StartupError as error:
         raise OSError(str(error)) from error
     with caller.member(name, address, timeout_s) as member:
-        return member.ask(call)
+        return member.call_blocking(call)
 
 
 def _is_member(alias: str) -> bool:

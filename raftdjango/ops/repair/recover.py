@@ -137,8 +137,8 @@ def _answers(name: str, address: str) -> bool:
                 return False
             raise OperationAborted(
                 gettext(
-                    "Node %(name)s may not be gone, since something answers at %(address)s, but "
-                    "%(why)s. Or stop what answers there."
+                    "Node %(name)s may not be gone, since something answers at %(address)s. "
+                    "%(why)s Or stop what answers there."
                 )
                 % {"name": name, "address": address, "why": reason}
             ) from error

@@ -107,7 +107,9 @@ def reject(
     settings, index = get_settings(), entry["index"]
     try:
         with Caller.of_machine(settings, group_of(alias)).member(settings.node_id) as node:
-            node.ask(RejectEntry(StuckEntry(index=index, lost=lost, restarted=entry["restarted"])))
+            node.call_blocking(
+                RejectEntry(StuckEntry(index=index, lost=lost, restarted=entry["restarted"]))
+            )
     except OSError as error:
         raise OperationAborted(
             f"This machine's raftnode did not take the request: {error}."

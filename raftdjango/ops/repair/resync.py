@@ -90,7 +90,7 @@ def _address(alias: str, node: str, timeout_s: float) -> str:
 def _request(alias: str, node: str, address: str) -> None:
     try:
         with Caller.of_machine(get_settings(), group_of(alias)).member(node, address) as member:
-            member.ask(Resync())
+            member.call_blocking(Resync())
     except OSError as error:
         raise OperationAborted(
             gettext("Node %(node)s cannot copy another member's database: %(error)s.")

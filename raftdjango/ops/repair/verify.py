@@ -68,7 +68,9 @@ def compare_members(
         try:
             with caller.member(member["id"], member["address"]) as node:
                 while (
-                    digests := patience.read_response(answer := node.ask(GetDigests(index)))
+                    digests := patience.read_response(
+                        answer := node.call_blocking(GetDigests(index))
+                    )
                 ) is None:
                     show(member, answer.offset, answer.size)
                     time.sleep(POLL_S)

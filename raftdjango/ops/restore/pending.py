@@ -220,7 +220,7 @@ class FileUpload:
         def send_chunk(offset: int) -> int:
             data = os.pread(file.fileno(), CHUNK_BYTES, offset)
             upload = Upload(self._until_ms, self._name, self._digest, self._size, offset, data)
-            return node.ask(upload).offset
+            return node.call_blocking(upload).offset
 
         arrived = 0
         window = CHUNKS_IN_FLIGHT_MAX

@@ -8,7 +8,7 @@ import pytest
 import requests
 from django.contrib.auth.models import User
 
-from raftdjango.node.link.http.failed_logins import WINDOW_S, WRONG_MAX, FailedLogins
+from raftdjango.node.link.http.failed_logins import FAILURES_MAX, WINDOW_S, FailedLogins
 from tests.support.peers.callers import Caller, refusal, still_serves, with_node
 from tests.support.peers.nodes import Node
 from tests.support.waiting import TIMEOUT_S
@@ -33,8 +33,8 @@ def test_wrong_passwords_are_logged_and_then_no_longer_checked(
     monkeypatch.setattr("rest_framework.authentication.authenticate", authenticate)
 
     def scenario(n2: Node, n1: Caller) -> None:
-        n2.server.wrong_logins = FailedLogins(lambda: 0)
-        for _ in range(WRONG_MAX):
+        n2.server.failed_logins = FailedLogins(lambda: 0)
+        for _ in range(FAILURES_MAX):
             assert get(n2, auth=("boss", "right")).status_code == 200
             assert refusal(get(n2, auth=("boss", "a guess"))) == (401, "authentication_failed")
         checked.clear()
@@ -48,19 +48,19 @@ def test_wrong_passwords_are_logged_and_then_no_longer_checked(
         still_serves(n2, n1)
 
     with_node(scenario, monitoring_token=TOKEN)
-    assert caplog.text.count("127.0.0.1 sent a wrong password for 'boss'.") == WRONG_MAX
-    assert caplog.text.count("Its logins are refused for 60 s.") == 1
+    assert caplog.text.count("127.0.0.1 sent a wrong password for 'boss'.") == FAILURES_MAX
+    assert caplog.text.count("Logins from this address are blocked for 60 s.") == 1
     assert "a guess" not in caplog.text
 
 
 def test_the_limit_is_for_one_address_and_ends() -> None:
     now = 100.0
     logins = FailedLogins(lambda: now)
-    for _ in range(WRONG_MAX):
+    for _ in range(FAILURES_MAX):
         assert not logins.wait_s("one")
         logins.add("one", "a wrong token")
         now += 1
-    assert (logins.wait_s("one"), logins.wait_s("another")) == (WINDOW_S - WRONG_MAX, 0)
+    assert (logins.wait_s("one"), logins.wait_s("another")) == (WINDOW_S - FAILURES_MAX, 0)
     now = 100 + WINDOW_S
     assert not logins.wait_s("one")
     logins.add("one", "a wrong token")

@@ -293,7 +293,7 @@ def the_first_machines_have_different_nodes(cluster, patch):
     cluster.pass_time(1)  # A message that is still on its way would tell of the former cluster.
     set_nodes(cluster, "n3", cluster.urls | {"n4": "http://n4"})
     cluster.start()
-    yield "n2", "Make them equal on every node"
+    yield "n2", "Use the same NODES on every node"
     cluster.stop("n3")
     set_nodes(cluster, "n3", cluster.urls)
     cluster.start("n3")
@@ -422,7 +422,7 @@ def test_a_new_database_serves_when_the_raftnodes_have_been_restarted_with_it():
     """`tests/system/shards/test_cluster.py` does this with real nodes, whose refusal this one imitates."""
 
     def refuse(link, url, items):
-        link.peer.note_failure("stream", UNKNOWN_GROUP, "No such group.", is_refusal=True)
+        link.peer.record_failure("stream", UNKNOWN_GROUP, "No such group.", is_rejection=True)
 
     with Cluster(3, groups=(GROUP, "new")) as cluster:
         files = {name: cluster[name].databases.pop("new") for name in cluster.names}
@@ -433,7 +433,7 @@ def test_a_new_database_serves_when_the_raftnodes_have_been_restarted_with_it():
             cluster[name].databases["new"] = files[name]
             cluster.start(name).await_ready(name)
 
-        with mock.patch.object(SimulatedLink, "undelivered", refuse):
+        with mock.patch.object(SimulatedLink, "on_undelivered", refuse):
             restart_with_it("n1")
             advice = await_problem(Kind.BEING_ADDED, lambda: cluster.status("n1", "new"))
         assert "until most raftnodes have been restarted with it" in advice

@@ -108,11 +108,11 @@ class Node:
         self.server = HttpServer(self.settings, self)
         await self.server.start()
 
-    async def join(self, nodes: dict[str, str], memory: Path | None = None) -> None:
+    async def join(self, nodes: dict[str, str], state_file: Path | None = None) -> None:
         """Create and start the transport."""
         node_id = self.settings.node_id
         incarnation = node_id.encode().ljust(16, b".")
-        self.roster = Roster(GROUP, node_id, nodes, incarnation, memory=memory)
+        self.roster = Roster(GROUP, node_id, nodes, incarnation, state_file=state_file)
         self.group.transport = Transport(self.settings, self.roster, self.group)
         self.transport.start()
 

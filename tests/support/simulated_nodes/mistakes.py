@@ -64,7 +64,7 @@ MISTAKES = (
     Mistake(
         "a silent member's name goes to whoever claims it",
         NODE + "members/join_requests.py",
-        "await offload(why_not_at, member.url, request.process, state.settings.ca_file)",
+        "await offload(probe_address, member.url, request.process, state.settings.ca_file)",
         "''",
     ),
     Mistake(

@@ -14,7 +14,12 @@ import requests
 
 from raftdjango.api.authentication import find_group
 from raftdjango.api.errors import RequestRejected
-from raftdjango.node.link.batches import Assembly, cut, decode_batch, encode_batch
+from raftdjango.node.link.batches import (
+    BatchAssembler,
+    decode_batch,
+    encode_batch,
+    encode_fragments,
+)
 from raftdjango.node.link.calls import Declined
 from raftdjango.node.link.client import UNREACHABLE, CallFailed, Reply
 from raftdjango.node.link.http.server import REQUEST_KEY
@@ -104,7 +109,7 @@ class Network:
 class SimulatedLink:
     """In place of `PeerLink`: carries a peer's items as they come."""
 
-    def __init__(self, settings, peer, signer, owner, turns) -> None:
+    def __init__(self, settings, peer, signer, owner, connection_limits) -> None:
         self.peer = peer
         self.admitted = None
         self.owner = owner
@@ -121,7 +126,7 @@ class SimulatedLink:
     def move(self, addresses) -> None:
         self.peer.move(addresses)
 
-    def reaches_another(self, boot: bytes) -> bool:
+    def reaches_other_process(self, boot: bytes) -> bool:
         """A real link has a stream to whoever serves at the peer's address."""
         network, me = the_loop().network, PROCESS.get().name
         machine, group = network.group_at(self.peer.url, self.owner.group)
@@ -167,26 +172,26 @@ class SimulatedLink:
         if not self._runs:
             return
         if isinstance(answer, CallFailed):
-            self.peer.note_failure("stream", answer.code, answer.detail, is_refusal=True)
+            self.peer.record_failure("stream", answer.code, answer.detail, is_rejection=True)
             if answer.sender.cluster:
-                self.owner.refused(answer.sender, answer)
+                self.owner.on_rejected(answer.sender, answer)
         else:
-            self.peer.note_response("stream")
+            self.peer.record_response("stream")
             with contextlib.suppress(PeerRejected):
                 self.owner.admit(answer)
 
-    def cut_off(self) -> None:
+    def on_disconnected(self) -> None:
         """The stream ends; what was on its way is lost, and a new one opens."""
         if self._runs:
-            self.owner.cut_off(self.peer.node_id)
+            self.owner.on_disconnected(self.peer.node_id)
 
-    def undelivered(self, url: str, items) -> None:
+    def on_undelivered(self, url: str, items) -> None:
         """No stream opens."""
         if self._runs:
             self.peer.try_next_address(url)
-            self.peer.note_failure("stream", UNREACHABLE, "nothing is heard")
-            self.owner.gone(self.peer.node_id)
-            self.owner.undelivered(self.peer.node_id, items)
+            self.peer.record_failure("stream", UNREACHABLE, "nothing is heard")
+            self.owner.on_gone(self.peer.node_id)
+            self.owner.on_undelivered(self.peer.node_id, items)
 
 
 class Request:
@@ -205,7 +210,7 @@ class Request:
         if (self._sender.name, link.receiver) in self._network.cut:
             self._is_lost()
         elif self._network.loses(self._sender.name, link.receiver):
-            self._sender.after(self._network.delay_s(), link.cut_off)
+            self._sender.after(self._network.delay_s(), link.on_disconnected)
         else:
             due_s = link.arrival_s(self._network, self._items)
             loop.in_the_world(due_s - loop.now_s, self._arrive)
@@ -225,8 +230,11 @@ class Request:
             transport.admit_stream(self._identity, content, self._boot)
             items = decode_batch(content)
             if len(self._batch) > LARGE_BYTES:
-                assembly = Assembly(2 * len(self._batch))
-                *_, items = (assembly.add(Batch.FromString(each).fragment) for each in cut(items))
+                assembly = BatchAssembler(2 * len(self._batch))
+                *_, items = (
+                    assembly.add(Batch.FromString(each).fragment)
+                    for each in encode_fragments(items)
+                )
             transport.deliver(self._identity, items)
         except PeerRejected as error:
             index, terms = served.state.applied_index, served.state.history.SerializeToString()
@@ -235,7 +243,7 @@ class Request:
             self._sender.after(self._network.delay_s(), self._link.on_answer, answer)
 
     def _is_lost(self, after_s: float = LOST_S) -> None:
-        self._sender.after(after_s, self._link.undelivered, self._url, self._items)
+        self._sender.after(after_s, self._link.on_undelivered, self._url, self._items)
 
 
 class BlockingCalls:
@@ -271,7 +279,9 @@ class BlockingCalls:
         async def serve():
             """As the view does."""
             try:
-                return await state.transport.answer(state.handlers, route[1:], identity, call)
+                return await state.transport.handle_request(
+                    state.handlers, route[1:], identity, call
+                )
             except (PeerRejected, Declined) as refusal:
                 index = state.applied_index
                 return CallFailed(refusal.code, str(refusal), state.transport.identity, index)
@@ -291,7 +301,7 @@ class BlockingCalls:
         return Reply(state.transport.identity, answer)
 
 
-def why_not_at(url: str, process: str, ca_file: str) -> str:
+def probe_address(url: str, process: str, ca_file: str) -> str | None:
     """In place of a request to `health/live`."""
     network, me = the_loop().network, PROCESS.get().machine
     sleep(network.delay_s())
@@ -300,7 +310,7 @@ def why_not_at(url: str, process: str, ca_file: str) -> str:
         return "not reachable"
     is_there = machine.node is not None and machine.node.id == process
     sleep(network.delay_s())
-    return "" if is_there else "another process answers there"
+    return None if is_there else "A different process is listening at that address."
 
 
 def _refuse_unless_served(node, name: str) -> None:

@@ -31,7 +31,7 @@ from tests.support import waiting
 from tests.support.simulated_nodes import clockwork
 from tests.support.simulated_nodes.app_socket import SimulatedAppSocket, SimulatedStream
 from tests.support.simulated_nodes.clockwork import PROCESS, the_loop
-from tests.support.simulated_nodes.network import BlockingCalls, SimulatedLink, why_not_at
+from tests.support.simulated_nodes.network import BlockingCalls, SimulatedLink, probe_address
 from tests.support.simulated_nodes.streams import open_stream
 
 EPOCH_S = 1_700_000_000.0
@@ -188,7 +188,7 @@ def installed(rng: random.Random):
     put(client_socket, "Stream", SimulatedStream)
     put(transport, "PeerLink", SimulatedLink)
     put(remote, "PostClient", BlockingCalls)
-    put(join_requests, "why_not_at", why_not_at)
+    put(join_requests, "probe_address", probe_address)
     put(opening, "WriteAheadLog", SimpleNamespace(open=_open_log))
     put(Applier, "apply_batch", _apply_batch)
     put(Applier, "apply_inline", _apply_at_once)

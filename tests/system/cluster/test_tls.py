@@ -62,9 +62,12 @@ def test_all_machines_at_once_and_with_mistakes(bare_cluster: Cluster) -> None:
     await_said("n1", "n2", "CA_FILE")
     lines = cluster.raftctl("n1", "status").splitlines()
     assert lines[0].startswith(("Read-only:", "Down:"))
-    (line,) = [each for each in lines if "calls n2" in each]
-    assert line.startswith("n1 cannot communicate with n2 at ")
-    assert "its certificate is refused (unable to get local issuer certificate)" in line
+    (line,) = [each for each in lines if "cannot communicate with n2" in each]
+    assert line.startswith("n1 cannot communicate with n2. Error connecting to ")
+    assert (
+        "The node's certificate could not be verified (unable to get local issuer certificate)"
+        in line
+    )
 
     # One machine has another secret.
     cluster.kill()
@@ -77,7 +80,7 @@ def test_all_machines_at_once_and_with_mistakes(bare_cluster: Cluster) -> None:
         await_said(name, other, "SECRET")
     cluster.settle("n1", "n2")
     for name, other in pairs:
-        assert f"cannot communicate with {other} at " in (
+        assert f"cannot communicate with {other}. Error connecting to " in (
             printed := cluster.raftctl(name, "status")
         )
         assert "Set the same RAFTDJANGO['SECRET']" in printed

@@ -1,4 +1,4 @@
-"""Resolves the address to listen on, and checks that other machines can reach it."""
+"""Resolves the listen address and checks that other machines can reach it."""
 
 from __future__ import annotations
 
@@ -26,34 +26,41 @@ def is_loopback(host: str) -> bool:
 def addresses(host: str, port: int) -> list[tuple[Any, ...]]:
     """Return the results of `getaddrinfo` for listening, with loopback addresses last.
 
-    /etc/hosts may have two lines for this machine: the installer's 127.0.1.1, and the real one.
+    /etc/hosts may list this machine twice: with 127.0.1.1, which the OS installer added, and with
+    its real address.
     """
-    found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-    return sorted(found, key=lambda info: is_loopback(str(info[4][0])))
+    address_infos = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    return sorted(address_infos, key=lambda info: is_loopback(str(info[4][0])))
 
 
 def check_address(settings: Settings) -> None:
-    """Refuse a host name that resolves only to loopback, if some nodes are on other machines."""
+    """Raise `StartupError` if the host name resolves only to loopback but some peers are remote."""
     host, port = settings.listen_address
-    behind_proxy = (
-        not settings.listen and settings.url.startswith("https:") and not settings.serves_tls
-    )
-    if is_loopback(host) or behind_proxy or not (here := _only_loopback(host)):
+    if is_loopback(host) or _is_behind_tls_proxy(settings):
         return
-    others = [urlsplit(url).hostname or "" for url in settings.nodes.values()]
-    if all(is_loopback(other) or _only_loopback(other) for other in others):
-        return  # Every node is on this machine.
+    loopback_address = _resolve_if_loopback(host)
+    if loopback_address is None or _are_all_nodes_local(settings):
+        return
     raise StartupError(
-        f"{host} is {here} on this machine (see /etc/hosts), where the other nodes cannot call it. "
-        f"Set RAFTDJANGO['LISTEN'] to \"0.0.0.0:{port}\", or to this machine's own address in "
-        "their network."
+        f"{host} resolves to {loopback_address} on this machine (see /etc/hosts), so the other "
+        f"nodes cannot reach it. Set RAFTDJANGO['LISTEN'] to \"0.0.0.0:{port}\" or to this "
+        "machine's address on the cluster's network."
     )
 
 
-def _only_loopback(host: str) -> str:
-    """Return the address of a name that resolves only to loopback, or "" for any other name."""
+def _is_behind_tls_proxy(settings: Settings) -> bool:
+    return not settings.listen and settings.url.startswith("https:") and not settings.serves_tls
+
+
+def _are_all_nodes_local(settings: Settings) -> bool:
+    hosts = [urlsplit(url).hostname or "" for url in settings.nodes.values()]
+    return all(is_loopback(host) or _resolve_if_loopback(host) for host in hosts)
+
+
+def _resolve_if_loopback(host: str) -> str | None:
+    """Return the host's IP address if it resolves only to loopback addresses, or None otherwise."""
     try:
         address = str(addresses(host, 0)[0][4][0])
-    except OSError:  # If the unknown name is this node's own, `bind` reports it.
-        return ""
-    return address if is_loopback(address) else ""
+    except OSError:  # If this node's own host name cannot be resolved, `bind` reports the error.
+        return None
+    return address if is_loopback(address) else None

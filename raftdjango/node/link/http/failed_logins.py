@@ -1,4 +1,4 @@
-"""Counts the wrong passwords and tokens of each client, so that nobody can try many."""
+"""Rate-limits failed logins per client to prevent brute-force attacks on passwords and tokens."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.api")
 
-WRONG_MAX = 10
-"""How many wrong logins one IP address may send within `WINDOW_S`."""
+FAILURES_MAX = 10
+"""Maximum number of failed logins from one IP address within `WINDOW_S`."""
 WINDOW_S = 60.0
 REMEMBERED_MAX = 10_000
 
 
 class FailedLogins:
-    """The recent wrong logins at one node. Several threads may use it."""
+    """A thread-safe record of the recent failed logins on one node."""
 
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
         self._now = now
@@ -28,15 +28,23 @@ class FailedLogins:
         self._recent: deque[tuple[str, float]] = deque(maxlen=REMEMBERED_MAX)
 
     def wait_s(self, client: str) -> float:
-        """Return for how long this client's logins are still refused unchecked, or 0."""
+        """Return the number of seconds for which the client is still locked out, or 0."""
         with self._lock:
-            times = [at for each, at in self._recent if each == client][-WRONG_MAX:]
-        return max(0.0, times[0] + WINDOW_S - self._now()) if len(times) == WRONG_MAX else 0.0
+            times = [failed_at for address, failed_at in self._recent if address == client]
+        if len(times) < FAILURES_MAX:
+            return 0.0
+        return max(0.0, times[-FAILURES_MAX] + WINDOW_S - self._now())
 
-    def add(self, client: str, what: str) -> None:
-        """Count and log a wrong login. `what` describes it, and must not contain its secret."""
+    def add(self, client: str, description: str) -> None:
+        """Record and log a failed login. `description` must not include the password or token."""
         with self._lock:
             self._recent.append((client, self._now()))
-        wait_s = self.wait_s(client)
-        then = f" Its logins are refused for {wait_s:.0f} s." if wait_s else ""
-        logger.warning("%s sent %s.%s", client, what, then)
+        if wait_s := self.wait_s(client):
+            logger.warning(
+                "%s sent %s. Logins from this address are blocked for %.0f s.",
+                client,
+                description,
+                wait_s,
+            )
+        else:
+            logger.warning("%s sent %s.", client, description)

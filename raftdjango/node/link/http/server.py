@@ -1,8 +1,9 @@
-"""The raftnode's HTTP server. It listens on the node's event loop, with one task per connection.
+"""The raftnode's HTTP server, which runs on the node's event loop with one task per connection.
 
-Views run in threads, as Django's do, and use `on_loop` for what the event loop owns. When a peer
-asks for a stream, the server hands the connection over and no longer speaks HTTP on it. The
-project's middleware is not used. With a certificate, the server serves requests over TLS only.
+Views run in threads, as they do in Django, and use `on_loop` to access state that belongs to the
+event loop. The project's middleware is not used. When a peer requests a stream, the server hands
+the connection over and stops using HTTP on it. If a certificate is configured, the server accepts
+requests only over TLS.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from raftdjango.node.link.http.address import addresses, is_loopback
 from raftdjango.node.link.http.failed_logins import FailedLogins
 from raftdjango.node.link.http.tls import HANDSHAKE, ServerCertificate
 from raftdjango.node.link.http.wire import BODY_BYTES_MAX, TooLong, next_event, read_body
-from raftdjango.node.link.sockets import streams_of
+from raftdjango.node.link.sockets import wrap_in_streams
 from raftdjango.node.resources import OPEN_FILES_RESERVED_FROM_HTTP, is_reserved
 
 if TYPE_CHECKING:
@@ -47,27 +48,29 @@ T = TypeVar("T")
 
 URLCONF = "raftdjango.api.urls"
 REQUEST_KEY = "raftdjango.server"
-"""The key in `request.META` under which the views find the `HttpServer`, and by it the node."""
+"""The `request.META` key that gives views access to the `HttpServer` and its node."""
 LIVE_PATH = b"/raft/v1/health/live"
 ON_LOOP_S = 30.0
-"""How long a view waits for the event loop, or for the answer to a call."""
-ACCEPT_AGAIN_S = 0.5
-"""The pause after `accept` has failed, most likely because no file descriptor was free."""
+"""Timeout for a view that is waiting for the event loop or for the result of a call."""
+ACCEPT_RETRY_S = 0.5
+"""Delay before retrying `accept`, which usually fails when no file descriptors are left."""
 STOP_S = 1.0
-"""How long a stop waits for the requests in progress."""
+"""How long to wait for requests in progress when the server stops."""
 HEAD_BYTES_MAX = 64 * 1024
 CONNECTIONS_MAX = 512
 IDLE_S = 75.0
-"""How long an open connection may wait for its next request."""
+"""Timeout for an idle connection that is waiting for its next request."""
 HANDSHAKE_S = 10.0
-"""How long a client may take for the TLS handshake."""
+"""Timeout for the TLS handshake."""
 BODY_S = 30.0
 """How long a client may take to send the body of a request."""
 DRAIN_S = 30.0
 """How long a client may take to read a response."""
 LINGER_S = 2.0
-"""How long the server keeps reading from a client that it has refused. If it closed the socket
-while the client is still sending, the client might never read the refusal.
+"""How long the server keeps reading from a client after rejecting its request.
+
+If the server closed the socket while the client was still sending, the client might never receive
+the error response.
 """
 THREADS = 8
 PASSWORD_THREADS = 2
@@ -77,7 +80,7 @@ class Switching(Response):
     """A "101 Switching Protocols" response, after which the connection carries another protocol."""
 
     def __init__(self, protocol: str, begin: Callable[[StreamWriter], None]) -> None:
-        """The server calls `begin` on the event loop to hand the connection over."""
+        """Create the response. The server calls `begin` on the event loop to hand over control."""
         headers = {"Connection": "Upgrade", "Upgrade": protocol}
         super().__init__(b"", status=101, headers=headers)
         self.begin = begin
@@ -89,31 +92,31 @@ class HttpServer:
     def __init__(self, settings: Settings, node: object) -> None:
         self.settings = settings
         self.node = node
-        """The node of a higher layer, which only the views use."""
+        """The node that the views operate on. The server itself does not use it."""
         self.address: tuple[str, int] = ("", 0)
         self.connections: dict[asyncio.Task[None], bool] = {}
         """The task of each open connection, and whether it is handling a request."""
         self.certificate: ServerCertificate | None = None
-        self.wrong_logins = FailedLogins()
+        self.failed_logins = FailedLogins()
         self._resolver = get_resolver(URLCONF)
-        # Import the views now. In the first request, that would delay a heartbeat too long.
+        # Import the views now, because doing so during the first request would delay heartbeats.
         self._resolver.check()
         self._pool = ThreadPoolExecutor(THREADS, "raft-views")
-        # Checking a password is slow, and peers and health checks must not wait for it.
+        # Password checks are slow. A separate pool prevents them from blocking other requests.
         self._password_pool = ThreadPoolExecutor(PASSWORD_THREADS, "raft-passwords")
         self._loop: asyncio.AbstractEventLoop | None = None
         self._listener: socket.socket | None = None
         self._is_stopping = False
 
     async def start(self) -> None:
-        """Bind the port and begin to serve, or raise `StartupError`."""
+        """Bind the port and start serving. Raise `StartupError` on failure."""
         settings = self.settings
         self._loop = asyncio.get_running_loop()
         if settings.serves_tls:
             self.certificate = ServerCertificate(settings)
             self.certificate.log()
         elif settings.cert_file:
-            logger.warning("CERT_FILE is not used, since %s is no https address.", settings.url)
+            logger.warning("Ignoring CERT_FILE because %s is not an https URL.", settings.url)
         self._listener = bind(*settings.listen_address, secret=settings.secret)
         self._listener.listen(CONNECTIONS_MAX)
         self.address = self._listener.getsockname()[:2]
@@ -124,7 +127,7 @@ class HttpServer:
             self._loop.add_reader(self._listener, self._accept)
 
     async def stop(self) -> None:
-        """Give the requests in progress a moment to finish, and close all connections."""
+        """Wait briefly for requests in progress to finish, and then close all connections."""
         self._is_stopping = True
         if self._loop is not None and self._listener is not None:
             self._loop.remove_reader(self._listener)
@@ -134,14 +137,14 @@ class HttpServer:
             if not is_busy:
                 connection.cancel()
         if self.connections:
-            _, late = await asyncio.wait(self.connections, timeout=STOP_S)
-            for connection in late:
+            _, unfinished = await asyncio.wait(self.connections, timeout=STOP_S)
+            for connection in unfinished:
                 connection.cancel()
         for pool in (self._pool, self._password_pool):
             pool.shutdown(wait=False, cancel_futures=True)
 
     def on_loop(self, call: Callable[[], T]) -> T:
-        """Run `call` on the event loop and return its result. This is for request threads."""
+        """Run a function on the event loop from a request thread, and return its result."""
 
         async def call_on_loop() -> T:
             return call()
@@ -149,17 +152,17 @@ class HttpServer:
         return self.run_on_loop(call_on_loop())
 
     def run_on_loop(self, work: Coroutine[Any, Any, T]) -> T:
-        """Do the same with a coroutine."""
+        """Run a coroutine on the event loop from a request thread, and return its result."""
         assert self._loop is not None
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(ON_LOOP_S)
 
-    # -- connections ---------------------------------------------------------------------------
+    # -- Connections ---------------------------------------------------------------------------
 
     def _accept(self) -> None:
         """Accept one connection.
 
-        `asyncio.start_server` is not used, because it leaks connections that arrive while it
-        closes.
+        The server does not use asyncio's start_server(), which leaks connections that arrive while
+        it is closing.
         """
         assert self._listener is not None
         assert self._loop is not None
@@ -168,9 +171,9 @@ class HttpServer:
         except BlockingIOError:
             return
         except OSError as error:
-            logger.warning("No connection could be accepted: %s", error)
+            logger.warning("Failed to accept a connection: %s", error)
             self._loop.remove_reader(self._listener)
-            self._loop.call_later(ACCEPT_AGAIN_S, self._listen)
+            self._loop.call_later(ACCEPT_RETRY_S, self._listen)
             return
         if is_reserved(connection.fileno(), OPEN_FILES_RESERVED_FROM_HTTP):
             connection.close()  # The log and the database need the remaining descriptors.
@@ -187,7 +190,7 @@ class HttpServer:
         if task.cancelled():
             connection.close()  # The task may not even have started.
         elif (error := task.exception()) is not None and not isinstance(error, OSError):
-            logger.error("A connection failed.", exc_info=error)
+            logger.error("Unexpected error while handling an HTTP connection.", exc_info=error)
 
     async def _serve(self, connection: socket.socket) -> None:
         reader, writer = await self._open(connection)
@@ -199,10 +202,13 @@ class HttpServer:
             raise
 
     async def _open(self, connection: socket.socket) -> tuple[StreamReader, StreamWriter]:
-        """Make the TLS handshake if the client begins one. Others get their refusal in HTTP."""
+        """Perform the TLS handshake if the client starts one.
+
+        Plain connections are accepted too, so that they can be rejected with an HTTP error.
+        """
         if self.certificate is None or await _first_byte(connection) != HANDSHAKE:
-            return await streams_of(connection)
-        return await streams_of(
+            return await wrap_in_streams(connection)
+        return await wrap_in_streams(
             connection,
             ssl=self.certificate.context(),
             ssl_handshake_timeout=HANDSHAKE_S,
@@ -210,7 +216,7 @@ class HttpServer:
         )
 
     async def _serve_requests(self, reader: StreamReader, writer: StreamWriter) -> bool:
-        """Answer a connection's requests. Return True if another protocol has taken it over."""
+        """Serve the requests on a connection, and return whether it was upgraded to a stream."""
         task = asyncio.current_task()
         assert task is not None
         http = h11.Connection(h11.SERVER, max_incomplete_event_size=HEAD_BYTES_MAX)
@@ -229,10 +235,10 @@ class HttpServer:
             except (h11.RemoteProtocolError, TooLong, TimeoutError) as error:
                 if head is None and isinstance(error, TimeoutError):
                     return False
-                response = _response_for(error)
+                response = _read_error_response(error)
             writer.write(_encode(http, response, head))
             if isinstance(response, Switching):
-                # Hand over at once, or `reader` might consume the first bytes of the new protocol.
+                # Hand over immediately, or `reader` might consume the new protocol's first bytes.
                 response.begin(writer)
                 return True
             async with asyncio.timeout(DRAIN_S):
@@ -243,70 +249,83 @@ class HttpServer:
             http.start_next_cycle()
         return False
 
-    # -- views ---------------------------------------------------------------------------------
+    # -- Views ---------------------------------------------------------------------------------
 
     async def _respond(self, head: h11.Request, body: bytes, writer: StreamWriter) -> HttpResponse:
         if self.certificate is not None and writer.get_extra_info("sslcontext") is None:
-            detail = f"This node speaks TLS only. Call it at {self.settings.url}."
-            return refusal(HTTPStatus.BAD_REQUEST, "tls_required", detail)
+            detail = f"This node accepts only TLS connections. Use {self.settings.url}."
+            return error_response(HTTPStatus.BAD_REQUEST, "tls_required", detail)
         if len(self.connections) > CONNECTIONS_MAX:
-            detail = f"This node serves {CONNECTIONS_MAX} connections; try later."
-            return refusal(HTTPStatus.SERVICE_UNAVAILABLE, "busy", detail)
+            detail = f"This node is at its limit of {CONNECTIONS_MAX} connections. Try again later."
+            return error_response(HTTPStatus.SERVICE_UNAVAILABLE, "busy", detail)
+        environ = self._build_environ(head, body, writer)
+        has_password = str(environ.get("HTTP_AUTHORIZATION", "")).lower().startswith("basic")
+        pool = self._password_pool if has_password else self._pool
+        assert self._loop is not None
+        return await self._loop.run_in_executor(pool, self._view, environ, body)
+
+    def _build_environ(
+        self, head: h11.Request, body: bytes, writer: StreamWriter
+    ) -> dict[str, Any]:
+        """Return the WSGI environment for a request."""
         path, _, query = head.target.partition(b"?")
         if head.method == b"OPTIONS" and path == b"/":
-            path = LIVE_PATH  # This is HAProxy's health check, unless it is given a path.
-        environ = {
+            path = LIVE_PATH  # HAProxy uses "OPTIONS /" as its default health check.
+        peer_address = writer.get_extra_info("peername")
+        environ: dict[str, Any] = {
             "REQUEST_METHOD": head.method.decode("ascii"),
             "PATH_INFO": unquote_to_bytes(path).decode("latin-1"),
             "QUERY_STRING": query.decode("latin-1"),
-            "REMOTE_ADDR": (writer.get_extra_info("peername") or ("",))[0],
+            "REMOTE_ADDR": peer_address[0] if peer_address else "",
             "wsgi.input": BytesIO(),  # `_view` sets the body directly.
             REQUEST_KEY: self,
         }
         for name, value in head.headers:
             key = name.decode("latin-1").upper().replace("-", "_")
-            if b"_" not in name:  # In the environ, an underscore could not be told from a hyphen.
+            # Drop headers with underscores, which WSGI cannot distinguish from hyphens.
+            if b"_" not in name:
                 environ[key if key == "CONTENT_TYPE" else f"HTTP_{key}"] = value.decode("latin-1")
         environ["CONTENT_LENGTH"] = str(len(body))
-        has_password = str(environ.get("HTTP_AUTHORIZATION", "")).lower().startswith("basic")
-        pool = self._password_pool if has_password else self._pool
-        assert self._loop is not None
-        return await self._loop.run_in_executor(pool, self._view, environ, body)
+        return environ
 
     def _view(self, environ: dict[str, Any], body: bytes) -> HttpResponse:
         """Call the view for a request. This runs in a request thread."""
         close_old_connections()
         try:
             request = WSGIRequest(environ)
-            request._body = body  # This bypasses the project's limit on the size of uploads.
+            request._body = body  # Bypass the project's upload size limit.
             match = self._resolver.resolve(request.path)
             response: HttpResponse = match.func(request, **match.kwargs)
             return response.render() if isinstance(response, Response) else response
         except Resolver404:
-            return refusal(404, "not_found", "There is nothing at this address.")
+            return error_response(404, "not_found", "The requested URL was not found on this node.")
         except Exception as error:
-            logger.error("A request failed.", exc_info=error)
-            return refusal(500, "error", "The request failed on this node. Its log says why.")
+            logger.error("Unexpected error while handling an HTTP request.", exc_info=error)
+            return error_response(
+                500,
+                "error",
+                "The request failed because of an internal error. See the node's log for details.",
+            )
         finally:
             close_old_connections()
 
 
-def refusal(status: int, code: str, detail: str) -> HttpResponse:
-    """Return an error response in the views' format, for an error outside of any view."""
+def error_response(status: int, code: str, detail: str) -> HttpResponse:
+    """Return a response for an error that occurs outside a view, in the format that views use."""
     body = json.dumps({"code": code, "detail": detail, "leader": None})
     return HttpResponse(body, status=status, content_type="application/json")
 
 
-def _response_for(error: Exception) -> HttpResponse:
+def _read_error_response(error: Exception) -> HttpResponse:
     """Return the error response to a request that could not be read."""
     if isinstance(error, TooLong):
-        detail = f"A request's body may have {BODY_BYTES_MAX} bytes."
-        return refusal(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, "too_large", detail)
+        detail = f"The request body exceeds the limit of {BODY_BYTES_MAX} bytes."
+        return error_response(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, "too_large", detail)
     if isinstance(error, h11.RemoteProtocolError):
-        detail = f"This is no HTTP request: {error}."
-        return refusal(error.error_status_hint, "malformed", detail)
-    detail = f"The body was not there after {BODY_S:.0f} s."
-    return refusal(HTTPStatus.REQUEST_TIMEOUT, "timeout", detail)
+        detail = f"Invalid HTTP request: {error}."
+        return error_response(error.error_status_hint, "malformed", detail)
+    detail = f"Timed out after {BODY_S:.0f} s while waiting for the request body."
+    return error_response(HTTPStatus.REQUEST_TIMEOUT, "timeout", detail)
 
 
 def _encode(http: h11.Connection, response: HttpResponse, head: h11.Request | None) -> bytes:
@@ -316,14 +335,15 @@ def _encode(http: h11.Connection, response: HttpResponse, head: h11.Request | No
     headers.append(("Content-Length", str(len(response.content))))
     if http.their_state is not h11.DONE:
         headers.append(("Connection", "close"))
-    events = [
-        h11.Response(status_code=response.status_code, headers=headers),
-        *([] if head is not None and head.method == b"HEAD" else [h11.Data(data=response.content)]),
-        h11.EndOfMessage(),
+    events: list[h11.Response | h11.Data | h11.EndOfMessage] = [
+        h11.Response(status_code=response.status_code, headers=headers)
     ]
+    if head is None or head.method != b"HEAD":
+        events.append(h11.Data(data=response.content))
+    events.append(h11.EndOfMessage())
     encoded = b"".join([http.send(event) or b"" for event in events])
-    # Request and response refer to each other, so only the garbage collector frees them, and it
-    # runs rarely in a raftnode. Free the body now, since it may be a large piece of a file.
+    # The request and the response form a reference cycle, and the garbage collector rarely runs in
+    # a raftnode. Free the body now, because it may be a large chunk of a file.
     response.content = b""
     if isinstance(response, Response):
         response.data = None
@@ -331,8 +351,9 @@ def _encode(http: h11.Connection, response: HttpResponse, head: h11.Request | No
 
 
 async def _first_byte(connection: socket.socket) -> bytes:
-    """Return the first byte that the client sends, and leave it unread. Without one return b""."""
-    loop, is_readable = asyncio.get_running_loop(), asyncio.Event()
+    """Return the client's first byte without consuming it, or b"" if the client sends nothing."""
+    loop = asyncio.get_running_loop()
+    is_readable = asyncio.Event()
     loop.add_reader(connection, is_readable.set)
     try:
         async with asyncio.timeout(HANDSHAKE_S):
@@ -345,6 +366,7 @@ async def _first_byte(connection: socket.socket) -> bytes:
 
 
 async def _linger(reader: StreamReader, writer: StreamWriter) -> None:
+    """Discard input for up to `LINGER_S` so that the client can read the response."""
     if writer.can_write_eof():
         writer.write_eof()
     with contextlib.suppress(TimeoutError):
@@ -353,18 +375,18 @@ async def _linger(reader: StreamReader, writer: StreamWriter) -> None:
                 pass
 
 
-# -- binding -----------------------------------------------------------------------------------
+# -- Binding -----------------------------------------------------------------------------------
 
 
 def bind(host: str, port: int, *, secret: str) -> socket.socket:
-    """Return a bound socket, or raise `StartupError` with advice.
+    """Return a bound socket, or raise `StartupError` with advice on how to fix the problem.
 
-    Without a `secret`, only a loopback address is allowed.
+    If `secret` is empty, only loopback addresses are allowed.
     """
     if not secret and not is_loopback(host):
         raise StartupError(
-            f"Without RAFTDJANGO['SECRET'] a raftnode binds only to loopback, and {host!r} is not. "
-            "Set the same SECRET on every node, or use 127.0.0.1 addresses."
+            f"Cannot listen on {host!r}: without RAFTDJANGO['SECRET'], a raftnode binds only to "
+            "loopback addresses. Set the same SECRET on every node, or use 127.0.0.1 in NODES."
         )
     try:
         family, kind, protocol, _, address = addresses(host, port)[0]
@@ -376,21 +398,29 @@ def bind(host: str, port: int, *, secret: str) -> socket.socket:
             listener.close()
             raise
     except OSError as error:
-        if error.errno == errno.EADDRINUSE:
-            reason = (
-                "the port is in use. Is another raftnode running? If not, change this node's URL "
-                "or LISTEN"
-            )
-        elif error.errno == errno.EADDRNOTAVAIL:
-            reason = (
-                "this machine has no such address. If it is another node's, set "
-                "RAFTDJANGO_NODE_ID to this machine's own id. Otherwise correct NODES, or set "
-                "RAFTDJANGO['LISTEN'] to an address that it has"
-            )
-        elif error.errno == errno.EACCES:
-            reason = "that port needs more rights. Choose one above 1023"
-        else:
-            reason = f"{error.strerror or error}. Correct this node's URL in NODES, or set LISTEN"
-        raise StartupError(f"Cannot listen on {host}:{port}: {reason}.") from error
+        raise StartupError(_describe_bind_error(f"{host}:{port}", error)) from error
     listener.setblocking(False)  # noqa: FBT003
     return listener
+
+
+def _describe_bind_error(address: str, error: OSError) -> str:
+    if error.errno == errno.EADDRINUSE:
+        return (
+            f"Cannot listen on {address}: the port is in use. Check whether another raftnode is "
+            "running. If not, change this node's URL in NODES or its LISTEN setting."
+        )
+    if error.errno == errno.EADDRNOTAVAIL:
+        return (
+            f"Cannot listen on {address}: this machine has no such address. If the address belongs "
+            "to another node, set RAFTDJANGO_NODE_ID to this machine's own id. Otherwise, correct "
+            "NODES or set RAFTDJANGO['LISTEN'] to one of this machine's addresses."
+        )
+    if error.errno == errno.EACCES:
+        return (
+            f"Cannot listen on {address}: the port requires elevated privileges. Choose a port "
+            "above 1023."
+        )
+    return (
+        f"Cannot listen on {address}: {error.strerror or error}. Correct this node's URL in NODES, "
+        "or set LISTEN."
+    )

@@ -1,6 +1,7 @@
-"""Builds the TLS contexts of server and client, and puts their failures into words.
+"""Creates the TLS contexts for the server and the client, and describes TLS errors.
 
-Certificates are renewed while nodes run, so each new connection uses the files as they are then.
+Certificates can be renewed while a node is running, so each new connection uses the current
+contents of the files.
 """
 
 from __future__ import annotations
@@ -28,39 +29,44 @@ HANDSHAKE = b"\x16"
 """The first byte that a TLS client sends. No HTTP request begins with it."""
 EXPIRES_SOON = timedelta(days=14)
 
-_UNTRUSTED = "Set RAFTDJANGO['CA_FILE'] on this machine to the authority that has signed it"
-_OTHER_HOST = "Make a certificate for the host in its URL, or correct NODES"
+_UNTRUSTED = (
+    "Set RAFTDJANGO['CA_FILE'] on this machine to the certificate of the authority that issued it."
+)
+_WRONG_HOST = "Issue a certificate for the host name in the node's URL, or correct NODES."
 _REMEDIES = {
-    9: "Check the clocks of the machines",
-    10: "Renew it, or its authority if that has expired",
+    9: "Check that the clocks on all machines are correct.",
+    10: "Renew the certificate, or the CA certificate if that has expired.",
     **dict.fromkeys((2, 7, 18, 19, 20, 21), _UNTRUSTED),
-    **dict.fromkeys((62, 64), _OTHER_HOST),
+    **dict.fromkeys((62, 64), _WRONG_HOST),
 }
-"""What to do about a certificate, by OpenSSL's `X509_V_ERR_` number."""
-_MALFORMED = "Make the authority and the certificates anew, for example with manage.py raftcerts"
+"""Advice for each certificate verification error, keyed by OpenSSL's `X509_V_ERR_` code."""
+_DEFAULT_REMEDY = (
+    "Create a new certificate authority and new certificates, for example with manage.py raftcerts."
+)
 _NOT_TLS = {"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG"}
-"""OpenSSL's reasons, in its various versions, when the answer to a handshake is plain text."""
+"""The errors that different OpenSSL versions report if the server responds in plain text."""
 
 
 class UnusableFile(OSError):
-    """A certificate, a key or a file of authorities cannot be loaded."""
+    """A certificate, private key or CA file cannot be loaded."""
 
 
-def explain(error: ssl.SSLError) -> str:
-    """Say why a handshake with a peer has failed, and what to do."""
+def describe_tls_error(error: ssl.SSLError) -> str:
+    """Return a message that explains why a TLS handshake failed and how to fix the problem."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        remedy = _REMEDIES.get(error.verify_code, _MALFORMED)
-        return f"its certificate is refused ({error.verify_message.rstrip('.')}). {remedy}"
+        remedy = _REMEDIES.get(error.verify_code, _DEFAULT_REMEDY)
+        reason = error.verify_message.rstrip(".")
+        return f"The node's certificate could not be verified ({reason}). {remedy}"
     if getattr(error, "reason", "") in _NOT_TLS:
         return (
-            "it speaks plain HTTP, and was called at an https address. Give it that address in "
-            "its own NODES and set its RAFTDJANGO['CERT_FILE'], or correct NODES here"
+            "The node has an https URL but serves plain HTTP. Either set RAFTDJANGO['CERT_FILE'] "
+            "on that node and use the https URL in its NODES, or correct NODES on this machine."
         )
-    return f"the TLS connection failed ({getattr(error, 'reason', None) or error})"
+    return f"The TLS connection failed: {getattr(error, 'reason', None) or error}."
 
 
 def client_context(ca_file: str) -> ssl.SSLContext:
-    """Return a context that trusts the authorities in `ca_file`, or else certifi's."""
+    """Return a client context that trusts the CAs in `ca_file`, or certifi's CAs by default."""
     path = str(ca_file) or certifi.where()
     return _client_context(path, _version(path))
 
@@ -70,41 +76,44 @@ def _client_context(path: str, version: object) -> ssl.SSLContext:
     try:
         return create_default_context(cafile=path)
     except OSError as error:
-        reason = (
-            "it has no certificate as PEM" if isinstance(error, ssl.SSLError) else error.strerror
-        )
-        raise UnusableFile(f"RAFTDJANGO['CA_FILE'], {path}, cannot be used: {reason}") from error
+        if isinstance(error, ssl.SSLError):
+            message = f"RAFTDJANGO['CA_FILE'] ({path}) does not contain a PEM certificate."
+        else:
+            message = f"Cannot read RAFTDJANGO['CA_FILE'] ({path}): {error.strerror}."
+        raise UnusableFile(message) from error
 
 
 def _version(path: str) -> object:
     """Return a value that changes when the file is rewritten, replaced or made readable."""
     try:
-        facts = os.stat(path)  # noqa: PTH116
+        stat = os.stat(path)  # noqa: PTH116
     except OSError:
         return None
-    return facts.st_ino, facts.st_size, facts.st_mtime_ns, facts.st_ctime_ns
+    return stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns
 
 
 class Validity(NamedTuple):
-    """How a peer with this machine's `CA_FILE` would judge this machine's certificate."""
+    """The result of verifying this machine's certificate against its own `CA_FILE`."""
 
     until: datetime | None = None
-    """When the certificate expires, or None if it is refused."""
+    """The expiration time of the certificate, or None if verification failed."""
     fault: str = ""
 
     def seconds_left(self) -> int:
-        """Return for how long peers will still accept the certificate."""
-        return max(0, int((self.until - datetime.now(UTC)).total_seconds())) if self.until else 0
+        """Return the number of seconds until the certificate expires, or 0 if it is invalid."""
+        if self.until is None:
+            return 0
+        return max(0, int((self.until - datetime.now(UTC)).total_seconds()))
 
     def warning(self) -> str:
-        """Return the fault, or a reminder to renew the certificate, or "" if all is well."""
+        """Return the verification error or a renewal reminder, or "" if neither applies."""
         if self.until and self.seconds_left() < EXPIRES_SOON.total_seconds():
-            return f"its certificate expires at {self.until:%Y-%m-%d %H:%M} UTC. Renew it"
+            return f"The node's certificate expires at {self.until:%Y-%m-%d %H:%M} UTC. Renew it."
         return self.fault
 
 
 class ServerCertificate:
-    """This node's certificate and key, which it reads again whenever one of the files changes."""
+    """This node's certificate and key, which are reloaded whenever either file changes."""
 
     def __init__(self, settings: Settings) -> None:
         """Load the files, or raise `StartupError`."""
@@ -114,12 +123,12 @@ class ServerCertificate:
         try:
             self._context = _server_context(*self._files)
         except UnusableFile as error:
-            reason = f"{error}."
+            reason = str(error)
             if isinstance(error.__cause__, FileNotFoundError):
-                # Settings usually make the names of these files from the node id.
+                # The file names are usually derived from the node id, which may be wrong.
                 reason += (
-                    f" Copy the file there, or if this machine is not {settings.node_id}, set "
-                    "RAFTDJANGO_NODE_ID to its id."
+                    f" Copy the file to that location. If this machine is not {settings.node_id}, "
+                    "set RAFTDJANGO_NODE_ID to the correct id instead."
                 )
             raise StartupError(reason) from error
 
@@ -132,32 +141,40 @@ class ServerCertificate:
                 self._context = _server_context(*self._files)
             except UnusableFile as error:
                 # A renewal may have replaced only the first of the two files so far.
-                logger.warning("%s. The certificate that was read before stays in use.", error)
+                logger.warning("%s The previous certificate remains in use.", error)
             else:
                 self.log()
         return self._context
 
     def log(self) -> None:
-        """Log until when the certificate is valid, or why peers will refuse it."""
-        validity, name = self.validity(), self._settings.node_id
+        """Log the certificate's expiration date, or a warning if it is invalid or expires soon."""
+        validity = self.validity()
+        name = self._settings.node_id
         if warning := validity.warning():
-            logger.warning("Node %s speaks TLS, but %s.", name, warning)
+            logger.warning("The TLS certificate of node %s needs attention. %s", name, warning)
         else:
-            until = f"{validity.until:%Y-%m-%d}"
-            logger.info("Node %s speaks TLS with %s, valid until %s.", name, self._files[0], until)
+            logger.info(
+                "Node %s is using the TLS certificate %s, which is valid until %s.",
+                name,
+                self._files[0],
+                f"{validity.until:%Y-%m-%d}",
+            )
 
     def validity(self) -> Validity:
-        """Judge the certificate in use by a handshake in memory, as a peer would make it."""
-        there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+        """Verify the current certificate as a peer would, using an in-memory TLS handshake."""
+        to_server = ssl.MemoryBIO()
+        to_client = ssl.MemoryBIO()
         host = urlsplit(self._settings.url).hostname
         try:
-            client = client_context(self._settings.ca_file).wrap_bio(back, there, False, host)  # noqa: FBT003
-            server = self._context.wrap_bio(there, back, server_side=True)
-            for side in (client, server) * 3:  # No version of TLS needs more round trips.
+            client = client_context(self._settings.ca_file).wrap_bio(
+                to_client, to_server, server_side=False, server_hostname=host
+            )
+            server = self._context.wrap_bio(to_server, to_client, server_side=True)
+            for side in (client, server) * 3:  # Three round trips suffice for every TLS version.
                 with contextlib.suppress(ssl.SSLWantReadError):
                     side.do_handshake()
         except ssl.SSLError as error:
-            return Validity(fault=explain(error))
+            return Validity(fault=describe_tls_error(error))
         except UnusableFile as error:
             return Validity(fault=str(error))
         until = ssl.cert_time_to_seconds(str((client.getpeercert() or {})["notAfter"]))
@@ -166,14 +183,15 @@ class ServerCertificate:
 
 def _server_context(cert_file: str, key_file: str) -> ssl.SSLContext:
     def no_password() -> str:
-        # Without this callback OpenSSL would ask at the terminal, and the node would hang.
-        raise UnusableFile(f"The key in {key_file} is encrypted. Store it without a password")
+        # Without this callback OpenSSL would prompt for a password, and the node would hang.
+        raise UnusableFile(f"The key in {key_file} is encrypted. Store it without a password.")
 
     for setting, path in (("CERT_FILE", cert_file), ("KEY_FILE", key_file)):
         try:
-            open(path, "rb").close()  # noqa: PTH123 - `ssl` does not say which file it lacks.
+            # Open each file first, because errors from `ssl` do not include the file name.
+            open(path, "rb").close()  # noqa: PTH123
         except OSError as error:
-            reason = f"RAFTDJANGO['{setting}'], {path}, cannot be read: {error.strerror}"
+            reason = f"Cannot read RAFTDJANGO['{setting}'] ({path}): {error.strerror}."
             raise UnusableFile(reason) from error
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     try:
@@ -182,8 +200,8 @@ def _server_context(cert_file: str, key_file: str) -> ssl.SSLContext:
         raise
     except OSError as error:
         raise UnusableFile(
-            f"{cert_file} and {key_file} are not a certificate and its key, both as PEM "
+            f"{cert_file} and {key_file} are not a matching certificate and key in PEM format "
             f"({getattr(error, 'reason', None) or error.strerror}). Check "
-            "RAFTDJANGO['CERT_FILE'] and KEY_FILE"
+            "RAFTDJANGO['CERT_FILE'] and RAFTDJANGO['KEY_FILE']."
         ) from error
     return context

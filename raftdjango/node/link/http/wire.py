@@ -1,4 +1,4 @@
-"""Sends and receives HTTP/1.1 over asyncio's streams, for server and client, using h11."""
+"""HTTP/1.1 over asyncio streams, based on h11 and shared by the server and the client."""
 
 from __future__ import annotations
 
@@ -11,7 +11,9 @@ if TYPE_CHECKING:
 
 READ_BYTES = 256 * 1024
 BODY_BYTES_MAX = 4 * 1024 * 1024
-"""The largest body of a request or a response. Peers cut larger messages into pieces."""
+"""Maximum size of a request or response body. Peers split larger messages into fragments."""
+
+CONNECTION_CLOSED = "The server closed the connection."
 
 
 class TooLong(Exception):
@@ -19,7 +21,7 @@ class TooLong(Exception):
 
 
 class HttpReply(NamedTuple):
-    """A response as the client has received it. The names of its `headers` are in lower case."""
+    """A response received by the client. The header names are in lowercase."""
 
     status: int
     headers: dict[str, str]
@@ -29,7 +31,7 @@ class HttpReply(NamedTuple):
 
 
 async def next_event(http: h11.Connection, reader: StreamReader, writer: StreamWriter) -> Any:
-    """Read until h11 has the next event, and return it. Raise `h11.RemoteProtocolError`."""
+    """Read and return the next h11 event. Raise `h11.RemoteProtocolError` for invalid HTTP."""
     while (event := http.next_event()) is h11.NEED_DATA:
         if http.they_are_waiting_for_100_continue:
             writer.write(http.send(h11.InformationalResponse(status_code=100, headers=[])) or b"")
@@ -43,9 +45,10 @@ async def read_body(
     writer: StreamWriter,
     head: h11.Request | h11.Response,
 ) -> bytes:
-    """Read the body of the message that begins with `head`, or raise `TooLong`."""
-    body, announced = bytearray(), int(dict(head.headers).get(b"content-length", 0))
-    while announced <= BODY_BYTES_MAX and len(body) <= BODY_BYTES_MAX:
+    """Read the message body that follows `head`. Raise `TooLong` if it exceeds the size limit."""
+    body = bytearray()
+    content_length = int(dict(head.headers).get(b"content-length", 0))
+    while content_length <= BODY_BYTES_MAX and len(body) <= BODY_BYTES_MAX:
         event = await next_event(http, reader, writer)
         if not isinstance(event, h11.Data):
             return bytes(body)
@@ -56,21 +59,22 @@ async def read_body(
 async def exchange(
     reader: StreamReader, writer: StreamWriter, head: h11.Request, body: bytes
 ) -> HttpReply:
-    """Send a request and return the response. Raise `ConnectionError` if no valid one comes."""
+    """Send a request and return the response. Raise `ConnectionError` if that fails."""
     http = h11.Connection(h11.CLIENT)
-    pieces = [http.send(head), http.send(h11.Data(data=body)), http.send(h11.EndOfMessage())]
-    writer.write(b"".join([piece or b"" for piece in pieces]))
+    chunks = [http.send(head), http.send(h11.Data(data=body)), http.send(h11.EndOfMessage())]
+    writer.write(b"".join([chunk or b"" for chunk in chunks]))
     try:
         event = await next_event(http, reader, writer)
         while isinstance(event, h11.InformationalResponse) and event.status_code != 101:
             event = await next_event(http, reader, writer)
         if not isinstance(event, h11.InformationalResponse | h11.Response):
-            raise ConnectionError("it closed the connection")
+            raise ConnectionError(CONNECTION_CLOSED)
         content = b""
         if isinstance(event, h11.Response):
             content = await read_body(http, reader, writer, event)
     except (h11.RemoteProtocolError, TooLong) as error:
-        reason = "it closed the connection" if reader.at_eof() else f"no HTTP answer: {error}"
-        raise ConnectionError(reason) from error
+        if reader.at_eof():
+            raise ConnectionError(CONNECTION_CLOSED) from error
+        raise ConnectionError(f"The server sent an invalid HTTP response: {error}") from error
     headers = {name.decode("latin-1"): value.decode("latin-1") for name, value in event.headers}
     return HttpReply(event.status_code, headers, content, http.trailing_data[0])

@@ -330,7 +330,7 @@ def test_a_node_that_will_not_reach_the_entry_says_so(node: Any, kind: Kind) -> 
     with pytest.raises(Declined, match="the file is damaged"):
         n.told(9)
     with (
-        mock.patch.object(Roster, "is_left_out", new=True),
+        mock.patch.object(Roster, "is_outside_cluster", new=True),
         pytest.raises(Declined, match="waits to be let in"),
     ):
         n.told(9)

@@ -67,7 +67,7 @@ def test_a_copy_stays_one_while_the_original_is_down(cluster, own_url):
     first = refusal_of(cluster, copy)
     cluster.stop("n2")
     assert refusal_of(cluster, copy) == first
-    with pytest.raises(CallFailed, match="is a copy, and calls no member"):
+    with pytest.raises(CallFailed, match="is a clone, so it does not contact"):
         ask(cluster, "n1", GetStatus(), through=copy)
 
 

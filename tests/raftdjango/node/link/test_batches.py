@@ -12,7 +12,13 @@ from raftcore.errors import Malformed
 from raftcore.messages import AppendEntries, Heartbeat
 from raftcore.types import Entry, EntryKind, Membership
 from raftdjango.node.link import batches
-from raftdjango.node.link.batches import HEAD_BYTES, Assembly, cut, decode_batch, encode_batch
+from raftdjango.node.link.batches import (
+    HEAD_BYTES,
+    BatchAssembler,
+    decode_batch,
+    encode_batch,
+    encode_fragments,
+)
 from raftdjango.node.link.interface import Forward
 from raftdjango.node.link.stream import FRAME_BYTES_MAX
 from raftdjango.wire.peer_pb2 import Batch, ForwardResponse, Fragment, MemberInfo
@@ -40,9 +46,11 @@ ITEMS = [
 ]
 
 
-def joined(pieces: Iterable[bytes], assembly: Assembly | None = None) -> list[PeerItem] | None:
+def joined(
+    pieces: Iterable[bytes], assembly: BatchAssembler | None = None
+) -> list[PeerItem] | None:
     """Assemble the pieces, and return the result of adding the last."""
-    assembly = assembly or Assembly(1 << 30)
+    assembly = assembly or BatchAssembler(1 << 30)
     items = None
     for piece in pieces:
         assert items is None
@@ -52,18 +60,18 @@ def joined(pieces: Iterable[bytes], assembly: Assembly | None = None) -> list[Pe
 
 
 @pytest.mark.parametrize("with_digest", [False, True])
-@pytest.mark.parametrize("piece_bytes", [1, 7, 1000, batches.PIECE_BYTES])
+@pytest.mark.parametrize("piece_bytes", [1, 7, 1000, batches.FRAGMENT_BYTES])
 def test_both_forms_give_the_same_items(
     with_digest: bool, piece_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(batches, "PIECE_BYTES", piece_bytes)
+    monkeypatch.setattr(batches, "FRAGMENT_BYTES", piece_bytes)
     assert decode_batch(Batch.FromString(encode_batch(ITEMS))) == ITEMS
-    assert joined(cut(ITEMS, with_digest=with_digest)) == ITEMS
+    assert joined(encode_fragments(ITEMS, with_digest=with_digest)) == ITEMS
 
 
 def test_entries_and_commands_of_many_pieces() -> None:
     items = [append(b"a" * 1_200_000, b"b", b"c" * 700_000), Forward(b"id", b"d" * 900_000)]
-    assert joined(cut(items)) == items
+    assert joined(encode_fragments(items)) == items
 
 
 def test_a_membership_among_the_entries_of_a_large_batch() -> None:
@@ -71,19 +79,24 @@ def test_a_membership_among_the_entries_of_a_large_batch() -> None:
     data = encode_membership(Membership(frozenset({"n1"}), learners=frozenset({"n2"})))
     large = append(b"a" * 300_000)
     items = [replace(large, entries=(*large.entries, Entry(6, 2, EntryKind.MEMBERSHIP, 1, data)))]
-    assert joined(cut(items)) == items
+    assert joined(encode_fragments(items)) == items
 
 
 def test_forwards_before_entries_keep_what_is_theirs() -> None:
     mixed = [Forward(b"id", b"command"), append(b"data")]
-    assert joined(cut(mixed)) == [mixed[1], mixed[0]]
+    assert joined(encode_fragments(mixed)) == [mixed[1], mixed[0]]
 
 
 def test_pieces_that_come_again_or_leave_a_gap(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(batches, "PIECE_BYTES", 1000)
-    pieces = [Batch.FromString(piece).fragment for piece in cut(ITEMS, with_digest=True)]
-    others = [Batch.FromString(piece).fragment for piece in cut([*ITEMS, *ITEMS], with_digest=True)]
-    assembly = Assembly(1 << 20)
+    monkeypatch.setattr(batches, "FRAGMENT_BYTES", 1000)
+    pieces = [
+        Batch.FromString(piece).fragment for piece in encode_fragments(ITEMS, with_digest=True)
+    ]
+    others = [
+        Batch.FromString(piece).fragment
+        for piece in encode_fragments([*ITEMS, *ITEMS], with_digest=True)
+    ]
+    assembly = BatchAssembler(1 << 20)
     for piece in (pieces[0], pieces[1], others[0], pieces[1]):
         assert assembly.add(piece) is None
     assert len(assembly) == 0, "its sender begins again"
@@ -96,7 +109,7 @@ def test_pieces_that_come_again_or_leave_a_gap(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_nothing_else_passes_for_a_large_batch() -> None:
-    whole = Batch.FromString(next(cut(ITEMS))).fragment.data
+    whole = Batch.FromString(next(encode_fragments(ITEMS))).fragment.data
     bad = [whole[:size] for size in (1, HEAD_BYTES, HEAD_BYTES + 5, len(whole) - 1)]
     for lengths in ([], [3], [3, 0, 0], [2**63] * 2):
         batch = Batch.FromString(encode_batch([append(b"", b"")]))
@@ -105,7 +118,7 @@ def test_nothing_else_passes_for_a_large_batch() -> None:
         bad.append(len(head).to_bytes(HEAD_BYTES, "big") + head + b"abc")
     for data in [*bad, whole + b"x"]:
         with pytest.raises(Malformed):
-            Assembly(1 << 20).add(Fragment(size=len(data), data=data))
+            BatchAssembler(1 << 20).add(Fragment(size=len(data), data=data))
 
 
 @pytest.mark.parametrize(
@@ -120,4 +133,4 @@ def test_nothing_else_passes_for_a_large_batch() -> None:
 )
 def test_pieces_that_fit_nowhere(piece: Fragment) -> None:
     with pytest.raises(Malformed):
-        Assembly(1000).add(piece)
+        BatchAssembler(1000).add(piece)

@@ -20,11 +20,11 @@ from raftdjango.node.link.calls import (
     RejectEntry,
     Resync,
     Upload,
-    answer_call,
     decode_call,
+    handle_call,
 )
 from raftdjango.node.link.client import CallFailed
-from raftdjango.node.link.remote import NO_ANSWER, read_answer
+from raftdjango.node.link.remote import NO_ANSWER, read_result
 from raftdjango.node.link.signing import PeerIdentity
 from raftdjango.wire.peer_pb2 import Batch, CallEnvelope, ClusterInfo, Join, StuckEntry
 from tests.support.peers.callers import HEARTBEAT
@@ -40,7 +40,7 @@ def received(batch):
 
 
 def answered(call, handler):
-    return received(asyncio.run(answer_call({type(call): handler}, call, PeerIdentity("n1"))))
+    return received(asyncio.run(handle_call({type(call): handler}, call, PeerIdentity("n1"))))
 
 
 def name_of(value):
@@ -109,7 +109,7 @@ def test_an_answer_is_encoded_and_decoded_as_0_3_does(call, answer, batch):
         return answer
 
     assert answered(call, handler) == batch
-    assert read_answer(call, received(batch)) == answer
+    assert read_result(call, received(batch)) == answer
 
 
 @pytest.mark.parametrize("items", [[], [HEARTBEAT]])
@@ -129,7 +129,7 @@ async def decline(call, caller):
 def test_a_refusal_travels_in_the_field_that_0_3_reads(call):
     assert answered(call, decline) == copy(error="not now")
     with pytest.raises(CallFailed, match=r"^not now$"):
-        read_answer(call, copy(error="not now"))
+        read_result(call, copy(error="not now"))
 
 
 def test_a_refusal_to_join_is_never_sent_as_an_answer():
@@ -141,5 +141,5 @@ def test_a_refusal_to_join_is_never_sent_as_an_answer():
 @pytest.mark.parametrize("call", [Resync(), JoinCluster(JOIN), CompareClusters(FACTS)], ids=name_of)
 def test_an_empty_batch_is_no_answer(call):
     with pytest.raises(CallFailed) as caught:
-        read_answer(call, Batch())
+        read_result(call, Batch())
     assert caught.value.code == NO_ANSWER

@@ -57,7 +57,7 @@ def test_a_look_up_may_take_longer_than_a_connection(monkeypatch: pytest.MonkeyP
 def test_a_dead_peer_costs_few_queries(
     monkeypatch: pytest.MonkeyPatch, error: OSError | None, caplog: Any
 ) -> None:
-    monkeypatch.setattr(lookup, "AGAIN_S", 3600)
+    monkeypatch.setattr(lookup, "REFRESH_S", 3600)
 
     async def main() -> None:
         resolver = Resolver(monkeypatch)
@@ -75,7 +75,7 @@ def test_a_dead_peer_costs_few_queries(
 
 
 def test_the_last_answer_serves_until_there_is_a_new_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lookup, "AGAIN_S", 0)
+    monkeypatch.setattr(lookup, "REFRESH_S", 0)
 
     async def main() -> None:
         resolver, host = Resolver(monkeypatch), lookup.HostLookup("n2.example", 7001)
@@ -87,10 +87,10 @@ def test_the_last_answer_serves_until_there_is_a_new_one(monkeypatch: pytest.Mon
         resolver.error = failure
         for _ in range(3):
             assert await host.addresses() is first
-            await await_until(lambda: host._asking is None, "the answer")
+            await await_until(lambda: host._task is None, "the answer")
         resolver.error = None
         assert await host.addresses() is first
-        await await_until(lambda: host._asking is None, "the answer")
+        await await_until(lambda: host._task is None, "the answer")
         resolver.delay_s = 3600
         assert await host.addresses() is not first
 

@@ -40,7 +40,7 @@ def test_an_old_peer_is_logged_once_and_rejected_until_it_is_upgraded(version, c
         peers.on_report(old, URL, report(version))
     assert peers.may_be_old("n2")
     assert "runs raftdjango 0.3 or older" in peers.faults["n2"]
-    assert caplog.text.count("rejects peer n2") == 1
+    assert caplog.text.count("rejected peer n2") == 1
     peers.on_contact(PeerIdentity("n2"))
     assert not peers.may_be_old("n2")
     assert peers.faults == {}

@@ -56,7 +56,7 @@ def network(monkeypatch, tmp_path):
 
 def failure_of(node, call):
     with pytest.raises(CallFailed) as caught:
-        node.ask(call)
+        node.call_blocking(call)
     return caught.value
 
 
@@ -65,16 +65,16 @@ class TestAddresses:
     def test_the_settings_come_first_and_the_address_that_answers_is_kept(self, network, failure):
         network.outcomes = [failure, DONE]
         with caller().member("n2", MOVED) as n2:
-            n2.ask(Resync())
-            n2.ask(Resync())
+            n2.call_blocking(Resync())
+            n2.call_blocking(Resync())
         assert network.urls == [NODES["n2"], MOVED, MOVED]
         assert n2.identity == N2
 
     def test_a_member_that_has_joined_has_only_the_address_that_the_cluster_knows(self, network):
         with caller().member("n4", MOVED) as n4:
-            n4.ask(Resync())
+            n4.call_blocking(Resync())
         assert network.urls == [MOVED]
-        with pytest.raises(CallFailed, match="its address is not known"):
+        with pytest.raises(CallFailed, match="address of the node is not known"):
             caller().member("n4")
 
     @pytest.mark.parametrize(
@@ -91,13 +91,13 @@ class TestAddresses:
     )
     def test_the_own_node_is_called_where_it_listens(self, network, settings, url):
         with caller(**settings).member("n1", MOVED) as n1:
-            n1.ask(Resync())
+            n1.call_blocking(Resync())
         assert (network.urls, network.certified_host) == ([url], "n1.invalid")
 
     def test_a_node_that_was_started_on_demand_is_called_at_its_port(self, network):
         with mock.patch.object(remote, "on_demand_port", return_value=7200):
             with caller().member("n1") as n1:
-                n1.ask(Resync())
+                n1.call_blocking(Resync())
         assert network.urls == ["http://127.0.0.1:7200"]
 
 
@@ -109,16 +109,16 @@ class TestRetries:
         assert (len(network.urls), network.now, n2.identity) == (FIRST_ATTEMPTS, 0, None)
 
     def test_a_fault_is_reported_rather_than_a_silent_address(self, network):
-        network.outcomes = [DOWN, CallFailed("http_401", "it has another secret.")]
+        network.outcomes = [DOWN, CallFailed("http_401", "The node uses a different secret.")]
         with caller().member("n2", MOVED) as n2:
             failure = failure_of(n2, Resync())
-        assert (failure.code, str(failure)) == ("http_401", "it has another secret")
+        assert (failure.code, str(failure)) == ("http_401", "The node uses a different secret.")
 
     def test_a_node_that_has_answered_may_be_away_for_a_while(self, network):
         network.outcomes = [DONE, *[DOWN] * 10, DONE, DOWN]
         with caller().member("n2") as n2:
-            n2.ask(Resync())
-            n2.ask(Resync())
+            n2.call_blocking(Resync())
+            n2.call_blocking(Resync())
             began = network.now
             assert failure_of(n2, Resync()).code == UNREACHABLE
         assert RETRY_S <= network.now - began <= RETRY_S + RETRY_PAUSE_S
@@ -126,7 +126,7 @@ class TestRetries:
     def test_closing_ends_the_retries_of_a_thread_that_was_left_behind(self, network, monkeypatch):
         network.outcomes = [DONE, DOWN]
         n2 = caller().member("n2")
-        n2.ask(Resync())
+        n2.call_blocking(Resync())
         monkeypatch.setattr(remote.time, "sleep", lambda seconds: n2.__exit__())
         failure_of(n2, Resync())
         assert len(network.urls) == 1 + FIRST_ATTEMPTS
@@ -149,7 +149,7 @@ class TestRetries:
 class TestOldReleases:
     def facts(self):
         with caller().member("n2") as n2:
-            return asyncio.run(n2.cluster_facts(ClusterInfo()))
+            return asyncio.run(n2.exchange_cluster_info(ClusterInfo()))
 
     @pytest.mark.parametrize(
         "code", ["", "wrong_cluster", "different_nodes", "not_a_member", "other_incarnation"]
@@ -183,12 +183,12 @@ class TestWithARealServer:
             n2.group.handlers = {GetStatus: status, CompareClusters: facts}
             n2.group.applied_index = 7
             with self.to_n2(n2, n1) as node:
-                assert node.ask(GetStatus()) == {"asked_by": "n1"}
+                assert node.call_blocking(GetStatus()) == {"asked_by": "n1"}
                 assert node.identity == n2.roster.identity
             with self.to_n2(n2, n1, "n9") as node:
                 failure = failure_of(node, GetStatus())
                 assert (failure.code, failure.applied_index) == ("not_a_member", 7)
-                assert node.ask(CompareClusters(ClusterInfo(id=b"c"))).id == b"c"
+                assert node.call_blocking(CompareClusters(ClusterInfo(id=b"c"))).id == b"c"
 
         with_node(scenario)
 
@@ -216,6 +216,6 @@ class TestWithARealServer:
                 n2.group.context = SimpleNamespace(
                     snapshot_needed=None, process=SimpleNamespace(stop=stop)
                 )
-                assert str(failure_of(node, GetStatus())) == "its raftnode is stopping"
+                assert str(failure_of(node, GetStatus())) == "The raftnode is stopping."
 
         with_node(scenario)

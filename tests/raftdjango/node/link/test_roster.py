@@ -36,9 +36,9 @@ ANSWERS = [
 ]
 
 
-def node(node_id: str, *, disk: str = "a", nodes=URLS, memory: Path | None = None) -> Roster:
+def node(node_id: str, *, disk: str = "a", nodes=URLS, state_file: Path | None = None) -> Roster:
     incarnation = f"{node_id}{disk}".encode().ljust(16, b".")
-    return Roster("default", node_id, nodes, incarnation, memory=memory)
+    return Roster("default", node_id, nodes, incarnation, state_file=state_file)
 
 
 def formed(node_id: str, cluster: bytes = X, **options) -> Roster:
@@ -59,8 +59,8 @@ def refusal(host: Roster, guest: Roster) -> PeerRejected:
     return caught.value
 
 
-def lets_in(host: Roster, guest: Roster, messages) -> set[bool]:
-    return {host.lets_in(guest.identity, message) for message in messages}
+def may_receive(host: Roster, guest: Roster, messages) -> set[bool]:
+    return {host.may_receive(guest.identity, message) for message in messages}
 
 
 def test_the_digest_is_of_the_sorted_list_and_the_group() -> None:
@@ -74,7 +74,7 @@ def test_the_digest_is_of_the_sorted_list_and_the_group() -> None:
 def test_new_nodes_with_equal_lists_talk_freely() -> None:
     n1, n2 = node("n1"), node("n2")
     n1.admit(n2.identity)
-    assert lets_in(n1, n2, [*BOOTSTRAP_VOTES, *LEADERSHIP, *ANSWERS]) == {True}
+    assert may_receive(n1, n2, [*BOOTSTRAP_VOTES, *LEADERSHIP, *ANSWERS]) == {True}
 
 
 def test_differing_lists_are_refused_naming_both() -> None:
@@ -92,7 +92,7 @@ def test_a_formed_node_and_a_new_one_with_another_list_refuse_each_other() -> No
     n1, n2 = formed("n1"), node("n2", nodes={**URLS, "n4": "http://10.0.0.4:7001"})
     assert refusal(n1, n2).code == "different_nodes"
     assert refusal(n2, n1).code == "different_nodes"
-    assert "asks to be let in" in refusal(n2, n1).detail, "the cluster may have grown since"
+    assert "is asking to join" in refusal(n2, n1).detail, "the cluster may have grown since"
 
 
 def test_who_is_a_member_is_not_said_by_nodes_once_there_is_an_id(
@@ -130,17 +130,17 @@ def test_a_successor_is_told_to_wait_and_not_to_change_anything() -> None:
     ):
         host.set_members([*first, row])
         assert "nothing needs to be done" in refusal(host, new).detail
-    assert "another DATA_DIR" in refusal(host, stray).detail
+    assert "a new, empty DATA_DIR" in refusal(host, stray).detail
 
 
 def test_a_stranger() -> None:
     host, guest = formed("n1"), formed("n4", nodes={**URLS, "n4": "u"})
     assert refusal(host, guest).code == "not_a_member"
-    assert "asks to join by itself" in refusal(host, guest).detail
+    assert "ask to join automatically" in refusal(host, guest).detail
     expected = MemberRow("n4@", "u", role=MemberRole.EXPECTED)
     host.set_members([*host.rows.values(), expected])
     assert refusal(host, guest).code == "not_a_member"
-    assert "joins by itself" in refusal(host, guest).detail
+    assert "will join automatically" in refusal(host, guest).detail
 
 
 class TestLateThirdNode:
@@ -149,49 +149,49 @@ class TestLateThirdNode:
     def test_it_is_let_in_and_may_answer(self) -> None:
         leader, late = formed("n1"), node("n3")
         leader.admit(late.identity, lambda: late.nodes)
-        assert lets_in(leader, late, ANSWERS) == {True}
+        assert may_receive(leader, late, ANSWERS) == {True}
 
     def test_it_takes_the_leaders_entries_and_votes(self) -> None:
         leader, late = formed("n1"), node("n3")
         late.admit(leader.identity)
-        assert lets_in(late, leader, [*BOOTSTRAP_VOTES, *LEADERSHIP]) == {True}
+        assert may_receive(late, leader, [*BOOTSTRAP_VOTES, *LEADERSHIP]) == {True}
 
     def test_the_formed_cluster_ignores_its_bootstrap_vote(self) -> None:
         leader, late = formed("n1"), node("n3")
-        assert lets_in(leader, late, [*BOOTSTRAP_VOTES, *LEADERSHIP]) == {False}
+        assert may_receive(leader, late, [*BOOTSTRAP_VOTES, *LEADERSHIP]) == {False}
 
     def test_once_told_it_stops_forming_a_cluster(self) -> None:
         leader, late, other = formed("n1"), node("n3"), node("n2")
-        assert all(late.lets_out(message) for message in BOOTSTRAP_VOTES)
+        assert all(late.may_send(message) for message in BOOTSTRAP_VOTES)
         late.admit(leader.identity)
-        assert not any(late.lets_out(message) for message in [*BOOTSTRAP_VOTES, *LEADERSHIP])
-        assert all(late.lets_out(message) for message in ANSWERS)
-        assert lets_in(late, other, [*BOOTSTRAP_VOTES, *LEADERSHIP]) == {False}
+        assert not any(late.may_send(message) for message in [*BOOTSTRAP_VOTES, *LEADERSHIP])
+        assert all(late.may_send(message) for message in ANSWERS)
+        assert may_receive(late, other, [*BOOTSTRAP_VOTES, *LEADERSHIP]) == {False}
 
     def test_with_the_id_in_its_log_it_may_lead(self) -> None:
         leader, late = formed("n1"), node("n3")
         late.admit(leader.identity)
         late.set_logged_cluster(X)
-        assert lets_in(leader, late, [*BOOTSTRAP_VOTES, *LEADERSHIP]) == {True}
-        assert all(late.lets_out(message) for message in BOOTSTRAP_VOTES)
+        assert may_receive(leader, late, [*BOOTSTRAP_VOTES, *LEADERSHIP]) == {True}
+        assert all(late.may_send(message) for message in BOOTSTRAP_VOTES)
 
     def test_another_id_in_its_log_does_not_count(self) -> None:
         leader, late = formed("n1"), node("n3")
         late.set_logged_cluster(Y)
         late.admit(leader.identity)
         leader.admit(late.identity)
-        assert lets_in(leader, late, BOOTSTRAP_VOTES) == {False}
-        assert not any(late.lets_out(message) for message in BOOTSTRAP_VOTES)
+        assert may_receive(leader, late, BOOTSTRAP_VOTES) == {False}
+        assert not any(late.may_send(message) for message in BOOTSTRAP_VOTES)
         late.set_logged_cluster(b"")
         late.set_logged_cluster(X)
-        assert lets_in(leader, late, BOOTSTRAP_VOTES) == {True}
+        assert may_receive(leader, late, BOOTSTRAP_VOTES) == {True}
 
     def test_it_is_told_once_and_for_good(self, tmp_path: Path) -> None:
-        memory = tmp_path / "peers.json"
-        late = node("n3", memory=memory)
+        state_file = tmp_path / "peers.json"
+        late = node("n3", state_file=state_file)
         late.admit(formed("n1").identity)
-        again = node("n3", memory=memory)
-        assert not any(again.lets_out(message) for message in BOOTSTRAP_VOTES)
+        again = node("n3", state_file=state_file)
+        assert not any(again.may_send(message) for message in BOOTSTRAP_VOTES)
         assert refusal(again, formed("n2", Y)).code == "wrong_cluster"
 
 
@@ -206,9 +206,12 @@ class TestWipedNode:
         assert "manage.py raftctl replace n3" in error.detail
 
     def test_it_is_refused_over_restarts(self, tmp_path: Path) -> None:
-        memory = tmp_path / "peers.json"
-        node("n1", memory=memory).admit(node("n3").identity)
-        assert refusal(node("n1", memory=memory), node("n3", disk="b")).code == "other_incarnation"
+        state_file = tmp_path / "peers.json"
+        node("n1", state_file=state_file).admit(node("n3").identity)
+        assert (
+            refusal(node("n1", state_file=state_file), node("n3", disk="b")).code
+            == "other_incarnation"
+        )
 
     def test_the_log_binds_it_for_nodes_that_never_met_it(self) -> None:
         n2 = formed("n2")
@@ -234,21 +237,23 @@ class TestWipedNode:
 
     def test_it_learns_that_it_is_not_wanted(self) -> None:
         wiped = formed("n3", disk="b")
-        assert wiped.evicted == ""
+        assert wiped.eviction_reason == ""
         bind(wiped, "n3", node("n3").identity.incarnation)
-        assert "raftnode --join" in wiped.evicted
+        assert "raftnode --join" in wiped.eviction_reason
 
     def test_removed_it_says_so(self) -> None:
         n3 = formed("n3")
         n3.set_members([row for row in n3.rows.values() if row.node_id != "n3"])
-        assert "was removed from the cluster" in n3.evicted
+        assert "was removed from the cluster" in n3.eviction_reason
 
     def test_two_wiped_nodes_form_nothing_once_a_survivor_is_heard(self) -> None:
         survivor, n2, n3 = formed("n1"), node("n2", disk="b"), node("n3", disk="b")
-        assert lets_in(n2, n3, BOOTSTRAP_VOTES) == {True}, "before: neither knows of the survivor"
+        assert may_receive(n2, n3, BOOTSTRAP_VOTES) == {True}, (
+            "before: neither knows of the survivor"
+        )
         n2.admit(survivor.identity)
-        assert lets_in(n2, n3, BOOTSTRAP_VOTES) == {False}
-        assert lets_in(survivor, n3, [*BOOTSTRAP_VOTES, *LEADERSHIP]) == {False}
+        assert may_receive(n2, n3, BOOTSTRAP_VOTES) == {False}
+        assert may_receive(survivor, n3, [*BOOTSTRAP_VOTES, *LEADERSHIP]) == {False}
 
 
 def test_what_a_leader_proposes() -> None:

@@ -17,12 +17,12 @@ from raftcore.messages import AppendEntries, Heartbeat, HeartbeatResponse
 from raftcore.types import Entry, EntryKind
 from raftdjango.node.link import lanes as links
 from raftdjango.node.link import stream
-from raftdjango.node.link.batches import cut, encode_batch
+from raftdjango.node.link.batches import encode_batch, encode_fragments
 from raftdjango.node.link.client import PROTOCOL
 from raftdjango.node.link.http.wire import HttpReply, exchange
 from raftdjango.node.link.interface import Forward
 from raftdjango.node.link.signing import frame_keys
-from raftdjango.node.link.sockets import streams_of
+from raftdjango.node.link.sockets import wrap_in_streams
 from raftdjango.node.link.stream import HEADER
 from raftdjango.wire.peer_pb2 import Batch, Fragment, NodeIdentity
 from tests.raftdjango.node.link.http.test_tls import issue
@@ -129,7 +129,7 @@ def test_frames_in_any_portions() -> None:
 
 def test_a_large_batch_in_pieces_and_a_small_one_behind() -> None:
     async def scenario(node: Node, peer: Peer) -> None:
-        peer.write(*cut([LARGE]), encode_batch([HEARTBEAT]))
+        peer.write(*encode_fragments([LARGE]), encode_batch([HEARTBEAT]))
         await await_until(lambda: len(node.group.items) == 2, "the items")
         assert node.group.items == [LARGE, HEARTBEAT]
 
@@ -178,18 +178,22 @@ def of_another_cluster(peer: Peer) -> bytes:
 @pytest.mark.parametrize(
     ("wrong", "why", "taken"),
     [
-        (replayed, "sent frame 1 in place of 2", 1),
-        (left_out, "sent frame 2 in place of 1", 0),
-        (counted_anew, "signature does not fit", 1),
-        (changed, "signature does not fit", 0),
-        (sent_back, "signature does not fit", 0),
-        (too_long, "sent a frame of 524289 bytes", 0),
-        (of_another_cluster, "Nodes of two clusters", 0),
-        (lambda peer: peer.frame(b"\xff"), "is no batch", 0),
-        (lambda peer: peer.frame(Batch(raft=[b"\xff"]).SerializeToString()), "is no batch", 0),
+        (replayed, "Expected frame 2, but received frame 1", 1),
+        (left_out, "Expected frame 1, but received frame 2", 0),
+        (counted_anew, "invalid signature", 1),
+        (changed, "invalid signature", 0),
+        (sent_back, "invalid signature", 0),
+        (too_long, "Received a frame of 524289 bytes", 0),
+        (of_another_cluster, "Nodes from different clusters", 0),
+        (lambda peer: peer.frame(b"\xff"), "is not a valid batch", 0),
+        (
+            lambda peer: peer.frame(Batch(raft=[b"\xff"]).SerializeToString()),
+            "is not a valid batch",
+            0,
+        ),
         (
             lambda peer: peer.frame(Batch(fragment=Fragment(size=1 << 40)).SerializeToString()),
-            "is no batch",
+            "is not a valid batch",
             0,
         ),
     ],
@@ -225,8 +229,8 @@ def test_a_silent_peer_is_given_up(caplog: pytest.LogCaptureFixture) -> None:
         for _ in range(20):
             peer.write(b"")
             await asyncio.sleep(0.02)
-        assert "nothing is heard" not in caplog.text
-        await await_until(lambda: "nothing is heard" in caplog.text, "the log message")
+        assert "no data was received" not in caplog.text
+        await await_until(lambda: "no data was received" in caplog.text, "the log message")
 
     on_stream(scenario, election_timeout_ms=400)
 
@@ -347,7 +351,7 @@ def test_a_stream_on_a_closed_tls_connection_ends_quietly(run, tmp_path, caplog)
     async def main() -> None:
         here, there = socket.socketpair()
         (_, writer), (_, caller) = await asyncio.gather(
-            streams_of(here, ssl=server),
+            wrap_in_streams(here, ssl=server),
             asyncio.open_connection(sock=there, ssl=client, server_hostname="127.0.0.1"),
         )
         caller.transport.abort()

@@ -245,7 +245,7 @@ def test_forming_is_asked_before_anything_reaches_the_node() -> None:
             n1.transport.send("n2", RequestVoteResponse(1, "n1", True))
             await await_until(lambda: n2.group.items, "the items")
             assert n2.group.items == [RequestVoteResponse(1, "n1", True)]
-            await await_until(lambda: not n1.roster.lets_out(vote), "news of the cluster")
+            await await_until(lambda: not n1.roster.may_send(vote), "news of the cluster")
             n1.transport.send("n2", vote)
             assert not n1.transport._links["n2"].control._queue
 
@@ -256,7 +256,7 @@ def test_differing_lists_over_the_wire(caplog: pytest.LogCaptureFixture) -> None
     n3_url = nowhere()
 
     def warnings() -> list[str]:
-        return [text for text in caplog.messages if "Make them equal" in text]
+        return [text for text in caplog.messages if "Use the same NODES" in text]
 
     async def main() -> None:
         n1, n2 = make_node("n1"), make_node("n2")
@@ -301,7 +301,7 @@ def test_a_wiped_node_is_told_even_by_a_refusal(caplog: pytest.LogCaptureFixture
             n2.transport.send("n1", vote)
             await await_until(lambda: n2.group.cut_off, "the stream's end")
             assert not n1.group.items
-            await await_until(lambda: not n2.roster.lets_out(vote), "news of the cluster")
+            await await_until(lambda: not n2.roster.may_send(vote), "news of the cluster")
 
     with caplog.at_level("INFO", "raftdjango.node"):
         asyncio.run(main())
@@ -319,7 +319,7 @@ def test_nothing_of_a_wiped_node_is_believed_in_an_answer_either() -> None:
             n1.transport.send("n2", heartbeat())
             await await_until(lambda: n2.group.items, "the items")
             await await_until(
-                lambda: "other_incarnation" in n1.transport._refusals.values(), "the refusal"
+                lambda: "other_incarnation" in n1.transport._rejections.values(), "the refusal"
             )
             assert not n1.group.items
 
@@ -346,7 +346,7 @@ def test_of_two_raftnodes_with_one_identity_the_one_at_the_address_is_heard(copy
             if not copy_comes_first:
                 await copy.join(urls)
             await await_until(
-                lambda: "is a copy of n2" in copy.transport.faults().get("n1", ""), "the refusal"
+                lambda: "is a clone of n2" in copy.transport.faults().get("n1", ""), "the refusal"
             )
             await send_until(copy, "n1", HeartbeatResponse(1, "n2", 1), lambda: copy.group.lost)
             await send_until(n2, "n1", HeartbeatResponse(1, "n2", 2), lambda: n1.group.items)
@@ -435,10 +435,13 @@ def test_many_groups_call_a_peer_in_turns(monkeypatch: pytest.MonkeyPatch) -> No
         raise TimeoutError
 
     async def main() -> None:
-        node, turns = make_node("n1"), links.ConnectionTurns()
+        node, connection_limits = make_node("n1"), links.ConnectionLimits()
         nodes = {"n1": "http://127.0.0.1:1", "n2": "http://127.0.0.1:2"}
         rosters = [Roster(f"shard_{n}", "n1", nodes, bytes(16)) for n in range(20)]
-        transports = [Transport(node.settings, r, node.group, turns=turns) for r in rosters]
+        transports = [
+            Transport(node.settings, r, node.group, connection_limits=connection_limits)
+            for r in rosters
+        ]
         for each in transports:
             each.start()
         await await_until(lambda: len(at_once) == 40, "a call of each lane")

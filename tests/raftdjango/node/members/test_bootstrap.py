@@ -83,10 +83,10 @@ def test_differing_lists(machines):
     set_nodes(machines, "n3", machines.urls | {"n4": "http://n4"})
     # A node logs one refusal of a peer, and only that peer's own call brings its list.
     machines.network.cut.add(("n1", "n3"))
-    await_log(machines.start(), "n1", "n4: http://n4}. Make them equal on every node")
+    await_log(machines.start(), "n1", "n4: http://n4}. Use the same NODES on every node")
     machines.network.mend()
     for name in ("n1", "n2"):
-        assert "Make them equal" in await_reason(machines, name, "was rejected by n3")
+        assert "Use the same NODES" in await_reason(machines, name, "was rejected by n3")
     machines.pass_time(60)
     assert not any(cluster_id(machines, name) for name in machines.names)
 
@@ -217,7 +217,7 @@ def test_two_wiped_nodes_form_no_second_cluster(cluster):
     wipe(cluster, "n2", "n3")
     wait_until(lambda: cluster.status("n1")["leader"] is None, "the leader's loss")
     for name in ("n2", "n3"):
-        await_log(cluster.start(name), name, f"n1 says that cluster {before} exists")
+        await_log(cluster.start(name), name, f"n1 reports that cluster {before} exists")
     cluster.pass_time(10)
     assert [cluster_id(cluster, name) for name in cluster.names] == [before, "", ""]
 

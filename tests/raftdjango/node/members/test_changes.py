@@ -278,7 +278,7 @@ def test_a_machine_that_waits_to_be_let_in_says_so_once(cluster):
     cluster.start("n3").pass_time(30)
     assert cluster.status("n3")["term"] == cluster.status("n1")["term"], "it hears the leader"
     said = cluster.log_of("n3").removeprefix(before)
-    assert said.count("asks to be let in") == 1
+    assert said.count("is asking to join it") == 1
     assert "in term" not in said
 
 
@@ -286,6 +286,6 @@ def test_a_machine_that_waits_to_be_let_in_refuses_a_resync(cluster):
     """It takes a copy when it is let in, and must not wait for a second one."""
     remove(cluster, "n3")
     wipe(cluster, "n3")
-    await_reason(cluster.start("n3"), "n3", "asks to be let in")
+    await_reason(cluster.start("n3"), "n3", "is asking to join it")
     with pytest.raises(OSError, match="has not joined a cluster yet"):
         ask(cluster, "n3", Resync())

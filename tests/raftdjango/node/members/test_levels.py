@@ -42,7 +42,7 @@ class Leader:
         sleep(0)
 
     def hear(self, peer: str, format_version: int) -> None:
-        self.state.peers.note(peer, MemberInfo(format_version=format_version))
+        self.state.peers.record(peer, MemberInfo(format_version=format_version))
 
     def lead(self) -> list[int]:
         """Return the levels that the leader proposes in its next round."""

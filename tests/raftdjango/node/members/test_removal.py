@@ -68,7 +68,7 @@ def test_the_end_of_a_former_member_is_not_its_successor_s(cluster):
         return item
 
     make_unheard_successor(cluster)
-    await_reason(cluster.start("n3"), "n3", "asks to be let in")
+    await_reason(cluster.start("n3"), "n3", "is asking to join it")
     cluster.network.carry = tell_of_the_removal
     cluster.pass_time(5)
     assert told
@@ -111,7 +111,7 @@ def test_a_node_does_not_end_when_a_peer_refuses_it_before_there_is_a_cluster():
     with Cluster(4) as cluster:
         cluster.start("n1", "n2").pass_time(2)
         wipe(cluster, "n2")
-        await_log(cluster.start("n2"), "n1", "'n2' has another DATA_DIR")
+        await_log(cluster.start("n2"), "n1", "'n2' has a new, empty DATA_DIR")
         cluster.pass_time(5)
         assert cluster["n2"].is_up
 

@@ -115,7 +115,7 @@ def test_a_node_whose_place_another_machine_has_is_no_longer_that_member():
             )
         cluster.start("n1")
         cluster.pass_time(3)
-        assert "has taken the place of node" in cluster.status("n1")["not_ready_reason"]
+        assert "has been replaced by another machine" in cluster.status("n1")["not_ready_reason"]
 
 
 @pytest.mark.parametrize("failed", [False, True])

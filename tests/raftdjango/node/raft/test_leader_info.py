@@ -69,7 +69,7 @@ def test_leader_believes_itself_at_once() -> None:
 def peers(loop) -> Peers:
     """What a follower knows that has just heard the leader."""
     peers = Peers()
-    peers.note("n1", build_member_info(LEADER))
+    peers.record("n1", build_member_info(LEADER))
     return peers
 
 
@@ -85,7 +85,7 @@ def test_word_of_another_leader_or_term_counts_no_more(peers) -> None:
 
 def test_late_word_of_a_deposed_leader_replaces_nothing(peers) -> None:
     sleep(0.1)
-    peers.note("n3", build_member_info(replace(LEADER, node_id="n3", leader="n3", term=3)))
+    peers.record("n3", build_member_info(replace(LEADER, node_id="n3", leader="n3", term=3)))
     sleep(0.1)
     assert current_leader_info(peers, FOLLOWER) == (build_member_info(LEADER), 200)
 

@@ -10,7 +10,12 @@ from raftcore.effects import ReadReady, ReadRefused
 from raftcore.messages import ReadIndex, ReadIndexResponse
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.node.limits import WAITING_READS_MAX
-from raftdjango.node.link.batches import Assembly, cut, decode_batch, encode_batch
+from raftdjango.node.link.batches import (
+    BatchAssembler,
+    decode_batch,
+    encode_batch,
+    encode_fragments,
+)
 from raftdjango.node.link.lanes import CONTROL
 from raftdjango.node.raft.proposals.pending import FailureReason, RequestFailure
 from raftdjango.node.raft.reads import IndexReads
@@ -194,8 +199,8 @@ ANSWER = ReadIndexResponse(term=3, leader="n1", request=5, granted=True, index=9
 def test_the_messages_travel_in_both_forms_of_batches_by_the_way_of_heartbeats():
     items = [QUESTION, ANSWER]
     assert decode_batch(Batch.FromString(encode_batch(items))) == items
-    (piece,) = cut(items)
-    assert Assembly(1000).add(Batch.FromString(piece).fragment) == items
+    (piece,) = encode_fragments(items)
+    assert BatchAssembler(1000).add(Batch.FromString(piece).fragment) == items
     assert all(type(item) in CONTROL for item in items)
 
 
@@ -221,17 +226,20 @@ def test_a_refresh_shows_what_was_committed_elsewhere_and_writes_nothing(cluster
 
 
 def test_a_leader_that_was_cut_off_says_nothing_before_it_has_heard_of_what_others_wrote(cluster):
-    cut = cluster.leader()
-    client, rest = cluster.client(cut), [name for name in cluster.names if name != cut]
-    cluster.network.isolate(cut)
+    encode_fragments = cluster.leader()
+    client, rest = (
+        cluster.client(encode_fragments),
+        [name for name in cluster.names if name != encode_fragments],
+    )
+    cluster.network.isolate(encode_fragments)
     cluster.leader(*rest)
     write(cluster, cluster.client(rest[0]), 1)
     with pytest.raises(ClusterUnavailable, match="could not be brought up to date"):
         client.refresh(timeout_s=0.2)
-    assert cluster.rows(cut) == []
+    assert cluster.rows(encode_fragments) == []
     cluster.network.mend()
     client.refresh(timeout_s=NODE_TIMEOUT_S)
-    assert cluster.rows(cut) == [(1, "note 1")]
+    assert cluster.rows(encode_fragments) == [(1, "note 1")]
 
 
 def test_reads_that_wait_are_told_of_in_the_status(cluster):

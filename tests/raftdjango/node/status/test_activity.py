@@ -34,7 +34,7 @@ class Machines:
         def send(to: str, activity: Any) -> None:
             self.sent += 1
             if self.is_connected:
-                self.states[to].peers.note(name, activity)
+                self.states[to].peers.record(name, activity)
                 self.nodes[to].receive(name, activity)
 
         state = member_state(name)

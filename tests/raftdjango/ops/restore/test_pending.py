@@ -85,7 +85,7 @@ def test_an_upload_arrives_although_its_chunks_overtake_each_other(
         batches.append(len(items))
         return [send(each) for each in reversed(items)]
 
-    caller = SimpleNamespace(member=lambda *_: nullcontext(SimpleNamespace(ask=receive)))
+    caller = SimpleNamespace(member=lambda *_: nullcontext(SimpleNamespace(call_blocking=receive)))
     monkeypatch.setattr(restore.Caller, "of_machine", lambda *_: caller)
     monkeypatch.setattr(restore, "map_in_threads", last_first)
     monkeypatch.setattr(restore, "CHUNK_BYTES", 19)
@@ -141,7 +141,7 @@ def test_the_progress_of_an_upload_does_not_stay_with_a_member_that_has_failed(
                 raise OSError("its disk is full")
             return SimpleNamespace(offset=upload.offset + 1)
 
-        return nullcontext(SimpleNamespace(ask=ask))
+        return nullcontext(SimpleNamespace(call_blocking=ask))
 
     monkeypatch.setattr(restore.Caller, "of_machine", lambda *_: SimpleNamespace(member=member))
     monkeypatch.setattr(restore, "map_in_threads", lambda send, items: [*map(send, items)])

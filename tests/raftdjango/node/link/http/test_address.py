@@ -45,7 +45,9 @@ def test_the_installers_line_is_told_before_anything_is_written(
     async def start() -> None:
         await RaftNode(settings, {"default": tmp_path / "db.sqlite3"}).start()
 
-    with pytest.raises(StartupError, match=r"app1 is 127\.0\.1\.1 on this machine") as refused:
+    with pytest.raises(
+        StartupError, match=r"app1 resolves to 127\.0\.1\.1 on this machine"
+    ) as refused:
         asyncio.run(start())
     assert "Set RAFTDJANGO['LISTEN'] to \"0.0.0.0:7001\"" in str(refused.value)
     assert list(tmp_path.iterdir()) == []
@@ -53,7 +55,7 @@ def test_the_installers_line_is_told_before_anything_is_written(
 
 def test_listen_by_the_same_name_is_no_way_out(hosts: dict[str, list[str]]) -> None:
     hosts |= {"app1": ["127.0.1.1"], **ELSEWHERE}
-    with pytest.raises(StartupError, match="app1 is"):
+    with pytest.raises(StartupError, match="app1 resolves to"):
         check_address(Settings(nodes=NAMES, listen="app1:7001"))
 
 

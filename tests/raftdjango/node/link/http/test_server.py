@@ -14,7 +14,7 @@ import uvloop
 from raftdjango.node.link.batches import encode_batch
 from raftdjango.node.link.http import server as http_server
 from raftdjango.node.link.http.wire import BODY_BYTES_MAX
-from raftdjango.node.link.sockets import streams_of
+from raftdjango.node.link.sockets import wrap_in_streams
 from tests.support.peers.callers import HEARTBEAT
 from tests.support.peers.connections import GONE, LIVE, READY, Client, signed, with_node
 from tests.support.peers.nodes import Node
@@ -231,7 +231,7 @@ def test_on_the_loop_that_nodes_use() -> None:
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 def test_a_connection_that_is_cancelled_while_it_opens_is_closed_once(run) -> None:
     async def scenario(connection: socket.socket) -> None:
-        opening = asyncio.create_task(streams_of(connection))
+        opening = asyncio.create_task(wrap_in_streams(connection))
         await asyncio.sleep(0)
         opening.cancel()
         with pytest.raises(asyncio.CancelledError):

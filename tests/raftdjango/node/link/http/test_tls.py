@@ -111,7 +111,7 @@ def named_fault(n1: Node, n2: Node, caplog: Any, url: Callable[[Node], str] = ht
                 n1.transport.send("n2", HEARTBEAT)
                 await await_until(lambda: n1.group.lost, "another attempt")
             assert not n2.group.items
-            return fault.removeprefix(f"at {url(n2)}: ")
+            return fault.removeprefix(f"Error connecting to {url(n2)}: ")
 
     fault = uvloop.run(main())
     assert sum(each.startswith("Peer n2") and fault in each for each in caplog.messages) == 1
@@ -141,7 +141,7 @@ class TestFaults:
         n1 = make_node("n1", ca_file=files["ca_file"])
         fault = named_fault(n1, tls_node("n2", **files), caplog)
         assert said in fault
-        assert f"Node n2 speaks TLS, but {fault}." in caplog.messages
+        assert f"The TLS certificate of node n2 needs attention. {fault}" in caplog.messages
 
     def test_authority_without_key_usage(self, tmp_path: Path, caplog: Any) -> None:
         key = "-newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -keyout ca.key"
@@ -152,15 +152,15 @@ class TestFaults:
             tls.client_context(files["ca_file"]).verify_flags |= ssl.VERIFY_X509_STRICT
         n1 = make_node("n1", ca_file=files["ca_file"])
         fault = named_fault(n1, tls_node("n2", **files), caplog)
-        assert "does not include key usage extension). Make the authority" in fault
+        assert "does not include key usage extension). Create a new certificate authority" in fault
 
     def test_https_against_http(self, files: dict[str, str], caplog: Any) -> None:
         n1 = make_node("n1", ca_file=files["ca_file"])
-        assert "speaks plain HTTP" in named_fault(n1, make_node("n2", **files), caplog)
+        assert "serves plain HTTP" in named_fault(n1, make_node("n2", **files), caplog)
 
     def test_http_against_https(self, files: dict[str, str], caplog: Any) -> None:
         fault = named_fault(make_node("n1"), tls_node("n2", **files), caplog, lambda n2: n2.url)
-        assert "speaks TLS only. Call it at https://" in fault
+        assert "accepts only TLS connections. Use https://" in fault
 
     @pytest.mark.parametrize("secret", ["another one", ""])
     def test_another_secret(self, secret: str, caplog: Any) -> None:
@@ -216,12 +216,12 @@ def test_a_renewed_certificate_is_used_and_half_a_renewal_is_not(
         renewed = certificate.read_text()
         assert presented(node) == renewed
         assert days_left() == 3
-        assert "its certificate expires at" in caplog.text
+        assert "certificate expires at" in caplog.text
 
         other = issue(tmp_path / "other authority")
         shutil.copy(other["cert_file"], certificate)
         assert presented(node) == presented(node) == renewed
-        assert caplog.text.count("The certificate that was read before stays in use") == 1
+        assert caplog.text.count("The previous certificate remains in use") == 1
         shutil.copy(other["key_file"], files["key_file"])
         assert presented(node) == certificate.read_text() != renewed
         assert "CA_FILE" in node.server.certificate.validity().fault
@@ -273,10 +273,10 @@ class TestStart:
     @pytest.mark.parametrize(
         ("setting", "file", "said"),
         [
-            ("cert_file", "gone", r"CERT_FILE'\], .*gone, cannot be read: No such file"),
-            ("key_file", "gone", r"KEY_FILE'\], .*gone, cannot be read: No such file"),
-            ("key_file", "ca.key", r"not a certificate and its key.*KEY_VALUES_MISMATCH"),
-            ("cert_file", "node.key", r"not a certificate and its key"),
+            ("cert_file", "gone", r"CERT_FILE'\] \(.*gone\): No such file"),
+            ("key_file", "gone", r"KEY_FILE'\] \(.*gone\): No such file"),
+            ("key_file", "ca.key", r"not a matching certificate and key.*KEY_VALUES_MISMATCH"),
+            ("cert_file", "node.key", r"not a matching certificate and key"),
         ],
     )
     def test_unusable_files(

@@ -51,7 +51,7 @@ def main() -> None:
     def transaction() -> None:
         if not frame.lock_events:
             meter.on_lock_request(take)
-        meter.on_lock_answer(take.proposal_id, granted)
+        meter.on_lock_response(take.proposal_id, granted)
         meter.on_end(take.proposal_id)
         single_write()
 
@@ -66,11 +66,11 @@ def main() -> None:
         for number in range(CALLERS):
             take.caller = f"view {number}"
             transaction()
-        hour.add(meter.take())
+        hour.add(meter.take_report())
         now[0] += 1
 
     report(f"{CALLERS} transactions of different views, and their report", second, HOUR_S // 9)
-    report("the last hour of those, for the admin page", lambda: json.dumps(hour.facts()), 20)
+    report("the last hour of those, for the admin page", lambda: json.dumps(hour.to_json()), 20)
 
 
 if __name__ == "__main__":

@@ -129,7 +129,7 @@ class Group:
         )
         state.handlers = {**self._parts.handlers, GetStatus: self._handle_get_status}
         if retained.is_from_snapshot:
-            self._audit_trail.note(
+            self._audit_trail.record(
                 "resync", f"{state.machine} resynced its database from another member."
             )
         self._parts.start()
@@ -187,7 +187,7 @@ class Group:
     def on_leader(self) -> None:
         state = self.state
         if state.role is Role.LEADER:
-            self._audit_trail.note(
+            self._audit_trail.record(
                 "election", f"{state.machine} became leader in term {state.term}."
             )
         self.activity.on_leader()
@@ -217,7 +217,7 @@ class Group:
 
     def _report(self) -> None:
         status = self.status()
-        self._audit_trail.look(status)
+        self._audit_trail.observe_status(status)
         self._audit_trail.save()
-        self.activity.note_lags(status)
+        self.activity.record_lags(status)
         self._reports.send(status, self.replicas.report(status))

@@ -130,7 +130,7 @@ class Member(LifeCycle[FetchedSnapshot]):
             app_socket=self.app_socket,
             wants_to_join=node.join is not None,
         )
-        self._retained.audit_trail.note("start", f"The raftnode on {context.machine} started.")
+        self._retained.audit_trail.record("start", f"The raftnode on {context.machine} started.")
         self.group: Group | None = None
         """The open group, or None while the database is closed."""
         self._closed = _ClosedStatus()

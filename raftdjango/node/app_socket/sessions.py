@@ -109,7 +109,7 @@ class AppSession:
         else:
             self._pending_requests += 1
             if request.lock_events:
-                self._meter.on_notes(request.lock_events)
+                self._meter.on_lock_events(request.lock_events)
             timeout_s = min(request.timeout_ms / 1000, WAIT_S_MAX)
             handler(self, parsed, self._state.now() + timeout_s)
 
@@ -265,7 +265,7 @@ class AppSession:
                 self._send_failure(sequence, RequestFailure(FailureReason.STOPPING, lock.reason))
             else:
                 self._send_lock_state(sequence, lock)
-            self._meter.on_lock_answer(lock_request.proposal_id, lock)
+            self._meter.on_lock_response(lock_request.proposal_id, lock)
 
         if self._proposals.closed is not None:
             self._send_failure(sequence, self._proposals.closed)
@@ -300,7 +300,7 @@ class AppSession:
     def _get_status(self, parsed: ParsedRequest, deadline: float) -> None:
         response = self._new_response(parsed.request.sequence)
         if parsed.request.get_status.activity:
-            response.status.json = json.dumps(self._group.activity.facts())
+            response.status.json = json.dumps(self._group.activity.to_json())
         else:
             response.status.json = json.dumps(self._group.status())
         self._send(response)

@@ -1,9 +1,13 @@
-"""Replicas: machines that are no members, and follow a member or another replica, their source.
+"""Replicas, which are nodes that receive a database's entries without being members.
 
-A replica has one stream to its source for each group. Applied entries come down that stream. Its
-workers' requests go up, from source to source, until a member's ordinary session answers them. The
-replica holds each answer until its own database shows the entry that the answer names.
+A replica follows a source, which is a member or another replica, and has one stream to its source
+for each group. The source sends applied entries over that stream. In the opposite direction, the
+requests of the replica's application processes are relayed from source to source until they reach
+a member, which handles them in an ordinary session. The replica defers each response until its own
+database has applied the entry that the response refers to.
 
-* The source's side, on members and replicas: `source.py`, with `applied.py` and `member.py`.
-* The replica's side, from the outside in: `node.py`, `life_cycle.py`, `follower.py`, `relay.py`.
+* The source's side runs on both members and replicas. It is implemented in `source.py`,
+  `applied.py` and `member.py`.
+* The replica's side is implemented, from the outermost layer to the innermost, in `node.py`,
+  `life_cycle.py`, `follower.py` and `relay.py`.
 """

@@ -1,4 +1,8 @@
-"""The applied entries that a source can give: a member's log, or the last ones of a replica."""
+"""Access to the applied entries that a source sends to its replicas.
+
+A member reads the entries from its log. A replica has no log, so it keeps its most recent entries
+in memory.
+"""
 
 from __future__ import annotations
 
@@ -21,116 +25,123 @@ if TYPE_CHECKING:
     from raftdjango.node.raft.state import GroupState
 
 BATCH_BYTES = 256 * 1024
-"""A source sends so many bytes of entries in one frame, or else a single entry."""
+"""Maximum size of the entries in one frame. A larger entry is sent in a frame of its own."""
 TAIL_BYTES = 8 * 1024 * 1024
-"""What a replica keeps of its last entries, for replicas that lose their source and come to it."""
-VERDICTS_MAX = 16384
-"""A member that has replicas keeps so many verdicts. It gives older entries without theirs."""
+"""Size of the recent entries that a replica retains for other replicas that may switch to it."""
+APPLY_RESULTS_MAX = 16384
+"""Maximum number of apply results that a member retains for its replicas. Older entries are sent
+without their apply results."""
 
 
 def size_of(entries: Iterable[FeedEntry]) -> int:
-    """Return the size by which both ends of a stream count these entries."""
-    return sum(ITEM_BYTES + len(each.command or b"") for each in entries)
+    """Return the size of the entries, as both ends of a stream count it for flow control."""
+    return sum(ITEM_BYTES + len(entry.command or b"") for entry in entries)
 
 
 def position_of(entry: FeedEntry) -> Position:
-    """Return an entry's place in the cluster's history."""
+    """Return an entry's position in the cluster's history."""
     return Position(index=entry.index, term=entry.term, cluster_ms=entry.cluster_ms)
 
 
 def encode_entries(message: Entries, entries: Sequence[FeedEntry]) -> None:
-    """Add entries to a message."""
-    for each in entries:
+    """Append the entries to an `Entries` message."""
+    for entry in entries:
         message.entries.add(
-            term=each.term,
-            cluster_ms=each.cluster_ms,
-            command=each.command,
-            apply_result=each.apply_result,
-            rejection=each.rejection,
+            term=entry.term,
+            cluster_ms=entry.cluster_ms,
+            command=entry.command,
+            apply_result=entry.apply_result,
+            rejection=entry.rejection,
         )
 
 
 def decode_entries(message: Entries) -> list[FeedEntry]:
-    """Return the entries of a message. They have no time of day."""
+    """Return the entries in a message. Their wall-clock time is 0 because it is not transmitted."""
     return [
         FeedEntry(
             index,
-            each.term,
-            each.cluster_ms,
+            entry.term,
+            entry.cluster_ms,
             0,
-            each.command if each.HasField("command") else None,
-            each.apply_result,
-            each.rejection,
+            entry.command if entry.HasField("command") else None,
+            entry.apply_result,
+            entry.rejection,
         )
-        for index, each in enumerate(message.entries, message.after.index + 1)
+        for index, entry in enumerate(message.entries, message.after.index + 1)
     ]
 
 
 class AppliedEntries(Protocol):
-    """What a source reads. It is used on the event loop."""
+    """The interface through which a source reads entries. Must only be used on the event loop."""
 
     @property
     def last_index(self) -> int:
-        """The last entry that this node has applied."""
+        """The index of the last entry that this node has applied."""
 
     async def begin_after(self, index: int) -> Position:
-        """Return the position of an applied entry, or raise `FeedGap` if later ones are gone."""
+        """Prepare to read the entries after `index`, and return the position at that index.
+
+        Raise `FeedGap` if those entries are no longer available.
+        """
 
     def read(self, after: int) -> list[FeedEntry]:
-        """Return a batch of the entries after an index, at least one, or raise `FeedGap`."""
+        """Return a non-empty batch of the entries that follow an index, or raise `FeedGap`."""
 
 
 class LogEntries:
-    """A member's applied entries. It does not keep its log for replicas."""
+    """Reads applied entries from a member's log. Replicas never delay the log's compaction."""
 
     def __init__(self, state: GroupState) -> None:
-        self._state, self._log = state, state.opened.store
-        self._verdicts: OrderedDict[int, bytes] = OrderedDict()
-        self._rejected_earlier: dict[int, str] = {}
-        self._searched_after = state.applied_index
-        """Every rejection of a later entry is known."""
+        self._state = state
+        self._log = state.opened.store
+        self._apply_results: OrderedDict[int, bytes] = OrderedDict()
+        self._earlier_rejections: dict[int, str] = {}
+        self._rejections_known_after = state.applied_index
+        """All rejections of entries after this index are known without scanning the log."""
 
     @property
     def last_index(self) -> int:
         return self._state.applied_index
 
-    def note(self, applied: Iterable[Applied]) -> None:
-        """Remember the verdicts of entries that were applied just now."""
-        self._verdicts.update((each.index, each.recorded) for each in applied)
-        while len(self._verdicts) > VERDICTS_MAX:
-            self._verdicts.popitem(last=False)
+    def record_results(self, applied: Iterable[Applied]) -> None:
+        """Store the apply results of newly applied entries."""
+        self._apply_results.update((entry.index, entry.recorded) for entry in applied)
+        while len(self._apply_results) > APPLY_RESULTS_MAX:
+            self._apply_results.popitem(last=False)
 
     async def begin_after(self, index: int) -> Position:
         term, cluster_ms = term_and_time(self._log, index)
-        if index < self._searched_after:
+        if index < self._rejections_known_after:
             try:
-                # A copy of the database may have taken this node past a rejected entry.
-                self._rejected_earlier |= await offload(rejections_in, self._log, index)
+                # This node may have skipped a rejected entry by installing a snapshot, so the log
+                # must be scanned for rejections.
+                self._earlier_rejections |= await offload(rejections_in, self._log, index)
             except (IndexError, StorageError, OSError) as error:
-                raise FeedGap(f"its log cannot give entry {index} ({error})") from error
-            self._searched_after = min(index, self._searched_after)
+                raise FeedGap(f"Cannot read entry {index} from the log: {error}") from error
+            self._rejections_known_after = min(index, self._rejections_known_after)
         return Position(index=index, term=term, cluster_ms=cluster_ms)
 
     def read(self, after: int) -> list[FeedEntry]:
-        rejected = {**self._rejected_earlier, **self._state.opened.rejections.rejected}
+        rejections = {**self._earlier_rejections, **self._state.opened.rejections.rejected}
+        results = self._apply_results
         return [
-            feed_entry(each, 0, self._verdicts.get(each.index, b""), rejected.get(each.index, ""))
-            for each in read_log(self._log, after, self.last_index, BATCH_BYTES)
+            feed_entry(entry, 0, results.get(entry.index, b""), rejections.get(entry.index, ""))
+            for entry in read_log(self._log, after, self.last_index, BATCH_BYTES)
         ]
 
 
 class Tail:
-    """The entries that a replica has applied last. They are in memory only."""
+    """An in-memory buffer of the entries that a replica has applied most recently."""
 
     def __init__(self) -> None:
         self._base = Position()
-        """The entry before the first one."""
+        """The position of the entry that precedes the oldest buffered entry."""
         self._entries: dict[int, FeedEntry] = {}
-        self._bytes = 0
+        self._size_bytes = 0
 
     @property
     def first_index(self) -> int:
-        """The first entry that this has, or the next one to come."""
+        """The index of the oldest buffered entry, or of the next entry if the buffer is empty."""
         return self._base.index + 1
 
     @property
@@ -138,30 +149,43 @@ class Tail:
         return self._base.index + len(self._entries)
 
     def reset(self, base: Position) -> None:
-        """Forget all entries. The next one follows `base`."""
-        self._base, self._entries, self._bytes = base, {}, 0
+        """Discard all entries. The next entry to be added must directly follow `base`."""
+        self._base = base
+        self._entries = {}
+        self._size_bytes = 0
 
     def extend(self, entries: Sequence[FeedEntry], needed_after: int) -> None:
-        """Add the next entries, and drop old ones. Some replica lacks all after `needed_after`."""
-        self._entries.update((each.index, each) for each in entries)
-        self._bytes += size_of(entries)
-        while self._bytes > (TAIL_BYTES if self._base.index < needed_after else LOG_KEPT_BYTES):
-            first = self._entries.pop(self._base.index + 1)
-            self._base, self._bytes = position_of(first), self._bytes - size_of([first])
+        """Append entries, and discard the oldest entries if the buffer has grown too large.
+
+        A downstream replica still needs the entries after the index `needed_after`, so those are
+        retained up to the higher limit `LOG_KEPT_BYTES`.
+        """
+        self._entries.update((entry.index, entry) for entry in entries)
+        self._size_bytes += size_of(entries)
+        while self._size_bytes > self._size_limit(needed_after):
+            oldest = self._entries.pop(self._base.index + 1)
+            self._base = position_of(oldest)
+            self._size_bytes -= size_of([oldest])
+
+    def _size_limit(self, needed_after: int) -> int:
+        return TAIL_BYTES if self._base.index < needed_after else LOG_KEPT_BYTES
 
     async def begin_after(self, index: int) -> Position:
-        return self._base if index == self._base.index else position_of(self._entry(index))
+        if index == self._base.index:
+            return self._base
+        return position_of(self._entry(index))
 
     def read(self, after: int) -> list[FeedEntry]:
         batch = [self._entry(after + 1)]
         size = size_of(batch)
         while entry := self._entries.get(batch[-1].index + 1):
-            if (size := size + size_of([entry])) > BATCH_BYTES:
+            size += size_of([entry])
+            if size > BATCH_BYTES:
                 break
             batch.append(entry)
         return batch
 
     def _entry(self, index: int) -> FeedEntry:
         if index not in self._entries:
-            raise FeedGap(f"it keeps only the entries after {self._base.index}")
+            raise FeedGap(f"This replica only has the entries after index {self._base.index}.")
         return self._entries[index]

@@ -1,4 +1,4 @@
-"""One end of the stream between a replica and its source. It carries frames of any size."""
+"""The base class for both ends of the stream between a replica and its source."""
 
 from __future__ import annotations
 
@@ -16,32 +16,39 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-SOURCE, REPLICA = "source", "replica"
-"""The names under which the two ends sign, since a replica knows only its source's address."""
+# The two ends sign their messages with these fixed names instead of their node ids, because a
+# replica knows only the address of its source.
+SOURCE = "source"
+REPLICA = "replica"
+
 WINDOW_BYTES = 8 * 1024 * 1024
-"""The most bytes of entries that a source sends before the replica says that it has taken them."""
+"""The flow control window: how many bytes of entries a source may send before it needs credit."""
+CONNECTION_CLOSED = "The connection was closed."
 
 
 class Channel(SignedStream):
-    """Cuts large frames into pieces, so that locks and answers need not wait behind them."""
+    """A signed stream that carries frames of any size.
+
+    Large frames are split into fragments so that they do not delay lock messages and responses.
+    """
 
     def __init__(self, keys: tuple[bytes, bytes], settings: Settings) -> None:
         super().__init__(keys, keepalive_s=settings.election_timeout_ms / 2000)
-        self._bytes_max = settings.transaction_bytes_max + OVERHEAD_BYTES
+        self._reassembly_bytes_max = settings.transaction_bytes_max + OVERHEAD_BYTES
         self._unsent: deque[memoryview] = deque()
-        self._pieces = bytearray()
+        self._fragments = bytearray()
 
     @property
-    def is_clear(self) -> bool:
-        """Whether the socket has accepted all that was sent."""
+    def is_drained(self) -> bool:
+        """Whether all outgoing data has been passed to the socket and more can be written."""
         return self.is_writable and not self._unsent
 
     def send(self, frame: Frame, *, in_order: bool = False) -> None:
-        """Send a frame. A small one overtakes large ones, unless it has to stay `in_order`."""
+        """Send a frame. A small frame may overtake queued frames unless `in_order` is true."""
         self.send_encoded(frame.SerializeToString(), in_order=in_order)
 
     def send_encoded(self, data: bytes, *, in_order: bool) -> None:
-        """Do the same with a frame that is serialized already."""
+        """Send a frame that has already been serialized."""
         if len(data) <= FRAGMENT_BYTES and not (in_order and self._unsent):
             self.write(data)
         else:
@@ -50,39 +57,48 @@ class Channel(SignedStream):
                 self._on_writable()
 
     def receive(self, frame: Frame) -> None:
-        """Handle a frame from the other end."""
+        """Handle a frame from the other end of the stream."""
         raise NotImplementedError
 
-    def on_clear(self) -> None:
-        """Send more, because the socket has accepted all that was sent."""
+    def on_drained(self) -> None:
+        """Handle the send queue becoming empty. Subclasses may override this to send more data."""
 
     def _on_writable(self) -> None:
-        if self.is_clear:
-            self.on_clear()
+        if self.is_drained:
+            self.on_drained()
         elif self.is_writable:
             data = self._unsent.popleft()
-            if rest := data[FRAGMENT_BYTES:]:
-                self._unsent.appendleft(rest)
-            fragment = Fragment(data=bytes(data[:FRAGMENT_BYTES]), is_last=not rest)
+            remainder = data[FRAGMENT_BYTES:]
+            if remainder:
+                self._unsent.appendleft(remainder)
+            fragment = Fragment(data=bytes(data[:FRAGMENT_BYTES]), is_last=not remainder)
             self.write(Frame(fragment=fragment).SerializeToString())
-            # One piece per iteration of the loop lets a member's heartbeats out in between.
+            # Send one fragment per event loop iteration so that a member can send its heartbeats
+            # between fragments.
             asyncio.get_running_loop().call_soon(self._on_writable)
 
     def _on_frame(self, data: bytes) -> None:
         try:
             frame = Frame.FromString(data)
-            if not frame.HasField("fragment"):
+            if frame.HasField("fragment"):
+                self._on_fragment(frame.fragment)
+            else:
                 self.receive(frame)
-                return
-            self._pieces += frame.fragment.data
-            if len(self._pieces) > self._bytes_max:
-                reason = "Have RAFTDJANGO['TRANSACTION_BYTES_MAX'] the same on all machines"
-                self.end("too_large", f"it sent more than this node takes at once. {reason}")
-            elif frame.fragment.is_last:
-                whole, self._pieces = self._pieces, bytearray()
-                self.receive(Frame.FromString(bytes(whole)))
         except OSError as error:
-            self.end("error", f"{error}")
+            self.end("error", str(error))
         except Exception as error:
-            logger.error("A frame could not be taken.", exc_info=error)
-            self.end("error", "this node failed to take a frame, see above")
+            logger.error("Failed to process a frame on a replica stream.", exc_info=error)
+            self.end("error", "This node failed to process a frame. See its log for details.")
+
+    def _on_fragment(self, fragment: Fragment) -> None:
+        self._fragments += fragment.data
+        if len(self._fragments) > self._reassembly_bytes_max:
+            self.end(
+                "too_large",
+                "The other node sent a frame that exceeds this node's size limit. Set "
+                "RAFTDJANGO['TRANSACTION_BYTES_MAX'] to the same value on all machines.",
+            )
+        elif fragment.is_last:
+            data = self._fragments
+            self._fragments = bytearray()
+            self.receive(Frame.FromString(bytes(data)))

@@ -1,4 +1,9 @@
-"""Says which clusters a replica may follow: its own, and one that was recovered from it."""
+"""Decide which clusters a replica may follow.
+
+A replica may follow its own cluster, or a cluster that `raftctl recover` created from its own.
+After switching to a recovered cluster, the replica never returns to the previous cluster, because
+any members of that cluster that come back online have outdated data.
+"""
 
 from __future__ import annotations
 
@@ -10,36 +15,48 @@ from raftdjango.data_dir.cluster_id import ORIGIN_BYTES, recovery_count
 if TYPE_CHECKING:
     from pathlib import Path
 
+_SWITCH_ADVICE = (
+    "To follow the source's cluster, stop the replica, remove its DATA_DIR and database files, and "
+    "start it again."
+)
+
 
 class Lineage:
-    """The clusters that a replica has left. Members of one that come back have old data."""
+    """A persistent record of the clusters that a replica has left."""
 
     def __init__(self, group_dir: Path) -> None:
         self._path = group_dir / layout.FORMER_CLUSTERS
-        self._left = set(self._path.read_text().split()) if self._path.exists() else set()
+        self._former_ids = set(self._path.read_text().split()) if self._path.exists() else set()
 
     def has_left(self, cluster_id: bytes) -> bool:
-        """Return whether the replica has gone over from this cluster to a recovered one."""
-        return cluster_id.hex() in self._left
+        """Return whether the replica has switched from the given cluster to a recovered cluster."""
+        return cluster_id.hex() in self._former_ids
 
     def leave(self, cluster_id: bytes) -> None:
-        """Never follow this cluster again."""
-        self._left.add(cluster_id.hex())
-        self._path.write_text("".join(f"{each}\n" for each in sorted(self._left)))
+        """Record that the replica must never follow the given cluster again."""
+        self._former_ids.add(cluster_id.hex())
+        self._path.write_text("".join(f"{former_id}\n" for former_id in sorted(self._former_ids)))
 
-    def refusal(self, mine: bytes | None, theirs: bytes) -> str:
-        """Return why a node of the cluster `theirs` must not feed a database of `mine`, or ""."""
-        if self.has_left(theirs):
-            which = "which this replica has left for a recovered one"
-        elif not (mine and theirs) or mine == theirs:
-            return ""
-        elif mine[-ORIGIN_BYTES:] != theirs[-ORIGIN_BYTES:]:
-            which = f"and this replica to {mine.hex()}"
-        elif recovery_count(theirs) <= recovery_count(mine):
-            which = f"which was not recovered from this replica's, {mine.hex()}"
-        else:
-            return ""
-        return (
-            f"it belongs to cluster {theirs.hex()}, {which}. To follow that cluster, start the "
-            "replica without its DATA_DIR and database files"
-        )
+    def rejection_reason(self, own_id: bytes | None, source_id: bytes) -> str | None:
+        """Return the reason why the replica must not follow a source, or None if it may.
+
+        `own_id` and `source_id` are the cluster ids of the replica and of the source.
+        """
+        if self.has_left(source_id):
+            return (
+                f"The source belongs to cluster {source_id.hex()}, which this replica has left in "
+                f"favor of a recovered cluster. {_SWITCH_ADVICE}"
+            )
+        if not own_id or not source_id or own_id == source_id:
+            return None
+        if own_id[-ORIGIN_BYTES:] != source_id[-ORIGIN_BYTES:]:
+            return (
+                f"The source belongs to cluster {source_id.hex()}, but this replica belongs to "
+                f"cluster {own_id.hex()}. {_SWITCH_ADVICE}"
+            )
+        if recovery_count(source_id) <= recovery_count(own_id):
+            return (
+                f"The source belongs to cluster {source_id.hex()}, which was not recovered from "
+                f"this replica's cluster ({own_id.hex()}). {_SWITCH_ADVICE}"
+            )
+        return None

@@ -1,7 +1,7 @@
-"""How a replica judges a comparison: its source is right.
+"""Compare a replica's database with the database of its source.
 
-A source gives its digests only once its own comparison has confirmed them. So where they differ,
-the replica is wrong, and takes a copy.
+A source returns its digests only after its own comparison has confirmed them. If the digests
+differ, the replica has therefore diverged, and it replaces its database with a snapshot.
 """
 
 from __future__ import annotations
@@ -23,39 +23,51 @@ if TYPE_CHECKING:
     from raftdjango.node.replica.relay import Relay
     from raftdjango.node.replica.state import ReplicaState
 
-PROPOSE_MS = 10_000
+PROPOSAL_TIMEOUT_MS = 10_000
 
 
 class ReplicaComparer(Comparer):
-    """Compares a replica's database with its source's, whenever the members compare theirs."""
+    """Compares a replica's digests with its source's digests at each `Compare` entry."""
 
     def __init__(
-        self, state: ReplicaState, database: LocalDatabase, watch: CorruptionMonitor, relay: Relay
+        self,
+        state: ReplicaState,
+        database: LocalDatabase,
+        corruption_monitor: CorruptionMonitor,
+        relay: Relay,
     ) -> None:
-        super().__init__(state, database, watch)
-        self._state, self._relay = state, relay
+        super().__init__(state, database, corruption_monitor)
+        self._state = state
+        self._relay = relay
 
     def propose(self) -> bool:
         proposal_id = proposal_ids.next()
-        command = Command(proposal_id, self._state.cluster_time_ms() + PROPOSE_MS, Compare())
+        deadline_ms = self._state.cluster_time_ms() + PROPOSAL_TIMEOUT_MS
+        command = Command(proposal_id, deadline_ms, Compare())
         propose = Propose(proposal_id=proposal_id, command=encode_command(command))
-        self._relay.send_own(Request(timeout_ms=PROPOSE_MS, propose=propose))
+        self._relay.send_internal(Request(timeout_ms=PROPOSAL_TIMEOUT_MS, propose=propose))
         return self._state.link is not None
 
-    async def _find_diverged_tables(self, index: int, mine: Digests) -> list[str]:
-        state, patience = self._state, self._new_deadline()
-        give_up_at = state.now() + patience.timeout_s
-        while state.now() < give_up_at:
+    async def _find_diverged_tables(self, index: int, own_digests: Digests) -> list[str]:
+        state = self._state
+        timeout = self._new_deadline()
+        deadline = state.now() + timeout.timeout_s
+        while state.now() < deadline:
             if state.link is not None:
-                with suppress(SourceLost):  # The next source has digests, too.
-                    theirs = await fetch_digests(state.link, index, patience)
-                    return sorted({name for name, _ in mine.items() ^ theirs.items()})
+                with suppress(SourceLost):  # Retry with the next source.
+                    source_digests = await fetch_digests(state.link, index, timeout)
+                    differences = own_digests.items() ^ source_digests.items()
+                    return sorted({table for table, _ in differences})
             await asyncio.sleep(POLL_S)
-        raise OSError("the source gives no digests")
+        raise OSError("Timed out waiting for digests from the replica's source.")
 
     def _suspect(self, applied_index: int, warning: str) -> None:
-        if not self._state.snapshot_needed:  # Otherwise the marker may say why, and must stay.
+        # If a snapshot is already needed, the divergence marker may contain the reason and must not
+        # be overwritten.
+        if not self._state.snapshot_needed:
             super()._suspect(applied_index, warning)
 
     def _on_diverged(self, tables: str) -> None:
-        self._state.differs(f"its database differs from the cluster's in {tables}")
+        self._state.mark_diverged(
+            f"The replica's database has diverged from the cluster in these tables: {tables}."
+        )

@@ -1,7 +1,8 @@
-"""A replica's database: opens it, applies its source's entries to it, and replaces it.
+"""Open a replica's database, apply the source's entries to it, and replace it with a snapshot.
 
-Whatever is wrong, a new copy mends it. Only if the cluster has lost entries may the old file have
-something that the cluster lacks, and then it is kept.
+Any problem with a replica's database can be repaired by installing a new snapshot. The old file can
+only contain data that the cluster does not have if the cluster has lost entries, and in that case
+the file is quarantined instead of being overwritten.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from raftdjango.node.database.installing import install
 from raftdjango.node.database.local import APPLIER_LOCK_TIMEOUT_S, LocalDatabase
 from raftdjango.node.database.quarantine import is_lost, quarantine_database
 from raftdjango.node.errors import SnapshotNeeded, StartupError
+from raftdjango.node.problems import sentence
 from raftdjango.node.replica.applied import position_of
 from raftdjango.sql.integrity import describe_corruption, may_be_corruption
 from raftdjango.system_tables.members import read_members
@@ -38,47 +40,51 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 MARK_BYTES = 128
-"""So many of the first bytes of a command include its proposal id."""
+"""Length of a prefix of an encoded command that is long enough to include its proposal id."""
 
 
 class ReplicaDatabase(LocalDatabase):
     """The open database of a replica."""
 
     def __init__(
-        self, state: ReplicaState, on_entries: Callable[[Sequence[FeedEntry]], None]
+        self, state: ReplicaState, on_entries_applied: Callable[[Sequence[FeedEntry]], None]
     ) -> None:
-        """Open the file, or raise `SnapshotNeeded` or `StartupError`. `on_entries` gets applied ones."""
-        self._state, self._on_entries = state, on_entries
+        """Open the database file, or raise `SnapshotNeeded` or `StartupError`."""
+        self._state = state
+        self._on_entries_applied = on_entries_applied
         if is_lost(state.database):
-            raise SnapshotNeeded("its database is missing")
+            raise SnapshotNeeded("The database file is missing.")
         with ExitStack() as on_error:
             try:
                 connection = on_error.enter_context(closing(open_database(state.database)))
                 applied = read_state(connection) or AppliedState()
                 index = applied.applied_index
                 self.mark = last_proposal(connection) if index else (0, b"")
-                """What tells `received` from another entry at its position: see `Follow.mark`."""
+                """The index and an excerpt of the last command. The source uses them to detect a
+                different history at the same position (see `Follow.mark`)."""
             except (sqlite3.Error, EnvironmentFault, UnicodeDecodeError) as error:
                 if not may_be_corruption(error):
-                    reason = f"Database file {state.database} cannot be used: {error}"
-                    raise StartupError(reason) from error
-                state.corruption = f"its database is damaged ({describe_corruption(error)})"
+                    message = f"Cannot open the database file {state.database}: {error}"
+                    raise StartupError(message) from error
+                state.corruption = f"The database is corrupt ({describe_corruption(error)})."
                 raise SnapshotNeeded(state.corruption) from error
             state.cluster_id = applied.cluster_id or b""
             self.received = Position(
                 index=index, term=applied.applied_term, cluster_ms=applied.time_ms
             )
-            """The last entry that the database shows, or that waits for the applier."""
-            state.note_applied(self.received, applied.format_version)
-            if reason := read_marker(state.directory).differs if index else "its database is empty":
-                raise SnapshotNeeded(reason)
+            """The position of the last entry that has been applied or queued for the applier."""
+            state.record_applied(self.received, applied.format_version)
+            if not index:
+                raise SnapshotNeeded("The database is empty.")
+            if divergence := read_marker(state.directory).differs:
+                raise SnapshotNeeded(divergence)
             applier = Applier(connection, lock_timeout_s=APPLIER_LOCK_TIMEOUT_S)
             applier.prepare()
-            state.note_members(read_members(connection))
+            state.record_members(read_members(connection))
             on_error.pop_all()
-        state.begin_anew()
+        state.reset_after_open()
         super().__init__(state, connection, applier, self)
-        self.watch = CorruptionMonitor(state)
+        self.corruption_monitor = CorruptionMonitor(state)
         self._unapplied: deque[FeedEntry] = deque()
 
     async def close(self) -> None:
@@ -86,19 +92,19 @@ class ReplicaDatabase(LocalDatabase):
         if not self.is_in_use:
             self.connection.close()
 
-    def put(self, entries: Sequence[FeedEntry]) -> None:
-        """Apply those of the entries that follow `received`."""
-        entries = [each for each in entries if each.index > self.received.index]
+    def enqueue(self, entries: Sequence[FeedEntry]) -> None:
+        """Queue entries for the applier, skipping any that have already been received."""
+        entries = [entry for entry in entries if entry.index > self.received.index]
         if not entries or self._state.must_reopen.is_set():
             return
-        for each in entries:
-            if each.command:
-                self.mark = each.index, each.command[:MARK_BYTES]
-            if each.rejection:
-                self.applier.gate.reject(each.index, each.rejection)
+        for entry in entries:
+            if entry.command:
+                self.mark = entry.index, entry.command[:MARK_BYTES]
+            if entry.rejection:
+                self.applier.gate.reject(entry.index, entry.rejection)
         self.received = position_of(entries[-1])
         self._unapplied += entries
-        self.runner.put([_log_entry(each) for each in entries])
+        self.runner.put([_to_log_entry(entry) for entry in entries])
 
     def on_applied(self, batch: AppliedBatch) -> None:
         state = self._state
@@ -108,41 +114,49 @@ class ReplicaDatabase(LocalDatabase):
         for entry, applied in zip(entries, batch.applied, strict=True):
             if entry.apply_result and not entry.has_same_effect(applied.recorded):
                 self.runner.stop()
-                state.differs(f"its database gives entry {entry.index} another verdict")
+                state.mark_diverged(
+                    f"Entry {entry.index} produced a different result on this replica than on its "
+                    "source."
+                )
                 return
-        state.note_applied(position_of(entries[-1]), batch.format_version)
+        state.record_applied(position_of(entries[-1]), batch.format_version)
         if batch.members:
-            state.note_members(batch.members)
-        self._on_entries(entries)
+            state.record_members(batch.members)
+        self._on_entries_applied(entries)
 
     def on_applier_fault(self, error: BaseException) -> None:
         state = self._state
         if state.must_reopen.is_set() or state.tasks.is_closed:
             return
         if isinstance(error, FileMissing):
-            state.reopen(SnapshotNeeded("the cluster's database was restored"))
+            state.reopen(SnapshotNeeded("The cluster's database was restored."))
         elif is_full(error, state.database.parent):
-            state.fault = f"the disk of {state.database} is full"
+            state.fault = f"The disk that contains {state.database} is full."
             state.reopen()
-        elif not self.watch.detect_lost_files():
-            reason = f"its applier has stopped: {str(error).rstrip('.')}"
+        elif not self.corruption_monitor.detect_lost_files():
+            reason = sentence(f"The replica failed to apply an entry: {error}")
             state.corruption = reason if may_be_corruption(error) else ""
             state.reopen(SnapshotNeeded(reason))
 
 
 def replace_database(state: ReplicaState) -> None:
-    """Put the downloaded copy in the place of the closed database. This blocks."""
+    """Replace the closed database with the downloaded snapshot. This function blocks."""
     if read_marker(state.directory).has_forked:
-        # A new file also makes workers forget the log indexes that they have seen in this one.
-        if former := quarantine_database(state.database, "former"):
-            logger.warning("%s is kept: it may have writes that the cluster has lost.", former)
+        # Switching to a new file also makes application processes discard the log indexes that they
+        # saw in the old file.
+        if former_path := quarantine_database(state.database, "former"):
+            logger.warning(
+                "The previous database was moved to %s because it may contain writes that the "
+                "cluster has lost.",
+                former_path,
+            )
         write_marker(state.directory, DivergenceMarker())
         state.applied_index = 0
-    if damaged := install(state):
-        logger.warning("The damaged database is kept as %s.", damaged)
+    if corrupt_path := install(state):
+        logger.warning("The corrupt database was moved to %s.", corrupt_path)
     write_marker(state.directory, DivergenceMarker())
 
 
-def _log_entry(entry: FeedEntry) -> Entry:
+def _to_log_entry(entry: FeedEntry) -> Entry:
     kind = EntryKind.NOOP if entry.command is None else EntryKind.COMMAND
     return Entry(entry.index, entry.term, kind, entry.cluster_ms, entry.command or b"")

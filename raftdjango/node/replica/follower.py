@@ -1,4 +1,4 @@
-"""Takes a replica's entries and copies from one source after another, as `tree/` chooses them."""
+"""Receive a replica's entries and snapshots from the source that the `tree` package selects."""
 
 from __future__ import annotations
 
@@ -16,10 +16,12 @@ from raftdjango.node.database.installing import Download, SnapshotUnconfirmed, p
 from raftdjango.node.errors import SnapshotNeeded
 from raftdjango.node.link.client import CallFailed
 from raftdjango.node.link.signing import Signer
+from raftdjango.node.problems import sentence, with_reason
 from raftdjango.node.replica.applied import decode_entries, size_of
 from raftdjango.node.replica.channel import REPLICA, WINDOW_BYTES
 from raftdjango.node.replica.clusters import Lineage
 from raftdjango.node.replica.spool import Spool
+from raftdjango.node.replica.state import describe_source_failure
 from raftdjango.node.replica.uplink import SourceLost, Uplink
 from raftdjango.wire.replica_pb2 import Follow, Frame, SourceInfo
 
@@ -32,157 +34,194 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-POLL_S = 0.01
-FAULT_PAUSE_S = 2.0
-"""The pause before a replica with a fault, such as a full disk, tries again."""
-COPIES_MAX, COPIES_S = 3, 30.0
-"""A replica tries at most so many copies within this time. More would only load its source."""
+SPOOL_POLL_S = 0.01
+FAULT_RETRY_S = 2.0
+"""Delay before a replica retries after a local fault, such as a full disk."""
+DOWNLOADS_MAX = 3
+"""Maximum number of snapshot downloads per `DOWNLOAD_WINDOW_S`, to limit the load on the source."""
+DOWNLOAD_WINDOW_S = 30.0
 FAILURES_MAX = 5
-REFUSALS = {
-    SourceInfo.GONE: "it no longer has the entries that this replica lacks",
-    SourceInfo.BEHIND: "it is behind this replica",
-    SourceInfo.FORKED: "it has other entries than this replica has applied",
+"""Maximum number of failed sources that are listed in the replica's status."""
+REJECTION_REASONS = {
+    SourceInfo.GONE: "The source no longer has the entries that this replica needs.",
+    SourceInfo.BEHIND: "The source is behind this replica.",
+    SourceInfo.FORKED: "The source's entries differ from those that this replica has applied.",
 }
 
 
 class FollowerOwner(Protocol):
-    """Who hears how following goes."""
+    """The callbacks through which a `Follower` reports events."""
 
-    def on_failed(self, url: str, reason: str) -> None:
-        """Find another source, which `set_source` then names."""
+    def on_source_failed(self, url: str, reason: str) -> None:
+        """Find a replacement for a failed source, and pass it to `Follower.set_source`."""
 
     def on_change(self) -> None:
-        """Note that the replica has got or lost a source or a leader."""
+        """Handle a change of the replica's source or of the known leader."""
 
 
 class Follower(Part):
-    """Follows sources for one group. It outlasts the openings, and runs during each."""
+    """Follows the selected source of one group.
+
+    The same instance is reused when the database is reopened, and `run` is called again each time.
+    """
 
     def __init__(self, state: ReplicaState, relay: Relay, owner: FollowerOwner) -> None:
-        self._state, self._relay, self._owner = state, relay, owner
+        self._state = state
+        self._relay = relay
+        self._owner = owner
         self._lineage = Lineage(state.directory)
         settings = state.settings
         self._signer = Signer(state.name, REPLICA, settings.secret, settings.secret_fallbacks)
-        self._url: str | None = None
-        self._has_url = asyncio.Event()
+        self._source_url: str | None = None
+        self._has_source_url = asyncio.Event()
         self._link: Uplink | None = None
-        """The stream to the source, also while a copy is taken through it."""
+        """The stream to the source. Unlike `state.link`, it is also set during a download."""
         self._admitted: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-        """Gets the index after which the source sends entries."""
+        """A future that is resolved with the index after which the source will send entries."""
         self._spool: Spool | None = None
-        self._copied_at: list[float] = []
-        self._was_gone = False
-        """Whether the last source no longer had the next entry."""
+        self._download_times: list[float] = []
+        """The times of recent downloads and write faults, which are used for rate limiting."""
+        self._had_feed_gap = False
+        """Whether a previous source no longer had the next entry. If that happens a second time,
+        the replica downloads a snapshot."""
 
     async def run(self) -> None:
-        """Apply the entries of one source after another, until the database is closed."""
+        """Apply entries from the source, reconnecting as needed, until the database is closed."""
         try:
             await self._apply_spool()
         except OSError as error:
             await self.on_fault(error)
         while not self._state.must_reopen.is_set():
             await self._with_source(self._follow)
-            self.leave()
+            self.disconnect()
 
     async def fetch(self) -> None:
-        """Download a copy. The stream stays, and `run` goes on with what has come meanwhile."""
+        """Download a snapshot.
+
+        The stream remains open afterward, and `run` continues with the entries that arrived during
+        the download.
+        """
         download = partial(self._download, Download(self._state))
         while not await self._with_source(download):
             self._state.download_progress = None
             self.reset()
-        self._copied_at.append(time.monotonic())
+        self._download_times.append(time.monotonic())
 
     def on_fault(self, error: Exception) -> Awaitable[None]:
-        """Note that the database cannot be written, and return a pause. Its disk may be full."""
-        self._note_write_fault(error)
+        """Record a database write error, and return a delay to await before retrying."""
+        self._record_write_fault(error)
         self.reset()
-        return asyncio.sleep(FAULT_PAUSE_S)
+        return asyncio.sleep(FAULT_RETRY_S)
 
     def set_source(self, url: str | None) -> None:
-        """Follow the node at this URL from now on."""
-        self._url = url
-        (self._has_url.set if url else self._has_url.clear)()
-        self.leave()
+        """Switch to the source at `url`, or stop following if `url` is None."""
+        self._source_url = url
+        if url:
+            self._has_source_url.set()
+        else:
+            self._has_source_url.clear()
+        self.disconnect()
 
-    def leave(self, reason: str = "") -> None:
-        """End the stream. With `why`, that is the fault of the source."""
-        state, link, self._link = self._state, self._link, None
+    def disconnect(self, reason: str = "") -> None:
+        """Close the stream to the source. Pass a reason only if the source is at fault."""
+        state = self._state
+        link = self._link
+        self._link = None
         if link is not None:
-            link.leave(reason)
+            link.disconnect(reason)
         if state.link is not None:
             state.link = None
-            state.leaderless_since = state.leaderless_since or time.monotonic()
+            if not state.leaderless_since:
+                state.leaderless_since = time.monotonic()
             self._relay.on_source_lost()
             self._owner.on_change()
 
     def reset(self) -> None:
-        """End the stream, and drop the entries that have come with a copy."""
-        self.leave()
-        self._drop_spool()
+        """Close the stream and discard the entries that were spooled during a download."""
+        self.disconnect()
+        self._discard_spool()
 
-    async def ask(self, url: str, report: bytes) -> bytes:
-        """Send a report about the tree to any node, and return its answer or raise `OSError`."""
+    async def send_report(self, url: str, report: bytes) -> bytes:
+        """Send a tree report to the node at `url` and return the response, or raise `OSError`."""
         if self._link is not None and self._link.url == url:
-            return (await self._link.exchange(Frame(tree=report))).tree
+            response = await self._link.exchange(Frame(tree=report))
+            return response.tree
         try:
             link = await self._connect(url)
-        except SourceLost as lost:
-            self._note_failure(url, f"{lost}".rstrip("."))
+        except SourceLost as error:
+            self._record_failure(url, str(error))
             raise
         try:
-            return (await link.exchange(Frame(tree=report))).tree
+            response = await link.exchange(Frame(tree=report))
+            return response.tree
         finally:
-            link.leave("")
+            link.disconnect()
 
-    def give_room(self) -> None:
-        """Let the source send more entries, unless too many wait for the applier."""
+    def grant_credit(self) -> None:
+        """Allow the source to send more entries, unless the applier's queue is full."""
         database = self._state.local
-        has_room = database is not None and database.runner.pending_bytes < WINDOW_BYTES
-        if self._link is not None and (has_room or self._spool is not None):
-            self._link.give_room()
+        has_capacity = database is not None and database.runner.pending_bytes < WINDOW_BYTES
+        if self._link is not None and (has_capacity or self._spool is not None):
+            self._link.grant_credit()
 
-    def _pause_s(self) -> float:
-        del self._copied_at[:-COPIES_MAX]
-        if self._state.snapshot_needed and len(self._copied_at) == COPIES_MAX:
-            return max(FAULT_PAUSE_S, self._copied_at[0] + COPIES_S - time.monotonic())
-        return FAULT_PAUSE_S if self._state.fault else 0.0
+    def _reconnect_delay_s(self) -> float:
+        del self._download_times[:-DOWNLOADS_MAX]
+        if self._state.snapshot_needed and len(self._download_times) == DOWNLOADS_MAX:
+            window_end = self._download_times[0] + DOWNLOAD_WINDOW_S
+            return max(FAULT_RETRY_S, window_end - time.monotonic())
+        return FAULT_RETRY_S if self._state.fault else 0.0
 
-    # -- one source ------------------------------------------------------------------------------
+    # -- Using a source --------------------------------------------------------------------------
 
-    async def _with_source(self, use: Callable[[Uplink], Awaitable[None]]) -> bool:
-        """Connect to the chosen source unless a stream is open. Return whether `use` succeeds."""
-        link, url = self._link, self._link.url if self._link else ""
+    async def _with_source(self, action: Callable[[Uplink], Awaitable[None]]) -> bool:
+        """Run `action` on the stream to the selected source, and return whether it succeeded.
+
+        Connect to the source first if no stream is open.
+        """
+        link = self._link
+        url = link.url if link else ""
         try:
             if link is None:
-                await asyncio.sleep(self._pause_s())
-                await self._has_url.wait()
-                if not (url := self._url or ""):
+                await asyncio.sleep(self._reconnect_delay_s())
+                await self._has_source_url.wait()
+                url = self._source_url or ""
+                if not url:
                     return False
-                link = self._link = await self._connect(url)
-                link.on_frame, self._admitted = self._on_frame, asyncio.Future()
-            if url == self._url:
-                await use(link)
+                link = await self._connect(url)
+                self._link = link
+                link.on_frame = self._on_frame
+                self._admitted = asyncio.Future()
+            if url == self._source_url:
+                await action(link)
                 return True
-        except (SourceLost, CallFailed, CorruptedInTransit, SnapshotUnconfirmed) as lost:
-            if reason := f"{lost}".rstrip("."):
-                reason = reason if isinstance(lost, SourceLost) else f"it gives no copy: {reason}"
-                self._note_failure(url, reason)
-                self._owner.on_failed(url, reason)
+        except (SourceLost, CallFailed, CorruptedInTransit, SnapshotUnconfirmed) as error:
+            self._on_source_error(url, error)
         except OSError as error:
-            self._note_write_fault(error)
+            self._record_write_fault(error)
         return False
+
+    def _on_source_error(self, url: str, error: Exception) -> None:
+        """Report a failed source. An error without a message does not count against the source."""
+        reason = str(error)
+        if not reason:
+            return
+        if not isinstance(error, SourceLost):
+            reason = with_reason("The source could not provide a snapshot.", reason)
+        self._record_failure(url, reason)
+        self._owner.on_source_failed(url, reason)
 
     async def _connect(self, url: str) -> Uplink:
         state = self._state
         link = await Uplink.open(url, state.name, state.settings, self._signer)
-        if reason := self._lineage.refusal(state.cluster_id, link.cluster_id):
-            link.leave(reason)
+        if reason := self._lineage.rejection_reason(state.cluster_id, link.cluster_id):
+            link.disconnect(reason)
             raise SourceLost(reason)
         return link
 
     async def _follow(self, link: Uplink) -> None:
-        """Follow one source until the stream ends, which raises `SourceLost`."""
-        state, database = self._state, self._state.local
+        """Receive entries from one source until the stream closes, and then raise `SourceLost`."""
+        state = self._state
+        database = state.local
         if database is None or state.must_reopen.is_set():
             return
         if not self._admitted.done():
@@ -190,57 +229,75 @@ class Follower(Part):
             follow.mark_index, follow.mark = database.mark
             link.send(Frame(follow=follow))
             await link.wait_for(self._admitted)
-        if link.ended.done():
-            raise SourceLost(link.ended.result())
-        name, index = state.facts.name, database.received.index
+        if link.close_reason.done():
+            raise SourceLost(link.close_reason.result())
         logger.info(
-            "Group %s: following %s (%s) from index %d on.", state.name, name, link.url, index
+            "Group %s is now following %s (%s) from index %d.",
+            state.name,
+            state.source_info.name,
+            link.url,
+            database.received.index,
         )
-        state.link, state.goal_index, state.fault = link, state.facts.commit_index, ""
-        state.failures, self._was_gone = {}, False
+        state.link = link
+        state.catch_up_index = state.source_info.commit_index
+        state.fault = None
+        state.failures = {}
+        self._had_feed_gap = False
         self._owner.on_change()
-        await link.wait_for(link.ended)
+        await link.wait_for(link.close_reason)
 
     async def _download(self, download: Download, link: Uplink) -> None:
-        state, self._spool = self._state, Spool(self._state.directory)
+        """Download a snapshot from one source while spooling the entries that follow it."""
+        state = self._state
+        self._spool = Spool(state.directory)
         visible_index = 0 if read_marker(state.directory).has_forked else state.applied_index
-        begun = next(iter(partial_snapshots(state)), b"")
-        link.send(Frame(follow=Follow(name=state.machine, visible_index=visible_index, mark=begun)))
+        partial_digest = next(iter(partial_snapshots(state)), b"")
+        follow = Follow(name=state.machine, visible_index=visible_index, mark=partial_digest)
+        link.send(Frame(follow=follow))
         await link.wait_for(self._admitted)
         reason = state.snapshot_needed.reason if state.snapshot_needed else ""
-        logger.info("Group %s: %s. Copying that of %s.", state.name, reason, link.url)
-        state.fault, state.failures = "", {}
+        message = with_reason(f"Downloading a snapshot from {link.url}.", reason)
+        logger.info("Group %s: %s", state.name, message)
+        state.fault = None
+        state.failures = {}
+        await self._transfer_snapshot(download, link)
+
+    async def _transfer_snapshot(self, download: Download, link: Uplink) -> None:
         while True:
-            head = await download.request_snapshot(link, self._admitted.result())
-            if shortage := download.describe_space_shortage(head):
+            description = await download.request_snapshot(link, self._admitted.result())
+            if shortage := download.describe_space_shortage(description):
                 raise OSError(shortage)
-            had_bytes = download.received
+            received_before = download.received
             try:
-                await download.receive_snapshot(link, head)
-            except CallFailed:  # The source has made a newer copy for another replica.
+                await download.receive_snapshot(link, description)
+            except CallFailed:  # The source has created a newer snapshot for another replica.
                 continue
-            except SourceLost as lost:
-                if download.received <= had_bytes:
+            except SourceLost as error:
+                if download.received <= received_before:
                     raise
-                # Only this source can go on with the copy, so it gets another try.
-                logger.info("Group %s: the copy has broken off: %s", state.name, lost)
-                raise SourceLost from lost
+                # Only this source can resume the download. Raise the error without a message so
+                # that the replica retries the same source.
+                message = with_reason("The snapshot download was interrupted.", str(error))
+                logger.info("Group %s: %s", self._state.name, message)
+                raise SourceLost from error
             return
 
     async def _apply_spool(self) -> None:
-        """Apply what has come with the copy, also if the source has been lost since."""
+        """Apply the entries that were spooled during the download, even if the source is lost."""
         while self._spool and (database := self._state.local):
-            if has_room := database.runner.pending_bytes < WINDOW_BYTES:
-                database.put(decode_entries(self._spool.pop()))
-            await asyncio.sleep(0 if has_room else POLL_S)
-        self._drop_spool()
+            if database.runner.pending_bytes < WINDOW_BYTES:
+                database.enqueue(decode_entries(self._spool.pop()))
+                await asyncio.sleep(0)
+            else:
+                await asyncio.sleep(SPOOL_POLL_S)
+        self._discard_spool()
 
-    def _drop_spool(self) -> None:
+    def _discard_spool(self) -> None:
         if self._spool is not None:
             self._spool.close()
             self._spool = None
 
-    # -- its frames ------------------------------------------------------------------------------
+    # -- Frames from the source ------------------------------------------------------------------
 
     def _on_frame(self, link: Uplink, frame: Frame) -> None:
         match frame.WhichOneof("body"):
@@ -249,10 +306,10 @@ class Follower(Part):
             case "relayed":
                 self._relay.on_relayed(frame.relayed)
             case "source_info":
-                if reason := self._judge(frame.source_info):
-                    self.leave(reason)
+                if reason := self._check_source(frame.source_info):
+                    self.disconnect(reason)
                 elif link is self._link:
-                    self._take_facts(frame.source_info)
+                    self._record_source_info(frame.source_info)
 
     def _on_entries(self, link: Uplink, message: Entries) -> None:
         if not self._admitted.done():
@@ -261,64 +318,91 @@ class Follower(Part):
         if self._spool is not None:
             self._spool.add(message)
         elif self._state.local is not None:
-            self._state.local.put(entries)
-        link.untaken_bytes += size_of(entries)
-        self.give_room()
+            self._state.local.enqueue(entries)
+        link.uncredited_bytes += size_of(entries)
+        self.grant_credit()
 
-    def _take_facts(self, facts: SourceInfo) -> None:
+    def _record_source_info(self, info: SourceInfo) -> None:
         state = self._state
-        before, state.facts = state.facts, facts
-        if facts.cluster_time_ms:
-            state.note_time(facts.cluster_time_ms)
-        state.leaderless_since = (
-            None if facts.leader else state.leaderless_since or time.monotonic()
-        )
-        if (before.leader, before.is_read_only) != (facts.leader, facts.is_read_only):
+        previous = state.source_info
+        state.source_info = info
+        if info.cluster_time_ms:
+            state.record_cluster_time(info.cluster_time_ms)
+        if info.leader:
+            state.leaderless_since = None
+        elif not state.leaderless_since:
+            state.leaderless_since = time.monotonic()
+        if previous.leader != info.leader or previous.is_read_only != info.is_read_only:
             self._owner.on_change()
 
-    def _judge(self, facts: SourceInfo) -> str:
-        """Return why the source is of no use, or "". Have a database replaced that is wrong."""
-        state, refusal, mine = self._state, facts.error, self._state.cluster_id
-        if refusal == SourceInfo.OUT_OF_SERVICE:
-            return f"it is out of service: {facts.reason}"
-        if facts.format_version > FORMAT_VERSION:
-            self._note_fault(
-                f"the cluster is of level {facts.format_version}, and this version of raftdjango knows "
-                f"level {FORMAT_VERSION}. Upgrade this node"
-            )
-            return "it runs a later release"
-        if mine and mine != facts.cluster_id and not self._lineage.has_left(mine):
-            if reason := self._lineage.refusal(mine, facts.cluster_id):
-                return reason
-            if not (facts.leader and state.is_read_only):
-                return "raftctl recover has parted its cluster from this one, which may still run"
-            state.differs("its cluster was recovered", has_forked=True)
-            self._lineage.leave(mine)
-        elif refusal == SourceInfo.FORKED and facts.leader:
-            state.differs("its cluster has gone back to an earlier state", has_forked=True)
-        elif refusal == SourceInfo.GONE and self._was_gone:
-            state.reopen(SnapshotNeeded("its sources no longer have the entries that it lacks"))
-        elif refusal:
-            self._was_gone |= refusal == SourceInfo.GONE
-            return REFUSALS.get(refusal, "it refuses")
-        else:
-            return ""
-        self.leave()  # It is the database that is of no use, so the source is not to blame.
-        return ""
+    def _check_source(self, info: SourceInfo) -> str | None:
+        """Return the reason why the source is unusable, or None if the source is not at fault.
 
-    def _note_failure(self, url: str, reason: str) -> None:
+        If `info` shows that the local database must be replaced, request a snapshot, disconnect
+        and return None.
+        """
+        if info.error == SourceInfo.OUT_OF_SERVICE:
+            return with_reason("The source is out of service.", info.reason)
+        if info.format_version > FORMAT_VERSION:
+            self._record_fault(
+                f"The cluster uses format version {info.format_version}, but this release of "
+                f"raftdjango only supports versions up to {FORMAT_VERSION}. Upgrade this node."
+            )
+            return "The source is running a newer release of raftdjango."
+        own_id = self._state.cluster_id
+        if own_id and own_id != info.cluster_id and not self._lineage.has_left(own_id):
+            return self._handle_other_cluster(info)
+        if info.error:
+            return self._handle_rejection(info)
+        return None
+
+    def _handle_other_cluster(self, info: SourceInfo) -> str | None:
+        """Switch to the source's cluster, or return the reason why that is not safe."""
+        state = self._state
+        own_id = state.cluster_id
+        if reason := self._lineage.rejection_reason(own_id, info.cluster_id):
+            return reason
+        if not (info.leader and state.is_read_only):
+            return (
+                "The source belongs to a new cluster that was created by raftctl recover, but this "
+                "replica's original cluster may still be running."
+            )
+        state.mark_diverged("The cluster was recovered with raftctl recover.", has_forked=True)
+        self._lineage.leave(own_id)
+        self.disconnect()
+        return None
+
+    def _handle_rejection(self, info: SourceInfo) -> str | None:
+        """Request a snapshot if one is needed. Otherwise, return the reason for the rejection."""
+        state = self._state
+        if info.error == SourceInfo.FORKED and info.leader:
+            state.mark_diverged("The cluster has reverted to an earlier state.", has_forked=True)
+        elif info.error == SourceInfo.GONE and self._had_feed_gap:
+            state.reopen(
+                SnapshotNeeded("The sources no longer have the entries that this replica needs.")
+            )
+        else:
+            if info.error == SourceInfo.GONE:
+                self._had_feed_gap = True
+            return REJECTION_REASONS.get(info.error, "The source rejected this replica.")
+        self.disconnect()
+        return None
+
+    def _record_failure(self, url: str, reason: str) -> None:
         failures = self._state.failures
-        if failures.pop(url, None) != reason and self._state.link is None:
-            logger.warning("Group %s: %s is no source: %s.", self._state.name, url, reason)
+        previous_reason = failures.pop(url, None)
+        if previous_reason != reason and self._state.link is None:
+            logger.warning("Group %s: %s", self._state.name, describe_source_failure(url, reason))
         failures[url] = reason
         if len(failures) > FAILURES_MAX:
-            del failures[next(iter(failures))]
+            oldest_url = next(iter(failures))
+            del failures[oldest_url]
 
-    def _note_write_fault(self, error: Exception) -> None:
-        self._copied_at.append(time.monotonic())
-        self._note_fault(f"it cannot write its database: {str(error).rstrip('.')}")
+    def _record_write_fault(self, error: Exception) -> None:
+        self._download_times.append(time.monotonic())
+        self._record_fault(sentence(f"The replica cannot write to its database: {error}"))
 
-    def _note_fault(self, fault: str) -> None:
+    def _record_fault(self, fault: str) -> None:
         if self._state.fault != fault:
-            logger.error("Group %s has stopped applying: %s.", self._state.name, fault)
+            logger.error("Group %s has stopped applying entries. %s", self._state.name, fault)
         self._state.fault = fault

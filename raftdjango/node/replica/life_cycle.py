@@ -1,6 +1,7 @@
-"""One database on a replica: the steps of its life cycle, and what the replica says of itself.
+"""The life cycle of one database on a replica, and the status that the replica reports for it.
 
-The worker socket, the place in the tree and the streams to other replicas outlast each opening.
+The application socket, the replica's position in the tree and the streams to downstream replicas
+are all preserved when the database is reopened.
 """
 
 from __future__ import annotations
@@ -20,9 +21,9 @@ from raftdjango.node.replica.comparing import ReplicaComparer
 from raftdjango.node.replica.database import ReplicaDatabase, replace_database
 from raftdjango.node.replica.follower import Follower
 from raftdjango.node.replica.relay import Relay
-from raftdjango.node.replica.source import Source, calls_of_replicas
+from raftdjango.node.replica.source import Source, replica_call_handlers
 from raftdjango.node.replica.state import ReplicaState
-from raftdjango.node.replica.tree.choice import Facts
+from raftdjango.node.replica.tree.choice import ReplicaInfo
 from raftdjango.node.replica.tree.exchange import TreeExchange
 from raftdjango.node.status.readiness import Readiness, not_ready_reason
 from raftdjango.node.status.slowness import SlownessMonitor
@@ -41,34 +42,38 @@ if TYPE_CHECKING:
 
 
 class Replica(LifeCycle[ReplicaState]):
-    """One database of a replica. It is also the `SourceHost` for the replicas that follow it."""
+    """One database of a replica. It also acts as the `SourceHost` for downstream replicas.
+
+    `url` is the address at which other replicas can reach this replica, or "" if it does not act
+    as a source.
+    """
 
     serves_while_fetching = False
 
-    def __init__(self, state: ReplicaState, follow: Sequence[str], url: str) -> None:
-        """`url` is where other replicas reach this one, or "" if it feeds none."""
+    def __init__(self, state: ReplicaState, follow_urls: Sequence[str], url: str) -> None:
         super().__init__(state)
-        self._state, self._follow = state, follow
+        self._state = state
+        self._follow_urls = follow_urls
         self._relay = Relay(state, self.status)
         self._follower = Follower(state, self._relay, self)
-        self.tree = TreeExchange(state.machine, url, follow, self._tree_facts, self._follower)
+        self.tree = TreeExchange(state.machine, url, follow_urls, self._tree_info, self._follower)
         self._tail = Tail()
         self.source = Source(state, self._tail, self)
-        self.calls: Handlers = {}
-        self.copies: SnapshotServer | None = None
+        self.call_handlers: Handlers = {}
+        self.snapshots: SnapshotServer | None = None
         self._readiness = Readiness(state, self.first_ready)
         self._parts: Parts | None = None
         self._tasks = Tasks()
 
     @property
     def served(self) -> Replica:
-        """What answers other nodes, also while the database is closed."""
+        """The object that handles requests from other nodes, even while the database is closed."""
         return self
 
     async def run(self) -> None:
         self._tasks.start(self._state.run_essential(partial(self.tree.run, self._tasks)))
         self._tasks.start(run_periodically(1.0, self.on_change))
-        self._tasks.start(run_periodically(1.0, self._relay.measure_lateness))
+        self._tasks.start(run_periodically(1.0, self._relay.measure_apply_delay))
         await super().run()
 
     async def shut_down(self) -> None:
@@ -84,35 +89,44 @@ class Replica(LifeCycle[ReplicaState]):
     def relayed_session(self, connection: Responder) -> Session:
         return self._relay.open_session(connection, is_greeted=True)
 
-    # -- the steps -----------------------------------------------------------------------------
+    # -- Life cycle steps ------------------------------------------------------------------------
 
     def _open(self) -> None:
         state = self._state
-        state.local = database = ReplicaDatabase(state, self._on_applied)
+        database = ReplicaDatabase(state, self._on_applied)
+        state.local = database
         database.write_lock = self._relay
         self._tail.reset(database.received)
-        comparer = ReplicaComparer(state, database, database.watch, self._relay)
-        self.copies = copies = SnapshotServer(state, None)
-        self.calls = calls_of_replicas(copies, comparer)
-        slowness = SlownessMonitor(state, database, self._relay.turns)
+        corruption_monitor = database.corruption_monitor
+        comparer = ReplicaComparer(state, database, corruption_monitor, self._relay)
+        self.snapshots = SnapshotServer(state, None)
+        self.call_handlers = replica_call_handlers(self.snapshots, comparer)
+        slowness = SlownessMonitor(state, database, self._relay.fairness)
         self._parts = Parts(
-            state, self._follower, database.watch, comparer, copies, database, slowness
+            state, self._follower, corruption_monitor, comparer, self.snapshots, database, slowness
         )
         self._parts.start()
 
-    def _await_snapshot(self, need: SnapshotNeeded) -> None:
-        self._follower.reset()  # The copy that has come through this stream may be the cause.
+    def _await_snapshot(self, snapshot_needed: SnapshotNeeded) -> None:
+        # Start over with a new stream, because the snapshot that was downloaded over the current
+        # stream may be the reason why the database cannot be opened.
+        self._follower.reset()
 
-    async def _fetch(self, need: SnapshotNeeded) -> ReplicaState:
+    async def _fetch(self, snapshot_needed: SnapshotNeeded) -> ReplicaState:
         await self._follower.fetch()
-        return self._state  # It records which snapshot the follower has downloaded.
+        return self._state  # The state records which snapshot the follower has downloaded.
 
     async def _close(self) -> None:
-        if (parts := self._parts) is not None:
-            self._parts, self._state.local, self.calls, self.copies = None, None, {}, None
-            self._follower.reset()
-            self.on_change()
-            await parts.close()
+        parts = self._parts
+        if parts is None:
+            return
+        self._parts = None
+        self._state.local = None
+        self.call_handlers = {}
+        self.snapshots = None
+        self._follower.reset()
+        self.on_change()
+        await parts.close()
 
     def _install(self, fetched: ReplicaState) -> None:
         replace_database(fetched)
@@ -126,29 +140,31 @@ class Replica(LifeCycle[ReplicaState]):
         self._state.stopping = True
         await wait_until(lambda: self._relay.is_idle, DRAIN_S)
 
-    # -- events --------------------------------------------------------------------------------
+    # -- Events ----------------------------------------------------------------------------------
 
     def on_change(self) -> None:
-        """Tell the replicas that follow how this one is, which may have changed."""
-        self.source.announce()
+        """Send this replica's state to its downstream replicas, and reevaluate its readiness."""
+        self.source.broadcast_info()
         self._readiness.has_changed()
 
-    def on_failed(self, url: str, reason: str) -> None:
-        """Look for another source than this."""
-        self.tree.on_failed(url, reason)
+    def on_source_failed(self, url: str, reason: str) -> None:
+        """Start looking for a replacement for the source at `url`."""
+        self.tree.on_source_failed(url, reason)
 
     def _on_applied(self, entries: Sequence[FeedEntry]) -> None:
-        self._tail.extend(entries, self.source.needed_after())
+        self._tail.extend(entries, needed_after=self.source.min_sent_index())
         self.source.on_applied()
         self._relay.on_applied()
-        self._follower.give_room()
+        self._follower.grant_credit()
         if not self._readiness.was_ready:
             self._readiness.has_changed()
 
-    # -- what the replica says of itself -------------------------------------------------------
+    # -- Status ----------------------------------------------------------------------------------
 
     def status(self) -> Status:
-        state, status = self._state, self._readiness.status()
+        state = self._state
+        status = self._readiness.status()
+        # These defaults apply while the database is closed.
         status.update(
             {
                 "suspect": False,
@@ -157,7 +173,9 @@ class Replica(LifeCycle[ReplicaState]):
                 "write_lock_holder": None,
             }
         )
-        status.update(self._parts.status() if self._parts else {})
+        if self._parts is not None:
+            status.update(self._parts.status())
+        source_name = state.source_info.name
         return status | {
             "role": "replica",
             "term": state.term,
@@ -168,38 +186,46 @@ class Replica(LifeCycle[ReplicaState]):
             "read_only": state.is_read_only or bool(state.fault),
             "differs": state.snapshot_needed.reason if state.snapshot_needed else "",
             "replica": self.tree.status(),
-            "health": replica_health(state.machine, status["not_ready_reason"], state.facts.name),
+            "health": replica_health(state.machine, status["not_ready_reason"], source_name),
         }
 
-    def facts(self) -> SourceInfo:
-        state, is_unfit = self._state, self._state.problems.blocking(Blocks.FEEDING)
+    def source_info(self) -> SourceInfo:
+        state = self._state
+        can_feed = not state.problems.blocking(Blocks.FEEDING)
         return SourceInfo(
-            error=SourceInfo.OUT_OF_SERVICE if is_unfit else SourceInfo.NONE,
+            error=SourceInfo.NONE if can_feed else SourceInfo.OUT_OF_SERVICE,
             reason=not_ready_reason(state),
             name=state.machine,
             cluster_id=state.cluster_id,
             format_version=state.format_version,
-            cluster_time_ms=state.cluster_time_ms() if state.knows_time else 0,
+            cluster_time_ms=state.cluster_time_ms() if state.has_cluster_time else 0,
             commit_index=state.commit_index,
             leader=state.leader,
             is_read_only=state.is_read_only,
         )
 
-    def _tree_facts(self) -> Facts:
+    def _tree_info(self) -> ReplicaInfo:
         state = self._state
-        problem = "has stopped applying" if state.fault else "needs a copy of the database"
-        return Facts(
+        problem = ""
+        if state.fault:
+            problem = "has stopped applying entries"
+        elif state.must_reopen.is_set():
+            problem = "needs a snapshot of the database"
+        return ReplicaInfo(
             applied_index=0 if state.snapshot_needed else state.applied_index,
             first_index=self._tail.first_index,
-            problem=problem if state.fault or state.must_reopen.is_set() else "",
-            members=self._members_to_ask(),
+            problem=problem,
+            members=self._candidate_members(),
         )
 
-    def _members_to_ask(self) -> Mapping[str, str]:
-        """Return the members that the database has, if the settings name one of them.
+    def _candidate_members(self) -> Mapping[str, str]:
+        """Return the URLs of the members that may be contacted, keyed by name.
 
-        Otherwise this may be a copy of another site's replica, which must not find its way back.
+        The members recorded in the database are used only if at least one of them also appears in
+        `NODES` or `--follow`. Otherwise, this machine may be a clone of another site's replica,
+        and it must not reconnect to that site.
         """
-        members, nodes = self._state.members, self._state.settings.nodes
-        named = {url.rstrip("/") for url in (*nodes.values(), *self._follow)}
-        return nodes if named.isdisjoint(members.values()) else members
+        recorded = self._state.members
+        configured = self._state.settings.nodes
+        configured_urls = {url.rstrip("/") for url in (*configured.values(), *self._follow_urls)}
+        return configured if configured_urls.isdisjoint(recorded.values()) else recorded

@@ -1,4 +1,4 @@
-"""Makes a member the source of replicas: what it tells them, and when it must not feed them."""
+"""The part that lets a member act as a source for replicas."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from raftdjango.node.context import Part
 from raftdjango.node.database.snapshots import SnapshotServer
 from raftdjango.node.problems import Blocks
 from raftdjango.node.replica.applied import LogEntries
-from raftdjango.node.replica.source import Source, calls_of_replicas
+from raftdjango.node.replica.source import Source, replica_call_handlers
 from raftdjango.node.replica.tree.member import MemberTree
 from raftdjango.node.status.readiness import may_serve_reads, not_ready_reason
 from raftdjango.wire.replica_pb2 import SourceInfo
@@ -24,50 +24,52 @@ if TYPE_CHECKING:
 
 
 class MemberSource(Part):
-    """The `SourceHost` of a member."""
+    """The implementation of `SourceHost` for a member."""
 
     def __init__(self, group: ServedGroup, comparer: Comparer) -> None:
-        self._group, self._state = group, group.state
+        self._group = group
+        self._state = group.state
         self._entries = LogEntries(group.state)
-        # A replica must not replace the copy that a member is downloading.
-        self.copies = SnapshotServer(group.state, None)
-        self.calls = calls_of_replicas(self.copies, comparer)
+        # Replicas use a separate snapshot server so that their requests cannot replace a snapshot
+        # that a member is downloading.
+        self.snapshots = SnapshotServer(group.state, None)
+        self.call_handlers = replica_call_handlers(self.snapshots, comparer)
         self.tree = MemberTree(group.state)
         self.source = Source(group.state, self._entries, self)
 
     async def run(self) -> None:
-        await self.copies.run()
+        await self.snapshots.run()
 
     def status(self) -> Status:
-        return {"replicas": self.tree.facts()}
+        return {"replicas": self.tree.status()}
 
     async def close(self) -> None:
-        await self.copies.close()
+        await self.snapshots.close()
 
     def on_applied(self, batch: AppliedBatch) -> None:
-        """Have new entries sent to the replicas, if there are any."""
+        """Schedule the newly applied entries to be sent to the replicas, if there are any."""
         if self.source.streams:
-            self._entries.note(batch.applied)
+            self._entries.record_results(batch.applied)
             self.source.on_applied()
 
     def report(self, status: Status) -> bytes:
-        """Tell the replicas how this member is, and return what the other members hear of them."""
-        self.source.announce()
+        """Send this member's state to its replicas, and return a replica report for its peers."""
+        self.source.broadcast_info()
         return self.tree.report(status)
 
     def relayed_session(self, connection: Responder) -> Session:
         return AppSession(connection, self._group, is_greeted=True)
 
-    def facts(self) -> SourceInfo:
-        """A member that has only lost its leader still feeds its replicas."""
+    def source_info(self) -> SourceInfo:
+        """Return this member's state. Losing the leader does not stop it from feeding replicas."""
         state = self._state
-        is_fit = (
+        can_feed = (
             state.has_caught_up
             and may_serve_reads(state)
             and not state.problems.blocking(Blocks.FEEDING)
         )
         return SourceInfo(
-            error=SourceInfo.NONE if is_fit else SourceInfo.OUT_OF_SERVICE,
+            error=SourceInfo.NONE if can_feed else SourceInfo.OUT_OF_SERVICE,
             reason=not_ready_reason(state),
             name=state.machine,
             cluster_id=state.cluster_id,

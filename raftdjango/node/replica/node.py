@@ -1,4 +1,4 @@
-"""Runs all replicated databases of a replica in one process: `manage.py raftnode --follow`."""
+"""The raftnode of a replica, which is started with `manage.py raftnode --follow`."""
 
 from __future__ import annotations
 
@@ -29,11 +29,16 @@ if TYPE_CHECKING:
     from raftdjango.conf import Settings
 
 
-WILDCARDS = {"0.0.0.0", "::"}  # noqa: S104
+WILDCARD_ADDRESSES = {"0.0.0.0", "::"}  # noqa: S104
+DEFAULT_PORT = 7001
 
 
 class ReplicaNode(Node[Replica]):
-    """The raftnode of a replica."""
+    """Runs all replicated databases of a replica in one process.
+
+    `url` is the address at which other replicas can reach this replica. By default, it is derived
+    from the machine's IP address.
+    """
 
     kind = "replica"
     stops_on_demand_node = False
@@ -46,81 +51,99 @@ class ReplicaNode(Node[Replica]):
         follow: Sequence[str],
         url: str = "",
     ) -> None:
-        """`url` is where other replicas reach this one. The default is its own IP address."""
         if settings.node_id in settings.nodes:
             raise StartupError(
-                f"A replica needs a name of its own, and {settings.node_id!r} is a member's. Set "
-                f"RAFTDJANGO['NODE_ID'] or the environment variable {NODE_ID_VARIABLE} to a name "
-                "that is not in NODES, such as this machine's host name. NODES lists the members."
+                f"A replica cannot use the name {settings.node_id!r} because RAFTDJANGO['NODES'] "
+                "lists it as a member. Set RAFTDJANGO['NODE_ID'] or the environment variable "
+                f"{NODE_ID_VARIABLE} to a name that is not in NODES, such as this machine's host "
+                "name."
             )
         own_url = url or _default_url(settings, follow[0])
-        self._follow = follow
-        self._url = url or (own_url if _may_feed_others(own_url, follow[0]) else "")
+        self._follow_urls = follow
+        self._advertised_url = own_url if url or _may_advertise(own_url, follow[0]) else ""
         cert_file = settings.cert_file if url else ""
-        http = replace(settings, nodes={settings.node_id: own_url}, cert_file=cert_file)
-        super().__init__(settings, databases, http)
+        http_settings = replace(settings, nodes={settings.node_id: own_url}, cert_file=cert_file)
+        super().__init__(settings, databases, http_settings)
 
     def _check_files(self) -> None:
-        _check_files(self.settings, self.databases)
+        """Reject files that may belong to a member or may hold the only copy of some data.
+
+        This check does not write anything to disk.
+        """
+        _check_data_dir(self.settings.data_dir)
+        for name, database in self.databases.items():
+            _check_database(self.settings, name, database)
 
     def _prepare_data_dir(self) -> None:
-        """Mark the data directory and the database files as a replica's."""
+        """Mark the data directory and the database files as belonging to a replica."""
         mark_as_replica(self.settings.data_dir)
         for name, database in self.databases.items():
-            (directory := self.settings.group_dir(name)).mkdir(mode=0o700, exist_ok=True)
-            # From now on workers get an error that says why, instead of an empty database.
-            record_database(directory, database)
-            sync_directory(directory)
+            group_dir = self.settings.group_dir(name)
+            group_dir.mkdir(mode=0o700, exist_ok=True)
+            # Once the path is recorded, application processes receive an explanatory error instead
+            # of seeing an empty database.
+            record_database(group_dir, database)
+            sync_directory(group_dir)
         sync_directory(self.settings.data_dir)
 
     def _make_group(self, name: str, database: Path) -> Replica:
-        return Replica(ReplicaState(self, name, database), self._follow, self._url)
+        return Replica(ReplicaState(self, name, database), self._follow_urls, self._advertised_url)
 
 
 def _default_url(settings: Settings, source_url: str) -> str:
-    """Return the address in `LISTEN`, or else the one from which this machine calls its source."""
-    host, port = "", 7001
+    """Return a URL for the host in `LISTEN`, or for the local address that routes to the source."""
+    host = ""
+    port = DEFAULT_PORT
     if settings.listen:
         host, port = settings.listen_address
-    if not host or host in WILDCARDS:
+    if not host or host in WILDCARD_ADDRESSES:
         host = socket.gethostname()
         with suppress(OSError):
-            family, kind, _, _, address = socket.getaddrinfo(
+            family, socket_type, _, _, address = socket.getaddrinfo(
                 urlsplit(source_url).hostname, port, type=socket.SOCK_DGRAM
             )[0]
-            with socket.socket(family, kind) as probe:
-                probe.connect(address)  # This only chooses a route, and sends nothing.
+            with socket.socket(family, socket_type) as probe:
+                probe.connect(address)  # Connecting a UDP socket selects a route but sends nothing.
                 host = probe.getsockname()[0]
     return f"http://[{host}]:{port}" if ":" in host else f"http://{host}:{port}"
 
 
-def _may_feed_others(default_url: str, source_url: str) -> bool:
-    """Return whether other replicas may be sent to an address that no operator has given."""
-    own, source = urlsplit(default_url), urlsplit(source_url)
-    # Where the members encrypt, a replica without a certificate passes no rows on.
+def _may_advertise(default_url: str, source_url: str) -> bool:
+    """Return whether an automatically detected URL may be advertised to other replicas."""
+    own = urlsplit(default_url)
+    source = urlsplit(source_url)
     is_reachable = not is_loopback(own.hostname or "") or is_loopback(source.hostname or "")
+    # The default URL uses plain HTTP. If the source uses TLS, the replica must not forward the same
+    # data unencrypted.
     return is_reachable and source.scheme != "https"
 
 
-def _check_files(settings: Settings, databases: Mapping[str, Path]) -> None:
-    """Refuse files that may be a member's, or the only ones with some data. This writes nothing."""
-    has_identity = any(settings.data_dir.glob(f"*/{layout.IDENTITY}"))
-    if has_identity or any(settings.data_dir.glob(f"*/{layout.LOG_DIR}/*")):
+def _check_data_dir(data_dir: Path) -> None:
+    """Raise `StartupError` if the data directory contains a member's identity or log."""
+    has_identity = any(data_dir.glob(f"*/{layout.IDENTITY}"))
+    if has_identity or any(data_dir.glob(f"*/{layout.LOG_DIR}/*")):
         raise StartupError(
-            f"{settings.data_dir} is the DATA_DIR of a member, and a replica needs its own. If "
-            "this machine is a member, start it without --follow. If it was one, remove it from "
-            "the cluster, and move that folder and the database files away."
+            f"{data_dir} is the DATA_DIR of a member and cannot be used by a replica. If this "
+            "machine is a member, start the raftnode without --follow. If it should no longer be a "
+            "member, remove it from the cluster, and then move that directory and the database "
+            "files elsewhere."
         )
-    for name, database in databases.items():
-        group_dir = settings.group_dir(name)
-        check_socket_path(settings.socket_path(name))
-        check_permissions(group_dir, database)
-        is_own = recorded_database(group_dir) == database.resolve()
-        check_file(database, has_identity=is_own)
-        state = None if is_own or is_lost(database) else local_state(database)
-        if state is not None and state.applied_index:
-            raise StartupError(
-                f"Database file {database} has a cluster's data, and this replica did not make it: "
-                "it may be a member's. Move it away, or correct NAME in DATABASES or "
-                "RAFTDJANGO['DATA_DIR']. The replica takes a copy from its source."
-            )
+
+
+def _check_database(settings: Settings, name: str, database: Path) -> None:
+    """Raise `StartupError` if the replica cannot safely use a group's database file."""
+    group_dir = settings.group_dir(name)
+    check_socket_path(settings.socket_path(name))
+    check_permissions(group_dir, database)
+    is_own_file = recorded_database(group_dir) == database.resolve()
+    check_file(database, has_identity=is_own_file)
+    if is_own_file or is_lost(database):
+        return
+    state = local_state(database)
+    if state is not None and state.applied_index:
+        raise StartupError(
+            f"The database file {database} contains a cluster's data but was not created by this "
+            "replica, so it may belong to a member. Move the file elsewhere, or correct NAME in "
+            "DATABASES or RAFTDJANGO['DATA_DIR']. The replica will then download a snapshot from "
+            "its source."
+        )

@@ -1,11 +1,13 @@
-"""Answers a replica's workers, by passing their requests to its source.
+"""Serve a replica's application processes by relaying their requests to its source.
 
-A member's ordinary session decides each request. An answer that names a log index is held until
-this database shows that entry, as it would be on a member. So the levels of freshness, the write
-lock and reading one's own writes need nothing else.
+Each request is ultimately handled by an ordinary session on a member. If the response refers to a
+log index, the replica defers the response until the local database has applied that entry, just as
+a member would. As a result, consistency levels, the write lock and read-your-writes consistency
+work on a replica without any further support.
 
-If the source is lost, the connections with an open request are closed. Their workers ask again, as
-they do after a restart of their raftnode, and a proposal's id keeps it from being applied twice.
+If the source is lost, every connection that has a pending request is closed. The application
+processes then retry, as they do after a raftnode restart. A retried proposal keeps its id, which
+prevents it from being applied twice.
 """
 
 from __future__ import annotations
@@ -18,7 +20,9 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from raftdjango import __version__
+from raftdjango.client.interface import NOTHING_WRITTEN
 from raftdjango.node.app_socket.sessions import WAIT_S_MAX, check_hello
+from raftdjango.node.problems import describe_not_ready, join_sentences
 from raftdjango.node.raft.proposals.pending import PROGRESS_NOTICE_S
 from raftdjango.wire.application_pb2 import (
     ErrorResponse,
@@ -40,347 +44,437 @@ if TYPE_CHECKING:
     from raftdjango.node.replica.state import ReplicaState
     from raftdjango.wire.status import Status
 
-LAPSE_S = 0.5
-"""A replica that cannot use a first grant of the write lock within this time gives it back."""
-HOLDER_S = 1.0
-"""A holder of the write lock that has not been heard for this long no longer counts as one."""
-OWN_SESSION = 0
-"""The session of the replica's own requests. Their answers are dropped."""
-LAGS = "This replica has not caught up with the cluster."
+GRANT_TIMEOUT_S = 0.5
+"""Default time that a replica has to catch up after a write lock grant before it must release the
+lock. `LockFairness` may adjust this timeout."""
+HOLDER_TIMEOUT_S = 1.0
+"""Time without a renewal after which a transaction no longer counts as the write lock's holder."""
+INTERNAL_SESSION = 0
+"""The session number for requests that the replica makes itself. Their responses are discarded."""
+NOT_CAUGHT_UP = "This replica has not caught up with the cluster."
 
 
 @dataclass(eq=False)
 class Relay:
-    """The sessions of one group's workers, and of the workers of the replicas that follow it."""
+    """A group's sessions for local application processes and for those of downstream replicas."""
 
     state: ReplicaState
     status: Callable[[], Status]
     sessions: dict[int, RelaySession] = field(default_factory=dict)
-    holding: set[RelaySession] = field(default_factory=set)
-    """The sessions that hold an answer back."""
-    holder: tuple[bytes, float] = (b"", 0.0)
-    """The transaction that has the write lock through this replica, and when it was last heard."""
-    lock_after: int = 0
-    """No request for the write lock is passed on before this entry is applied."""
-    turns: LockFairness = field(default_factory=lambda: LockFairness(LAPSE_S))
-    _numbers: itertools.count[int] = field(default_factory=lambda: itertools.count(1))
+    deferring_sessions: set[RelaySession] = field(default_factory=set)
+    """The sessions that have a deferred response."""
+    holder_token: bytes = b""
+    """The token of the transaction that holds the write lock through this replica, if any."""
+    holder_seen_at: float = 0.0
+    """The time at which the holder last acquired or renewed the write lock."""
+    lock_index_min: int = 0
+    """Requests for the write lock are not relayed until the entry at this index is applied."""
+    fairness: LockFairness = field(default_factory=lambda: LockFairness(GRANT_TIMEOUT_S))
+    _counter: itertools.count[int] = field(default_factory=lambda: itertools.count(1))
 
     @property
     def is_held_here(self) -> bool:
-        """Whether a worker has the write lock through this replica."""
-        token, heard_at = self.holder
-        return bool(token) and time.monotonic() - heard_at < HOLDER_S
+        """Whether an application process holds the write lock through this replica."""
+        return bool(self.holder_token) and time.monotonic() - self.holder_seen_at < HOLDER_TIMEOUT_S
 
     @property
     def is_idle(self) -> bool:
-        """Whether no worker waits for an answer or has the write lock."""
-        return not self.is_held_here and not any(each.open for each in self.sessions.values())
+        """Whether no application process is waiting for a response or holding the write lock."""
+        if self.is_held_here:
+            return False
+        return not any(session.pending for session in self.sessions.values())
 
-    def held_up(self) -> str:
-        """Name the process that keeps the applier waiting, or return ""."""
-        return self.state.local.held_up() if self.state.local else ""
+    def set_holder(self, token: bytes, now: float) -> None:
+        """Record that a transaction has acquired or renewed the write lock."""
+        self.holder_token = token
+        self.holder_seen_at = now
 
-    def measure_lateness(self) -> None:
-        """Compare the database with the source's, which has applied all that it has sent."""
+    def clear_holder(self) -> None:
+        """Record that no transaction holds the write lock through this replica."""
+        self.holder_token = b""
+        self.holder_seen_at = 0.0
+
+    def describe_blocked_applier(self) -> str | None:
+        """Return a message that names the process blocking the applier, or None if none is."""
+        database = self.state.local
+        if database is not None and (process := database.held_up()):
+            return f"The local database's write lock is held by {process}."
+        return None
+
+    def measure_apply_delay(self) -> None:
+        """Measure how far this replica lags behind its source in applying entries.
+
+        A source only sends entries that it has applied, so the last received index stands in for
+        the source's applied index.
+        """
         state = self.state
         if state.local is not None:
-            self.turns.on_peer_applied(state.local.received.index, state.applied_index, state.now())
+            received_index = state.local.received.index
+            self.fairness.on_peer_applied(received_index, state.applied_index, state.now())
 
     def open_session(self, connection: Responder, *, is_greeted: bool = False) -> RelaySession:
-        """Return the session for a new connection."""
-        number = next(self._numbers)
-        session = self.sessions[number] = RelaySession(self, number, connection, is_greeted)
+        """Create and return the session for a new connection."""
+        number = next(self._counter)
+        session = RelaySession(self, number, connection, is_greeted=is_greeted)
+        self.sessions[number] = session
         return session
 
-    def send(self, session: int, message: bytes) -> None:
-        """Send a request to the source. An empty one ends the session, after its last request."""
+    def send(self, session_number: int, message: bytes) -> None:
+        """Send an encoded request to the source.
+
+        An empty message closes the session. It is sent in order so that it cannot overtake the
+        session's last request.
+        """
         if self.state.link is not None:
-            frame = Frame(relayed=Relayed(session=session, message=message))
+            frame = Frame(relayed=Relayed(session=session_number, message=message))
             self.state.link.send(frame, in_order=not message)
 
-    def send_own(self, request: Request) -> None:
-        """Send a request of the replica itself."""
-        request.sequence = next(self._numbers)
-        self.send(OWN_SESSION, request.SerializeToString())
+    def send_internal(self, request: Request) -> None:
+        """Send a request on behalf of the replica itself."""
+        request.sequence = next(self._counter)
+        self.send(INTERNAL_SESSION, request.SerializeToString())
 
-    def give_back(self, token: bytes) -> None:
-        """Have the source end a transaction's write lock, or its request for that."""
-        self.send_own(Request(unlock=Unlock(proposal_id=token, keep_rows=True)))
+    def release_write_lock(self, token: bytes) -> None:
+        """Ask the source to release a transaction's write lock or to cancel its lock request."""
+        self.send_internal(Request(unlock=Unlock(proposal_id=token, keep_rows=True)))
 
     def on_relayed(self, relayed: Relayed) -> None:
-        """Handle an answer from the source, or the end of a session there."""
-        if (session := self.sessions.get(relayed.session)) is None:
+        """Handle a response from the source. An empty message means that the session was closed."""
+        session = self.sessions.get(relayed.session)
+        if session is None:
             return
         if relayed.message:
-            session.on_answer(Response.FromString(relayed.message))
+            session.on_response(Response.FromString(relayed.message))
         else:
             session.connection.close()
 
     def on_applied(self) -> None:
-        """Pass on the answers whose entries the database shows now."""
-        self.turns.on_applied(self.state.applied_index, self.state.now())
-        for session in list(self.holding):
-            session.release()
+        """Send the deferred responses whose entries have now been applied."""
+        self.fairness.on_applied(self.state.applied_index, self.state.now())
+        for session in list(self.deferring_sessions):
+            session.send_ready_responses()
 
     def on_source_lost(self) -> None:
-        """Have the workers ask again. Their locks have ended with the stream."""
-        self.holder, self.lock_after = (b"", 0.0), 0
+        """Close the connections that have pending requests, so that their clients retry.
+
+        The source releases all locks of this replica's sessions when the stream closes.
+        """
+        self.clear_holder()
+        self.lock_index_min = 0
         for session in list(self.sessions.values()):
-            if session.open:
+            if session.pending:
                 session.connection.close()
 
 
 @dataclass(slots=True, eq=False)
-class _Open:
-    """A request that the worker has no answer to yet."""
+class _PendingRequest:
+    """A request whose response has not been sent to the application process yet."""
 
     request: Request
-    """The request, without its command."""
+    """The request. The command of a proposal is dropped once it has been relayed."""
     deadline: float
-    answer: Response | None = None
-    """The answer that is held back, until the database shows `index`."""
+    response: Response | None = None
+    """The response that is deferred until the entry at `index` has been applied."""
     index: int = 0
     granted_at: float = 0.0
     timer: asyncio.TimerHandle | None = None
 
 
 class RelaySession:
-    """Handles the requests of one connection. Used only on the event loop."""
+    """Handles the requests of one connection. Must only be used on the event loop."""
 
     def __init__(
-        self,
-        relay: Relay,
-        number: int,
-        connection: Responder,
-        is_greeted: bool,  # noqa: FBT001
+        self, relay: Relay, number: int, connection: Responder, *, is_greeted: bool
     ) -> None:
-        self._relay, self._state = relay, relay.state
+        self._relay = relay
+        self._state = relay.state
         self._number = number
         self.connection = connection
-        self._is_greeted = self._is_of_replica = is_greeted
+        self._is_greeted = is_greeted
+        self._is_downstream = is_greeted
+        """Whether the session belongs to an application process on a downstream replica."""
         self._has_relayed = False
         self._is_queued = False
-        """Whether the source has the worker's request for the write lock in the queue."""
-        self._lapsed = b""
-        """The last transaction whose grant was given back."""
-        self.open: dict[int, _Open] = {}
-        """The open requests by their sequence numbers."""
+        """Whether this session's request for the write lock is queued upstream."""
+        self._expired_token = b""
+        """The token of the most recent transaction whose lock grant expired unused."""
+        self.pending: dict[int, _PendingRequest] = {}
+        """The pending requests, keyed by sequence number."""
 
     def request(self, parsed: ParsedRequest) -> None:
-        """Answer a request here, or pass it on."""
-        request, relay = parsed.request, self._relay
-        body, wanted = request.WhichOneof("body"), request.get_status
-        if self._number not in relay.sessions:
+        """Respond to a request locally, or relay it to the source."""
+        request = parsed.request
+        kind = request.WhichOneof("body")
+        if self._number not in self._relay.sessions:
             return
-        if body == "hello":
-            self._hello(request)
-        elif body is None or not self._is_greeted:
+        if kind == "hello":
+            self._handle_hello(request)
+        elif kind is None or not self._is_greeted:
             self.connection.reject_malformed(
-                request.sequence, "expected a hello first, then requests"
+                request.sequence, "Expected a hello message followed by requests."
             )
-        elif body == "get_status" and not (wanted.activity or wanted.of_member):
-            self._send(request, Response(status={"json": json.dumps(relay.status())}))
-        elif (declined := self._decline(request, body)) is not None:
-            self._send(request, declined)
+        elif kind == "get_status" and _asks_for_local_status(request):
+            self._send(request, Response(status={"json": json.dumps(self._relay.status())}))
+        elif (rejection := self._rejection_for(request, kind)) is not None:
+            self._send(request, rejection)
         else:
-            self._pass_on(request, body)
+            self._forward(request, kind)
 
     def closed(self) -> None:
-        """Have the worker's locks released, because its connection has ended."""
+        """Discard the pending requests and close the upstream session, which releases its locks."""
         relay = self._relay
-        relay.holding.discard(self)
-        while self.open:
-            if timer := self.open.popitem()[1].timer:
-                timer.cancel()
-        if relay.sessions.pop(self._number, None) and self._has_relayed:
+        relay.deferring_sessions.discard(self)
+        while self.pending:
+            _, pending = self.pending.popitem()
+            if pending.timer is not None:
+                pending.timer.cancel()
+        was_open = relay.sessions.pop(self._number, None) is not None
+        if was_open and self._has_relayed:
             relay.send(self._number, b"")
 
-    def _hello(self, request: Request) -> None:
+    def _handle_hello(self, request: Request) -> None:
         state = self._state
-        # A copy may have brought another cluster's id into the file just now.
+        # While the database is being reopened, a snapshot may just have changed the cluster id in
+        # the file, so the cached id cannot be trusted.
         cluster_id = b"" if state.must_reopen.is_set() else state.cluster_id
         if check_hello(self.connection, request, state.name, state.database, cluster_id):
             self._is_greeted = True
-            answer = Response()
-            answer.welcome.release = __version__
-            answer.welcome.cluster_id, answer.welcome.node_id = cluster_id, state.machine
-            answer.welcome.transaction_bytes_max = state.settings.transaction_bytes_max
-            self._send(request, answer)
+            response = Response()
+            response.welcome.release = __version__
+            response.welcome.cluster_id = cluster_id
+            response.welcome.node_id = state.machine
+            response.welcome.transaction_bytes_max = state.settings.transaction_bytes_max
+            self._send(request, response)
 
-    def _decline(self, request: Request, body: str) -> Response | None:
-        """Return the answer to a request that cannot be passed on now, or else None."""
-        state, relay = self._state, self._relay
-        if body in {"keep_lock", "unlock"}:
+    def _rejection_for(self, request: Request, kind: str) -> Response | None:
+        """Return the response that rejects a request, or None if the request can be relayed."""
+        state = self._state
+        if kind in {"keep_lock", "unlock"}:
             return None if state.link else Response(lock_state=LockState())
-        token = request.propose.proposal_id or request.lock.proposal_id
-        if state.stopping and not (token and token == relay.holder[0]):
-            return _refusal(ErrorResponse.STOPPING, f"Replica {state.machine} is being stopped.")
+        if state.stopping and not self._is_from_lock_holder(request):
+            return _error_response(ErrorResponse.STOPPING, f"Replica {state.machine} is stopping.")
         if state.link is None:
-            explanation = f"Replica {state.machine} is not ready: {state.why_unfed().rstrip('.')}."
-        elif body != "get_status" and (process := relay.held_up()):
-            explanation = f"The local database's write lock is held by {process}."
-        else:
-            return None
-        # `CommitUncertain.resolve()` asks by an entry, and means to wait for the end of an outage.
-        if not (state.fault or state.is_read_only) or request.refresh.by_entry:
-            return _refusal(ErrorResponse.BUSY, explanation)
-        if body == "lock":
-            return Response(lock_state=LockState(reason=explanation))
-        return _refusal(ErrorResponse.UNAVAILABLE, f"Nothing was written: {explanation}")
+            reason = describe_not_ready(f"Replica {state.machine}", state.describe_disconnection())
+            return self._unavailable_response(request, kind, reason)
+        if kind != "get_status" and (blocked := self._relay.describe_blocked_applier()):
+            return self._unavailable_response(request, kind, blocked)
+        return None
 
-    def _pass_on(self, request: Request, body: str) -> None:
-        state, relay = self._state, self._relay
+    def _is_from_lock_holder(self, request: Request) -> bool:
+        token = request.propose.proposal_id or request.lock.proposal_id
+        return bool(token) and token == self._relay.holder_token
+
+    def _unavailable_response(self, request: Request, kind: str, reason: str) -> Response:
+        """Return a retryable `BUSY` error, or a final error if the replica has an outage."""
+        is_outage = self._state.fault or self._state.is_read_only
+        # `CommitUncertain.resolve()` sets `by_entry`, and is meant to keep retrying until the
+        # outage is over.
+        if not is_outage or request.refresh.by_entry:
+            return _error_response(ErrorResponse.BUSY, reason)
+        if kind == "lock":
+            return Response(lock_state=LockState(reason=reason))
+        return _error_response(ErrorResponse.UNAVAILABLE, f"{NOTHING_WRITTEN}{reason}")
+
+    def _forward(self, request: Request, kind: str) -> None:
+        """Relay a request to the source, unless it is a write lock request that has to wait."""
+        relay = self._relay
         deadline = time.monotonic() + min(request.timeout_ms / 1000, WAIT_S_MAX)
-        pending = self.open[request.sequence] = _Open(request, deadline)
-        if body == "lock" and not request.lock.rows:
-            needed = max(relay.lock_after, state.commit_index - LAG_MAX)
-            if state.applied_index < needed or relay.turns.is_backing_off(state.now()):
-                # All other writers would wait for this machine. The worker asks again.
-                if self._is_queued:
-                    self._is_queued = False
-                    relay.give_back(request.lock.proposal_id)
-                self._hold(pending, self._keep_waiting(), needed)
+        pending = _PendingRequest(request, deadline)
+        self.pending[request.sequence] = pending
+        if kind == "lock" and not request.lock.rows:
+            if self._postpone_lock_request(pending):
                 return
-            if not self._is_of_replica:
-                request.lock.holder += f" of replica {state.machine}"
-        if relay.holder[0] in {request.propose.proposal_id, request.unlock.proposal_id}:
-            relay.holder = b"", 0.0
+            if not self._is_downstream:
+                request.lock.holder += f" of replica {self._state.machine}"
+        if relay.holder_token in {request.propose.proposal_id, request.unlock.proposal_id}:
+            relay.clear_holder()
         self._has_relayed = True
         relay.send(self._number, request.SerializeToString())
-        if body == "propose":
+        if kind == "propose":
             pending.request = Request(
                 sequence=request.sequence,
                 propose={"wait_while_applying": request.propose.wait_while_applying},
             )
 
-    # -- answers ---------------------------------------------------------------------------------
+    def _postpone_lock_request(self, pending: _PendingRequest) -> bool:
+        """Postpone a write lock request if the replica is behind or is backing off.
 
-    def on_answer(self, answer: Response) -> None:
-        """Pass on an answer from the source, now or when the database shows its entry."""
-        if not answer.time_may_lag and answer.cluster_time_ms:
-            self._state.note_time(answer.cluster_time_ms)
-        if (pending := self.open.get(answer.sequence)) is None:
+        Granting the lock to a replica that is behind would make all other writers wait for it to
+        catch up. The application process is told to keep waiting instead, and repeats its request.
+        Return whether the request was postponed.
+        """
+        state = self._state
+        relay = self._relay
+        index_min = max(relay.lock_index_min, state.commit_index - LAG_MAX)
+        if state.applied_index >= index_min and not relay.fairness.is_backing_off(state.now()):
+            return False
+        if self._is_queued:
+            self._is_queued = False
+            relay.release_write_lock(pending.request.lock.proposal_id)
+        self._defer(pending, self._keep_waiting_response(), index_min)
+        return True
+
+    # -- Responses -------------------------------------------------------------------------------
+
+    def on_response(self, response: Response) -> None:
+        """Deliver a response from the source, or defer it until its entry has been applied."""
+        if not response.time_may_lag and response.cluster_time_ms:
+            self._state.record_cluster_time(response.cluster_time_ms)
+        pending = self.pending.get(response.sequence)
+        if pending is None:
             return
-        request, relay, lock = pending.request, self._relay, answer.lock_state
-        if answer.HasField("applying"):
-            self._send(request, answer)
+        request = pending.request
+        if response.HasField("applying"):
+            self._send(request, response)
             return
-        self._is_queued, pending.granted_at = lock.waiting, self._state.now()
-        if request.HasField("keep_lock") and lock.granted:
-            relay.holder = request.keep_lock.proposal_id, time.monotonic()
-            # A holder that has written blocks this machine's applier, and so all fresh reads.
-            lock.wanted |= self._state.stopping or bool(
-                relay.state.local and relay.state.local.is_locked
-            )
-        index = max(
-            answer.outcome.log_index,
-            answer.outcome.winner_index,
-            answer.refreshed.applied_index,
-            lock.index if lock.granted and not request.lock.at_once else 0,
-        )
+        lock_state = response.lock_state
+        self._is_queued = lock_state.waiting
+        pending.granted_at = self._state.now()
+        if request.HasField("keep_lock") and lock_state.granted:
+            self._on_lock_renewed(request.keep_lock.proposal_id, lock_state)
+        index = _required_index(request, response)
         if index <= self._state.applied_index:
-            self._finish(pending, answer)
+            self._finish(pending, response)
         else:
-            self._hold(pending, answer, index)
+            self._defer(pending, response, index)
 
-    def _hold(self, pending: _Open, answer: Response, index: int) -> None:
-        pending.answer, pending.index = answer, index
-        self._relay.holding.add(self)
+    def _on_lock_renewed(self, token: bytes, lock_state: LockState) -> None:
+        """Record a lock renewal, and ask the holder to yield if it is delaying this replica."""
+        state = self._state
+        self._relay.set_holder(token, time.monotonic())
+        # Once the holder has written, it blocks this machine's applier and therefore all consistent
+        # reads on this machine.
+        is_blocking_applier = state.local is not None and state.local.is_locked
+        lock_state.wanted |= state.stopping or is_blocking_applier
+
+    def _defer(self, pending: _PendingRequest, response: Response, index: int) -> None:
+        """Defer a response until the entry at `index` has been applied or a timer fires."""
+        pending.response = response
+        pending.index = index
+        self._relay.deferring_sessions.add(self)
         delay_s = PROGRESS_NOTICE_S
-        if _grants_write_lock(pending.request, answer):
-            delay_s = min(delay_s, self._patience_left_s(pending))
-        pending.timer = asyncio.get_running_loop().call_later(delay_s, self._on_late, pending)
+        if _grants_write_lock(pending.request, response):
+            delay_s = min(delay_s, self._grant_time_left_s(pending))
+        pending.timer = asyncio.get_running_loop().call_later(delay_s, self._on_timer, pending)
 
-    def _patience_left_s(self, pending: _Open) -> float:
-        """Return for how much longer a grant of the write lock may be held back."""
-        now, is_repeated = self._state.now(), pending.request.lock.proposal_id == self._lapsed
-        return (
-            pending.granted_at
-            + self._relay.turns.grant_timeout_s(now, is_repeated=is_repeated)
-            - now
-        )
+    def _grant_time_left_s(self, pending: _PendingRequest) -> float:
+        """Return the time remaining until a deferred write lock grant must be released."""
+        now = self._state.now()
+        is_repeated = pending.request.lock.proposal_id == self._expired_token
+        timeout_s = self._relay.fairness.grant_timeout_s(now, is_repeated=is_repeated)
+        return pending.granted_at + timeout_s - now
 
-    def _keep_waiting(self) -> Response:
-        """Return the answer to a worker whose turn has to wait for this replica."""
-        turns, now = self._relay.turns, self._state.now()
-        turns.on_delayed(now)
-        explanation = LAGS
-        if turns.is_slow:
-            explanation = (
-                f"This replica applies writes {turns.lateness_s(now):.1f} s later than the other "
-                "nodes. Check its disk."
+    def _keep_waiting_response(self) -> Response:
+        """Record that a transaction is delayed, and return a response that tells it to wait."""
+        fairness = self._relay.fairness
+        now = self._state.now()
+        fairness.on_delayed(now)
+        reason = NOT_CAUGHT_UP
+        if fairness.is_slow:
+            reason = (
+                f"This replica applies writes {fairness.lateness_s(now):.1f} s later than the "
+                "other nodes. Check its disk."
             )
-        return Response(lock_state=LockState(waiting=True, reason=explanation))
+        return Response(lock_state=LockState(waiting=True, reason=reason))
 
-    def release(self) -> None:
-        """Send the held answers whose entries the database shows now."""
-        for pending in list(self.open.values()):
-            if pending.answer is not None and pending.index <= self._state.applied_index:
-                self._finish(pending, pending.answer)
+    def send_ready_responses(self) -> None:
+        """Send this session's deferred responses whose entries have been applied."""
+        for pending in list(self.pending.values()):
+            if pending.response is not None and pending.index <= self._state.applied_index:
+                self._finish(pending, pending.response)
 
-    def _on_late(self, pending: _Open) -> None:
-        """Go on holding an answer, or answer otherwise, because its entry is slow to come."""
-        request, answer, relay = pending.request, pending.answer, self._relay
-        assert answer is not None
-        token, now = request.lock.proposal_id, self._state.now()
-        if _grants_write_lock(request, answer) and self._patience_left_s(pending) > 0:
-            # Neither the source nor the worker would bear the silence.
-            relay.send_own(Request(keep_lock=KeepLock(proposal_id=token)))
-            self._send(request, Response(applying={}))
-            relay.turns.on_delayed(now)
-            self._hold(pending, answer, pending.index)
-        elif _grants_write_lock(request, answer):
-            relay.lock_after, self._lapsed = max(relay.lock_after, pending.index), token
-            relay.give_back(token)
-            relay.turns.on_grant_settled(pending.index, now - pending.granted_at, now)
-            self._finish(pending, self._keep_waiting())
-        elif answer.lock_state.waiting:
-            self._finish(pending, answer)
-        elif request.propose.wait_while_applying and not relay.held_up():
+    def _on_timer(self, pending: _PendingRequest) -> None:
+        """Decide whether to keep deferring a response whose entry has still not been applied."""
+        request = pending.request
+        response = pending.response
+        assert response is not None
+        if _grants_write_lock(request, response):
+            self._renew_or_release_grant(pending, response)
+        elif response.lock_state.waiting:
+            self._finish(pending, response)
+        elif request.propose.wait_while_applying and not self._relay.describe_blocked_applier():
             self._send(request, Response(applying={}))
             pending.deadline = max(pending.deadline, time.monotonic() + PROGRESS_NOTICE_S)
-            self._hold(pending, answer, pending.index)
+            self._defer(pending, response, pending.index)
         elif time.monotonic() < pending.deadline:
-            self._hold(pending, answer, pending.index)
-        elif request.HasField("lock"):
-            self._finish(pending, Response(lock_state=LockState(reason=LAGS)))
+            self._defer(pending, response, pending.index)
         else:
-            reason = (
-                ErrorResponse.UNCERTAIN
-                if request.HasField("propose")
-                else ErrorResponse.UNAVAILABLE
-            )
-            explanation = (
-                f"Replica {self._state.machine} could not apply entry {pending.index} in time"
-            )
-            if process := relay.held_up():
-                explanation += f": the local database's write lock is held by {process}"
-            self._finish(pending, _refusal(reason, f"{explanation}."))
+            self._finish(pending, self._timeout_response(pending))
 
-    def _finish(self, pending: _Open, answer: Response) -> None:
-        del self.open[pending.request.sequence]
+    def _renew_or_release_grant(self, pending: _PendingRequest, response: Response) -> None:
+        """Renew a deferred write lock grant, or release the lock if the grant has expired."""
+        relay = self._relay
+        token = pending.request.lock.proposal_id
+        now = self._state.now()
+        if self._grant_time_left_s(pending) > 0:
+            # Send keepalives so that neither the source nor the application process times out.
+            relay.send_internal(Request(keep_lock=KeepLock(proposal_id=token)))
+            self._send(pending.request, Response(applying={}))
+            relay.fairness.on_delayed(now)
+            self._defer(pending, response, pending.index)
+        else:
+            relay.lock_index_min = max(relay.lock_index_min, pending.index)
+            self._expired_token = token
+            relay.release_write_lock(token)
+            relay.fairness.on_grant_settled(pending.index, now - pending.granted_at, now)
+            self._finish(pending, self._keep_waiting_response())
+
+    def _timeout_response(self, pending: _PendingRequest) -> Response:
+        """Return the response for a request whose entry was not applied before the deadline."""
+        request = pending.request
+        if request.HasField("lock"):
+            return Response(lock_state=LockState(reason=NOT_CAUGHT_UP))
+        code = ErrorResponse.UNCERTAIN if request.HasField("propose") else ErrorResponse.UNAVAILABLE
+        message = join_sentences(
+            f"Replica {self._state.machine} could not apply entry {pending.index} in time.",
+            self._relay.describe_blocked_applier() or "",
+        )
+        return _error_response(code, message)
+
+    def _finish(self, pending: _PendingRequest, response: Response) -> None:
+        """Send the final response to a pending request."""
+        relay = self._relay
+        del self.pending[pending.request.sequence]
         if pending.timer is not None:
             pending.timer.cancel()
-        if not self.open:
-            self._relay.holding.discard(self)
-        if _grants_write_lock(pending.request, answer):
+        if not self.pending:
+            relay.deferring_sessions.discard(self)
+        if _grants_write_lock(pending.request, response):
             now = self._state.now()
-            self._relay.holder = pending.request.lock.proposal_id, now
-            self._relay.turns.on_grant_settled(
-                answer.lock_state.index, now - pending.granted_at, now
-            )
-        self._send(pending.request, answer)
+            relay.set_holder(pending.request.lock.proposal_id, now)
+            waited_s = now - pending.granted_at
+            relay.fairness.on_grant_settled(response.lock_state.index, waited_s, now)
+        self._send(pending.request, response)
 
-    def _send(self, request: Request, answer: Response) -> None:
+    def _send(self, request: Request, response: Response) -> None:
         state = self._state
-        answer.sequence, answer.format_version = request.sequence, state.format_version
-        answer.cluster_time_ms, answer.time_may_lag = state.cluster_time_ms(), not state.knows_time
-        self.connection.respond(answer)
+        response.sequence = request.sequence
+        response.format_version = state.format_version
+        response.cluster_time_ms = state.cluster_time_ms()
+        response.time_may_lag = not state.has_cluster_time
+        self.connection.respond(response)
 
 
-def _grants_write_lock(request: Request, answer: Response) -> bool:
-    return answer.lock_state.granted and request.HasField("lock") and not request.lock.rows
+def _asks_for_local_status(request: Request) -> bool:
+    """Return whether a status request can be served without contacting a member."""
+    return not (request.get_status.activity or request.get_status.of_member)
 
 
-def _refusal(reason: ErrorResponse.Reason, message: str) -> Response:
-    return Response(error=ErrorResponse(reason=reason, message=message))
+def _required_index(request: Request, response: Response) -> int:
+    """Return the log index that must be applied locally before the response may be delivered."""
+    lock_state = response.lock_state
+    lock_index = lock_state.index if lock_state.granted and not request.lock.at_once else 0
+    return max(
+        response.outcome.log_index,
+        response.outcome.winner_index,
+        response.refreshed.applied_index,
+        lock_index,
+    )
+
+
+def _grants_write_lock(request: Request, response: Response) -> bool:
+    return response.lock_state.granted and request.HasField("lock") and not request.lock.rows
+
+
+def _error_response(code: ErrorResponse.Reason, message: str) -> Response:
+    return Response(error=ErrorResponse(reason=code, message=message))

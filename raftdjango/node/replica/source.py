@@ -1,7 +1,7 @@
-"""Feeds the replicas that follow this node, and passes their workers' requests to its sessions.
+"""Send entries to the replicas that follow this node, and handle the requests that they relay.
 
-Members and replicas run the same code here. Nothing waits for a replica: one that is too slow finds
-that its entries are gone, and takes a copy of the database.
+This code runs on both members and replicas. A source never waits for a replica. If a replica falls
+so far behind that the entries it needs have been discarded, it downloads a snapshot instead.
 """
 
 from __future__ import annotations
@@ -16,8 +16,15 @@ from raftdjango.node.app_socket.server import LARGE_FRAME_BYTES, Responder
 from raftdjango.node.archiving.applied import FeedGap
 from raftdjango.node.link.calls import GetChunk, GetDigests, GetSnapshot, decode_call, handle_call
 from raftdjango.node.link.signing import PeerIdentity, Signer, frame_keys
+from raftdjango.node.problems import with_reason
 from raftdjango.node.replica.applied import encode_entries, position_of, size_of
-from raftdjango.node.replica.channel import REPLICA, SOURCE, WINDOW_BYTES, Channel
+from raftdjango.node.replica.channel import (
+    CONNECTION_CLOSED,
+    REPLICA,
+    SOURCE,
+    WINDOW_BYTES,
+    Channel,
+)
 from raftdjango.node.tasks import offload
 from raftdjango.wire.application_pb2 import Request, Response
 from raftdjango.wire.peer_pb2 import Batch, CallEnvelope
@@ -38,14 +45,15 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-GATHER_S = 0.02
-"""Entries collect for this long before they are sent, unless a worker of the replica waits."""
-REFRESH_MS = 2000
-"""How long a source tries to catch up with the cluster, before it answers a new replica."""
+BATCH_DELAY_S = 0.02
+"""Time for which new entries are collected before they are sent. The delay is skipped when an
+application process on the replica is waiting for the entries."""
+CATCH_UP_TIMEOUT_MS = 2000
+"""Timeout for catching up with the cluster before the source responds to a new replica."""
 
 
 class EncodedBatch(NamedTuple):
-    """A frame of entries."""
+    """A serialized frame that contains a batch of entries."""
 
     after: Position
     last: Position
@@ -54,98 +62,118 @@ class EncodedBatch(NamedTuple):
 
 
 class SourceHost(Protocol):
-    """The member or replica whose entries a source gives."""
+    """The member or replica on which a `Source` runs."""
 
     @property
-    def calls(self) -> Handlers:
-        """The result of `calls_of_replicas`, or nothing while the database is closed."""
+    def call_handlers(self) -> Handlers:
+        """The handlers for calls from replicas. Empty while the database is closed."""
 
     @property
-    def copies(self) -> SnapshotServer | None:
-        """The copies for replicas, unless the database is closed."""
+    def snapshots(self) -> SnapshotServer | None:
+        """The snapshot server for replicas, or None while the database is closed."""
 
     @property
     def tree(self) -> MemberTree | TreeExchange: ...
 
-    def facts(self) -> SourceInfo:
-        """Return this node's facts, with the refusal `OUT_OF_SERVICE` while it must feed nobody."""
+    def source_info(self) -> SourceInfo:
+        """Return this node's state. Its error is `OUT_OF_SERVICE` if it must not feed replicas."""
 
     def relayed_session(self, connection: Responder) -> Session:
-        """Return the session for a worker of a replica, which has checked its hello."""
+        """Return a session for a relayed connection. The replica handles the handshake."""
 
 
-def calls_of_replicas(copies: SnapshotServer, comparer: Comparer) -> Handlers:
-    """Return the handlers of the only calls that a replica may make."""
-    digests = comparer.serve_confirmed_digests
-    return {GetSnapshot: copies.describe, GetChunk: copies.read, GetDigests: digests}
+def replica_call_handlers(snapshots: SnapshotServer, comparer: Comparer) -> Handlers:
+    """Return the handlers for the calls that a replica is allowed to make."""
+    return {
+        GetSnapshot: snapshots.describe,
+        GetChunk: snapshots.read,
+        GetDigests: comparer.serve_confirmed_digests,
+    }
 
 
 class Source:
-    """The replicas that follow this node in one group. Used only on the event loop."""
+    """Manages the streams to one group's replicas. Must only be used on the event loop."""
 
     def __init__(self, context: Context, entries: AppliedEntries, host: SourceHost) -> None:
-        self.settings, self.group = context.settings, context.name
-        self._context, self.entries, self.host = context, entries, host
-        # Replicas have their own signer, so that they cannot make the members' boot id change.
+        self.settings = context.settings
+        self.group = context.name
+        self._context = context
+        self.entries = entries
+        self.host = host
+        # Use a separate signer so that replicas cannot cause a change of the boot id that is used
+        # between members.
         self.signer = Signer(
             self.group, SOURCE, self.settings.secret, self.settings.secret_fallbacks
         )
         self.streams: set[Downlink] = set()
-        self._batch: EncodedBatch | None = None
-        self._is_closed = self._is_sending_due = False
+        self._cached_batch: EncodedBatch | None = None
+        self._is_closed = False
+        self._is_send_scheduled = False
 
     @property
     def identity(self) -> PeerIdentity:
-        """The identity under which responses to replicas are signed. Any thread may read it."""
+        """The identity used to sign responses to replicas. It may be read from any thread."""
         return PeerIdentity(SOURCE, self._context.cluster_id)
 
     def accept(self, request: Envelope, writer: asyncio.StreamWriter) -> None:
-        """Take over the connection on which a replica has asked for a stream."""
+        """Take over the connection on which a replica has requested a stream."""
         if self._is_closed:
             writer.transport.abort()
             return
-        there, back = frame_keys(request)
-        self.streams.add(stream := Downlink(self, (back, there)))
+        incoming_key, outgoing_key = frame_keys(request)
+        stream = Downlink(self, (outgoing_key, incoming_key))
+        self.streams.add(stream)
         stream.begin(writer)
 
-    def needed_after(self) -> int:
-        """Return the last entry that all replicas of this node have been sent."""
-        sent = [each.sent.index for each in self.streams if each.sent is not None]
-        return min(sent, default=self.entries.last_index)
+    def min_sent_index(self) -> int:
+        """Return the index of the last entry that has been sent to all of this node's replicas."""
+        indexes = [
+            stream.last_sent.index for stream in self.streams if stream.last_sent is not None
+        ]
+        return min(indexes, default=self.entries.last_index)
 
     def batch_after(self, after: Position) -> EncodedBatch:
-        """Return the next entries, or raise `FeedGap`. Replicas that are in step share a frame."""
-        if self._batch is None or self._batch.after != after:
-            entries, frame = self.entries.read(after.index), Frame(entries={"after": after})
+        """Return the batch of entries that follows a position, or raise `FeedGap`.
+
+        The most recent batch is cached, so replicas that are in sync share one encoded frame.
+        """
+        if self._cached_batch is None or self._cached_batch.after != after:
+            entries = self.entries.read(after.index)
+            frame = Frame(entries={"after": after})
             encode_entries(frame.entries, entries)
-            last, data = position_of(entries[-1]), frame.SerializeToString()
-            self._batch = EncodedBatch(after, last, size_of(entries), data)
-        return self._batch
+            self._cached_batch = EncodedBatch(
+                after=after,
+                last=position_of(entries[-1]),
+                size=size_of(entries),
+                data=frame.SerializeToString(),
+            )
+        return self._cached_batch
 
     def on_applied(self) -> None:
-        """Have new entries sent soon."""
-        if self.streams and not self._is_sending_due:
-            self._is_sending_due = True
-            asyncio.get_running_loop().call_later(GATHER_S, self._send_entries)
+        """Schedule newly applied entries to be sent after a short delay."""
+        if self.streams and not self._is_send_scheduled:
+            self._is_send_scheduled = True
+            asyncio.get_running_loop().call_later(BATCH_DELAY_S, self._send_entries)
 
-    def announce(self) -> None:
-        """Send this node's facts. Call this once a second, and when they change."""
-        self._batch = None  # It may be large.
-        if following := [each for each in self.streams if each.sent is not None]:
-            facts = self.host.facts()
-            for stream in following:
-                stream.send_facts(facts)
+    def broadcast_info(self) -> None:
+        """Send this node's state to its replicas. Call this once a second and after any change."""
+        self._cached_batch = None  # Free the batch, which may be large.
+        admitted = [stream for stream in self.streams if stream.last_sent is not None]
+        if admitted:
+            info = self.host.source_info()
+            for stream in admitted:
+                stream.send_info(info)
 
     def close(self) -> None:
-        """End all streams, and accept no more."""
+        """Close all streams and stop accepting new streams."""
         self._is_closed = True
         for stream in list(self.streams):
             stream.end()
 
     def _send_entries(self) -> None:
-        self._is_sending_due = False
+        self._is_send_scheduled = False
         for stream in list(self.streams):
-            stream.on_clear()
+            stream.send_entries()
 
 
 class Downlink(Channel):
@@ -154,206 +182,247 @@ class Downlink(Channel):
     def __init__(self, source: Source, keys: tuple[bytes, bytes]) -> None:
         super().__init__(keys, source.settings)
         self._source = source
-        self._name = ""
-        self.sent: Position | None = None
-        """The last entry that it has, or was sent. None unless it is admitted."""
-        self._room_bytes = WINDOW_BYTES
+        self._replica_name = ""
+        self.last_sent: Position | None = None
+        """The position of the last entry that the replica already has or has been sent. This is
+        None unless the replica has been admitted."""
+        self._credit_bytes = WINDOW_BYTES
         self._sessions: dict[int, Session] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
     def receive(self, frame: Frame) -> None:
         match frame.WhichOneof("body"):
             case "follow":
-                self._begin(self._admit(frame.follow))
+                self._start_task(self._admit(frame.follow))
             case "tree":
-                self.send(
-                    Frame(call_id=frame.call_id, tree=self._source.host.tree.answer(frame.tree))
-                )
-            case _ if self.sent is None:
-                pass
+                response = self._source.host.tree.handle_report(frame.tree)
+                self.send(Frame(call_id=frame.call_id, tree=response))
+            case _ if self.last_sent is None:
+                pass  # All other frames are ignored unless the replica has been admitted.
             case "relayed":
                 self._on_relayed(frame.relayed.session, frame.relayed.message)
             case "credit_bytes":
-                self._room_bytes += frame.credit_bytes
-                self.on_clear()
+                self._credit_bytes += frame.credit_bytes
+                self.send_entries()
             case "call":
-                self._begin(self._answer(frame.call_id, CallEnvelope.FromString(frame.call)))
+                envelope = CallEnvelope.FromString(frame.call)
+                self._start_task(self._handle_call(frame.call_id, envelope))
 
-    def _begin(self, work: Coroutine[None, None, None]) -> None:
-        def on_done(task: asyncio.Task[None]) -> None:
-            self._tasks.discard(task)
-            if not task.cancelled() and (error := task.exception()):
-                logger.error("A replica's request failed.", exc_info=error)
-                self.end()
+    def on_drained(self) -> None:
+        self.send_entries()
 
-        self._tasks.add(task := asyncio.create_task(work))
-        task.add_done_callback(on_done)
+    def _start_task(self, coroutine: Coroutine[None, None, None]) -> None:
+        task = asyncio.create_task(coroutine)
+        self._tasks.add(task)
+        task.add_done_callback(self._on_task_done)
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()):
+            logger.error("Failed to handle a request from a replica.", exc_info=error)
+            self.end()
 
     def _on_end(self, code: str, reason: str) -> None:
         self._source.streams.discard(self)
-        self._dismiss(reason or "the connection has ended")
+        self._stop_feeding(reason or CONNECTION_CLOSED)
 
-    def _dismiss(self, reason: str) -> None:
-        """Stop feeding the replica, and release its workers' locks."""
-        if self.sent is not None:
-            name, group = self._name, self._source.group
-            logger.info("Group %s: replica %s no longer follows this node: %s", group, name, reason)
-        self.sent = None
+    def _stop_feeding(self, reason: str) -> None:
+        """Stop sending entries to the replica, and close its sessions to release their locks."""
+        if self.last_sent is not None:
+            message = with_reason(
+                f"Replica {self._replica_name} is no longer following this node.", reason
+            )
+            logger.info("Group %s: %s", self._source.group, message)
+        self.last_sent = None
         for task in self._tasks:
             task.cancel()
         while self._sessions:
-            self._sessions.popitem()[1].closed()
+            _, session = self._sessions.popitem()
+            session.closed()
 
-    # -- entries ---------------------------------------------------------------------------------
+    # -- Entries ---------------------------------------------------------------------------------
 
     async def _admit(self, follow: Follow) -> None:
-        """Begin to feed the replica, or tell it why not."""
-        source, entries = self._source, self._source.entries
-        has_entries = follow.HasField("after")
-        if not source.host.facts().error and not 0 < follow.after.index <= entries.last_index:
-            # A copy, too, must not take the replica's workers back to older data.
-            is_fresh = await self._refresh()
-            if entries.last_index < max(follow.after.index, follow.visible_index):
-                self._refuse(SourceInfo.FORKED if is_fresh else SourceInfo.BEHIND)
+        """Start sending entries to the replica, or send it an error if that is not possible."""
+        source = self._source
+        if self._must_catch_up(follow):
+            has_caught_up = await self._catch_up()
+            # `visible_index` is checked because a snapshot must not expose the replica's
+            # application processes to older data than they have already seen.
+            if source.entries.last_index < max(follow.after.index, follow.visible_index):
+                self._reject(SourceInfo.FORKED if has_caught_up else SourceInfo.BEHIND)
                 return
         try:
-            position = await self._find_beginning(follow)
+            position = await self._find_start_position(follow)
         except FeedGap:
-            self._refuse(SourceInfo.GONE)
+            self._reject(SourceInfo.GONE)
             return
-        is_forked = has_entries and (position != follow.after or self._has_another_command(follow))
-        if (facts := source.host.facts()).error or is_forked:
-            self._refuse(SourceInfo.FORKED)
+        has_forked = self._has_forked(follow, position)
+        info = source.host.source_info()
+        if info.error or has_forked:
+            self._reject(SourceInfo.FORKED)
             return
-        self._name, self.sent = follow.name, position
+        self._replica_name = follow.name
+        self.last_sent = position
         logger.info(
-            "Group %s: replica %s follows this node from index %d on.",
+            "Group %s: Replica %s started following this node at index %d.",
             source.group,
             follow.name,
             position.index,
         )
-        self.send_facts(facts)
+        self.send_info(info)
         self.send(Frame(entries={"after": position}))
-        self.on_clear()
+        self.send_entries()
 
-    async def _find_beginning(self, follow: Follow) -> Position:
-        """Return the entry after which the replica is fed, or raise `FeedGap`."""
-        entries, copies = self._source.entries, self._source.host.copies
-        # A replica can finish the copy that it has begun only if it gets the entries since that.
-        index = copies.index_of(follow.mark) if copies and not follow.HasField("after") else 0
-        if max(follow.visible_index, 1) <= index <= entries.last_index:
+    def _must_catch_up(self, follow: Follow) -> bool:
+        """Return whether this node must catch up with the cluster before admitting the replica.
+
+        This is necessary if the replica needs a snapshot or is ahead of this node.
+        """
+        if self._source.host.source_info().error:
+            return False
+        return not 0 < follow.after.index <= self._source.entries.last_index
+
+    async def _find_start_position(self, follow: Follow) -> Position:
+        """Return the position after which to start sending entries, or raise `FeedGap`."""
+        entries = self._source.entries
+        snapshots = self._source.host.snapshots
+        # A replica can resume an interrupted download only if it also receives all entries that
+        # follow that snapshot.
+        snapshot_index = 0
+        if snapshots and not follow.HasField("after"):
+            snapshot_index = snapshots.index_of(follow.mark)
+        if max(follow.visible_index, 1) <= snapshot_index <= entries.last_index:
             with suppress(FeedGap):
-                return await entries.begin_after(index)
+                return await entries.begin_after(snapshot_index)
         return await entries.begin_after(follow.after.index or entries.last_index)
 
-    def _has_another_command(self, follow: Follow) -> bool:
-        """Return whether the replica's last command is known to be another proposal on this node."""
+    def _has_forked(self, follow: Follow, position: Position) -> bool:
+        """Return whether the replica has applied entries that differ from this node's entries."""
+        if not follow.HasField("after"):
+            return False
+        return position != follow.after or self._has_different_command(follow)
+
+    def _has_different_command(self, follow: Follow) -> bool:
+        """Return whether this node has a different proposal at the replica's last command index.
+
+        Return False if this cannot be determined.
+        """
+        if not follow.mark_index:
+            return False
         try:
-            entries = self._source.entries.read(follow.mark_index - 1) if follow.mark_index else []
+            entries = self._source.entries.read(follow.mark_index - 1)
         except FeedGap:
             return False
         return bool(entries) and follow.mark not in (entries[0].command or b"")
 
-    async def _refresh(self) -> bool:
-        """Make a fresh read, as a worker would. Return whether it has succeeded."""
-        caller = _Caller()
-        session = self._source.host.relayed_session(caller)
+    async def _catch_up(self) -> bool:
+        """Perform a consistent read to catch up with the cluster. Return True on success."""
+        connection = _CatchUpConnection()
+        session = self._source.host.relayed_session(connection)
         try:
-            request = Request(sequence=1, timeout_ms=REFRESH_MS, refresh={})
+            request = Request(sequence=1, timeout_ms=CATCH_UP_TIMEOUT_MS, refresh={})
             session.request(parse_frame(request.SerializeToString()))
-            return await caller.is_refreshed
+            return await connection.succeeded
         finally:
             session.closed()
 
-    def _refuse(self, refusal: SourceInfo.ErrorCode) -> None:
-        """Refuse, for this reason unless the source is out of service."""
-        facts = self._source.host.facts()
-        facts.error = facts.error or refusal
-        self.send_facts(facts)
+    def _reject(self, code: SourceInfo.ErrorCode) -> None:
+        """Send an error to the replica. `OUT_OF_SERVICE` takes precedence over the given code."""
+        info = self._source.host.source_info()
+        if not info.error:
+            info.error = code
+        self.send_info(info)
 
-    def send_facts(self, facts: SourceInfo) -> None:
-        """Send the source's facts. After a refusal, the replica ends the stream."""
-        self.send(Frame(source_info=facts))
-        if facts.error:
-            self._dismiss(facts.reason or SourceInfo.ErrorCode.Name(facts.error).lower())
+    def send_info(self, info: SourceInfo) -> None:
+        """Send the source's state. If it contains an error, the replica closes the stream."""
+        self.send(Frame(source_info=info))
+        if info.error:
+            code = SourceInfo.ErrorCode.Name(info.error).lower()
+            self._stop_feeding(info.reason or f"The replica was rejected with error code {code!r}.")
 
-    def on_clear(self) -> None:
-        """Send the next batch of entries, if the replica and the socket have room for it."""
-        entries, sent = self._source.entries, self.sent
-        if sent is None or sent.index >= entries.last_index:
+    def send_entries(self) -> None:
+        """Send the next batch of entries if both the replica and the socket can accept it."""
+        entries = self._source.entries
+        if self.last_sent is None or self.last_sent.index >= entries.last_index:
             return
-        if not self.is_clear or self._room_bytes <= 0:
+        if not self.is_drained or self._credit_bytes <= 0:
             return
         try:
-            batch = self._source.batch_after(sent)
+            batch = self._source.batch_after(self.last_sent)
         except FeedGap:
-            self._refuse(SourceInfo.GONE)
+            self._reject(SourceInfo.GONE)
             return
-        self.sent = batch.last
-        self._room_bytes -= batch.size
+        self.last_sent = batch.last
+        self._credit_bytes -= batch.size
         self.send_encoded(batch.data, in_order=True)
-        if self.sent.index < entries.last_index:
-            asyncio.get_running_loop().call_soon(self.on_clear)
+        if self.last_sent.index < entries.last_index:
+            asyncio.get_running_loop().call_soon(self.send_entries)
 
-    async def _answer(self, number: int, request: CallEnvelope) -> None:
-        call, calls = decode_call("copy", Batch(call=request)), self._source.host.calls
-        answer = CallEnvelope(error="its database is closed")
-        if call is not None and type(call) in calls:
-            answer = (await handle_call(calls, call, PeerIdentity(REPLICA))).call
-        self.send(Frame(call_id=number, call=answer.SerializeToString()))
+    async def _handle_call(self, call_id: int, request: CallEnvelope) -> None:
+        call = decode_call("copy", Batch(call=request))
+        handlers = self._source.host.call_handlers
+        response = CallEnvelope(error="The source's database is closed.")
+        if call is not None and type(call) in handlers:
+            batch = await handle_call(handlers, call, PeerIdentity(REPLICA))
+            response = batch.call
+        self.send(Frame(call_id=call_id, call=response.SerializeToString()))
 
-    # -- workers ---------------------------------------------------------------------------------
+    # -- Relayed sessions ------------------------------------------------------------------------
 
-    def _on_relayed(self, number: int, message: bytes) -> None:
+    def _on_relayed(self, session_number: int, message: bytes) -> None:
         if not message:
-            self.end_session(number)
+            self.close_session(session_number)
             return
-        if (session := self._sessions.get(number)) is None:
-            session = self._sessions[number] = self._source.host.relayed_session(
-                _Worker(self, number)
-            )
+        session = self._sessions.get(session_number)
+        if session is None:
+            session = self._source.host.relayed_session(_RelayedConnection(self, session_number))
+            self._sessions[session_number] = session
         if len(message) <= LARGE_FRAME_BYTES:
             session.request(parse_frame(message))
         else:
-            self._begin(self._request_large(session, bytearray(message)))
+            self._start_task(self._handle_large_request(session, bytearray(message)))
 
-    async def _request_large(self, session: Session, message: bytearray) -> None:
+    async def _handle_large_request(self, session: Session, message: bytearray) -> None:
         session.request(await offload(parse_large_frame, message, 0, len(message)))
 
-    def end_session(self, number: int) -> None:
-        """End the session of one of the replica's workers."""
-        if (session := self._sessions.pop(number, None)) is not None:
+    def close_session(self, session_number: int) -> None:
+        """Close the session of an application process on the replica."""
+        session = self._sessions.pop(session_number, None)
+        if session is not None:
             session.closed()
 
 
-class _Worker(Responder):
-    """Stands in for the connection of a worker on a replica."""
+class _RelayedConnection(Responder):
+    """Represents the connection of an application process that runs on a replica."""
 
-    def __init__(self, stream: Downlink, number: int) -> None:
+    def __init__(self, stream: Downlink, session_number: int) -> None:
         self._stream = stream
-        self._number = number
+        self._session_number = session_number
 
-    def respond(self, answer: Response) -> None:
-        self._stream.on_clear()  # The worker waits for the entries that the answer names.
-        self._send(answer.SerializeToString())
+    def respond(self, response: Response) -> None:
+        # Skip the batching delay, because the replica cannot deliver the response until it has
+        # applied the entries that the response refers to.
+        self._stream.send_entries()
+        self._send(response.SerializeToString())
 
     def close(self) -> None:
-        self._stream.end_session(self._number)
+        self._stream.close_session(self._session_number)
         self._send(b"")
 
     def _send(self, message: bytes) -> None:
-        self._stream.send(Frame(relayed=Relayed(session=self._number, message=message)))
+        self._stream.send(Frame(relayed=Relayed(session=self._session_number, message=message)))
 
 
-class _Caller(Responder):
-    """Stands in for the connection of a worker, while the source makes a fresh read itself."""
+class _CatchUpConnection(Responder):
+    """An internal connection that receives the response to the source's own consistent read."""
 
     def __init__(self) -> None:
-        self.is_refreshed: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self.succeeded: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
 
-    def respond(self, answer: Response) -> None:
-        if not self.is_refreshed.done():
-            self.is_refreshed.set_result(answer.HasField("refreshed"))
+    def respond(self, response: Response) -> None:
+        if not self.succeeded.done():
+            self.succeeded.set_result(response.HasField("refreshed"))
 
     def close(self) -> None:
         self.respond(Response())

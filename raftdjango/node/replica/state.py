@@ -1,4 +1,4 @@
-"""The context of a replica's parts: its progress in one group, and its source."""
+"""The state that a replica's parts share: its progress in one group and its current source."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from raftdjango.entries import MemberRole, member_name
 from raftdjango.node.context import Context
 from raftdjango.node.errors import SnapshotNeeded
 from raftdjango.node.limits import READY_LAG_MAX
-from raftdjango.node.problems import Kind
+from raftdjango.node.problems import Kind, join_sentences, with_reason
 from raftdjango.node.tasks import Tasks
 from raftdjango.wire.replica_pb2 import SourceInfo
 
@@ -25,107 +25,128 @@ if TYPE_CHECKING:
     from raftdjango.wire.replica_pb2 import Position
 
 
+def describe_source_failure(url: str, reason: str) -> str:
+    """Return the message that a node cannot be used as a source, followed by the reason."""
+    return with_reason(f"Cannot use {url} as a source.", reason)
+
+
 class ReplicaState(Context):
-    """Unlike a member's context, this outlasts the openings of the database."""
+    """A replica's context. Unlike on a member, it is reused when the database is reopened."""
 
     def __init__(self, process: Process, name: str, database: Path) -> None:
         super().__init__(process, name, database)
         self.local: ReplicaDatabase | None = None
-        """The database, while it is open."""
-        self.term = self._applied_ms = 0
+        """The local database, or None while it is closed."""
+        self.term = 0
+        self._applied_time_ms = 0
         self.members: dict[str, str] = {}
-        """The URLs of the members by name, as the database has them."""
+        """The members' URLs as recorded in the database, keyed by name."""
         self.link: Uplink | None = None
-        """The stream to the source, while the database is in order and is fed through it."""
-        self.facts = SourceInfo()
-        """What the present or the last source has said."""
-        self.goal_index = 0
-        """The commit index when the replica came to its source. It is not ready before that entry."""
+        """The stream to the source. Only set while the database is usable and receiving entries."""
+        self.source_info = SourceInfo()
+        """The most recent state reported by the current or previous source."""
+        self.catch_up_index = 0
+        """The commit index at the time the replica connected to its source. The replica is not
+        ready until it has applied this entry."""
         self.failures: dict[str, str] = {}
-        """Why each address did not feed this replica, since one has last done so."""
-        self.fault = ""
-        """What keeps the replica from applying entries, and needs an operator."""
-        self._time: tuple[int, float] | None = None
-        watch = self.problems.watch
-        watch(
-            Kind.CANNOT_FOLLOW,
-            lambda: self.why_unfed() if self.fault or self.must_reopen.is_set() else "",
-        )
-        watch(Kind.NO_SOURCE, lambda: "" if self.link else self.why_unfed())
-        watch(Kind.SOURCE_NOT_READY, self._describe_source)
-        watch(Kind.BEHIND, self._describe_lag)
+        """The reason why each URL failed as a source. Cleared when a source admits the replica."""
+        self.fault: str | None = None
+        """A description of a fault that stops the replica from applying entries and requires
+        action by an operator."""
+        self._time_sample: tuple[int, float] | None = None
+        """The last cluster time received from a source, and the monotonic time of its arrival."""
+        self.problems.watch(Kind.CANNOT_FOLLOW, self._describe_cannot_follow)
+        self.problems.watch(Kind.NO_SOURCE, self._describe_no_source)
+        self.problems.watch(Kind.SOURCE_NOT_READY, self._describe_source_not_ready)
+        self.problems.watch(Kind.BEHIND, self._describe_lag)
 
-    def begin_anew(self) -> None:
-        """Forget what ended the last opening."""
-        self.tasks, self.snapshot_needed, self.corruption = Tasks(), None, ""
+    def reset_after_open(self) -> None:
+        """Reset the state that is left over from the last time the database was closed."""
+        self.tasks = Tasks()
+        self.snapshot_needed = None
+        self.corruption = ""
         self.must_reopen.clear()
 
-    def differs(self, reason: str, *, has_forked: bool = False) -> None:
-        """Have the database replaced, also after a restart, because it is not the cluster's."""
+    def mark_diverged(self, reason: str, *, has_forked: bool = False) -> None:
+        """Request a snapshot, and record the divergence on disk so that it survives a restart."""
         self.reopen(SnapshotNeeded(reason))
         write_marker(self.directory, DivergenceMarker(differs=reason, has_forked=has_forked))
 
-    def note_applied(self, last: Position, format_version: int) -> None:
-        """Take the last entry that the database shows."""
-        self.applied_index, self.term, self._applied_ms = last.index, last.term, last.cluster_ms
+    def record_applied(self, position: Position, format_version: int) -> None:
+        """Record the position of the last applied entry and the format version at that entry."""
+        self.applied_index = position.index
+        self.term = position.term
+        self._applied_time_ms = position.cluster_ms
         self.format_version = format_version
 
-    def note_members(self, rows: Iterable[MemberRow]) -> None:
-        """Take the table of members that the database has."""
+    def record_members(self, rows: Iterable[MemberRow]) -> None:
+        """Record the URLs of the voters and observers from the database's membership table."""
         serving = (row for row in rows if row.role in {MemberRole.VOTER, MemberRole.OBSERVER})
         self.members = {member_name(row.node_id): row.url for row in serving if row.url}
 
     @property
     def leader(self) -> str:
-        """The leader that the present source knows, or ""."""
-        return self.facts.leader if self.link else ""
+        """The name of the leader according to the current source, or "" if it is unknown."""
+        return self.source_info.leader if self.link else ""
 
     @property
     def commit_index(self) -> int:
-        """The last entry that the replica knows to be committed."""
-        return max(self.facts.commit_index, self.applied_index)
+        """The index of the last entry that the replica knows to be committed."""
+        return max(self.source_info.commit_index, self.applied_index)
 
     @property
     def is_read_only(self) -> bool:
-        """Whether the replica has known no leader for so long that writes need not wait."""
-        since = self.leaderless_since
+        """Whether the leader has been unknown for long enough that writes fail without waiting."""
         if self.link is not None:
-            return self.facts.is_read_only
+            return self.source_info.is_read_only
+        since = self.leaderless_since
         return since is not None and time.monotonic() - since >= self.outage_s
 
     @property
-    def knows_time(self) -> bool:
-        """Whether a source has told the cluster time since the replica started."""
-        return self._time is not None
+    def has_cluster_time(self) -> bool:
+        """Whether a source has reported the cluster time since the replica started."""
+        return self._time_sample is not None
 
-    def note_time(self, cluster_time_ms: int) -> None:
-        """Take the cluster time that has just come from the source."""
-        self._time = cluster_time_ms, time.monotonic()
+    def record_cluster_time(self, cluster_time_ms: int) -> None:
+        """Record a cluster time that has just been received from the source."""
+        self._time_sample = cluster_time_ms, time.monotonic()
 
     def cluster_time_ms(self) -> int:
-        """Estimate the present cluster time."""
-        if self._time is None:
-            return max(self._applied_ms, 1)
-        time_ms, heard_at = self._time
-        return time_ms + int(1000 * (time.monotonic() - heard_at))
+        """Return an estimate of the current cluster time."""
+        if self._time_sample is None:
+            return max(self._applied_time_ms, 1)
+        time_ms, received_at = self._time_sample
+        return time_ms + int(1000 * (time.monotonic() - received_at))
 
-    def why_unfed(self) -> str:
-        """Return why the replica has no `link`."""
+    def describe_disconnection(self) -> str:
+        """Return the reason why the replica is not receiving entries from a source."""
         if self.fault:
             return self.fault
-        failures = "; ".join(f"{url}: {reason}" for url, reason in self.failures.items())
-        what = (
-            f"{self.snapshot_needed.reason}, so it takes a copy"
-            if self.snapshot_needed
-            else "it has no source"
-        )
-        return f"{what} ({failures})" if failures else what
+        if self.snapshot_needed:
+            summary = with_reason(
+                "The replica needs a snapshot of the database.", self.snapshot_needed.reason
+            )
+        else:
+            summary = "The replica has no source."
+        failures = [describe_source_failure(url, reason) for url, reason in self.failures.items()]
+        return join_sentences(summary, *failures)
 
-    def _describe_source(self) -> str:
-        facts = self.facts
-        return facts.reason and f"its source {facts.name} is not ready: {facts.reason}"
+    def _describe_cannot_follow(self) -> str:
+        if self.fault or self.must_reopen.is_set():
+            return self.describe_disconnection()
+        return ""
+
+    def _describe_no_source(self) -> str:
+        return "" if self.link else self.describe_disconnection()
+
+    def _describe_source_not_ready(self) -> str:
+        info = self.source_info
+        if not info.reason:
+            return ""
+        return with_reason(f"The replica's source, {info.name}, is not ready.", info.reason)
 
     def _describe_lag(self) -> str:
-        is_behind = self.applied_index < max(self.goal_index, self.commit_index - READY_LAG_MAX)
+        if self.applied_index >= max(self.catch_up_index, self.commit_index - READY_LAG_MAX):
+            return ""
         lag = self.commit_index - self.applied_index
-        return f"{lag} committed entries are not applied yet" if is_behind else ""
+        return f"The replica has not yet applied {lag} of the committed entries."

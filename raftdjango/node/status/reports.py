@@ -14,7 +14,7 @@ from raftdjango.entries import member_name
 from raftdjango.node.context import Part
 from raftdjango.node.members.versions import differences
 from raftdjango.node.problems import Kind, Problem
-from raftdjango.node.status.audit_trail.files import storable, wall_time
+from raftdjango.node.status.audit_trail.files import sanitize_text, wall_time
 from raftdjango.node.status.clocks import ROUND_TRIP_S_MAX, describe_wrong_clock
 from raftdjango.node.status.condition import LAG_ENTRIES_MAX, ApplyDelay, condition_of
 from raftdjango.node.status.readiness import readiness_problem
@@ -204,11 +204,11 @@ class MemberReports(Part):
             log_bytes=status["log_disk_bytes"],
         )
         if reason is not None:
-            report.reason = storable(reason.detail, TEXT_MAX)
+            report.reason = sanitize_text(reason.detail, TEXT_MAX)
             report.reason_code = reason.code
         self._machine.describe(state, report)
         for problem in condition.problems:
-            shortened = replace(problem, text=storable(problem.text, TEXT_MAX))
+            shortened = replace(problem, text=sanitize_text(problem.text, TEXT_MAX))
             report.problems.add(**shortened.to_member_json())
         return report
 

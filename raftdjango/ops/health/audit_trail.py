@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.conf import get_settings, group_of
 from raftdjango.data_dir.replica_marker import is_replica
-from raftdjango.node.status.audit_trail.files import leave_note, new_event, read_all
+from raftdjango.node.status.audit_trail.files import new_event, read_all_events, submit_event
 from raftdjango.ops.health.status import polling
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ WAIT_S = 2.0
 
 def read_audit_trail(alias: str) -> list[Event]:
     """Return the events that this machine knows, newest first."""
-    return read_all(get_settings().group_dir(group_of(alias)))
+    return read_all_events(get_settings().group_dir(group_of(alias)))
 
 
 def note(
@@ -38,7 +38,7 @@ def note(
     asked_by = asked_by or f"{_system_user()} on {settings.node_id}"
     event = new_event(kind, node or settings.node_id, text, asked_by=asked_by)
     with suppress(OSError):  # The disk is full, or no raftnode has ever run here.
-        path = leave_note(settings.group_dir(group_of(alias)), event)
+        path = submit_event(settings.group_dir(group_of(alias)), event)
         for _ in polling(WAIT_S if wait else 0):
             if not path.exists():
                 break

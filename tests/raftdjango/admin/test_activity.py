@@ -12,7 +12,7 @@ from django.utils import translation
 
 from raftdjango.admin.activity import activity_context, context_of
 from raftdjango.admin.plots import draw_plots, format_duration
-from raftdjango.node.status.activity.meter import EVENTS, Tally
+from raftdjango.node.status.activity.meter import LOCK_EVENT_NAMES, Tally
 from raftdjango.ops.health import lock_advice as advice
 from raftdjango.ops.health.activity import Activity, Locking, Point
 
@@ -41,7 +41,7 @@ def test_the_advice_fits(name: str, tally: Tally, expected: list[str]) -> None:
     assert advice.advise(name, tally, 3600) == expected
 
 
-@pytest.mark.parametrize("event", EVENTS.values())
+@pytest.mark.parametrize("event", LOCK_EVENT_NAMES.values())
 def test_every_event_has_its_advice(event: str) -> None:
     assert len(advice.advise("view", Tally(events=Counter([event])), 3600)) == 1
 

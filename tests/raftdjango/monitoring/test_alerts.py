@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftdjango.api.metrics import CERTIFICATE, DEPRECATED, METRICS, QUEUES
-from raftdjango.node.status.activity.meter import EVENTS
+from raftdjango.node.status.activity.meter import LOCK_EVENT_NAMES
 from tests.support.harness import ROOT
 from tests.support.harness.prometheus import alerts, dashboard_queries, promtool
 
@@ -40,5 +40,5 @@ def test_the_manual_names_every_metric_and_no_other() -> None:
     text = MANUAL.read_text()
     named = set(re.findall(r"`raftdjango_(\w+)", text))
     assert named == {metric.name for metric in (*METRICS, *DEPRECATED, *QUEUES, CERTIFICATE)}
-    causes = {event.partition("_")[2] for event in EVENTS.values() if event != "gave_up"}
+    causes = {event.partition("_")[2] for event in LOCK_EVENT_NAMES.values() if event != "gave_up"}
     assert [cause for cause in causes if f"`{cause}`" not in text] == []

@@ -249,7 +249,7 @@ def the_applier_of_a_replica_fails(cluster, patch):
 def a_replica_is_cut_off(cluster, patch):
     add_replica(cluster)
     cluster.network.isolate("r1")
-    yield "r1", "it has no source (http://n"
+    yield "r1", "The replica has no source. Cannot use http://n"
     cluster.network.mend()
 
 
@@ -257,7 +257,7 @@ def a_replica_is_cut_off(cluster, patch):
 def the_source_of_a_replica_has_no_leader(cluster, patch):
     add_replica(cluster)
     cluster.kill("n1", "n3")
-    yield "r1", "its source n2 is not ready: No leader is known"
+    yield "r1", "The replica's source, n2, is not ready. No leader is known"
     cluster.start("n1", "n3")
 
 

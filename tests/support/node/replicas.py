@@ -32,7 +32,10 @@ def await_path(cluster, name: str, *nodes: str) -> None:
 
 def copies(cluster, *names: str) -> list[int]:
     """Return how many copies these replicas, or all, have begun."""
-    return [cluster.log_of(name).count("Copying that of") for name in names or cluster.replicas]
+    return [
+        cluster.log_of(name).count("Downloading a snapshot from")
+        for name in names or cluster.replicas
+    ]
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""Replicas that choose their sources with the product's `Choice`, but have no database.
+"""Replicas that choose their sources with the product's `SourceSelector`, but have no database.
 
 A replica's data is one number, its applied index. With each answer of its source it takes that
 source's index, or begins a copy if the source no longer has the entries that it needs. They
@@ -10,8 +10,8 @@ from __future__ import annotations
 import math
 from collections import Counter
 
-from raftdjango.node.replica.tree.choice import Choice, Facts
-from raftdjango.node.replica.tree.slots import ANSWER_S
+from raftdjango.node.replica.tree.choice import ReplicaInfo, SourceSelector
+from raftdjango.node.replica.tree.slots import RESPONSE_TIMEOUT_S
 from raftdjango.wire.tree_pb2 import ReportResponse
 from tests.support.simulated_nodes.clockwork import Violation
 from tests.support.simulated_nodes.machine import Machine
@@ -43,7 +43,7 @@ class Member:
     def answer(self, data: bytes) -> bytes:
         group = self._machine.group()
         self.asked_as_leader += group.state.leader == group.state.node_id
-        return self._machine.process.run(group.replicas.tree.answer, data)
+        return self._machine.process.run(group.replicas.tree.handle_report, data)
 
 
 class Fleet:
@@ -102,10 +102,10 @@ class Replica:
             rng = self._fleet.rng
             self.is_up, self.hangs = True, False
             self._clock = rng.uniform(0, 1e6), rng.uniform(0.98, 1.02)
-            self.choice = Choice(self.name, self.url, self.follow, self._facts, rng)
+            self.choice = SourceSelector(self.name, self.url, self.follow, self._facts, rng)
             self._first_index = self.applied_index + 1
             self._copied_at = self._wakes_at = math.inf
-            self._followed: Choice | None = None
+            self._followed: SourceSelector | None = None
             """The choice of the process that it follows, if that is a replica."""
             self._step(self.choice)
 
@@ -139,14 +139,16 @@ class Replica:
         return way
 
     def answer(self, data: bytes) -> bytes:
-        return self.choice.answer(data, self.now)
+        return self.choice.handle_report(data, self.now)
 
-    def _facts(self) -> Facts:
+    def _facts(self) -> ReplicaInfo:
         is_copying = not self.applied_index or self._copied_at < math.inf
         first_index = max(self._first_index, self.applied_index - ENTRIES_KEPT)
-        return Facts(self.applied_index, first_index, "fetches a copy" * is_copying, self._members)
+        return ReplicaInfo(
+            self.applied_index, first_index, "fetches a copy" * is_copying, self._members
+        )
 
-    def _runs(self, choice: Choice, function, *arguments) -> bool:
+    def _runs(self, choice: SourceSelector, function, *arguments) -> bool:
         """Return whether the process of `choice` can act now. If it hangs, it acts later."""
         if not self.is_up or choice is not self.choice:
             return False
@@ -154,12 +156,12 @@ class Replica:
             self._fleet.loop.in_the_world(1.0, function, choice, *arguments)
         return not self.hangs
 
-    def _wake(self, choice: Choice, wake_at: float) -> None:
+    def _wake(self, choice: SourceSelector, wake_at: float) -> None:
         if wake_at == self._wakes_at and self._runs(choice, self._wake, wake_at):
             self._wakes_at = math.inf
             self._step(choice)
 
-    def _step(self, choice: Choice) -> None:
+    def _step(self, choice: SourceSelector) -> None:
         fleet, source, now = self._fleet, choice.source, self.now
         for url, report in choice.step(now):
             fleet.counts["reports" if url == choice.source else "questions"] += 1
@@ -172,29 +174,31 @@ class Replica:
             delay_s = (choice.wake_at - now) / self._clock[1] + 0.001
             fleet.loop.in_the_world(delay_s, self._wake, choice, choice.wake_at)
 
-    def _arrive(self, choice: Choice, url: str, report: bytes) -> None:
+    def _arrive(self, choice: SourceSelector, url: str, report: bytes) -> None:
         fleet = self._fleet
         node, data, delay_s = fleet.nodes.get(url), None, fleet.rng.uniform(*LATENCY_S)
         if node is None or not fleet.reaches(self, node) or (node.is_up and node.hangs):
-            delay_s = ANSWER_S
+            delay_s = RESPONSE_TIMEOUT_S
         elif node.is_up:
             data = node.answer(report)
             if fleet.rng.random() < 0.002:  # Then the answer tells of a tree that is long gone.
-                delay_s = fleet.rng.uniform(0, ANSWER_S)
+                delay_s = fleet.rng.uniform(0, RESPONSE_TIMEOUT_S)
         answerer = getattr(node, "choice", None)
         fleet.loop.in_the_world(delay_s, self._hear, choice, url, data, answerer)
 
-    def _hear(self, choice: Choice, url: str, data: bytes | None, answerer: Choice | None) -> None:
+    def _hear(
+        self, choice: SourceSelector, url: str, data: bytes | None, answerer: SourceSelector | None
+    ) -> None:
         if not self._runs(choice, self._hear, url, data, answerer):
             return
         source = choice.source
         if data is None:
-            choice.on_silence(url, self.now)
+            choice.on_no_response(url, self.now)
         else:
             answer = ReportResponse.FromString(data)
             if url == source:
                 self._take_entries(answer)
-            choice.on_answer(url, answer, self.now)
+            choice.on_response(url, answer, self.now)
             if url == choice.source:
                 self._followed = answerer
                 self.way_up()

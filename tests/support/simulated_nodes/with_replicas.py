@@ -23,7 +23,7 @@ django.setup()
 # ruff: noqa: E402
 from raftdjango.node.link.batches import encode_batch
 from raftdjango.node.replica.tree.branches import LISTED_MAX
-from raftdjango.node.replica.tree.slots import PLACES
+from raftdjango.node.replica.tree.slots import SLOTS_MAX
 from raftdjango.wire.peer_pb2 import MemberReport
 from tests.support.simulated_nodes import network
 from tests.support.simulated_nodes.__main__ import tell
@@ -181,7 +181,7 @@ class WorldWithReplicas(World):
                 return f"{replica.name} {why}"
         if followers[statuses[0]["leader"]] > (self.plan.nodes == 1):
             return "replicas follow the leader"
-        if max(followers.values()) > PLACES or self._depth() > DEPTH_MAX:
+        if max(followers.values()) > SLOTS_MAX or self._depth() > DEPTH_MAX:
             return f"the tree has a depth of {self._depth()}, and {followers.most_common(1)}"
         for status in statuses:
             replicas = status["replicas"]

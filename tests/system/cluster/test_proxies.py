@@ -64,7 +64,7 @@ def test_writes_backup_restore_and_copy(
         cluster.start(*cluster.replicas)
         last = max(cluster.replicas)
         if edit is without_upgrade:
-            advice = "needs a proxy that passes it on"
+            advice = "must forward the Upgrade header"
             wait_until(lambda: advice in cluster.await_status(last)["not_ready_reason"], advice)
         else:
             cluster.await_ready(last)

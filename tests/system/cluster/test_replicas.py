@@ -51,7 +51,7 @@ def shared(running: Cluster) -> Iterator[Cluster]:
 
 
 def copies(cluster: Cluster) -> list[int]:
-    return [cluster.log_of(name).count("Copying that of") for name in cluster.replicas]
+    return [cluster.log_of(name).count("Downloading a snapshot from") for name in cluster.replicas]
 
 
 def health(cluster: Cluster, name: str, check: str) -> int:
@@ -205,7 +205,7 @@ def test_workers_read_through_an_outage_and_notice_that_the_cluster_went_back(
     shutil.rmtree(machine)
     shutil.copytree(image, machine)
     shared.start("n1")
-    wait_until(lambda: "has gone back" in shared.log_of("r1"), "r1 to notice")
+    wait_until(lambda: "has reverted" in shared.log_of("r1"), "r1 to notice")
     shared.settle()
     assert not worker.call("items", "undone")
     with pytest.raises(WorkerError, match=r"ChangesLost.*was replaced"):

@@ -112,7 +112,7 @@ class Run:
         term = status["term"]
         for name in cluster.replicas:
             cluster.await_ready(name)
-            term += cluster.log_of(name).count(": following ")
+            term += cluster.log_of(name).count(" is now following ")
         return term, status["turns"]["timed_out"]
 
     def _work(self, number: int, round_: Round, directory: Path, until: float) -> None:

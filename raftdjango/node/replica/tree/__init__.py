@@ -1,1 +1,1 @@
-"""The tree of replicas: who follows whom, and what operators are shown of it."""
+"""The replica tree: how each replica selects its source, and how the tree appears in the status."""

@@ -1,7 +1,7 @@
-"""Describes the replicas beneath a node in a size that does not depend on their number.
+"""Summarize a node's subtree in a message whose size does not depend on the number of replicas.
 
-A `Branch` counts all of them and lists a few. Each replica makes its own from those of the
-replicas that follow it, so no node hears from more than its own.
+A `Branch` counts all replicas in the subtree but lists only a few. Each node builds its branch from
+the branches of its direct replicas, so it never needs reports from replicas further down the tree.
 """
 
 from __future__ import annotations
@@ -18,51 +18,62 @@ if TYPE_CHECKING:
     from raftdjango.wire.status import ReplicasStatus, TreeRow
 
 LISTED_MAX = 20
-"""The most replicas that a branch lists."""
+"""Maximum number of replicas that a branch lists individually."""
 
 
-def add_branches(top: Branch, branches: Sequence[Branch]) -> None:
-    """Count the replicas of `branches` in `top`, and list those that matter most.
-
-    These are the ones with a problem, with the way to them, and then those nearest to the top.
-    """
+def add_branches(root: Branch, branches: Sequence[Branch]) -> None:
+    """Set the counts of `root` from its child branches, and list the most relevant replicas."""
     if not branches:
         return
-    top.replicas = sum(1 + each.replicas for each in branches)
-    top.behind = sum(bool(each.problem) + each.behind for each in branches)
-    top.lag_max = max(max(each.lag, each.lag_max) for each in branches)
-    waiting: list[tuple[int, str, int, int, Branch, Branch]] = []
-    order = itertools.count()
+    root.replicas = count_replicas(branches)
+    root.behind = sum(bool(branch.problem) + branch.behind for branch in branches)
+    root.lag_max = max(max(branch.lag, branch.lag_max) for branch in branches)
+    _list_replicas(root, branches)
 
-    def offer(found: Iterable[Branch], depth: int, source: Branch) -> None:
-        for each in found:
-            urgency = -depth if each.problem or each.behind else depth
-            heapq.heappush(waiting, (urgency, each.name, next(order), depth, each, source))
 
-    offer(branches, 1, top)
+def count_replicas(branches: Iterable[Branch]) -> int:
+    """Return the total number of replicas in the branches, including the root of each branch."""
+    return sum(1 + branch.replicas for branch in branches)
+
+
+def _list_replicas(root: Branch, branches: Sequence[Branch]) -> None:
+    """Copy up to `LISTED_MAX` replicas into `root`, preserving the structure of the tree.
+
+    Replicas that have a problem are listed first, together with their ancestors. The remaining
+    capacity is used for the replicas that are closest to the root.
+    """
+    queue: list[tuple[int, str, int, int, Branch, Branch]] = []
+    tiebreaker = itertools.count()
+
+    def enqueue(children: Iterable[Branch], depth: int, parent: Branch) -> None:
+        for child in children:
+            priority = -depth if child.problem or child.behind else depth
+            heapq.heappush(queue, (priority, child.name, next(tiebreaker), depth, child, parent))
+
+    enqueue(branches, 1, root)
     for _ in range(LISTED_MAX):
-        if not waiting:
+        if not queue:
             break
-        *_, depth, branch, source = heapq.heappop(waiting)
-        listed = source.branches.add()
+        _priority, _name, _order, depth, branch, parent = heapq.heappop(queue)
+        listed = parent.branches.add()
         listed.CopyFrom(branch)
         listed.ClearField("branches")
-        offer(branch.branches, depth + 1, listed)
+        enqueue(branch.branches, depth + 1, listed)
 
 
-def describe_tree(members: Sequence[Branch]) -> ReplicasStatus:
-    """Return `replicas` of the status, given the branch of each member."""
-    feeding = [each for each in members if each.replicas]
+def describe_tree(member_branches: Sequence[Branch]) -> ReplicasStatus:
+    """Return the `replicas` section of the status, given the branch of each member."""
+    branches = [branch for branch in member_branches if branch.replicas]
     return {
-        "count": sum(each.replicas for each in feeding),
-        "behind": sum(each.behind for each in feeding),
-        "lag_max": max((each.lag_max for each in feeding), default=0),
-        "tree": list(_rows(feeding, None, 0)),
+        "count": sum(branch.replicas for branch in branches),
+        "behind": sum(branch.behind for branch in branches),
+        "lag_max": max((branch.lag_max for branch in branches), default=0),
+        "tree": list(_tree_rows(branches, source=None, depth=0)),
     }
 
 
-def _rows(branches: Iterable[Branch], source: str | None, depth: int) -> Iterator[TreeRow]:
-    for branch in sorted(branches, key=lambda each: each.name):
+def _tree_rows(branches: Iterable[Branch], source: str | None, depth: int) -> Iterator[TreeRow]:
+    for branch in sorted(branches, key=lambda branch: branch.name):
         yield {
             "id": branch.name,
             "address": branch.url,
@@ -71,6 +82,6 @@ def _rows(branches: Iterable[Branch], source: str | None, depth: int) -> Iterato
             "lag": branch.lag,
             "problem": branch.problem,
             "replicas": branch.replicas,
-            "unlisted": branch.replicas - sum(1 + each.replicas for each in branch.branches),
+            "unlisted": branch.replicas - count_replicas(branch.branches),
         }
-        yield from _rows(branch.branches, branch.name, depth + 1)
+        yield from _tree_rows(branch.branches, source=branch.name, depth=depth + 1)

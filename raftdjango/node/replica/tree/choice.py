@@ -1,13 +1,17 @@
-"""Chooses the node that a replica follows, its source. This has no socket and reads no clock.
+"""Select the source that a replica follows. This module performs no I/O and reads no clock.
 
-A replica reports to its source once a second, and the answer says how that source is. While it has
-a reason to move, it searches: it sends the same report to other nodes, one after the other, and
-follows its present source meanwhile.
+The tree has no central coordinator. A replica sends a report to its source once a second, and the
+response describes the state of that source. When the replica has a reason to switch (see
+`SearchGoal`), it searches for a better source by sending the same report to other nodes, one at a
+time. It keeps following its current source during the search. The replica switches immediately to
+a candidate that has no drawbacks. Otherwise, it considers the best candidate at the end of the
+search (see `Drawbacks`).
 
-No cycle can form. Members put a rising number, the stamp, into their answers. A replica follows
-only a node whose stamp is above its own, and then takes that stamp less one. Stamps never fall, so
-all replicas beneath it have lower stamps than it has, and it will follow none of them, however old
-its knowledge of the tree is. Babel avoids routing loops in a like way (RFC 8966, section 2.4).
+Stamps prevent cycles. Each member includes an increasing number, the stamp, in its responses. A
+replica only follows a node whose stamp is higher than its own, and then sets its own stamp to that
+value minus one. Because stamps never decrease, all descendants of a replica have lower stamps than
+the replica itself. It therefore never follows one of its descendants, no matter how outdated its
+view of the tree is. Babel avoids routing loops in a similar way (RFC 8966, section 2.4).
 """
 
 from __future__ import annotations
@@ -17,8 +21,8 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.node.replica.tree.branches import add_branches
-from raftdjango.node.replica.tree.slots import PLACES, REPORT_S, Places, read_report
+from raftdjango.node.replica.tree.branches import add_branches, count_replicas
+from raftdjango.node.replica.tree.slots import REPORT_INTERVAL_S, SLOTS_MAX, Slots, decode_report
 from raftdjango.node.status.condition import LAG_ENTRIES_MAX, ApplyDelay
 from raftdjango.wire.tree_pb2 import Report, ReportResponse
 
@@ -28,390 +32,496 @@ if TYPE_CHECKING:
 
     from raftdjango.wire.status import ReplicaStatus
 
-PATIENCE_S = 3.0
-"""For how long a source may have a problem, per step from the member down to this replica.
+GRACE_PERIOD_S = 3.0
+"""How long a replica tolerates a source that has a problem, for each hop from the member.
 
-So the top of a branch moves first, and the others come along without moving.
+Replicas near the root therefore switch first, and their descendants do not need to switch at all.
 """
-NEXT_ASK_S = 0.25
-"""A search asks the next node after this time, even if the last one has not answered yet."""
-ASKS_MAX, UNREADY_MAX = 24, 3
-"""A search asks no further replica after so many nodes, or so many that cannot be followed yet."""
-PAUSE_S, URGENT_PAUSE_MAX_S, PAUSE_MAX_S = 1.0, 4.0, 16.0
-"""The pause after a search that failed. It doubles, to less for a replica without a source."""
-PLACE_WAIT_S, FIRST_PLACE_WAIT_S = 5.0, 300.0
-"""For how long a replica waits for others that may soon feed it, before it crowds a full node.
+PROBE_INTERVAL_S = 0.25
+"""Delay after which a search probes the next node, even if the previous node has not responded."""
+PROBES_MAX = 24
+"""Number of probes after which a search stops probing replicas."""
+UNREADY_MAX = 3
+"""Number of candidates that cannot be followed yet after which a search stops probing replicas."""
+BACKOFF_S = 1.0
+"""Initial delay after an unsuccessful search. The delay doubles after each further failure."""
+BACKOFF_MAX_S = 16.0
+"""Maximum delay between searches while the replica has a responsive source."""
+URGENT_BACKOFF_MAX_S = 4.0
+"""Maximum delay between searches while the replica has no responsive source."""
+SLOT_WAIT_S = 5.0
+"""How long a replica waits for candidates to become ready before it accepts a source that has
+drawbacks, such as a node without a free slot."""
+FIRST_SLOT_WAIT_S = 300.0
+"""Used instead of `SLOT_WAIT_S` while the replica has no database. The wait is longer because
+replicas that started at the same time must download their own snapshots before becoming sources."""
+FAILURE_PENALTY_S = 30.0
+"""Period after a source has failed during which it is only selected as a last resort."""
+PROBLEM_LENGTH_MAX = 200
 
-It waits longer while it has no database, since those that started with it fetch theirs first.
-"""
-AVOID_S = 30.0
-"""For how long a node whose feed has failed is taken only if there is no other."""
-PROBLEM_MAX = 200
 
-
-class Facts(NamedTuple):
-    """What a replica knows of itself."""
+class ReplicaInfo(NamedTuple):
+    """The local state of a replica that is relevant to selecting a source."""
 
     applied_index: int
-    """0 while it has no database."""
+    """The index of the last applied entry, or 0 if the replica has no usable database."""
     first_index: int
-    """The first entry that it can give to others."""
+    """The index of the oldest entry that the replica can send to other replicas."""
     problem: str
-    """Why it cannot feed others, as words that follow its name, or ""."""
+    """The reason why the replica cannot act as a source, or "". It is worded to follow the node's
+    name, as in "needs a snapshot of the database"."""
     members: Mapping[str, str]
-    """The URLs of the members by name, to ask until a node has named them."""
+    """The members' URLs by name. They are used until another node provides a list of members."""
 
 
-class Flaws(NamedTuple):
-    """What speaks against a source, the gravest first. The smaller of two is the better source."""
+class Drawbacks(NamedTuple):
+    """The drawbacks of a source, in descending order of severity.
 
-    is_cut_off: bool
+    Instances are compared as tuples, so the smaller value belongs to the better source.
+    """
+
+    is_partitioned: bool
     has_failed: bool
     has_problem: bool
-    lacks_entries: bool
-    belongs_beneath: bool
-    """It was told to follow this replica, and could not if this replica followed it."""
+    is_missing_entries: bool
+    belongs_downstream: bool
+    """Whether the candidate is configured to follow this replica, which would become impossible if
+    this replica followed the candidate."""
     is_full: bool
     is_full_leader: bool
 
 
-class Aim(Enum):
-    """Why a replica searches."""
+class SearchGoal(Enum):
+    """The reason why a replica is searching for a new source."""
 
-    FEED = auto()
-    """It has no source, or one that is silent or has had a problem for too long."""
-    PLACE = auto()
-    """Its source is full, or is the leader."""
-    NEARER = auto()
-    """It could be beneath a node that it was told to follow, or one step nearer to the top."""
+    WORKING_SOURCE = auto()
+    """The source is missing, is unresponsive, or has had a problem for too long."""
+    FREE_SLOT = auto()
+    """The source has no slot for the replica, because it is full or is the leader."""
+    BETTER_POSITION = auto()
+    """The replica could move under a node named by `--follow`, or one hop closer to the root."""
+
+
+class _Candidate(NamedTuple):
+    drawbacks: Drawbacks
+    url: str
+    response: ReportResponse
 
 
 @dataclass(slots=True)
 class _Search:
-    """One pass over the nodes that might be a better source."""
+    """The state of one pass over the nodes that might be a better source."""
 
     urls: list[str]
-    """Those to ask next, the first one last."""
-    asked: set[str] = field(default_factory=set)
-    best: tuple[Flaws, str, ReportResponse] | None = None
-    spares_leader: bool = False
-    """Whether another node has answered that is up to date."""
-    unready: int = 0
-    """How many replicas have answered that cannot be followed yet."""
-    met_low_stamp: bool = False
+    """A stack of URLs to probe. The last URL is probed first."""
+    probed: set[str] = field(default_factory=set)
+    best: _Candidate | None = None
+    skip_leader: bool = False
+    """Whether an up-to-date node other than the leader has responded, which makes it unnecessary to
+    probe the leader."""
+    unready_count: int = 0
+    """The number of nodes that have responded but cannot be followed yet."""
+    found_low_stamp: bool = False
+    """Whether a better candidate was rejected only because its stamp was too low."""
 
 
-class Choice:
-    """One replica's place in the tree of one group. Times are monotonic seconds.
+class SourceSelector:
+    """Determines one replica's position in the tree of one group.
 
-    Its driver calls `step` at `wake_at` and after each call of an `on_` method. It sends the reports
-    that `step` returns, and calls `on_answer` or `on_silence` once for each.
+    The caller must call `step` at the time `wake_at` and after calling any event handler. It
+    must send the reports that `step` returns, and then call either `on_response` or
+    `on_no_response` once for each report. All times are in monotonic seconds.
+
+    `url` is the address at which other replicas can reach this replica, or "" if they cannot.
     """
 
     def __init__(
-        self, name: str, url: str, follow: Sequence[str], facts: Callable[[], Facts], rng: Random
+        self,
+        name: str,
+        url: str,
+        follow_urls: Sequence[str],
+        get_info: Callable[[], ReplicaInfo],
+        rng: Random,
     ) -> None:
-        """`url` is where other replicas reach this one, or "" if they cannot."""
-        self._name, self._url, self._facts, self._rng = name, url, facts, rng
-        self._follow = dict.fromkeys(follow, "")
-        """The URLs that it was told to follow, with the names that have answered there."""
-        self._places = Places()
+        self._name = name
+        self._url = url
+        self._get_info = get_info
+        self._rng = rng
+        self._preferred = dict.fromkeys(follow_urls, "")
+        """Maps each `--follow` URL to the node's name, or to "" if the name is not known yet."""
+        self._slots = Slots()
         self.source: str | None = None
-        self._answer = ReportResponse()
-        """The last answer of the source, or of the former one."""
-        self._is_silent = False
-        self._sound_at = 0.0
-        """When the source last had no problem, or became the source."""
-        self._patience_s = PATIENCE_S
+        self._upstream = ReportResponse()
+        """The latest response from the current or previous source."""
+        self._is_source_unresponsive = False
+        self._source_healthy_at = 0.0
+        """The time at which the source was selected or last reported that it had no problem."""
+        self._grace_period_s = GRACE_PERIOD_S
         self._stamp = 0
-        self._holds_stamp = False
-        """Whether the stamp stays as it is, so that the stamp of a better source can pass it."""
+        self._is_stamp_frozen = False
+        """Whether the stamp is frozen so that the stamp of a better source can overtake it."""
         self._leader = ""
         self._members: Mapping[str, str] = {}
-        self._commit_index = self._lag = 0
-        self._lateness = ApplyDelay()
+        self._commit_index = 0
+        self._lag = 0
+        self._apply_delay = ApplyDelay()
         self._is_behind = True
         self._failed_at: dict[str, float] = {}
-        self._unanswered: set[str] = set()
-        self._aim: Aim | None = None
+        self._in_flight: set[str] = set()
+        """The URLs from which a response is outstanding."""
+        self._goal: SearchGoal | None = None
+        self._goal_since = 0.0
         self._search: _Search | None = None
-        self._pause_s = PAUSE_S
-        self._aim_since = self._report_at = self._ask_at = self.wake_at = 0.0
+        self._backoff_s = BACKOFF_S
+        self._next_report_at = 0.0
+        self._next_probe_at = 0.0
+        self.wake_at = 0.0
 
-    # -- what the driver calls -----------------------------------------------------------------
+    # -- Events ----------------------------------------------------------------------------------
 
     def step(self, now: float) -> list[tuple[str, bytes]]:
-        """Return the reports that are due, each with the URL to which it goes."""
-        if (aim := self._find_aim(now)) is not self._aim:
-            self._aim_at(aim, now)
+        """Return the reports that are due, as pairs of a destination URL and an encoded report."""
+        goal = self._determine_goal(now)
+        if goal is not self._goal:
+            self._set_goal(goal, now)
         urls = []
-        if self._aim and now >= self._ask_at and (url := self._go_on_searching(now)):
-            urls.append(url)
-        if self.source and now >= self._report_at and self.source not in self._unanswered:
-            self._report_at = now + REPORT_S
+        if self._goal and now >= self._next_probe_at:
+            probe_url = self._continue_search(now)
+            if probe_url:
+                urls.append(probe_url)
+        if self.source and now >= self._next_report_at and self.source not in self._in_flight:
+            self._next_report_at = now + REPORT_INTERVAL_S
             urls.append(self.source)
-        self._unanswered.update(urls)
-        times = (self._report_at, self._ask_at, now + REPORT_S)
-        self.wake_at = min(each for each in times if each > now)
-        return [(url, self._report(url, now)) for url in urls]
+        self._in_flight.update(urls)
+        self.wake_at = self._next_wakeup(now)
+        return [(url, self._encode_report(url, now)) for url in urls]
 
-    def on_answer(self, url: str, answer: ReportResponse, now: float) -> None:
-        """Take the answer to a report."""
-        self._unanswered.discard(url)
-        if url in self._follow:
-            self._follow[url] = answer.name
-        if answer.members and (not answer.problem or not self._members):
-            self._leader, self._members = answer.leader, answer.members
+    def _next_wakeup(self, now: float) -> float:
+        deadlines = (self._next_report_at, self._next_probe_at, now + REPORT_INTERVAL_S)
+        return min(deadline for deadline in deadlines if deadline > now)
+
+    def on_response(self, url: str, response: ReportResponse, now: float) -> None:
+        """Handle the response to a report."""
+        self._in_flight.discard(url)
+        if url in self._preferred:
+            self._preferred[url] = response.name
+        if response.members and (not response.problem or not self._members):
+            self._leader = response.leader
+            self._members = response.members
         if url == self.source:
-            if self._is_above(answer):
-                self._hear_source(answer, now)
-            else:  # It has restarted.
+            if self._has_higher_stamp(response):
+                self._on_source_response(response, now)
+            else:  # The source has restarted, so it might now be a descendant of this replica.
                 self.source = None
-        elif self._search and url in self._search.asked:
-            self._ask_at = now
-            self._consider(self._search, url, answer, now)
+        elif self._search and url in self._search.probed:
+            self._next_probe_at = now
+            self._on_probe_response(self._search, url, response, now)
 
-    def on_silence(self, url: str, now: float) -> None:
-        """Note that a report has failed, or has had no answer for `ANSWER_S`."""
-        self._unanswered.discard(url)
+    def on_no_response(self, url: str, now: float) -> None:
+        """Handle a report that has failed or has timed out after `RESPONSE_TIMEOUT_S`."""
+        self._in_flight.discard(url)
         if url == self.source:
-            # It stays the source until there is another, since a copy may be on its way.
-            self._is_silent = True
+            # Keep the source until a replacement is found, because it may be sending a snapshot.
+            self._is_source_unresponsive = True
         elif self._search:
-            self._ask_at = now
+            self._next_probe_at = now
 
     def on_failed(self, url: str, now: float) -> None:
-        """Leave a source that fails to give entries or a copy, although it may answer reports."""
-        recent = {each: at for each, at in self._failed_at.items() if now - at < AVOID_S}
-        self._failed_at = recent | {url: now}
+        """Abandon a source that has failed to provide entries or a snapshot."""
+        self._failed_at = {
+            failed_url: failed_at
+            for failed_url, failed_at in self._failed_at.items()
+            if now - failed_at < FAILURE_PENALTY_S
+        }
+        self._failed_at[url] = now
         if url == self.source:
             self.source = None
 
-    def answer(self, data: bytes, now: float) -> bytes:
-        """Answer another replica's report. Raise `ValueError` if it is none."""
-        report, facts, above = read_report(data), self._facts(), self._answer
-        answer = ReportResponse(
+    def handle_report(self, data: bytes, now: float) -> bytes:
+        """Respond to another replica's report. Raise `ValueError` if the report is malformed."""
+        report = decode_report(data)
+        info = self._get_info()
+        upstream = self._upstream if self._has_responsive_source else None
+        response = ReportResponse(
             name=self._name,
             stamp=self._stamp,
             problem=self.problem,
-            member=above.member if self._hears_source else "",
-            path=[*above.path, self._name] if self.source else [self._name],
-            commit_index=max(self._commit_index, facts.applied_index),
-            first_index=facts.first_index,
+            member=upstream.member if upstream is not None else "",
+            path=[*self._upstream.path, self._name] if self.source else [self._name],
+            commit_index=max(self._commit_index, info.applied_index),
+            first_index=info.first_index,
             leader=self._leader,
             members=self._members,
-            follow=self._follow,
+            follow=self._preferred,
             source_url=self.source,
         )
-        self._places.complete(answer, report, PLACES, now, above if self._hears_source else None)
-        return answer.SerializeToString()
+        self._slots.assign(response, report, SLOTS_MAX, now, upstream)
+        return response.SerializeToString()
 
-    # -- what the replica knows ----------------------------------------------------------------
+    # -- Status ----------------------------------------------------------------------------------
 
     @property
     def problem(self) -> str:
-        """Why this replica is not up to date, as words that follow its name, or ""."""
-        if not self._hears_source:
+        """The reason why this replica is not up to date, or "" if it is.
+
+        The protocol requires the reason to be worded so that it can follow the node's name.
+        """
+        if not self._has_responsive_source:
             return "has no source"
-        if problem := self._facts().problem:
-            return problem[:PROBLEM_MAX]
-        if self._answer.problem:
+        if problem := self._get_info().problem:
+            return problem[:PROBLEM_LENGTH_MAX]
+        if self._upstream.problem:
             return "has a source that is not up to date"
         return "is behind" if self._is_behind else ""
 
     def status(self, now: float, last_failure: str = "") -> ReplicaStatus:
-        """Return `replica` of the status."""
-        above = self._answer if self._hears_source else ReportResponse()
+        """Return the `replica` section of the status."""
+        has_source = self._has_responsive_source
+        upstream = self._upstream if has_source else ReportResponse()
         return {
-            "source": above.name or None,
-            "source_address": self.source if self._hears_source else None,
-            "path": [name for name in (above.member, *above.path) if name],
-            "lag": self._lag if self._hears_source else None,
+            "source": upstream.name or None,
+            "source_address": self.source if has_source else None,
+            "path": [name for name in (upstream.member, *upstream.path) if name],
+            "lag": self._lag if has_source else None,
             "problem": self.problem,
-            "replicas": sum(1 + each.replicas for each in self._places.branches(now)),
-            "last_failure": "" if above.name else last_failure,
+            "replicas": count_replicas(self._slots.branches(now)),
+            "last_failure": "" if upstream.name else last_failure,
         }
 
     @property
-    def _hears_source(self) -> bool:
-        return self.source is not None and not self._is_silent
+    def _has_responsive_source(self) -> bool:
+        return self.source is not None and not self._is_source_unresponsive
 
-    def _report(self, url: str, now: float) -> bytes:
+    def _encode_report(self, url: str, now: float) -> bytes:
         report = Report(stamp=self._stamp, follows=url == self.source)
         branch = report.branch
-        branch.name, branch.url = self._name, self._url
-        branch.lag, branch.problem = self._lag, self.problem
-        add_branches(branch, self._places.branches(now))
+        branch.name = self._name
+        branch.url = self._url
+        branch.lag = self._lag
+        branch.problem = self.problem
+        add_branches(branch, self._slots.branches(now))
         return report.SerializeToString()
 
-    # -- the source ----------------------------------------------------------------------------
+    # -- The current source ----------------------------------------------------------------------
 
-    def _is_above(self, answer: ReportResponse) -> bool:
-        """Return whether the node that has answered is certainly not beneath this one."""
-        return answer.stamp > self._stamp
+    def _has_higher_stamp(self, response: ReportResponse) -> bool:
+        """Return whether the responding node's stamp proves that it is not a descendant."""
+        return response.stamp > self._stamp
 
-    def _move_to(self, url: str, answer: ReportResponse, now: float) -> None:
-        self.source, self._sound_at, self._report_at = url, now, now
-        self._aim_at(None, now)
-        self._hear_source(answer, now)
+    def _switch_to(self, url: str, response: ReportResponse, now: float) -> None:
+        self.source = url
+        self._source_healthy_at = now
+        self._next_report_at = now
+        self._set_goal(None, now)
+        self._on_source_response(response, now)
 
-    def _hear_source(self, answer: ReportResponse, now: float) -> None:
-        if not self._answer.problem or answer.name != self._answer.name:
-            # A source that moves up to end its problem must not lose the time to catch up by that.
-            self._patience_s = PATIENCE_S * (1 + len(answer.path))
-        self._answer, self._is_silent = answer, False
-        if not self._holds_stamp:
-            self._stamp = answer.stamp - 1
-        if not answer.problem:
-            self._sound_at = now
-        applied_index = self._facts().applied_index
-        self._commit_index = answer.commit_index
-        self._lag = max(0, answer.commit_index - applied_index)
-        is_late = self._lateness.is_late(now, answer.commit_index, applied_index)
+    def _on_source_response(self, response: ReportResponse, now: float) -> None:
+        # The grace period is not recalculated while the same source has a problem. Otherwise, a
+        # source that moves closer to the root to fix its problem would have less time to catch up.
+        if not self._upstream.problem or response.name != self._upstream.name:
+            self._grace_period_s = GRACE_PERIOD_S * (1 + len(response.path))
+        self._upstream = response
+        self._is_source_unresponsive = False
+        if not self._is_stamp_frozen:
+            self._stamp = response.stamp - 1
+        if not response.problem:
+            self._source_healthy_at = now
+        applied_index = self._get_info().applied_index
+        self._commit_index = response.commit_index
+        self._lag = max(0, response.commit_index - applied_index)
+        is_late = self._apply_delay.is_late(now, response.commit_index, applied_index)
         self._is_behind = is_late or (self._is_behind and self._lag > LAG_ENTRIES_MAX)
 
-    # -- when to search ------------------------------------------------------------------------
+    # -- Deciding when to search -----------------------------------------------------------------
 
-    def _find_aim(self, now: float) -> Aim | None:
-        above = self._answer
-        if not self._hears_source:
-            return Aim.FEED
-        if above.problem:
-            return Aim.FEED if now - self._sound_at >= self._patience_s else None
-        if self._facts().problem:  # A move would end the copy that it fetches.
+    def _determine_goal(self, now: float) -> SearchGoal | None:
+        """Return the reason to search for a new source, or None if no search is needed."""
+        if not self._has_responsive_source:
+            return SearchGoal.WORKING_SOURCE
+        if self._upstream.problem:
+            is_overdue = now - self._source_healthy_at >= self._grace_period_s
+            return SearchGoal.WORKING_SOURCE if is_overdue else None
+        if self._get_info().problem:  # Switching sources would interrupt a snapshot download.
             return None
-        if not above.has_slot:
-            return Aim.PLACE
-        return Aim.NEARER if self._nearer_urls() else None
+        if not self._upstream.has_slot:
+            return SearchGoal.FREE_SLOT
+        return SearchGoal.BETTER_POSITION if self._better_position_urls() else None
 
-    def _aim_at(self, aim: Aim | None, now: float) -> None:
-        self._aim, self._search, self._holds_stamp = aim, None, False
-        self._aim_since, self._ask_at, self._pause_s = now, now, PAUSE_S
+    def _set_goal(self, goal: SearchGoal | None, now: float) -> None:
+        self._goal = goal
+        self._goal_since = now
+        self._search = None
+        self._is_stamp_frozen = False
+        self._next_probe_at = now
+        self._backoff_s = BACKOFF_S
 
-    def _nearer_urls(self) -> list[str]:
-        above = self._answer
-        urls = self._follow_urls() if self._should_return() else []
-        if above.may_move_up and above.name not in self._follow.values():
-            urls.append(above.source_url)
+    def _better_position_urls(self) -> list[str]:
+        upstream = self._upstream
+        urls = self._preferred_urls() if self._should_return_to_preferred() else []
+        if upstream.may_move_up and upstream.name not in self._preferred.values():
+            urls.append(upstream.source_url)
         return urls
 
-    def _should_return(self) -> bool:
-        """Return whether this replica should look for a node that it was told to follow."""
-        # A source with the same wish takes its whole branch along.
-        above = self._answer
-        return not self._is_home(above) and self._follow.keys().isdisjoint(above.follow)
+    def _should_return_to_preferred(self) -> bool:
+        """Return whether this replica should try to move under a node named by `--follow`."""
+        if self._is_in_preferred_subtree(self._upstream):
+            return False
+        # If the source prefers one of the same nodes, it will move there with its entire subtree.
+        return self._preferred.keys().isdisjoint(self._upstream.follow)
 
-    def _is_home(self, answer: ReportResponse) -> bool:
-        """Return whether a node is one that this replica was told to follow, or is beneath one."""
+    def _is_in_preferred_subtree(self, response: ReportResponse) -> bool:
+        """Return whether the responding node, or one of its ancestors, is named by `--follow`."""
         return any(
-            name and (name == answer.member or name in answer.path)
-            for name in self._follow.values()
+            name and (name == response.member or name in response.path)
+            for name in self._preferred.values()
         )
 
-    def _follow_urls(self) -> list[str]:
+    def _preferred_urls(self) -> list[str]:
+        """Return the `--follow` URLs, excluding any that are known to belong to the leader."""
         leader_url = self._members.get(self._leader)
         return [
             url
-            for url, name in self._follow.items()
+            for url, name in self._preferred.items()
             if url != leader_url and not (name and name == self._leader)
         ]
 
-    # -- a search ------------------------------------------------------------------------------
+    # -- Searching -------------------------------------------------------------------------------
 
-    def _go_on_searching(self, now: float) -> str | None:
-        """Return the next node to ask. End the search once all have answered or are silent."""
-        search = self._search = self._search or self._begin_search()
-        for url in self._candidates(search):
-            search.asked.add(url)
-            if url not in self._unanswered:
-                self._ask_at = now + NEXT_ASK_S
+    def _continue_search(self, now: float) -> str | None:
+        """Return the next URL to probe, or None if there are no more candidates.
+
+        Finish the search once every probed node has responded or timed out.
+        """
+        if self._search is None:
+            self._search = self._start_search()
+        search = self._search
+        for url in self._remaining_urls(search):
+            search.probed.add(url)
+            if url not in self._in_flight:
+                self._next_probe_at = now + PROBE_INTERVAL_S
                 return url
-        if (search.asked & self._unanswered) <= {self.source}:
-            self._end_search(search, now)
+        if (search.probed & self._in_flight) <= {self.source}:
+            self._finish_search(search, now)
         return None
 
-    def _begin_search(self) -> _Search:
-        above = self._answer
-        if self._aim is Aim.NEARER:
-            return _Search(self._nearer_urls()[::-1])
-        urls = [above.source_url, *self._follow_urls()[::-1]]
-        if self._aim is Aim.PLACE and above.name != self._leader:
-            urls += self._shuffled(above.replica_urls)
+    def _start_search(self) -> _Search:
+        upstream = self._upstream
+        if self._goal is SearchGoal.BETTER_POSITION:
+            return _Search(self._better_position_urls()[::-1])
+        urls = [upstream.source_url, *reversed(self._preferred_urls())]
+        if self._goal is SearchGoal.FREE_SLOT and upstream.name != self._leader:
+            urls += self._shuffled(upstream.replica_urls)
         return _Search(urls)
 
-    def _candidates(self, search: _Search) -> list[str]:
-        """Return the nodes that the search has yet to ask, in their order."""
-        asks_replicas = len(search.asked) < ASKS_MAX and search.unready < UNREADY_MAX
-        urls = search.urls[::-1] if asks_replicas else []
-        if self._aim is not Aim.NEARER:
-            members = self._members or self._facts().members
-            leader_url = members.get(self._leader)
-            urls = [url for url in urls + self._shuffled([*members.values()]) if url != leader_url]
-            if self._aim is Aim.PLACE and asks_replicas:
-                urls += self._answer.replica_urls
-            if not search.spares_leader:
-                # The network may let this replica reach the leader by no other URL than it was told.
-                urls += [*self._follow, leader_url or ""]
-        skipped = {*search.asked, "", self._url, self.source}
-        return [url for url in urls if url not in skipped]
+    def _remaining_urls(self, search: _Search) -> list[str]:
+        """Return the URLs that the search has not probed yet, in the order in which to try them."""
+        probes_replicas = len(search.probed) < PROBES_MAX and search.unready_count < UNREADY_MAX
+        urls = search.urls[::-1] if probes_replicas else []
+        if self._goal is not SearchGoal.BETTER_POSITION:
+            urls = self._with_fallback_urls(urls, search, probes_replicas=probes_replicas)
+        excluded = {*search.probed, "", self._url, self.source}
+        return [url for url in urls if url not in excluded]
 
-    def _consider(self, search: _Search, url: str, answer: ReportResponse, now: float) -> None:
-        if self._name in answer.path:
+    def _with_fallback_urls(
+        self, urls: list[str], search: _Search, *, probes_replicas: bool
+    ) -> list[str]:
+        """Return `urls` followed by the members and other fallbacks, with the leader last."""
+        members = self._members or self._get_info().members
+        leader_url = members.get(self._leader)
+        member_urls = self._shuffled(list(members.values()))
+        urls = [url for url in urls + member_urls if url != leader_url]
+        if self._goal is SearchGoal.FREE_SLOT and probes_replicas:
+            urls += self._upstream.replica_urls
+        if not search.skip_leader:
+            # Include the `--follow` URLs, which may be this replica's only route to the leader.
+            urls += [*self._preferred, leader_url or ""]
+        return urls
+
+    def _on_probe_response(
+        self, search: _Search, url: str, response: ReportResponse, now: float
+    ) -> None:
+        if self._name in response.path:  # The node is this replica or one of its descendants.
             return
-        if answer.problem:
-            if answer.path:
-                search.unready += 1
+        if response.problem:
+            if response.path:  # Only replicas have a path.
+                search.unready_count += 1
                 return
-        elif answer.name != self._leader:
-            search.spares_leader = True
-        if self._aim is not Aim.NEARER or (self._should_return() and self._is_home(answer)):
-            urls = self._shuffled(answer.replica_urls)
-            # The leader's replicas come last, since they are about to leave it.
-            search.urls = urls + search.urls if answer.name == self._leader else search.urls + urls
-        failed_s = now - self._failed_at.get(url, -math.inf)
-        flaws = self._flaws_of(answer)._replace(
-            has_failed=failed_s < AVOID_S,
-            lacks_entries=0 < self._facts().applied_index < answer.first_index - 1,
-            belongs_beneath=self._url in answer.follow,
-        )
-        if failed_s < PAUSE_S or not self._is_better(flaws):
-            return
-        if not self._is_above(answer):
-            search.unready += 1
-            search.met_low_stamp = self._holds_stamp = True
-        elif not any(flaws):
-            self._move_to(url, answer, now)
-        elif search.best is None or flaws <= search.best[0]:
-            # Of equals the later is taken, since it is further from the members.
-            search.best = flaws, url, answer
+        elif response.name != self._leader:
+            search.skip_leader = True
+        self._queue_redirects(search, response)
+        self._evaluate_candidate(search, url, response, now)
 
-    def _flaws_of(self, answer: ReportResponse) -> Flaws:
-        is_full = not answer.has_slot
-        return Flaws(
-            is_cut_off=not answer.member,
+    def _queue_redirects(self, search: _Search, response: ReportResponse) -> None:
+        """Extend the search with the replicas to which a full node has redirected this replica."""
+        if self._goal is SearchGoal.BETTER_POSITION and not (
+            self._should_return_to_preferred() and self._is_in_preferred_subtree(response)
+        ):
+            return
+        urls = self._shuffled(response.replica_urls)
+        if response.name == self._leader:
+            # Probe the leader's replicas last, because they are about to switch sources themselves.
+            search.urls = urls + search.urls
+        else:
+            search.urls = search.urls + urls
+
+    def _evaluate_candidate(
+        self, search: _Search, url: str, response: ReportResponse, now: float
+    ) -> None:
+        """Switch to a candidate that has no drawbacks, or remember it if it is the best so far."""
+        since_failure_s = now - self._failed_at.get(url, -math.inf)
+        drawbacks = self._drawbacks_of(response)._replace(
+            has_failed=since_failure_s < FAILURE_PENALTY_S,
+            is_missing_entries=0 < self._get_info().applied_index < response.first_index - 1,
+            belongs_downstream=self._url in response.follow,
+        )
+        if since_failure_s < BACKOFF_S or not self._is_improvement(drawbacks):
+            return
+        if not self._has_higher_stamp(response):
+            search.unready_count += 1
+            search.found_low_stamp = True
+            self._is_stamp_frozen = True
+        elif not any(drawbacks):
+            self._switch_to(url, response, now)
+        elif search.best is None or drawbacks <= search.best.drawbacks:
+            # In a tie, prefer the later candidate because it is farther from the members.
+            search.best = _Candidate(drawbacks, url, response)
+
+    def _drawbacks_of(self, response: ReportResponse) -> Drawbacks:
+        """Return the drawbacks that apply to the current source as well as to candidates."""
+        is_full = not response.has_slot
+        return Drawbacks(
+            is_partitioned=not response.member,
             has_failed=False,
-            has_problem=bool(answer.problem),
-            lacks_entries=False,
-            belongs_beneath=False,
+            has_problem=bool(response.problem),
+            is_missing_entries=False,
+            belongs_downstream=False,
             is_full=is_full,
-            is_full_leader=is_full and answer.name == self._leader,
+            is_full_leader=is_full and response.name == self._leader,
         )
 
-    def _is_better(self, flaws: Flaws) -> bool:
-        return not any(flaws) or not self._hears_source or flaws < self._flaws_of(self._answer)
+    def _is_improvement(self, drawbacks: Drawbacks) -> bool:
+        if not any(drawbacks) or not self._has_responsive_source:
+            return True
+        return drawbacks < self._drawbacks_of(self._upstream)
 
-    def _end_search(self, search: _Search, now: float) -> None:
-        """Take the best source that has flaws, or pause."""
-        wait_s = PLACE_WAIT_S if self._facts().applied_index else FIRST_PLACE_WAIT_S
-        if search.best and not (search.unready and now - self._aim_since < wait_s):
-            flaws, url, answer = search.best
-            if self._is_above(answer) and self._is_better(flaws):
-                self._move_to(url, answer, now)
+    def _finish_search(self, search: _Search, now: float) -> None:
+        """Switch to the best candidate despite its drawbacks, or schedule another search."""
+        wait_s = SLOT_WAIT_S if self._get_info().applied_index else FIRST_SLOT_WAIT_S
+        should_wait = search.unready_count > 0 and now - self._goal_since < wait_s
+        if search.best is not None and not should_wait:
+            drawbacks, url, response = search.best
+            if self._has_higher_stamp(response) and self._is_improvement(drawbacks):
+                self._switch_to(url, response, now)
                 return
-        self._search, self._holds_stamp = None, search.met_low_stamp
-        pause_s = PAUSE_S if search.met_low_stamp else self._pause_s
-        self._ask_at = now + pause_s * self._rng.uniform(0.5, 1.0)
-        self._pause_s = min(2 * pause_s, PAUSE_MAX_S if self._hears_source else URGENT_PAUSE_MAX_S)
+        self._schedule_next_search(search, now)
+
+    def _schedule_next_search(self, search: _Search, now: float) -> None:
+        self._search = None
+        self._is_stamp_frozen = search.found_low_stamp
+        backoff_s = BACKOFF_S if search.found_low_stamp else self._backoff_s
+        self._next_probe_at = now + backoff_s * self._rng.uniform(0.5, 1.0)
+        backoff_max_s = BACKOFF_MAX_S if self._has_responsive_source else URGENT_BACKOFF_MAX_S
+        self._backoff_s = min(2 * backoff_s, backoff_max_s)
 
     def _shuffled(self, urls: Sequence[str]) -> list[str]:
         return self._rng.sample(sorted(urls), len(urls))

@@ -1,4 +1,4 @@
-"""Drives a replica's `Choice` on the event loop: it keeps the time, and sends the reports."""
+"""Run a replica's `SourceSelector` on the event loop, supplying its clock and its network I/O."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Protocol
 
 from google.protobuf.message import DecodeError
 
-from raftdjango.node.replica.tree.choice import Choice, Facts
-from raftdjango.node.replica.tree.slots import ANSWER_S
+from raftdjango.node.replica.tree.choice import ReplicaInfo, SourceSelector
+from raftdjango.node.replica.tree.slots import RESPONSE_TIMEOUT_S
 from raftdjango.node.tasks import wait_for
 from raftdjango.wire.tree_pb2 import ReportResponse
 
@@ -22,74 +22,84 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
+TIMER_MARGIN_S = 0.002
+"""Extra delay that is added to timers, because uvloop may fire them up to a millisecond early."""
 
-class Follows(Protocol):
-    """The part of the replica that takes its entries."""
 
-    async def ask(self, url: str, report: bytes) -> bytes:
-        """Return what `answer(report)` returns at that URL, or raise `OSError`."""
+class SourceClient(Protocol):
+    """The part of a replica that connects to sources."""
+
+    async def send_report(self, url: str, report: bytes) -> bytes:
+        """Send a report to the node at `url` and return the response, or raise `OSError`."""
 
     def set_source(self, url: str | None) -> None:
-        """Take entries from this URL from now on, or from nowhere."""
+        """Switch to the source at `url`, or stop following if `url` is None."""
 
 
 class TreeExchange:
-    """A replica's part in the tree of one group. Used only on the event loop."""
+    """A replica's role in the tree of one group. Must only be used on the event loop."""
 
     def __init__(
         self,
         name: str,
         url: str,
-        follow: Sequence[str],
-        facts: Callable[[], Facts],
-        follower: Follows,
+        follow_urls: Sequence[str],
+        get_info: Callable[[], ReplicaInfo],
+        client: SourceClient,
     ) -> None:
-        self._choice = Choice(name, url, follow, facts, random.Random())  # noqa: S311
-        self._follower = follower
+        rng = random.Random()  # noqa: S311
+        self._selector = SourceSelector(name, url, follow_urls, get_info, rng)
+        self._client = client
         self._loop = asyncio.get_running_loop()
-        self._has_news = asyncio.Event()
+        self._wakeup = asyncio.Event()
         self._last_failure = ""
         self._source: str | None = None
 
     async def run(self, tasks: Tasks) -> None:
-        """Look for a source, and report to it. After the end, it forgets this replica by itself."""
+        """Search for a source and report to it until canceled.
+
+        No cleanup is needed, because the source drops a replica whose reports have expired.
+        """
         while True:
-            self._has_news.clear()
-            for url, report in self._choice.step(self._loop.time()):
-                tasks.start(self._exchange(url, report))
-            self._tell_source()
-            # A timer of uvloop may fire up to a millisecond early.
-            await wait_for(self._has_news, self._choice.wake_at + 0.002 - self._loop.time())
+            self._wakeup.clear()
+            for url, report in self._selector.step(self._loop.time()):
+                tasks.start(self._send_report(url, report))
+            self._update_source()
+            delay_s = self._selector.wake_at + TIMER_MARGIN_S - self._loop.time()
+            await wait_for(self._wakeup, delay_s)
 
-    def answer(self, data: bytes) -> bytes:
-        """Answer another replica's report. Raise `ValueError` if it is none."""
-        return self._choice.answer(data, self._loop.time())
+    def handle_report(self, data: bytes) -> bytes:
+        """Respond to another replica's report. Raise `ValueError` if the report is malformed."""
+        return self._selector.handle_report(data, self._loop.time())
 
-    def on_failed(self, url: str, reason: str) -> None:
-        """Leave a source that fails to give entries or a copy."""
+    def on_source_failed(self, url: str, reason: str) -> None:
+        """Abandon a source that has failed to provide entries or a snapshot."""
         self._last_failure = f"{url}: {reason}"
-        self._choice.on_failed(url, self._loop.time())
-        self._tell_source()
-        self._has_news.set()
+        self._selector.on_failed(url, self._loop.time())
+        self._update_source()
+        self._wakeup.set()
 
     def status(self) -> ReplicaStatus:
-        """Return `replica` of the status."""
-        return self._choice.status(self._loop.time(), self._last_failure)
+        """Return the `replica` section of the status."""
+        return self._selector.status(self._loop.time(), self._last_failure)
 
-    def _tell_source(self) -> None:
-        if self._source != self._choice.source:
-            self._source = self._choice.source
-            self._follower.set_source(self._source)
+    def _update_source(self) -> None:
+        if self._source != self._selector.source:
+            self._source = self._selector.source
+            self._client.set_source(self._source)
 
-    async def _exchange(self, url: str, report: bytes) -> None:
+    async def _send_report(self, url: str, report: bytes) -> None:
         try:
-            async with asyncio.timeout(ANSWER_S):
-                answer = ReportResponse.FromString(await self._follower.ask(url, report))
-        except Exception as error:  # Otherwise this URL would never be asked again.
+            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
+                response = ReportResponse.FromString(await self._client.send_report(url, report))
+        except Exception as error:
+            # Every error must be reported to the selector. Otherwise, it would keep waiting for the
+            # response and never contact this URL again.
             if not isinstance(error, OSError | DecodeError):
-                logger.exception("A report to %s has failed.", url)
-            self._last_failure = f"{url}: {str(error) or 'no answer'}"
-            self._choice.on_silence(url, self._loop.time())
+                logger.exception("Failed to send a replica report to %s.", url)
+            reason = str(error) or "The node did not respond."
+            self._last_failure = f"{url}: {reason}"
+            self._selector.on_no_response(url, self._loop.time())
         else:
-            self._choice.on_answer(url, answer, self._loop.time())
-        self._has_news.set()
+            self._selector.on_response(url, response, self._loop.time())
+        self._wakeup.set()

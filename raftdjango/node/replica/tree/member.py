@@ -1,4 +1,7 @@
-"""A member's part in the tree: it answers replicas, and tells the other members of its branch."""
+"""A member's role in the replica tree.
+
+The member responds to reports from replicas, and reports its own branch to the other members.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.entries import member_name
 from raftdjango.node.replica.tree.branches import add_branches, describe_tree
-from raftdjango.node.replica.tree.slots import FORGET_S, PLACES, Places, read_report
+from raftdjango.node.replica.tree.slots import REPORT_EXPIRY_S, SLOTS_MAX, Slots, decode_report
 from raftdjango.wire.peer_pb2 import MemberReport
 from raftdjango.wire.status import MemberState
 from raftdjango.wire.tree_pb2 import Branch, Report, ReportResponse
@@ -15,70 +18,82 @@ if TYPE_CHECKING:
     from raftdjango.node.raft.state import GroupState
     from raftdjango.wire.status import ReplicasStatus, Status
 
-PROBLEMS = {MemberState.UP.value: "", MemberState.BEHIND.value: "is behind"}
+# The protocol requires a problem to be worded so that it can follow the node's name.
+PROBLEM_BY_STATE = {MemberState.UP.value: "", MemberState.BEHIND.value: "is behind"}
 NOT_READY = "is not ready"
 
 
 class MemberTree:
-    """The top of one branch, and what the other members say of theirs. Used on the event loop."""
+    """The root of one branch of the replica tree. Must only be used on the event loop."""
 
     def __init__(self, state: GroupState) -> None:
         self._state = state
-        self._places = Places()
-        self._own = Branch(name=state.machine, problem=NOT_READY)
-        self._members: dict[str, str] = {}
-        self._is_another_up = False
-        self._ahead_ms = 0
-        """Stamps are this machine's clock plus this, which keeps them above all that it has seen."""
+        self._slots = Slots()
+        self._branch = Branch(name=state.machine, problem=NOT_READY)
+        self._member_urls: dict[str, str] = {}
+        self._is_another_member_up = False
+        self._stamp_offset_ms = 0
+        """The offset that is added to this machine's clock to produce a stamp. It is increased as
+        needed so that stamps never fall behind any stamp that this member has received."""
 
-    def answer(self, data: bytes) -> bytes:
-        """Answer a replica's report. Raise `ValueError` if it is none."""
-        state, report = self._state, read_report(data)
-        answer = ReportResponse(
+    def handle_report(self, data: bytes) -> bytes:
+        """Return the response to a replica's report. Raise `ValueError` if it is malformed."""
+        state = self._state
+        report = decode_report(data)
+        response = ReportResponse(
             name=state.machine,
-            stamp=self._stamp_from(report.stamp + 1),
-            problem=self._own.problem,
+            stamp=self._advance_stamp(report.stamp + 1),
+            problem=self._branch.problem,
             member=state.machine,
             commit_index=state.commit_index,
             first_index=state.opened.store.first_index,
             leader=member_name(state.leader or ""),
-            members=self._members,
+            members=self._member_urls,
         )
-        places = PLACES
+        slot_count = SLOTS_MAX
         if state.leader == state.node_id:
-            places = 0 if self._is_another_up else 1
-        self._places.complete(answer, report, places, state.now())
-        return answer.SerializeToString()
+            slot_count = 0 if self._is_another_member_up else 1
+        self._slots.assign(response, report, slot_count, state.now())
+        return response.SerializeToString()
 
     def report(self, status: Status) -> bytes:
-        """Take note of the status. Return the report for the other members, or b"" for none."""
-        state = self._state
-        rows = {row["id"]: row for row in status["members"]}
-        self._members = {name: row["address"] for name, row in rows.items() if row["address"]}
-        self._own = Branch(name=state.machine, problem=NOT_READY)
-        if own := rows.pop(state.machine, None):
-            # A member that has just joined does not know its lag yet.
-            self._own.url, self._own.lag = own["address"], own["lag"] or 0
-            self._own.problem = PROBLEMS.get(own["state"], NOT_READY)
-        self._is_another_up = any(row["state"] == MemberState.UP for row in rows.values())
-        add_branches(self._own, self._places.branches(state.now()))
-        for report in self._others():
-            # With like stamps in all branches, a replica can move from one to another.
-            self._stamp_from(report.stamp)
-        if not self._own.replicas:
+        """Update this member's branch from its status, and return a report for the other members.
+
+        The report is empty if this member has no replicas.
+        """
+        self._update_from_status(status)
+        add_branches(self._branch, self._slots.branches(self._state.now()))
+        for report in self._peer_reports():
+            # Keep the stamps of all branches close together so that replicas can move between them.
+            self._advance_stamp(report.stamp)
+        if not self._branch.replicas:
             return b""
-        return Report(branch=self._own, stamp=self._stamp_from(0)).SerializeToString()
+        return Report(branch=self._branch, stamp=self._advance_stamp(0)).SerializeToString()
 
-    def facts(self) -> ReplicasStatus:
-        """Return `replicas` of the status."""
-        return describe_tree([self._own, *(report.branch for report in self._others())])
+    def _update_from_status(self, status: Status) -> None:
+        machine = self._state.machine
+        rows = {row["id"]: row for row in status["members"]}
+        self._member_urls = {name: row["address"] for name, row in rows.items() if row["address"]}
+        self._branch = Branch(name=machine, problem=NOT_READY)
+        if own_row := rows.pop(machine, None):
+            self._branch.url = own_row["address"]
+            # A member that has just joined does not know its lag yet.
+            self._branch.lag = own_row["lag"] or 0
+            self._branch.problem = PROBLEM_BY_STATE.get(own_row["state"], NOT_READY)
+        self._is_another_member_up = any(row["state"] == MemberState.UP for row in rows.values())
 
-    def _others(self) -> list[Report]:
-        """Return what `report` has lately returned on the other members that have replicas."""
-        reports = self._state.peers.recent(MemberReport, FORGET_S).values()
-        return [read_report(each.replicas) for each in reports if each.replicas]
+    def status(self) -> ReplicasStatus:
+        """Return the `replicas` section of the status."""
+        peer_branches = [report.branch for report in self._peer_reports()]
+        return describe_tree([self._branch, *peer_branches])
 
-    def _stamp_from(self, lowest: int) -> int:
+    def _peer_reports(self) -> list[Report]:
+        """Return the recent tree reports of the other members that have replicas."""
+        reports = self._state.peers.recent(MemberReport, REPORT_EXPIRY_S).values()
+        return [decode_report(report.replicas) for report in reports if report.replicas]
+
+    def _advance_stamp(self, minimum: int) -> int:
+        """Return the current stamp, after raising it to `minimum` if necessary."""
         now_ms = int(1000 * self._state.now())
-        self._ahead_ms = max(self._ahead_ms, lowest - now_ms)
-        return now_ms + self._ahead_ms
+        self._stamp_offset_ms = max(self._stamp_offset_ms, minimum - now_ms)
+        return now_ms + self._stamp_offset_ms

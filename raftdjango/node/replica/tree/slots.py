@@ -1,7 +1,8 @@
-"""The replicas that follow one node, which may be a member or a replica.
+"""Track the replicas that directly follow one node, which is either a member or a replica.
 
-A node has a few places, and sends further replicas on to those that have them. It refuses none: a
-replica that finds no place anywhere follows it all the same, and goes on looking.
+A node has a limited number of slots. When all slots are taken, it redirects additional replicas to
+the replicas that already follow it. The limit is not enforced: a replica that cannot find a free
+slot anywhere follows a full node and keeps searching.
 """
 
 from __future__ import annotations
@@ -16,93 +17,121 @@ from raftdjango.wire.tree_pb2 import Report
 if TYPE_CHECKING:
     from raftdjango.wire.tree_pb2 import Branch, ReportResponse
 
-    Key = tuple[str, str]
+    ReplicaKey = tuple[str, str]
     """A replica's name and URL."""
 
-PLACES = 8
-OUTWEIGHS = 3
-"""A branch takes the place of one that is smaller by this factor, which keeps the tree flat."""
-REPORT_S = 1.0
-"""How often a replica reports to its source."""
-ANSWER_S = 3.0
-"""A node that has not answered after this time is silent."""
-FORGET_S = REPORT_S + ANSWER_S
-"""A replica that has not reported for this time has vanished or moved."""
+SLOTS_MAX = 8
+DISPLACEMENT_FACTOR = 3
+"""To keep the tree flat, a branch can take the slot of a branch that is this many times smaller."""
+REPORT_INTERVAL_S = 1.0
+"""Interval at which a replica reports to its source."""
+RESPONSE_TIMEOUT_S = 3.0
+"""Timeout for the response to a report."""
+REPORT_EXPIRY_S = REPORT_INTERVAL_S + RESPONSE_TIMEOUT_S
+"""Time without a report after which a replica is assumed to have stopped or switched sources."""
 
 
-def read_report(data: bytes) -> Report:
-    """Decode a report, or raise `ValueError`."""
+def decode_report(data: bytes) -> Report:
+    """Decode a tree report. Raise `ValueError` if it is malformed."""
     try:
         return Report.FromString(data)
     except DecodeError as error:
-        raise ValueError("This is no report of a replica.") from error
+        raise ValueError("The data is not a valid replica report.") from error
 
 
-class Places:
-    """The last report of each replica that follows this node, or has been promised a place."""
+class Slots:
+    """The latest report of each replica that follows this node or has reserved one of its slots."""
 
     def __init__(self) -> None:
-        self._reports: dict[Key, tuple[float, Report]] = {}
-        """With the time of arrival."""
-        self._placed: dict[Key, int] = {}
-        """Those that have a place, with the number of replicas beneath each."""
-        self._urls: dict[Key, str] = {}
-        """Those that can feed others, so that nobody looks for them among a thousand that cannot."""
-        self._swept_at = 0.0
+        self._reports: dict[ReplicaKey, tuple[float, Report]] = {}
+        """The arrival time and the content of each replica's latest report."""
+        self._occupants: dict[ReplicaKey, int] = {}
+        """Maps each replica that has a slot to the number of replicas in its subtree."""
+        self._urls: dict[ReplicaKey, str] = {}
+        """The URLs of the replicas that can act as sources. They are stored separately to avoid
+        scanning a potentially large number of replicas that cannot."""
+        self._expired_at = 0.0
 
-    def complete(
+    def assign(
         self,
-        answer: ReportResponse,
+        response: ReportResponse,
         report: Report,
-        places: int,
+        slot_count: int,
         now: float,
-        above: ReportResponse | None = None,
+        upstream: ReportResponse | None = None,
     ) -> None:
-        """Keep a replica's report, and add to this node's answer where that replica should be.
+        """Store a replica's report, and fill in the fields of `response` that concern slots.
 
-        `above` is the last answer of this node's own source.
+        `upstream` is the latest response from this node's own source, if it has one.
         """
-        self._sweep(now)
-        placed, branch = self._placed, report.branch
+        self._expire_reports(now)
+        branch = report.branch
         key = branch.name, branch.url
-        needed = self._place_from(places)
-        answer.has_slot = needed is not None and (key in placed or branch.replicas >= needed)
-        # Without a promise, all that start together would be offered the same place.
-        is_promised = answer.has_slot and not answer.problem and branch.name not in answer.path
-        if report.follows or is_promised:
+        replicas_min = self._replicas_min(slot_count)
+        response.has_slot = replicas_min is not None and (
+            key in self._occupants or branch.replicas >= replicas_min
+        )
+        self._store_report(key, report, response, now)
+        while len(self._occupants) > slot_count:
+            smallest = min(self._occupants, key=self._occupants.__getitem__)
+            del self._occupants[smallest]
+        if not response.problem:
+            replicas_min = self._replicas_min(slot_count)
+            if replicas_min is not None:
+                response.slot_replicas_min = replicas_min
+        if not response.has_slot:
+            response.replica_urls.extend(itertools.islice(self._urls.values(), SLOTS_MAX))
+        elif _has_slot_for(upstream, branch):
+            largest = max(self._occupants, key=self._occupants.__getitem__, default=None)
+            response.may_move_up = key == largest
+
+    def _store_report(
+        self, key: ReplicaKey, report: Report, response: ReportResponse, now: float
+    ) -> None:
+        """Store the report if the replica follows this node or is being offered a usable slot."""
+        branch = report.branch
+        # An offered slot is reserved. Otherwise, replicas that start at the same time would all be
+        # offered the same slot.
+        is_reserved = (
+            response.has_slot and not response.problem and branch.name not in response.path
+        )
+        if report.follows or is_reserved:
             self._reports[key] = now, report
             if branch.url:
                 self._urls[key] = branch.url
-            if answer.has_slot:
-                placed[key] = branch.replicas
-        while len(placed) > places:
-            del placed[min(placed, key=placed.__getitem__)]
-        if not answer.problem and (needed := self._place_from(places)) is not None:
-            answer.slot_replicas_min = needed
-        if not answer.has_slot:
-            answer.replica_urls.extend(itertools.islice(self._urls.values(), PLACES))
-        elif (
-            above
-            and above.HasField("slot_replicas_min")
-            and branch.replicas >= above.slot_replicas_min
-        ):
-            answer.may_move_up = key == max(placed, key=placed.__getitem__, default=None)
+            if response.has_slot:
+                self._occupants[key] = branch.replicas
 
-    def _place_from(self, places: int) -> int | None:
-        """Return how many replicas a newcomer must have beneath it, or None if none gets a place."""
-        if len(self._placed) < places:
+    def _replicas_min(self, slot_count: int) -> int | None:
+        """Return the minimum subtree size needed for a slot, or None if the node has no slots."""
+        if len(self._occupants) < slot_count:
             return 0
-        return OUTWEIGHS * (1 + min(self._placed.values())) if places else None
+        if not slot_count:
+            return None
+        return DISPLACEMENT_FACTOR * (1 + min(self._occupants.values()))
 
     def branches(self, now: float) -> list[Branch]:
         """Return the branches of the replicas that follow this node."""
-        self._sweep(now)
+        self._expire_reports(now)
         return [report.branch for _, report in self._reports.values() if report.follows]
 
-    def _sweep(self, now: float) -> None:
-        if now - self._swept_at >= REPORT_S / 2:
-            self._swept_at = now
-            for key in [key for key, (at, _) in self._reports.items() if now - at >= FORGET_S]:
-                del self._reports[key]
-                self._placed.pop(key, None)
-                self._urls.pop(key, None)
+    def _expire_reports(self, now: float) -> None:
+        if now - self._expired_at < REPORT_INTERVAL_S / 2:
+            return
+        self._expired_at = now
+        expired_keys = [
+            key
+            for key, (received_at, _) in self._reports.items()
+            if now - received_at >= REPORT_EXPIRY_S
+        ]
+        for key in expired_keys:
+            del self._reports[key]
+            self._occupants.pop(key, None)
+            self._urls.pop(key, None)
+
+
+def _has_slot_for(response: ReportResponse | None, branch: Branch) -> bool:
+    """Return whether the node that sent the response would have a slot for the branch."""
+    if response is None or not response.HasField("slot_replicas_min"):
+        return False
+    return branch.replicas >= response.slot_replicas_min

@@ -1,6 +1,6 @@
-"""Counts what the writes of a group do, for the admin's plots and for the metrics.
+"""Statistics about a group's writes, for the charts on the admin page and for the metrics.
 
-* `meter.py` measures the writes and locks of this machine's workers.
-* `exchange.py` sends these figures to all members, about once a second.
-* `last_hour.py` adds up those of all machines, in bounded memory.
+* `meter.py` measures the writes and locks of this machine's application processes.
+* `exchange.py` sends these measurements to all members about once a second.
+* `last_hour.py` aggregates the measurements of all machines, using a bounded amount of memory.
 """

@@ -1,8 +1,9 @@
-"""Sends this machine's figures to all members, and collects theirs.
+"""Send this machine's write statistics to all members, and collect their statistics in return.
 
-So each raftnode can give the last hour of the whole cluster, also of a machine that has died
-since. A raftnode that starts asks the others for the past, which so outlasts a rolling restart.
-Nothing is sent while nobody writes. A report that is lost leaves a gap, and nothing else.
+As a result, every raftnode can report the last hour's activity for the whole cluster, including
+machines that have since failed. A raftnode requests the earlier statistics from the other members
+when it starts, so the data survives a rolling restart. No reports are sent while there are no
+writes, and a lost report only leaves a gap in the statistics.
 """
 
 from __future__ import annotations
@@ -23,114 +24,130 @@ if TYPE_CHECKING:
     from raftdjango.wire.status import Status
     from raftdjango.write_lock.node import Locks
 
-REPORT_S = 1.0
-LASTING_S = 0.1
-"""A hold or a wait that lasts this long is reported at once, and so is its end."""
+REPORT_INTERVAL_S = 1.0
+LONG_LOCK_S = 0.1
+"""A lock hold or wait that lasts at least this long triggers an early report, as does its end."""
 STALE_S = 2.5
-"""After this time without a report, a machine's holder and waiters are no longer shown."""
-ASKS = 3
-"""So many of the first reports ask for the past, since not all streams open at once."""
-LONGER_S = 1.0
-"""A member answers a request for the past only if its own reaches back further by this much."""
+"""Time without a report after which a machine's lock holder and waiters are no longer shown."""
+BACKFILL_REQUESTS = 3
+"""Number of initial reports that request earlier statistics. A single request is not enough,
+because the streams to the other members do not all open at the same time."""
+BACKFILL_MARGIN_S = 1.0
+"""A member sends its earlier statistics only if they cover this much more time than the
+requester's statistics do."""
 TICK_S = 0.2
 
 
 class ActivityExchange(Part):
-    """The figures of one group, for all machines."""
+    """Collects the write statistics of one group from all machines.
 
-    def __init__(self, state: GroupState, locks: Locks, former: ActivityExchange | None) -> None:
-        """Go on from the figures of the `former` opening, if there was one."""
-        self._state, self._locks = state, locks
+    When the group is reopened, pass the old instance as `previous` to carry over its statistics.
+    """
+
+    def __init__(self, state: GroupState, locks: Locks, previous: ActivityExchange | None) -> None:
+        self._state = state
+        self._locks = locks
         self.meter = Meter(state.now)
-        self._last_hour: LastHour = former._last_hour if former else LastHour(state.now)
-        self._elected_term: int = former._elected_term if former else state.term
-        if former is not None:
-            self.meter.totals = former.meter.totals
+        self._last_hour: LastHour = previous._last_hour if previous else LastHour(state.now)
+        self._last_election_term: int = previous._last_election_term if previous else state.term
+        if previous is not None:
+            self.meter.totals = previous.meter.totals
         self._reported_at = state.now()
-        self._lasting: set[bytes] = set()
-        self._was_locking = False
+        self._long_running: set[bytes] = set()
+        self._last_report_had_locks = False
         self._has_had_leader = False
-        self._asks_left = ASKS
+        self._backfill_requests_left = BACKFILL_REQUESTS
 
     def handlers(self) -> Handlers:
-        return {Activity: self.receive, GetActivity: self._give_facts}
+        return {Activity: self.receive, GetActivity: self._handle_get_activity}
 
     async def run(self) -> None:
         await run_periodically(TICK_S, self.tick)
 
     def status(self) -> Status:
-        return {"counts": self.meter.totals.facts()}
+        return {"counts": self.meter.totals.to_json()}
 
     def on_leader(self) -> None:
-        """Count an election, if a leader is known in a new term."""
+        """Record the loss of the leader, or count an election if a new term has a leader."""
         state = self._state
         if state.leader is None:
-            if self._has_had_leader:  # Every start begins without one, which is no news.
+            # A node never has a leader when it starts, so that case is not recorded.
+            if self._has_had_leader:
                 self._last_hour.add_leaderless()
             return
         self._has_had_leader = True
-        if state.term > self._elected_term:
-            self._elected_term = state.term
+        if state.term > self._last_election_term:
+            self._last_election_term = state.term
             self.meter.totals.elections += 1
 
     def tick(self) -> None:
-        """Report if that is due."""
-        state, now = self._state, self._state.now()
+        """Send a report if one is due, and record whether the node is without a leader."""
+        state = self._state
+        now = state.now()
         self.meter.sweep(self._locks)
-        lasting = self.meter.lasting(LASTING_S)
-        if now - self._reported_at >= REPORT_S - TICK_S / 2 or lasting != self._lasting:
-            self._reported_at, self._lasting = now, lasting
-            self._report()
+        long_running = self.meter.long_running(LONG_LOCK_S)
+        is_due = now - self._reported_at >= REPORT_INTERVAL_S - TICK_S / 2
+        if is_due or long_running != self._long_running:
+            self._reported_at = now
+            self._long_running = long_running
+            self._send_report()
         if state.leaderless_since is not None and (self._has_had_leader or state.is_read_only):
             self._last_hour.add_leaderless()
 
-    def note_lags(self, status: Status) -> None:
-        """Note how far the members are behind."""
-        if lags := [row["lag"] for row in status["members"] if row["lag"] is not None]:
+    def record_lags(self, status: Status) -> None:
+        """Record the largest replication lag among the members."""
+        lags = [row["lag"] for row in status["members"] if row["lag"] is not None]
+        if lags:
             self._last_hour.add_lag(max(lags))
 
-    def _report(self) -> None:
-        activity = self.meter.take()
-        if self._asks_left and self._state.has_caught_up:
-            self._asks_left -= 1
-            activity.past_threshold_s = self._last_hour.seconds + LONGER_S
-        if activity.ByteSize() or self._was_locking:
-            self._was_locking = bool(activity.locking)
+    def _send_report(self) -> None:
+        activity = self.meter.take_report()
+        if self._backfill_requests_left and self._state.has_caught_up:
+            self._backfill_requests_left -= 1
+            activity.past_threshold_s = self._last_hour.covered_s + BACKFILL_MARGIN_S
+        # An empty report is only needed to signal that the previously reported locks have ended.
+        if activity.ByteSize() or self._last_report_had_locks:
+            self._last_report_had_locks = bool(activity.locking)
             self._last_hour.add(activity)
             self._state.send_to_all(activity)
 
     def receive(self, sender: str, activity: Activity) -> None:
-        """Add another machine's report, or take the past from it."""
+        """Handle another member's report, or its response to a request for earlier statistics."""
         if activity.HasField("past"):
-            self._last_hour.adopt(activity.past)
+            self._last_hour.backfill(activity.past)
             return
         self._last_hour.add(activity)
-        if 0 < activity.past_threshold_s < self._last_hour.seconds:
-            self._state.transport.send(sender, Activity(past=self._last_hour.past()))
+        if 0 < activity.past_threshold_s < self._last_hour.covered_s:
+            self._state.transport.send(sender, Activity(past=self._last_hour.to_message()))
 
-    async def _give_facts(self, call: GetActivity, caller: object) -> dict[str, Any]:
-        return self.facts()
+    async def _handle_get_activity(self, call: GetActivity, caller: object) -> dict[str, Any]:
+        return self.to_json()
 
-    def facts(self) -> dict[str, Any]:
-        """Return what `ops/health/activity.py` reads, ready to be encoded as JSON."""
+    def to_json(self) -> dict[str, Any]:
+        """Return the statistics in the JSON format that `ops/health/activity.py` reads."""
         state = self._state
         reports = {
             member_name(member): (state.peers[member].age_s(Activity), activity)
             for member, activity in state.peers.recent(Activity, STALE_S).items()
-        } | {state.machine: (0.0, self.meter.locking())}
-        return self._last_hour.facts() | {
+        }
+        reports[state.machine] = 0.0, self.meter.current_locks()
+        return self._last_hour.to_json() | {
             "node": state.machine,
             "locking": [
-                {
-                    "node": name,
-                    "caller": each.caller,
-                    "process": each.process,
-                    "state": Activity.Locking.State.Name(each.state).lower(),
-                    "seconds": each.seconds + age_s,
-                }
-                for name, (age_s, activity) in reports.items()
-                for each in activity.locking
-                if each.state in Activity.Locking.State.values()
+                _lock_to_json(lock, node, age_s)
+                for node, (age_s, activity) in reports.items()
+                for lock in activity.locking
+                if lock.state in Activity.Locking.State.values()
             ],
             "unnamed_waiters": sum(activity.unnamed_waiters for _, activity in reports.values()),
         }
+
+
+def _lock_to_json(lock: Activity.Locking, node: str, report_age_s: float) -> dict[str, Any]:
+    return {
+        "node": node,
+        "caller": lock.caller,
+        "process": lock.process,
+        "state": Activity.Locking.State.Name(lock.state).lower(),
+        "seconds": lock.seconds + report_age_s,
+    }

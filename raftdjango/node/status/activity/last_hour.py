@@ -1,6 +1,7 @@
-"""Adds up what all machines have reported of their writes in the last hour, in bounded memory.
+"""Aggregate the last hour's write statistics from all machines, using a bounded amount of memory.
 
-A report counts for the time at which it arrives, so the machines' clocks need not agree.
+Each report is attributed to the time of its arrival, so the machines' clocks do not need to be
+synchronized.
 """
 
 from __future__ import annotations
@@ -18,11 +19,11 @@ if TYPE_CHECKING:
 
 HOUR_S = 3600
 STEP_S = 10
-"""The time that one point of a plot covers."""
+"""The time interval that one point in a chart represents."""
 CALLERS_STEP_S = 300
-"""The callers leave the account in steps of this time."""
+"""The time interval in which per-caller statistics are aggregated and expired."""
 CALLERS_SHOWN = 10
-"""So many are reported by each of the measures in `_RANKINGS`."""
+"""Number of top callers that are reported for each measure in `_RANKINGS`."""
 _RANKINGS: tuple[Callable[[Tally], float], ...] = (
     lambda tally: tally.longest_s,
     lambda tally: tally.held_s,
@@ -43,11 +44,14 @@ class _Summary:
         self.total_s += durations.total_s
         self.longest_s = max(self.longest_s, durations.longest_s)
 
-    def message(self) -> Activity.Durations:
+    def to_message(self) -> Activity.Durations:
         return Activity.Durations(count=self.count, total_s=self.total_s, longest_s=self.longest_s)
 
     def in_microseconds(self) -> tuple[int, int] | tuple[None, None]:
-        """Return the mean and the longest. JSON takes a tenth of the time for whole numbers."""
+        """Return the mean and maximum durations in whole microseconds.
+
+        Integers are used because they are ten times faster than floats to encode as JSON.
+        """
         if not self.count:
             return None, None
         return int(1e6 * self.total_s / self.count), int(1e6 * self.longest_s)
@@ -60,127 +64,134 @@ class _Point:
     lag: int | None = None
     is_leaderless: bool = False
 
+    @classmethod
+    def from_message(cls, message: Activity.Past.Point) -> _Point:
+        lag = message.lag if message.HasField("lag") else None
+        point = cls(lag=lag, is_leaderless=message.is_leaderless)
+        point.commits.add(message.commits)
+        point.lock_waits.add(message.lock_waits)
+        return point
 
-class _Steps(Generic[T]):
-    """One value for each step of the last hour. The last one is still being filled."""
 
-    def __init__(self, step_s: int, new: Callable[[], T], now: float) -> None:
-        self._step_s, self._new, self._size = step_s, new, HOUR_S // step_s
-        self.values = deque([new()], maxlen=self._size)
-        self.last_began = now
+class _TimeSeries(Generic[T]):
+    """One value for each time interval in the last hour. The last interval is still in progress."""
 
-    def replace(self, values: Iterable[T], last_began: float) -> None:
-        """Take another node's values, of which there must be at least one."""
-        self.values, self.last_began = deque(values, maxlen=self._size), last_began
+    def __init__(self, step_s: int, factory: Callable[[], T], now: float) -> None:
+        self._step_s = step_s
+        self._factory = factory
+        self._size = HOUR_S // step_s
+        self.values = deque([factory()], maxlen=self._size)
+        self.last_started_at = now
 
-    def at(self, now: float) -> T:
-        """Move on to the present, and return its value."""
-        steps = int((now - self.last_began) // self._step_s)
-        self.last_began += steps * self._step_s
-        self.values.extend(self._new() for _ in range(min(steps, self._size)))
+    def replace(self, values: Iterable[T], last_started_at: float) -> None:
+        """Replace the series with values from another node. `values` must not be empty."""
+        self.values = deque(values, maxlen=self._size)
+        self.last_started_at = last_started_at
+
+    def advance(self, now: float) -> T:
+        """Advance the series to the given time, and return the value of the current interval."""
+        steps = int((now - self.last_started_at) // self._step_s)
+        self.last_started_at += steps * self._step_s
+        self.values.extend(self._factory() for _ in range(min(steps, self._size)))
         return self.values[-1]
 
 
 class LastHour:
-    """The points of the plots and the callers' tallies. Used only on the event loop."""
+    """The last hour's chart data and per-caller statistics. Must only be used on the event loop."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
-        self._points = _Steps(STEP_S, _Point, now())
-        self._callers = _Steps(CALLERS_STEP_S, Tallies, now())
+        self._points = _TimeSeries(STEP_S, _Point, now())
+        self._callers = _TimeSeries(CALLERS_STEP_S, Tallies, now())
 
     def add(self, activity: Activity) -> None:
-        """Add one machine's report."""
-        point = self._points.at(self._now())
+        """Add one machine's report to the current interval."""
+        point = self._points.advance(self._now())
         point.commits.add(activity.commits)
         point.lock_waits.add(activity.lock_waits)
-        _add_callers(self._callers.at(self._now()), activity)
+        _add_callers(self._callers.advance(self._now()), activity)
 
     def add_lag(self, lag: int) -> None:
-        """Note by how many entries a member is behind now."""
-        point = self._points.at(self._now())
+        """Record the number of entries by which a member is currently behind."""
+        point = self._points.advance(self._now())
         point.lag = max(point.lag or 0, lag)
 
     def add_leaderless(self) -> None:
-        """Note that this node knows no leader now, and so may miss the others' reports."""
-        self._points.at(self._now()).is_leaderless = True
+        """Record that this node currently has no leader and may be missing reports from peers."""
+        self._points.advance(self._now()).is_leaderless = True
 
     @property
-    def seconds(self) -> float:
-        """The time that the figures cover."""
+    def covered_s(self) -> float:
+        """The length of the period that the statistics cover."""
         now = self._now()
-        self._points.at(now)
-        return STEP_S * (len(self._points.values) - 1) + now - self._points.last_began
+        self._points.advance(now)
+        return STEP_S * (len(self._points.values) - 1) + now - self._points.last_started_at
 
-    def past(self) -> Activity.Past:
-        """Return the figures for a member that has restarted."""
+    def to_message(self) -> Activity.Past:
+        """Return the statistics as a message for a member that has restarted."""
         now = self._now()
-        self._points.at(now)
-        self._callers.at(now)
+        self._points.advance(now)
+        self._callers.advance(now)
         past = Activity.Past(
-            last_point_ms=int(1000 * (now - self._points.last_began)),
-            last_callers_ms=int(1000 * (now - self._callers.last_began)),
+            last_point_ms=int(1000 * (now - self._points.last_started_at)),
+            last_callers_ms=int(1000 * (now - self._callers.last_started_at)),
         )
-        for each in self._points.values:
+        for point in self._points.values:
             past.points.add(
-                commits=each.commits.message(),
-                lock_waits=each.lock_waits.message(),
-                lag=each.lag,
-                is_leaderless=each.is_leaderless,
+                commits=point.commits.to_message(),
+                lock_waits=point.lock_waits.to_message(),
+                lag=point.lag,
+                is_leaderless=point.is_leaderless,
             )
         for tallies in self._callers.values:
-            past.callers.add(callers=[each.message(name) for name, each in _first(tallies).items()])
+            callers = [tally.to_message(name) for name, tally in _top_callers(tallies).items()]
+            past.callers.add(callers=callers)
         return past
 
-    def adopt(self, past: Activity.Past) -> None:
-        """Replace the figures with another member's, if those reach further back.
+    def backfill(self, past: Activity.Past) -> None:
+        """Replace the statistics with those of another member if they cover a longer period.
 
-        That member has had this machine's reports too, so adding would count them twice.
+        The two sets are not added together, because the other member has also received this
+        machine's reports, which would then be counted twice.
         """
-        last_point_s, now = past.last_point_ms / 1000, self._now()
+        last_point_s = past.last_point_ms / 1000
+        now = self._now()
         if not (past.points and past.callers):
             return
-        if STEP_S * (len(past.points) - 1) + last_point_s <= self.seconds:
+        if STEP_S * (len(past.points) - 1) + last_point_s <= self.covered_s:
             return
-        points = []
-        for each in past.points:
-            point = _Point(
-                lag=each.lag if each.HasField("lag") else None, is_leaderless=each.is_leaderless
-            )
-            point.commits.add(each.commits)
-            point.lock_waits.add(each.lock_waits)
-            points.append(point)
+        points = [_Point.from_message(message) for message in past.points]
         self._points.replace(points, now - last_point_s)
         callers = [_add_callers(Tallies(), step) for step in past.callers]
         self._callers.replace(callers, now - past.last_callers_ms / 1000)
 
-    def facts(self) -> dict[str, Any]:
-        """Return the points from the oldest on, and the callers that matter most."""
+    def to_json(self) -> dict[str, Any]:
+        """Return the chart points, oldest first, and the statistics of the top callers."""
         now = self._now()
-        self._points.at(now)
-        self._callers.at(now)
+        self._points.advance(now)
+        self._callers.advance(now)
         return {
             "step_s": STEP_S,
-            "last_step_s": now - self._points.last_began,
+            "last_step_s": now - self._points.last_started_at,
             "points": [
                 (
-                    each.commits.count,
-                    *each.commits.in_microseconds(),
-                    *each.lock_waits.in_microseconds(),
-                    each.lag,
-                    each.is_leaderless,
+                    point.commits.count,
+                    *point.commits.in_microseconds(),
+                    *point.lock_waits.in_microseconds(),
+                    point.lag,
+                    point.is_leaderless,
                 )
-                for each in self._points.values
+                for point in self._points.values
             ],
-            "callers": self._caller_facts(),
+            "callers": self._callers_to_json(),
         }
 
-    def _caller_facts(self) -> dict[str, dict[str, Any]]:
-        whole: defaultdict[str, Tally] = defaultdict(Tally)
+    def _callers_to_json(self) -> dict[str, dict[str, Any]]:
+        totals: defaultdict[str, Tally] = defaultdict(Tally)
         for tallies in self._callers.values:
             for name, tally in tallies.items():
-                whole[name].add(tally)
-        return {name: vars(tally) for name, tally in _first(whole).items()}
+                totals[name].add(tally)
+        return {name: vars(tally) for name, tally in _top_callers(totals).items()}
 
 
 def _add_callers(tallies: Tallies, activity: Activity) -> Tallies:
@@ -189,11 +200,11 @@ def _add_callers(tallies: Tallies, activity: Activity) -> Tallies:
     return tallies
 
 
-def _first(tallies: dict[str, Tally]) -> dict[str, Tally]:
-    """Return the callers that come first by any of `_RANKINGS`."""
-    first = {}
-    for rank in _RANKINGS:
-        ranks = {name: rank(tally) for name, tally in tallies.items() if rank(tally)}
-        for name in nlargest(CALLERS_SHOWN, ranks, key=ranks.__getitem__):
-            first[name] = tallies[name]
-    return first
+def _top_callers(tallies: dict[str, Tally]) -> dict[str, Tally]:
+    """Return the callers that rank highest by at least one of the measures in `_RANKINGS`."""
+    top_callers = {}
+    for measure in _RANKINGS:
+        scores = {name: measure(tally) for name, tally in tallies.items() if measure(tally)}
+        for name in nlargest(CALLERS_SHOWN, scores, key=scores.__getitem__):
+            top_callers[name] = tallies[name]
+    return top_callers

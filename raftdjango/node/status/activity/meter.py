@@ -1,6 +1,6 @@
-"""Measures the commits and the locks of this machine's workers.
+"""Measure the commits and locks of this machine's application processes.
 
-The worker socket calls this for every write, so each call only adds to a few numbers.
+The application socket calls the meter for every write, so each call only updates a few counters.
 """
 
 from __future__ import annotations
@@ -21,75 +21,83 @@ if TYPE_CHECKING:
     from raftdjango.write_lock.node import Locks
 
 BOUNDS_S = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30)
-"""The upper bounds of the histograms' buckets."""
-EVENTS = {number: name.lower() for name, number in LockEvent.Event.items() if number}
+"""The upper bounds of the histogram buckets."""
+LOCK_EVENT_NAMES = {number: name.lower() for name, number in LockEvent.Event.items() if number}
 CALLERS_MAX = 100
-"""So many callers are kept whenever there are twice as many."""
+"""Number of callers that remain after pruning, which happens when there are twice as many."""
 NAME_MAX = 200
+"""Maximum length of a caller or process name."""
 LOCKING_MAX = 20
-"""Of a longer queue, only the holder and the first to wait are named."""
+"""Maximum number of transactions that a report lists, starting with the lock holder and the
+longest waiters. Any further waiters are only counted."""
 
-HOLDS, WAITS, WAITS_FOR_ROWS = (
-    Activity.Locking.HOLDS,
-    Activity.Locking.WAITS,
-    Activity.Locking.WAITS_FOR_ROWS,
-)
+HOLDS = Activity.Locking.HOLDS
+WAITS = Activity.Locking.WAITS
+WAITS_FOR_ROWS = Activity.Locking.WAITS_FOR_ROWS
 
 
 class Durations:
-    """A histogram since the raftnode's start, and a summary since the last `take`."""
+    """A cumulative histogram of durations that can also summarize its most recent samples."""
 
-    __slots__ = ("_longest_s", "_taken", "buckets", "total_s")
+    __slots__ = ("_longest_s", "_reported_count", "_reported_total_s", "buckets", "total_s")
 
     def __init__(self) -> None:
         self.buckets = [0] * (len(BOUNDS_S) + 1)
-        self.total_s = self._longest_s = 0.0
-        self._taken = 0, 0.0
+        self.total_s = 0.0
+        self._longest_s = 0.0
+        self._reported_count = 0
+        self._reported_total_s = 0.0
 
     def add(self, seconds: float) -> None:
-        """Count one duration."""
+        """Record one duration."""
         self.buckets[bisect_left(BOUNDS_S, seconds)] += 1
         self.total_s += seconds
         if seconds > self._longest_s:
             self._longest_s = seconds
 
-    def take(self) -> Activity.Durations | None:
-        """Return what was added since the last call, or None if nothing was."""
-        (count, total_s), self._taken = self._taken, (sum(self.buckets), self.total_s)
-        longest_s, self._longest_s = self._longest_s, 0.0
-        if count == self._taken[0]:
+    def take_summary(self) -> Activity.Durations | None:
+        """Summarize the durations added since the previous call. Return None if there are none."""
+        count = sum(self.buckets)
+        added_count = count - self._reported_count
+        added_s = self.total_s - self._reported_total_s
+        longest_s = self._longest_s
+        self._reported_count = count
+        self._reported_total_s = self.total_s
+        self._longest_s = 0.0
+        if not added_count:
             return None
-        return Activity.Durations(
-            count=self._taken[0] - count, total_s=self.total_s - total_s, longest_s=longest_s
-        )
+        return Activity.Durations(count=added_count, total_s=added_s, longest_s=longest_s)
 
-    def facts(self) -> Histogram:
-        """Return the histogram as the status has it."""
+    def to_json(self) -> Histogram:
+        """Return the histogram in the format that the status uses."""
         return {"bounds": BOUNDS_S, "counts": self.buckets[:], "sum": self.total_s}
 
 
 @dataclass(slots=True)
 class Totals:
-    """The counts since the raftnode's start."""
+    """The cumulative statistics since the raftnode started."""
 
     commits: Durations = field(default_factory=Durations)
     lock_waits: Durations = field(default_factory=Durations)
     events: Counter[str] = field(default_factory=Counter)
     elections: int = 0
 
-    def facts(self) -> CountsStatus:
-        """Return the counts as the status has them."""
+    def to_json(self) -> CountsStatus:
+        """Return the `counts` section of the status."""
         return {
-            "commit_s": self.commits.facts(),
-            "lock_wait_s": self.lock_waits.facts(),
-            "events": {name: self.events[name] for name in EVENTS.values()},
+            "commit_s": self.commits.to_json(),
+            "lock_wait_s": self.lock_waits.to_json(),
+            "events": {name: self.events[name] for name in LOCK_EVENT_NAMES.values()},
             "elections": self.elections,
         }
 
 
 @dataclass
 class Tally:
-    """What one view, task or command has done with the write lock. See `Activity.Caller`."""
+    """The write lock statistics of one caller, which is a view, a task or a command.
+
+    The field names are used as JSON keys and must match the fields of `Activity.Caller`.
+    """
 
     holds: int = 0
     held_s: float = 0.0
@@ -99,39 +107,46 @@ class Tally:
     events: Counter[str] = field(default_factory=Counter)
 
     def add(self, other: Tally | Activity.Caller) -> None:
-        """Add another stretch of time, or another machine."""
+        """Add the statistics from another time interval or another machine."""
         self.holds += other.holds
         self.held_s += other.held_s
         self.longest_s = max(self.longest_s, other.longest_s)
         self.idle_s += other.idle_s
         self.waited_s += other.waited_s
         for name in other.events:
-            if name in EVENTS.values():
+            if name in LOCK_EVENT_NAMES.values():
                 self.events[name] += other.events[name]
 
-    def message(self, name: str) -> Activity.Caller:
-        """Return the tally as other members get it."""
+    def to_message(self, name: str) -> Activity.Caller:
+        """Return the statistics as a message for the other members."""
         return Activity.Caller(name=name, **vars(self))
 
     @property
     def weight(self) -> float:
-        """How much the caller matters: a lost lock or a conflict counts as a second."""
+        """The caller's significance, measured in seconds of holding the write lock.
+
+        Each event, such as a lost lock or a conflict, counts as one second.
+        """
         return self.held_s + self.events.total()
 
 
 class Tallies(dict[str, Tally]):
-    """The tallies by caller. Those that matter least make room for new ones."""
+    """Maps caller names to tallies, and evicts the least significant callers when it is full."""
 
     def __missing__(self, name: str) -> Tally:
         if len(self) >= 2 * CALLERS_MAX:
-            for least in sorted(self, key=lambda each: self[each].weight)[:-CALLERS_MAX]:
-                del self[least]
-        tally = self[name] = Tally()
+            by_weight = sorted(self, key=lambda caller: self[caller].weight)
+            for caller in by_weight[:-CALLERS_MAX]:
+                del self[caller]
+        tally = Tally()
+        self[name] = tally
         return tally
 
 
 @dataclass(slots=True)
-class _Locking:
+class _LockUse:
+    """A transaction that is holding the write lock or waiting for a lock."""
+
     caller: str
     process: str
     state: Activity.Locking.State
@@ -139,100 +154,108 @@ class _Locking:
 
 
 class Meter:
-    """The figures of one group on this machine. Used only on the event loop."""
+    """The write statistics of one group on this machine. Must only be used on the event loop."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
         self.totals = Totals()
         self._tallies = Tallies()
-        self._locking: dict[bytes, _Locking] = {}
-        """The transactions that hold the write lock or wait for a lock, by token."""
+        self._lock_uses: dict[bytes, _LockUse] = {}
+        """The transactions that are holding or waiting for a lock, keyed by token."""
 
-    def on_lock_request(self, take: LockRequest) -> None:
-        """Begin a wait, unless the worker asks again or asks for rows while it has the lock."""
-        token = take.proposal_id
-        if (known := self._locking.get(token)) is not None:
-            if known.state == WAITS or take.rows:
+    def on_lock_request(self, request: LockRequest) -> None:
+        """Start timing a lock wait.
+
+        Repeated requests are ignored, as are row lock requests from the holder of the write lock.
+        """
+        token = request.proposal_id
+        existing = self._lock_uses.get(token)
+        if existing is not None:
+            if existing.state == WAITS or request.rows:
                 return
             self.on_end(token)
-        state = WAITS_FOR_ROWS if take.rows else WAITS
-        caller = take.caller[:NAME_MAX]
-        self._locking[token] = _Locking(caller, take.holder, state, self._now())
+        state = WAITS_FOR_ROWS if request.rows else WAITS
+        caller = request.caller[:NAME_MAX]
+        self._lock_uses[token] = _LockUse(caller, request.holder, state, self._now())
 
-    def on_lock_answer(self, token: bytes, answer: LockState) -> None:
-        """End a wait, and begin a hold if the write lock was granted."""
-        locking = self._locking.get(token)
-        if locking is None or locking.state == HOLDS or answer.waiting:
+    def on_lock_response(self, token: bytes, response: LockState) -> None:
+        """Stop timing a lock wait, and start timing the hold if the write lock was granted."""
+        use = self._lock_uses.get(token)
+        if use is None or use.state == HOLDS or response.waiting:
             return
-        if locking.state == WAITS and answer.granted:
-            locking.since = self._count(locking)
-            locking.state = HOLDS
+        if use.state == WAITS and response.granted:
+            use.since = self._record_duration(use)
+            use.state = HOLDS
         else:
             self.on_end(token)
 
     def on_end(self, token: bytes) -> None:
-        """End a transaction's hold or wait, if it has one."""
-        if (locking := self._locking.pop(token, None)) is not None:
-            self._count(locking)
+        """Stop timing a transaction's lock hold or wait, if one is in progress."""
+        use = self._lock_uses.pop(token, None)
+        if use is not None:
+            self._record_duration(use)
 
-    def _count(self, locking: _Locking) -> float:
-        """Count a hold or a wait that ends now, and return the time."""
-        now, tally = self._now(), self._tallies[locking.caller]
-        seconds = now - locking.since
-        if locking.state == HOLDS:
+    def _record_duration(self, use: _LockUse) -> float:
+        """Record the duration of a finished lock hold or wait, and return the current time."""
+        now = self._now()
+        tally = self._tallies[use.caller]
+        seconds = now - use.since
+        if use.state == HOLDS:
             tally.holds += 1
             tally.held_s += seconds
             tally.longest_s = max(tally.longest_s, seconds)
         else:
             tally.waited_s += seconds
-            if locking.state == WAITS:
+            if use.state == WAITS:
                 self.totals.lock_waits.add(seconds)
         return now
 
-    def on_commit(self, asked_at: float) -> None:
-        """Count a write that this machine has applied."""
-        self.totals.commits.add(self._now() - asked_at)
+    def on_commit(self, requested_at: float) -> None:
+        """Record the latency of a write that this machine has just applied."""
+        self.totals.commits.add(self._now() - requested_at)
 
-    def on_notes(self, notes: Iterable[LockEvent]) -> None:
-        """Count what only the worker can know."""
-        for note in notes:
-            tally = self._tallies[note.caller[:NAME_MAX]]
-            tally.idle_s += note.idle_ms / 1000
-            if event := EVENTS.get(note.event):
-                tally.events[event] += 1
-                self.totals.events[event] += 1
+    def on_lock_events(self, events: Iterable[LockEvent]) -> None:
+        """Record the lock events and idle times that an application process has reported."""
+        for event in events:
+            tally = self._tallies[event.caller[:NAME_MAX]]
+            tally.idle_s += event.idle_ms / 1000
+            if name := LOCK_EVENT_NAMES.get(event.event):
+                tally.events[name] += 1
+                self.totals.events[name] += 1
 
     def sweep(self, locks: Locks) -> None:
-        """End the holds and waits that the node or the leader has ended without the worker."""
-        for token, each in list(self._locking.items()):
-            if not (locks.is_held_by([token]) if each.state == HOLDS else token in locks):
+        """Stop timing any holds and waits that were terminated by this node or by the leader."""
+        for token, use in list(self._lock_uses.items()):
+            is_active = locks.is_held_by([token]) if use.state == HOLDS else token in locks
+            if not is_active:
                 self.on_end(token)
 
-    def lasting(self, seconds: float) -> set[bytes]:
-        """Return the transactions that have held or waited for at least so long."""
-        since = self._now() - seconds
-        return {token for token, each in self._locking.items() if each.since <= since}
+    def long_running(self, seconds: float) -> set[bytes]:
+        """Return the tokens of the transactions that have held or waited for at least `seconds`."""
+        cutoff = self._now() - seconds
+        return {token for token, use in self._lock_uses.items() if use.since <= cutoff}
 
-    def locking(self) -> Activity:
-        """Return who holds the write lock and who waits now."""
+    def current_locks(self) -> Activity:
+        """Return a report that lists the current holder of the write lock and the waiters."""
         now = self._now()
-        first = sorted(self._locking.values(), key=lambda each: (each.state != HOLDS, each.since))
-        activity = Activity(unnamed_waiters=max(0, len(first) - LOCKING_MAX))
-        for each in first[:LOCKING_MAX]:
+        uses = sorted(self._lock_uses.values(), key=lambda use: (use.state != HOLDS, use.since))
+        activity = Activity(unnamed_waiters=max(0, len(uses) - LOCKING_MAX))
+        for use in uses[:LOCKING_MAX]:
             activity.locking.add(
-                caller=each.caller,
-                process=each.process[:NAME_MAX],
-                state=each.state,
-                seconds=now - each.since,
+                caller=use.caller,
+                process=use.process[:NAME_MAX],
+                state=use.state,
+                seconds=now - use.since,
             )
         return activity
 
-    def take(self) -> Activity:
-        """Return `locking`, and what has happened since the last call."""
-        activity, totals = self.locking(), self.totals
-        activity.MergeFrom(
-            Activity(commits=totals.commits.take(), lock_waits=totals.lock_waits.take())
-        )
-        tallies, self._tallies = self._tallies, Tallies()
-        activity.callers.extend(each.message(name) for name, each in tallies.items())
+    def take_report(self) -> Activity:
+        """Return a report of the current locks and of all activity since the previous call."""
+        activity = self.current_locks()
+        commits = self.totals.commits.take_summary()
+        lock_waits = self.totals.lock_waits.take_summary()
+        activity.MergeFrom(Activity(commits=commits, lock_waits=lock_waits))
+        tallies = self._tallies
+        self._tallies = Tallies()
+        activity.callers.extend(tally.to_message(name) for name, tally in tallies.items())
         return activity

@@ -1,1 +1,1 @@
-"""The history of the cluster for operators: elections, joins, removals, restores, and who asked."""
+"""The audit trail, which records events such as elections, membership changes and restores."""

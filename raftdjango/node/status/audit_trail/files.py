@@ -1,9 +1,10 @@
-"""Stores a group's audit trail in its folder.
+"""Store a group's audit trail in the group's directory.
 
-    audit_trail   the events that the raftnode knows, as an `AuditTrail` message
-    audit-*.note  one event that another process has left for the raftnode
+    audit_trail   the events known to the raftnode, encoded as an `AuditTrail` message
+    audit-*.note  a single event that another process has submitted to the raftnode
 
-The files are not synced: a node that loses them gets the events from the other members again.
+These files are not synced to disk, because a node that loses them receives the events again from
+the other members.
 """
 
 from __future__ import annotations
@@ -26,72 +27,86 @@ if TYPE_CHECKING:
 Event = AuditTrail.Event
 
 KIND_EVENTS_MAX = 25
-"""So many events are kept of each kind, so that frequent elections displace no restore."""
-TEXT_MAX = 500
+"""Maximum number of retained events of each kind. The limit is per kind so that frequent events,
+such as elections, cannot evict rare events, such as restores."""
+TEXT_LENGTH_MAX = 500
 
 
 def wall_time() -> float:
-    """Return the Unix time, which is only ever shown to people."""
+    """Return the current Unix time. Use it only for reporting, never for deadlines."""
     return time.time()  # noqa: TID251
 
 
 def new_event(
     kind: str, node: str, text: str, *, asked_by: str = "", key: str = "", at: float | None = None
 ) -> Event:
-    """Return an event of the time `at`, by default of now.
+    """Return an event that occurred at the Unix time `at`, which defaults to the current time.
 
-    Members that see the same thing give it the same `key`, and the earliest of their events stays.
+    Members that observe the same occurrence must use the same `key`. Only the earliest event with a
+    given key is retained.
     """
     return Event(
         key=key or os.urandom(8).hex(),
         time=wall_time() if at is None else at,
         kind=kind,
         node=node,
-        text=storable(text, TEXT_MAX),
-        asked_by=storable(asked_by, TEXT_MAX),
+        text=sanitize_text(text, TEXT_LENGTH_MAX),
+        asked_by=sanitize_text(asked_by, TEXT_LENGTH_MAX),
     )
 
 
-def storable(text: str, length: int) -> str:
-    """Cut a text, and escape what protobuf refuses: a file's name may not be UTF-8."""
-    return text[:length].encode(errors="backslashreplace").decode()
+def sanitize_text(text: str, length_max: int) -> str:
+    """Truncate a string, and escape the characters that protobuf would reject.
+
+    Escaping is necessary because the string may contain a file name that is not valid UTF-8.
+    """
+    return text[:length_max].encode(errors="backslashreplace").decode()
 
 
-def merged(events: Iterable[Event]) -> list[Event]:
-    """Return the distinct events that are kept, newest first, whatever order they come in."""
-    ordered = sorted(events, key=lambda each: (each.time, each.SerializeToString()), reverse=True)
-    earliest = {event.key: place for place, event in enumerate(ordered)}
+def merge_events(events: Iterable[Event]) -> list[Event]:
+    """Deduplicate events, apply the limit for each kind, and return the result, newest first.
+
+    The result does not depend on the order of the input, so all members arrive at the same list.
+    """
+    ordered = sorted(
+        events, key=lambda event: (event.time, event.SerializeToString()), reverse=True
+    )
+    earliest_positions = {event.key: position for position, event in enumerate(ordered)}
     counts: Counter[str] = Counter()
-    kept = []
-    for place, event in enumerate(ordered):
-        if earliest[event.key] == place and counts[event.kind] < KIND_EVENTS_MAX:
+    retained = []
+    for position, event in enumerate(ordered):
+        if earliest_positions[event.key] == position and counts[event.kind] < KIND_EVENTS_MAX:
             counts[event.kind] += 1
-            kept.append(event)
-    return kept
+            retained.append(event)
+    return retained
 
 
 def read_events(path: Path) -> list[Event]:
-    """Return the events in a file, or none if it is missing or damaged."""
+    """Return the events in a file, or an empty list if the file is missing or corrupt."""
     try:
         return list(AuditTrail.FromString(path.read_bytes()).events)
     except (OSError, DecodeError):
         return []
 
 
-def read_all(group_dir: Path) -> list[Event]:
-    """Return the audit trail with the notes that the raftnode has not taken yet, newest first."""
-    # The notes are read first, because the raftnode moves them into the audit trail.
+def read_all_events(group_dir: Path) -> list[Event]:
+    """Return all events, newest first, including those that the raftnode has not collected yet."""
+    # Read the submitted events first. In the opposite order, an event would be missed if the
+    # raftnode moved it into the audit trail between the two reads.
     paths = [*group_dir.glob(layout.AUDIT_NOTE.format("*")), group_dir / layout.AUDIT_TRAIL]
-    return merged(event for path in paths for event in read_events(path))
+    return merge_events(event for path in paths for event in read_events(path))
 
 
 def write_events(path: Path, events: Iterable[Event]) -> None:
-    """Replace a file atomically, or raise `OSError`."""
+    """Atomically replace a file with the given events. Raise `OSError` if that fails."""
     write_atomically(path, AuditTrail(events=events).SerializeToString(), sync=False)
 
 
-def leave_note(group_dir: Path, event: Event) -> Path:
-    """Leave an event for the raftnode, which deletes the returned file once it has taken it."""
+def submit_event(group_dir: Path, event: Event) -> Path:
+    """Write an event to a file for the raftnode to collect, and return the file's path.
+
+    The raftnode deletes the file after adding the event to the audit trail.
+    """
     path = group_dir / layout.AUDIT_NOTE.format(event.key)
     write_events(path, [event])
     return path

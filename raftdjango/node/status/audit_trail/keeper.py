@@ -1,7 +1,11 @@
-"""Records what happens to a group, and makes all members have the same audit trail.
+"""Record a group's events, and keep the audit trail in sync across all members.
 
-The trail is not in the log, because it matters most when nothing can be committed. Each report
-carries a digest of it, and members whose digests differ send each other their events.
+The audit trail is not stored in the Raft log because it is needed most when nothing can be
+committed. Instead, each member report includes a digest of the audit trail, and members whose
+digests differ exchange their events.
+
+The digest covers the events' texts, but members do not have to word an event identically. Events
+are deduplicated by key, and every member retains the same version of each event.
 """
 
 from __future__ import annotations
@@ -13,9 +17,9 @@ from typing import TYPE_CHECKING, Any
 
 from raftdjango.data_dir import layout
 from raftdjango.entries import MemberRole, member_name
-from raftdjango.node.problems import sentence
+from raftdjango.node.problems import sentence, with_reason
 from raftdjango.node.status.audit_trail.files import (
-    merged,
+    merge_events,
     new_event,
     read_events,
     wall_time,
@@ -32,13 +36,16 @@ if TYPE_CHECKING:
     from raftdjango.system_tables.members import MemberRow
     from raftdjango.wire.status import EventStatus, MemberStatus, Status
 
-GONE = "stopped answering."
-"""The text that marks the start of an outage in stored audit trails, so it must not change."""
-BACK = "answers again."
+OUTAGE_START_SUFFIX = "stopped answering."
+"""The end of the text of an event that marks the start of an outage. Do not reword it: all
+supported releases match this suffix in stored events to determine whether an outage is ongoing."""
 
 
 class AuditTrailKeeper:
-    """The audit trail of one group. It outlasts a reopening, and is used only on the event loop."""
+    """The audit trail of one group.
+
+    The instance is reused when the group is reopened. It must only be used on the event loop.
+    """
 
     def __init__(self, group_dir: Path, node: str) -> None:
         self._directory = group_dir
@@ -47,91 +54,114 @@ class AuditTrailKeeper:
         """The events, newest first."""
         self.digest = 0
         self._is_saved = True
-        self._seen: dict[str, Any] = {}
-        """The values in the status at the last `look`."""
+        self._observed: dict[str, Any] = {}
+        """The status values that were seen by the previous call to `observe_status`."""
         self.add(read_events(group_dir / layout.AUDIT_TRAIL))
 
-    def note(self, kind: str, text: str, *, node: str = "", **fields: Any) -> None:
-        """Record an event about `node`, by default this one. `fields` are those of `new_event`."""
+    def record(self, kind: str, text: str, *, node: str = "", **fields: Any) -> None:
+        """Record an event about `node`, which defaults to this node.
+
+        Any additional keyword arguments are passed to `new_event`.
+        """
         self.add([new_event(kind, node or self._node, text, **fields)])
 
     def add(self, events: Iterable[Event]) -> None:
         """Merge events into the audit trail."""
-        # An event that is not copied keeps the whole message that it came in alive.
-        self.events = merged([*self.events, *map(copy, events)])
+        # Copy the events, because a protobuf submessage keeps its entire parent message in memory.
+        self.events = merge_events([*self.events, *map(copy, events)])
         digest = zlib.crc32(AuditTrail(events=self.events).SerializeToString())
-        self._is_saved &= digest == self.digest
+        if digest != self.digest:
+            self._is_saved = False
         self.digest = digest
 
     def save(self) -> None:
-        """Take the notes of other processes, and write the audit trail if it has changed."""
-        with suppress(OSError):  # With a full disk the other members keep the events.
-            if notes := list(self._directory.glob(layout.AUDIT_NOTE.format("*"))):
-                self.add(event for path in notes for event in read_events(path))
+        """Collect the events submitted by other processes, and save the audit trail if needed."""
+        # Errors such as a full disk can be ignored because the other members also store the events.
+        with suppress(OSError):
+            submitted_paths = list(self._directory.glob(layout.AUDIT_NOTE.format("*")))
+            if submitted_paths:
+                self.add(event for path in submitted_paths for event in read_events(path))
             if not self._is_saved:
                 write_events(self._directory / layout.AUDIT_TRAIL, self.events)
                 self._is_saved = True
-            for path in notes:
+            for path in submitted_paths:
                 path.unlink()
 
     def latest(self, kind: str) -> EventStatus | None:
-        """Return the newest event of a kind as the status has it, or None."""
-        for event in self.events:
-            if event.kind == kind:
-                return {"time": round(event.time), "node": event.node, "text": event.text}
-        return None
+        """Return the newest event of the given kind, formatted for the status, or None."""
+        event = next((event for event in self.events if event.kind == kind), None)
+        if event is None:
+            return None
+        return {"time": round(event.time), "node": event.node, "text": event.text}
 
-    # -- what the node sees itself -------------------------------------------------------------
+    # -- Events that this node observes ----------------------------------------------------------
 
     def on_members(self, before: Mapping[str, MemberRow], after: Mapping[str, MemberRow]) -> None:
-        """Record the changes that applied entries have made to the table of members."""
-        were, are = _members(before), _members(after)
-        for member, row in (were | are).items():
+        """Record an event for each member that has joined, been removed or been promoted."""
+        old_members = _joined_members(before)
+        new_members = _joined_members(after)
+        for member, row in (old_members | new_members).items():
             name = member_name(member)
-            if member not in were:
-                kind, text = "join", f"{name} joined the cluster."
-            elif member not in are:
-                kind, text = "removal", f"{name} was removed from the cluster."
-            elif (were[member].role, row.role) == (MemberRole.OBSERVER, MemberRole.VOTER):
-                kind, text = "promotion", f"{name} was given a vote."
+            if member not in old_members:
+                kind = "join"
+                text = f"{name} joined the cluster."
+            elif member not in new_members:
+                kind = "removal"
+                text = f"{name} was removed from the cluster."
+            elif old_members[member].role == MemberRole.OBSERVER and row.role == MemberRole.VOTER:
+                kind = "promotion"
+                text = f"{name} was promoted to a voter."
             else:
                 continue
-            self.note(kind, text, node=name, key=f"{kind} {member} {row.incarnation.hex()}")
+            self.record(kind, text, node=name, key=f"{kind} {member} {row.incarnation.hex()}")
 
-    def look(self, status: Status) -> None:
-        """Record what has changed in this node's status since the last call."""
-        seen, self._seen = self._seen, {}
-        for kind, text, value in (
-            ("healing", "has", status["healed"]),
-            ("difference", "left service:", status["differs"]),
-        ):
-            self._seen[kind] = value
-            if value and value != seen.get(kind):
-                self.note(kind, sentence(f"{self._node} {text} {value}"))
-        self._seen["compared_index"] = index = status["compared_index"]
-        if index and index != seen.get("compared_index"):
-            text = f"The members compared their databases as of entry {index:,}."
-            self.note("comparison", text, key=f"comparison {status['cluster_id']} {index}")
+    def observe_status(self, status: Status) -> None:
+        """Record events for any changes in this node's status since the previous call."""
+        if self._has_new_value("healed", status["healed"]):
+            self.record("healing", sentence(f"{self._node} has {status['healed']}"))
+        if self._has_new_value("differs", status["differs"]):
+            text = with_reason(f"{self._node} was taken out of service.", status["differs"])
+            self.record("difference", text)
+        index = status["compared_index"]
+        if self._has_new_value("compared_index", index):
+            text = f"The members compared their databases at log index {index:,}."
+            self.record("comparison", text, key=f"comparison {status['cluster_id']} {index}")
         if status["role"] == "leader":
             for row in status["members"]:
-                self._look_at_member(row)
+                self._observe_member(row)
 
-    def _look_at_member(self, row: MemberStatus) -> None:
-        """Record that a member has gone or come back, unless the audit trail says so already."""
-        name, is_down = row["id"], row["state"] == MemberState.DOWN
+    def _has_new_value(self, key: str, value: object) -> bool:
+        """Remember a status value, and return whether it is non-empty and has changed."""
+        previous = self._observed.get(key)
+        self._observed[key] = value
+        return bool(value) and value != previous
+
+    def _observe_member(self, row: MemberStatus) -> None:
+        """Record the start or end of a member's outage, unless it has already been recorded."""
         if row["wanted"] == "leaving" or row["state"] == MemberState.UNKNOWN:
             return
-        about = (each for each in self.events if each.node == name and each.kind == "outage")
-        last = next(about, None)
-        at = row["since"] if is_down else wall_time()
-        if at is not None and is_down != (last is not None and last.text.endswith(GONE)):
-            # The event follows the last one even if that came from a clock that is ahead.
-            at = max(at, last.time + 0.001) if last else at
-            self.note("outage", f"{name} {GONE if is_down else BACK}", node=name, at=at)
+        name = row["id"]
+        is_down = row["state"] == MemberState.DOWN
+        last_event = self._last_outage_event(name)
+        was_down = last_event is not None and last_event.text.endswith(OUTAGE_START_SUFFIX)
+        event_time = row["since"] if is_down else wall_time()
+        if event_time is None or is_down == was_down:
+            return
+        if last_event is not None:
+            # Keep the events in order, even if the previous event was stamped by a fast clock.
+            event_time = max(event_time, last_event.time + 0.001)
+        text = f"{name} {OUTAGE_START_SUFFIX}" if is_down else f"{name} is responding again."
+        self.record("outage", text, node=name, at=event_time)
+
+    def _last_outage_event(self, node: str) -> Event | None:
+        for event in self.events:
+            if event.node == node and event.kind == "outage":
+                return event
+        return None
 
 
-def _members(rows: Mapping[str, MemberRow]) -> dict[str, MemberRow]:
-    """Return the rows of the machines that have run as members."""
+def _joined_members(rows: Mapping[str, MemberRow]) -> dict[str, MemberRow]:
+    """Return the rows of the machines that have actually joined the cluster."""
     return {
         member: row
         for member, row in rows.items()

@@ -18,7 +18,7 @@ from django.views import View
 from raftdjango.backends.sqlite3 import modes, write_lock
 from raftdjango.client import callers
 from raftdjango.exceptions import ClusterUnavailable, TransactionConflict
-from raftdjango.node.status.activity.meter import EVENTS
+from raftdjango.node.status.activity.meter import LOCK_EVENT_NAMES
 from raftdjango.testing.cluster import InProcessClient
 from raftdjango.transaction import transaction_mode
 from tests.support.backend.block_support import (
@@ -133,7 +133,11 @@ class Notes(list["LockEvent"]):
     @property
     def events(self) -> list[str]:
         """The events of the test's own thread."""
-        return [EVENTS[each.event] for each in self if each.event and each.caller == "the test"]
+        return [
+            LOCK_EVENT_NAMES[each.event]
+            for each in self
+            if each.event and each.caller == "the test"
+        ]
 
 
 @pytest.fixture

@@ -163,7 +163,7 @@ def test_a_replica_may_go_over_only_to_a_later_recovery(tmp_path) -> None:
     allowed = {
         (mine, theirs)
         for mine, theirs in product(ids, ids)
-        if mine != theirs and not Lineage(tmp_path).refusal(mine, theirs)
+        if mine != theirs and not Lineage(tmp_path).rejection_reason(mine, theirs)
     }
     assert allowed == {(X, once), (X, other), (X, twice), (once, twice), (other, twice)}
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import sqlite3
 from contextlib import closing
@@ -44,7 +45,8 @@ def await_reason(cluster, text: str) -> dict:
 
 
 def await_copy(cluster, why: str) -> None:
-    wait_until(lambda: f"Group default: {why}" in cluster.log_of("r1"), f"r1 to copy: {why}")
+    pattern = rf"Group default: Downloading a snapshot from \S+ {re.escape(why)}"
+    wait_until(lambda: re.search(pattern, cluster.log_of("r1")), f"r1 to copy: {why}")
     cluster.assert_equal()
 
 
@@ -76,12 +78,12 @@ def test_the_folders_of_members_and_replicas_are_not_confused(cluster):
     def replica(name: str, **settings):
         return cluster.add_replica(name, follow="n1", start=False, **settings)
 
-    assert "'r2' is a member's" in refusal(replica("r2", nodes={"r2": "http://r2"}))
+    assert "cannot use the name 'r2'" in refusal(replica("r2", nodes={"r2": "http://r2"}))
     assert "the DATA_DIR of a member" in refusal(replica("r3", data_dir=cluster.data_dir("n1")))
     replica("r4").database.symlink_to(cluster.database("n1"))
     assert "is in use by n1" in refusal(cluster["r4"])
     cluster.stop("n1")
-    assert "it may be a member's" in refusal(cluster["r4"])
+    assert "it may belong to a member" in refusal(cluster["r4"])
     cluster.start("n1")
     assert not cluster.data_dir("r4").exists()
     cluster.stop("r1")
@@ -106,7 +108,7 @@ def test_a_lost_or_damaged_database_is_copied_anew(cluster):
     damage.checkpoint(cluster.database("r1"))
     damage.overwrite_page(cluster.database("r1"), 1)
     cluster.start("r1")
-    await_copy(cluster, "its database is damaged")
+    await_copy(cluster, "The database is corrupt")
 
 
 def test_another_verdict_shows_that_the_database_was_changed(cluster):
@@ -115,7 +117,7 @@ def test_another_verdict_shows_that_the_database_was_changed(cluster):
         shell.execute("INSERT INTO note VALUES (2, 'by hand')")
     cluster.start("r1").settle()
     index = write(cluster, cluster.client("n1"), 2).log_index
-    await_copy(cluster, f"its database gives entry {index} another verdict")
+    await_copy(cluster, f"Entry {index} produced a different result")
 
 
 def test_a_replica_of_an_earlier_level_stops_until_it_is_upgraded(cluster, monkeypatch):
@@ -142,7 +144,9 @@ def test_without_a_source_it_reads_and_then_ignores_another_cluster(cluster, tmp
         write(cluster, cluster.client("r1"), 2)
     (image := tmp_path / "image").mkdir()
     swap_disk(cluster, image)
-    await_reason(cluster, f"it belongs to cluster {cluster.await_ready('n1')['cluster_id']}")
+    await_reason(
+        cluster, f"The source belongs to cluster {cluster.await_ready('n1')['cluster_id']}"
+    )
     assert cluster.rows("r1") == FIRST
     swap_disk(cluster, image)
 
@@ -163,7 +167,7 @@ def test_a_cluster_that_has_gone_back_is_copied(cluster, tmp_path, writes):
     for key in instead:
         write(cluster, member, key)
     cluster.start("r1")
-    await_copy(cluster, "its cluster has gone back")
+    await_copy(cluster, "The cluster has reverted")
     assert [key for key, _ in cluster.rows("r1")] == [1, *instead]
     assert kept_keys(cluster) == [1, *undone]
 
@@ -199,7 +203,7 @@ def test_another_write_at_the_same_index_term_and_time_is_noticed(
     assert write_at(time_ms, 3) == state
     cluster.network.mend()
     cluster.start("r1")
-    await_copy(cluster, "its cluster has gone back")
+    await_copy(cluster, "The cluster has reverted")
     assert kept_keys(cluster) == [1, 2]
 
 
@@ -208,7 +212,7 @@ def test_it_goes_over_to_a_recovered_cluster_for_good(cluster, tmp_path):
     old = shutil.copytree(cluster["n1"].directory, tmp_path / "old")
     start_new_cluster(cluster.settings("n1"), GROUP, cluster.database("n1"))
     write(cluster, cluster.start("n1").client("n1"), 2)
-    await_copy(cluster, "its cluster was recovered")
+    await_copy(cluster, "The cluster was recovered")
     assert kept_keys(cluster) == [1]
 
     swap_disk(cluster, old)
@@ -232,7 +236,7 @@ def test_a_copy_with_another_sites_settings_calls_no_member_that_it_remembers(cl
     record_database(copy.settings.group_dir(GROUP), copy.database)  # Its paths would be the same.
     cluster.start("r1", "s1", "s2").pass_time(10)
     write(cluster, cluster.client("n1"), 2)
-    with pytest.raises(ClusterUnavailable, match="http://s1: it belongs to cluster"):
+    with pytest.raises(ClusterUnavailable, match=r"s1 as a source\. The source belongs to"):
         write(cluster, cluster.client("s2"), 3)
     assert cluster.rows("s2") == FIRST
     assert cluster.status("n1")["replicas"]["count"] == 1

@@ -157,7 +157,7 @@ def test_a_replica_takes_no_copy_that_is_older_than_what_it_has_shown(chain):
         write(chain, chain.client("r2"), 1)
         chain.kill(*away)
         chain.database("r2").unlink()
-        refusal = f"{chain.urls[late]} is no source: it is behind this replica"
+        refusal = f"{chain.urls[late]} as a source. The source is behind this replica"
         wait_until(lambda: refusal in chain.log_of("r2"), "r2 to be refused a copy")
         assert copies(chain, "r2") == [1]
     chain.start(*away)
@@ -245,7 +245,9 @@ def test_a_replica_that_another_program_has_changed_takes_a_copy(chain):
     with closing(sqlite3.connect(chain.database("r1"))) as shell, shell:
         shell.execute("UPDATE note SET text = 'tampered'")
     write(chain, chain.client("n1"), 2)
-    wait_until(lambda: "differs from the cluster's in note" in chain.log_of("r1"), "r1 to notice")
+    wait_until(
+        lambda: "from the cluster in these tables: note" in chain.log_of("r1"), "r1 to notice"
+    )
     chain.assert_equal()
     assert copies(chain) == [2, 1]
 

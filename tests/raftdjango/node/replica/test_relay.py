@@ -73,7 +73,7 @@ def on_loop(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
 
 @pytest.fixture
 def replica(monkeypatch: pytest.MonkeyPatch) -> Replica:
-    monkeypatch.setattr(relay_module, "LAPSE_S", 0.001)
+    monkeypatch.setattr(relay_module, "GRANT_TIMEOUT_S", 0.001)
     monkeypatch.setattr(relay_module, "PROGRESS_NOTICE_S", 0.001)
     return Replica()
 
@@ -116,7 +116,7 @@ async def test_a_grant_that_cannot_be_used_is_given_back(replica: Replica) -> No
 
 @on_loop
 async def test_a_replica_that_lags_does_not_ask_for_the_write_lock(replica: Replica) -> None:
-    replica.state.facts.commit_index = LAG_MAX + 1
+    replica.state.source_info.commit_index = LAG_MAX + 1
     replica.ask(lock=LOCK)
     assert (await replica.next_answer()).lock_state.waiting
     assert not replica.passed_on

@@ -55,7 +55,7 @@ class Machines:
         for _ in range(round(seconds / step_s)):
             sleep(step_s)
             for node in self.nodes.values():
-                node.note_lags({"members": [{"lag": None}, {"lag": self.lag}]})
+                node.record_lags({"members": [{"lag": None}, {"lag": self.lag}]})
                 node.tick()
 
     def ask(self, caller: str, **fields: Any) -> None:
@@ -64,7 +64,7 @@ class Machines:
         )
 
     def answer(self, caller: str, **fields: Any) -> None:
-        self.meter.on_lock_answer(caller.encode(), LockState(**fields))
+        self.meter.on_lock_response(caller.encode(), LockState(**fields))
 
     def hold(self, caller: str, seconds: float = 0.0) -> None:
         self.ask(caller)
@@ -73,7 +73,7 @@ class Machines:
         self.meter.on_end(caller.encode())
 
     def seen(self, name: str = "n2") -> Activity:
-        activity = activity_of(json.loads(json.dumps(self.nodes[name].facts())))
+        activity = activity_of(json.loads(json.dumps(self.nodes[name].to_json())))
         assert activity is not None
         return activity
 
@@ -96,7 +96,7 @@ def test_all_machines_have_the_same_figures(machines: Machines) -> None:
     machines.answer("a", granted=True)
     machines.run(2)
     machines.meter.on_end(b"a")
-    machines.meter.on_notes(
+    machines.meter.on_lock_events(
         [LockEvent(caller="a", event=LockEvent.LOST_IDLE), LockEvent(caller="a", idle_ms=500)]
     )
     machines.lag = 7
@@ -183,7 +183,7 @@ def test_elections_and_outages_outlast_a_reopened_group(machines: Machines) -> N
     machines.nodes["n2"] = machines.exchange("n2", node)
     machines.nodes["n2"].on_leader()
     machines.run(10)
-    assert machines.nodes["n2"].meter.totals.facts()["elections"] == 1
+    assert machines.nodes["n2"].meter.totals.to_json()["elections"] == 1
     assert [each.is_leaderless for each in machines.seen().points] == [True, False]
 
 
@@ -203,5 +203,5 @@ def test_a_restarted_node_gets_the_past_from_the_others(machines: Machines) -> N
 
 
 def test_an_event_of_a_later_release_is_ignored(machines: Machines) -> None:
-    machines.meter.on_notes([LockEvent.FromString(b"\x10\x63")])
-    assert not any(machines.meter.totals.facts()["events"].values())
+    machines.meter.on_lock_events([LockEvent.FromString(b"\x10\x63")])
+    assert not any(machines.meter.totals.to_json()["events"].values())

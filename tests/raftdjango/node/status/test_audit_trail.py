@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftdjango.node.status.audit_trail.files import KIND_EVENTS_MAX, merged, new_event
+from raftdjango.node.status.audit_trail.files import KIND_EVENTS_MAX, merge_events, new_event
 
 
 def event(kind, key, time, node="n1"):
@@ -24,13 +24,13 @@ EVENTS = st.lists(
 
 @given(EVENTS, EVENTS)
 def test_two_members_agree_after_one_exchange(first, second):
-    first, second = merged(first), merged(second)
-    both = merged(first + second)
-    assert both == merged(second + first)
-    assert both == merged(both + both)
+    first, second = merge_events(first), merge_events(second)
+    both = merge_events(first + second)
+    assert both == merge_events(second + first)
+    assert both == merge_events(both + both)
 
 
 def test_elections_displace_no_restore_and_the_earliest_of_one_event_stays():
     elections = [event("election", term, 10 + term) for term in range(1000)]
-    kept = merged([event("restore", 1, 5), *elections, event("restore", 1, 3)])
+    kept = merge_events([event("restore", 1, 5), *elections, event("restore", 1, 3)])
     assert kept == [*reversed(elections[-KIND_EVENTS_MAX:]), event("restore", 1, 3)]

@@ -10,7 +10,7 @@ import pytest
 
 from raftcore.messages import RequestVote
 from raftdjango.applier import EnvironmentFault
-from raftdjango.node.status.audit_trail.files import leave_note, new_event, read_all
+from raftdjango.node.status.audit_trail.files import new_event, read_all_events, submit_event
 from raftdjango.wire.peer_pb2 import MemberInfo
 from tests.support.node.members import formed, wipe
 from tests.support.node.nodes import GROUP, member, write
@@ -41,7 +41,7 @@ def roles(cluster):
 
 
 def texts(cluster, name):
-    return [event.text for event in read_all(cluster.settings(name).group_dir(GROUP))]
+    return [event.text for event in read_all_events(cluster.settings(name).group_dir(GROUP))]
 
 
 def test_a_dead_leader_is_down_since_it_died_for_all_also_after_restarts(cluster):
@@ -77,7 +77,7 @@ def test_a_dead_leader_is_down_since_it_died_for_all_also_after_restarts(cluster
 
     cluster.start(leader)
     all_say(cluster, "Healthy")
-    wait_until(lambda: f"{leader} answers again." in texts(cluster, leader), "its return")
+    wait_until(lambda: f"{leader} is responding again." in texts(cluster, leader), "its return")
     wait_until(
         lambda: texts(cluster, "n1") == texts(cluster, "n2") == texts(cluster, "n3"),
         "one audit trail",
@@ -135,7 +135,7 @@ def test_two_followers_that_do_not_hear_each_other_are_no_secret_to_the_leader(c
 
 def test_a_note_reaches_all_members_and_outlasts_a_restart_of_all(cluster):
     directory = cluster.settings("n2").group_dir(GROUP)
-    path = leave_note(directory, new_event("backup", "n2", "To <b>\udcff.", asked_by="ada"))
+    path = submit_event(directory, new_event("backup", "n2", "To <b>\udcff.", asked_by="ada"))
     wait_until(lambda: "To <b>\\udcff." in texts(cluster, "n3"), "the note")
     assert not path.exists()
     for name in cluster.names:

@@ -13,8 +13,8 @@ from collections import Counter
 import pytest
 
 from raftdjango.node.replica.tree.branches import LISTED_MAX
-from raftdjango.node.replica.tree.choice import Choice
-from raftdjango.node.replica.tree.slots import PLACES
+from raftdjango.node.replica.tree.choice import SourceSelector
+from raftdjango.node.replica.tree.slots import SLOTS_MAX
 from tests.support.node.nodes import make_table, write
 from tests.support.node.replicas import (
     add_chain,
@@ -67,7 +67,7 @@ def problem(cluster, name: str) -> str:
 
 def moves(cluster, *names: str) -> list[int]:
     """Return how often each of these whole replicas has begun to follow a node."""
-    return [cluster.log_of(name).count(": following ") for name in names]
+    return [cluster.log_of(name).count(" is now following ") for name in names]
 
 
 def shown(cluster) -> dict:
@@ -79,10 +79,10 @@ def test_replicas_that_start_together_form_a_tree_and_ask_the_leader_once_each(c
     replicas = [fleet.add(f"r{n}", leader) for n in range(100)]
     for _ in range(40):
         cluster.pass_time(1)
-        assert max(fleet.followers().values()) < 2 * PLACES
+        assert max(fleet.followers().values()) < 2 * SLOTS_MAX
         assert not fleet.followers()[leader]
     assert not any(replica.choice.problem for replica in replicas)
-    assert max(fleet.followers().values()) == PLACES
+    assert max(fleet.followers().values()) == SLOTS_MAX
     assert max(len(way(replica)) for replica in replicas) <= 3
     assert fleet.asked_leader == fleet.counts["copies"] == shown(cluster)["count"] == 100
 
@@ -151,18 +151,18 @@ def test_replicas_leave_a_member_that_becomes_the_leader_or_is_cut_off_from_it(c
 def test_a_large_branch_takes_the_place_of_a_small_one(cluster, fleet):
     top = fleet.add("top", cluster.right)
     cluster.pass_time(10)
-    for number in range(PLACES):
+    for number in range(SLOTS_MAX):
         fleet.add(f"small{number}", cluster.left)
         fleet.add(f"r{number}", "top")
     cluster.pass_time(20)
-    assert (way(top), fleet.followers()[cluster.left]) == ([cluster.right], PLACES)
+    assert (way(top), fleet.followers()[cluster.left]) == ([cluster.right], SLOTS_MAX)
     cluster.kill(cluster.right)
     cluster.pass_time(20)
-    assert (way(top), fleet.followers()[cluster.left]) == ([cluster.left], PLACES)
+    assert (way(top), fleet.followers()[cluster.left]) == ([cluster.left], SLOTS_MAX)
 
 
 def test_a_replica_moves_up_to_a_place_that_has_become_free(cluster, fleet):
-    replicas = [fleet.add(f"r{n}", cluster.left) for n in range(PLACES + 1)]
+    replicas = [fleet.add(f"r{n}", cluster.left) for n in range(SLOTS_MAX + 1)]
     cluster.pass_time(40)
     (last,) = (replica for replica in replicas if len(way(replica)) == 2)
     next(replica for replica in replicas if replica not in {last, last.source}).kill()
@@ -171,7 +171,7 @@ def test_a_replica_moves_up_to_a_place_that_has_become_free(cluster, fleet):
 
 
 def test_a_hub_that_returns_does_not_go_beneath_the_replicas_that_wait_for_it(cluster, fleet):
-    replicas = [fleet.add(f"r{n}", "hub", cluster.left) for n in range(PLACES)]
+    replicas = [fleet.add(f"r{n}", "hub", cluster.left) for n in range(SLOTS_MAX)]
     cluster.pass_time(20)
     hub = fleet.add("hub", cluster.left)
     cluster.pass_time(20)
@@ -209,7 +209,7 @@ def test_a_sole_member_feeds_one_replica_which_feeds_the_others():
 
 
 def test_replicas_that_can_feed_nobody_crowd_the_followers(cluster, fleet):
-    replicas = [fleet.add(f"r{n}", cluster.left, feeds=False) for n in range(3 * PLACES)]
+    replicas = [fleet.add(f"r{n}", cluster.left, feeds=False) for n in range(3 * SLOTS_MAX)]
     cluster.pass_time(20)
     assert not any(replica.choice.problem for replica in replicas)
     assert fleet.followers().keys() == {cluster.left, cluster.right}
@@ -263,7 +263,7 @@ def test_branches_that_are_cut_off_form_no_cycle_and_know_it(cluster, fleet):
 
 
 def test_without_stamps_they_would_form_one(cluster, fleet, monkeypatch):
-    monkeypatch.setattr(Choice, "_is_above", lambda self, answer: True)
+    monkeypatch.setattr(SourceSelector, "_has_higher_stamp", lambda self, answer: True)
     with pytest.raises(Violation, match="a cycle"):
         branches_lose_their_members(cluster, fleet)
 
@@ -290,7 +290,7 @@ def test_the_tree_counts_all_lists_those_with_a_problem_and_forgets_the_vanished
 
 def test_garbage_is_no_report(fleet):
     for node in (fleet.members[0], fleet.add("r1", "n2")):
-        with pytest.raises(ValueError, match="no report"):
+        with pytest.raises(ValueError, match="not a valid replica report"):
             node.answer(b"\xff\xff")
 
 

@@ -97,7 +97,7 @@ def write(kind: str, way: str) -> list[float]:
         def call(*args: Any, **kwargs: Any) -> Any:
             requests.append(name)
             if lock.hold is not None:  # The last request of a holder releases the lock.
-                held_s[lock.hold] = time.monotonic() - lock.hold.since
+                held_s[lock.hold] = time.monotonic() - lock.hold.granted_at
             return method(*args, **kwargs)
 
         return call
@@ -109,7 +109,7 @@ def write(kind: str, way: str) -> list[float]:
             patches.enter_context(
                 mock.patch.object(client, name, noting(name, getattr(client, name)))
             )
-        patches.enter_context(mock.patch.object(lock, "end", noting("", lock.end)))
+        patches.enter_context(mock.patch.object(lock, "release_all", noting("", lock.release_all)))
         began, cpu = time.perf_counter(), time.process_time()
         for call in _calls:
             call()

@@ -195,7 +195,7 @@ class HeldLock:
 
         Reading the time afterward ensures that waiting for the write lock doesn't shorten a lease.
         """
-        replication_of(connections[self.using]).transaction.take_lock()
+        replication_of(connections[self.using]).transaction.acquire_write_lock()
         return self._now_ms()
 
     def _now_ms(self) -> int:

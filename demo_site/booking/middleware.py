@@ -43,7 +43,7 @@ example, the message reports whether the local raftnode or a majority of the nod
 REDUNDANT_PHRASES = (
     "Nothing was written: ",
     "The write may or may not have been made: ",
-    " Nothing was written; run it again.",
+    " Nothing was written. Retry the transaction.",
 )
 """Phrases to remove from an exception's message because they duplicate the page title.
 

@@ -61,7 +61,9 @@ def subscribe_after_migrate(using: str, **kwargs: Any) -> None:
         )
     for listener in listeners([using]):
         if listener.source.subscription(listener.name) is None:
-            replication_of(connections[using]).proposer.await_level(EVENTS_FORMAT_VERSION)
+            replication_of(connections[using]).proposer.wait_for_format_version(
+                EVENTS_FORMAT_VERSION
+            )
         _ensure_subscribed(listener, logger.warning)
 
 

@@ -93,6 +93,6 @@ def _catch_up(alias: str, index: int, deadline: float) -> bool:
         if remaining_s <= 0:
             return False
         with suppress(Error):  # There is no leader, or the raftnode is restarting.
-            replication_of(connection).freshness.refresh(remaining_s)
+            replication_of(connection).consistency.refresh(remaining_s)
             return True
     return True

@@ -61,7 +61,7 @@ def local_database(alias: str) -> Iterator[sqlite3.Connection]:
     connection.close_if_health_check_failed()
     connection.ensure_connection()
     with connection.wrap_database_errors:
-        replication_of(connection).freshness.before_reading_changes()
+        replication_of(connection).consistency.before_reading_changes()
         yield replication_of(connection).capture.connection
 
 
@@ -170,7 +170,7 @@ class Source:
         if replication.has_write_lock:
             # This connection's open transaction would otherwise block the applier.
             replication.transaction.yield_lock()
-        proposer.await_level(EVENTS_FORMAT_VERSION)
+        proposer.wait_for_format_version(EVENTS_FORMAT_VERSION)
         if proposer.client.format_version() < EVENTS_FORMAT_VERSION:
             raise ClusterUnavailable(
                 f"Changes to {self} cannot be recorded yet because some nodes run an earlier "

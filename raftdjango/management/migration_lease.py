@@ -118,7 +118,7 @@ def migration_lock(
                 break
     try:
         replication.refresh()
-        replication.proposer.await_level(FORMAT_VERSION)
+        replication.proposer.wait_for_format_version(FORMAT_VERSION)
         replication.proposer.fence = lock.holder
         _held[lock.holder] = lock
         with _kept(lock):

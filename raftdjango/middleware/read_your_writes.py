@@ -124,12 +124,12 @@ class ReadYourWritesMiddleware(Middleware):
             source, applied_index = _local_position(alias)
             index = requested.get(source, 0)
             if index > applied_index:
-                freshness = replication_of(connections[alias]).freshness
+                consistency = replication_of(connections[alias]).consistency
                 if is_for_cluster_page(request):  # It has to show why this machine is behind.
                     with suppress(ReplicationError):
-                        freshness.reach(at_least_level(index, CLUSTER_PAGE_WAIT_S))
+                        consistency.wait_for_level(at_least_level(index, CLUSTER_PAGE_WAIT_S))
                 else:
-                    freshness.reach(at_least_level(index, self.wait_s_max))
+                    consistency.wait_for_level(at_least_level(index, self.wait_s_max))
             if index:
                 seen[source] = index
         return seen

@@ -21,7 +21,7 @@ from django.db.backends.sqlite3 import creation
 
 from raftdjango.backends.sqlite3.base import ReplicatedDatabaseWrapperMixin
 from raftdjango.backends.sqlite3.capture.project_triggers import read_triggers
-from raftdjango.backends.sqlite3.replication import replication_of, substitutes
+from raftdjango.backends.sqlite3.replication import part_overrides, replication_of
 from raftdjango.fileio.unix import may_be_alive
 
 if TYPE_CHECKING:
@@ -98,14 +98,14 @@ class DatabaseCreation(creation.DatabaseCreation):
 
     def follow_parent(self) -> None:
         """Enter test mode if a test has started this process, and it opens that test's database."""
-        if _NAMED in os.environ and self.connection.alias not in substitutes:
+        if _NAMED in os.environ and self.connection.alias not in part_overrides:
             name = str(self.connection.settings_dict["NAME"])
             if (address := _named().get(_key(name))) is not None:
                 _cluster().InProcessCluster.inherit(name, address)
                 self._switch_to_tests()
 
     def _switch_to_tests(self) -> None:
-        substitutes[self.connection.alias] = _cluster().PARTS
+        part_overrides[self.connection.alias] = _cluster().PARTS
         self._reconnect()
 
     def _reconnect(self) -> None:
@@ -123,7 +123,7 @@ class DatabaseCreation(creation.DatabaseCreation):
     def _destroy_test_db(self, test_database_name: str, verbosity: int) -> None:
         if test_database_name:
             if _cluster().InProcessCluster.close(test_database_name, forget=True):
-                substitutes.pop(self.connection.alias, None)
+                part_overrides.pop(self.connection.alias, None)
                 self._reconnect()
             _remove(test_database_name)
             if (named := _named()).pop(_key(test_database_name), None) is not None:
@@ -214,7 +214,7 @@ class DatabaseCreation(creation.DatabaseCreation):
 
 def has_test_databases() -> bool:
     """Return whether `DATABASES` names a test database of this process."""
-    names = (str(project.DATABASES.get(alias, {}).get("NAME")) for alias in substitutes)
+    names = (str(project.DATABASES.get(alias, {}).get("NAME")) for alias in part_overrides)
     return any(_cluster().InProcessCluster.is_allowed(name) for name in names)
 
 

@@ -101,4 +101,4 @@ def _check_test_database(using: str) -> None:
 def _settle(using: str) -> None:
     """Commit the block that `delete()` has opened in a `TestCase`, on its own side of the fault."""
     if in_test_case(connections[using]):
-        replication_of(connections[using]).transaction.committer.settle()
+        replication_of(connections[using]).transaction.committer.commit_pending_block()

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any
 from raftdjango.applier import LogEntry
 from raftdjango.backends.sqlite3 import committer
 from raftdjango.backends.sqlite3.apply_errors import raise_apply_error
-from raftdjango.backends.sqlite3.consistent_reads import Freshness
+from raftdjango.backends.sqlite3.consistent_reads import ConsistencyTracker
 from raftdjango.backends.sqlite3.local_transaction import LocalState
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.backends.sqlite3.writes import execute_write
@@ -131,7 +131,7 @@ class CommitterUnderTest(committer.Committer):
     def _savepoint(self, kind: Kind, name: str) -> None:
         if self.local.connection.in_transaction:  # Otherwise SQLite has undone everything.
             self.local.connection.execute(f'{kind.value} "{name}"')
-            self.executor.note_savepoint(kind, name)
+            self.executor.track_savepoint(kind, name)
 
     # -- execute --------------------------------------------------------------------------------
 
@@ -140,8 +140,8 @@ class CommitterUnderTest(committer.Committer):
         if not self._in_test_case:
             super().execute(statement, for_update)
             return
-        self.lock.end()  # In the mode IMMEDIATE the test case's BEGIN has taken it.
-        if statement.is_of_rows and self._keeps_rows:
+        self.lock.release_all()  # In the mode IMMEDIATE the test case's BEGIN has taken it.
+        if statement.is_row_write and self._keeps_rows:
             self._keep(statement)
             return
         if statement.kind in WRITES:
@@ -151,7 +151,7 @@ class CommitterUnderTest(committer.Committer):
             self._commit_savepoint(statement.parsed.name)
         self.executor.perform(statement)
         if self.local.state is LocalState.READING:
-            self.executor.remember(statement)
+            self.executor.record(statement)
 
     def _prepare_capture(self) -> None:
         self.start_writing()
@@ -171,14 +171,14 @@ class CommitterUnderTest(committer.Committer):
             local.capture.clear()  # A later clearing would be undone by a commit that fails.
         self._has_kept_rows = True
 
-    def write_alone(self, statement: UserStatement) -> bool:
+    def try_autocommit_write(self, statement: UserStatement) -> bool:
         """In a `TestCase`, commit every write here, since no other transaction can be opened."""
         if not self._in_test_case:
-            return super().write_alone(statement)
-        if statement.is_of_rows and self._keeps_rows:
+            return super().try_autocommit_write(statement)
+        if statement.is_row_write and self._keeps_rows:
             self._keep(statement)
             self._commit_kept_rows()
-        elif self._keeps_rows or not super().write_alone(statement):
+        elif self._keeps_rows or not super().try_autocommit_write(statement):
             self._commit_single(statement)
         return True
 
@@ -196,7 +196,7 @@ class CommitterUnderTest(committer.Committer):
 
     # -- commit ---------------------------------------------------------------------------------
 
-    def settle(self, kind: Kind | None = None) -> None:
+    def commit_pending_block(self, kind: Kind | None = None) -> None:
         """Commit what a block without a savepoint has written, if that block has ended.
 
         Django does not tell the backend of its end, so the next statement, of `kind`, does this.
@@ -250,7 +250,7 @@ class CommitterUnderTest(committer.Committer):
         if self._keeps_rows:
             record_commit()
             index = self.executor.progress.history.snapshot.index
-            self.proposer.note_write_set(index, monotonic(), is_applied=True)
+            self.proposer.record_write_set(index, monotonic(), is_applied=True)
         # A fault was injected after the transaction began, and this commit has to meet it.
         elif conflict := self.propose(WriteSet(self.local.snapshot().schema_version, ())):
             raise conflict
@@ -289,10 +289,10 @@ class CommitterUnderTest(committer.Committer):
             digest = expected_digest(self.local.connection, write_set)
         return replace(write_set, expected_digest=digest)
 
-    def conflict_of(self, outcome: Outcome, write_set: WriteSet) -> TransactionConflict | None:
+    def check_outcome(self, outcome: Outcome, write_set: WriteSet) -> TransactionConflict | None:
         """Let an injected conflict reach the project's code, although a replay would succeed."""
         if not isinstance(outcome, injection.InjectedOutcome):
-            return super().conflict_of(outcome, write_set)
+            return super().check_outcome(outcome, write_set)
         try:
             raise_apply_error(outcome)
         except TransactionConflict as conflict:
@@ -349,22 +349,22 @@ def _without_foreign_keys(encoded: bytes) -> bytes:
     return encode_command(replace(command, body=replace(command.body, foreign_keys_off=True)))
 
 
-class FreshnessUnderTest(Freshness):
+class FreshnessUnderTest(ConsistencyTracker):
     """Knows that a `TestCase` rolls its entries back, and that no other process adds any."""
 
     def before_reading_changes(self) -> None:
         """Commit a block that has ended, as the next statement would."""
-        replication_of(self._django.wrapper).transaction.committer.settle()
+        replication_of(self._django.wrapper).transaction.committer.commit_pending_block()
 
-    def note_index(self, index: int) -> None:
+    def record_index(self, index: int) -> None:
         if not in_test_case(self._django.wrapper):
-            super().note_index(index)
+            super().record_index(index)
 
-    def await_index(self, level: Level, deadline: float, timeout_s: float) -> int:
+    def wait_for_index(self, level: Level, deadline: float, timeout_s: float) -> int:
         index = self._local.snapshot().index if in_test_case(self._django.wrapper) else level.index
         if index < level.index:
             raise ClusterUnavailable(
                 f"A read was to show the database as of log index {level.index}, and this test's has "
                 f"come to {index}. No other process writes to it, so it will not come further."
             )
-        return super().await_index(level, deadline, timeout_s)
+        return super().wait_for_index(level, deadline, timeout_s)

@@ -30,4 +30,4 @@ def transaction_mode(
         raise ValueError(f"{using!r} is no alias in DATABASES.")
     if timeout is not None and not timeout >= 0:
         raise ValueError(f"The timeout is a number of seconds, not {timeout!r}.")
-    return modes.choose(modes.Mode(name, timeout, limit_s=math.inf), using)
+    return modes.override(modes.Mode(name, timeout, limit_s=math.inf), using)

@@ -145,7 +145,9 @@ def immediate(alias: str | None, *, when: bool) -> AbstractContextManager[None]:
     """Have the transactions inside take the write lock at their beginning, if `when` is true."""
     if not when:
         return nullcontext()
-    return modes.choose((modes.chosen(alias) or modes.Mode())._replace(name=modes.IMMEDIATE), alias)
+    return modes.override(
+        (modes.current_override(alias) or modes.Mode())._replace(name=modes.IMMEDIATE), alias
+    )
 
 
 def _note_commit(connection: BaseDatabaseWrapper, committed: list[bool]) -> None:

@@ -203,7 +203,7 @@ class UnavailableTests(TestCase):
 
     def test_nothing_is_said_twice(self) -> None:
         lost = TransactionConflict(
-            "Another transaction changed booking.Event 3 first. Nothing was written; run it again."
+            "Another transaction changed booking.Event 3 first. Nothing was written. Retry the transaction."
         )
         with mock.patch("demo_site.booking.views.render", side_effect=lost):
             page = self.client.get(reverse("booking:events")).content.decode()

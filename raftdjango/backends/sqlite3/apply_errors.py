@@ -1,4 +1,4 @@
-"""Turns the applier's verdict on an entry into the exception that the project's code gets."""
+"""Translates an entry's apply result into the exception that application code receives."""
 
 from __future__ import annotations
 
@@ -20,13 +20,14 @@ from raftdjango.sql.row_names import row_name
 if TYPE_CHECKING:
     from raftdjango.client import Outcome
 
-SCHEMA_CHANGED = "The database's schema was changed while this transaction ran."
-CAME_FIRST = "Another transaction came first. Nothing was written; run it again."
+RETRY_ADVICE = "Nothing was written. Retry the transaction."
+SCHEMA_CHANGED = "The database schema changed while this transaction was running."
+GENERIC_CONFLICT = f"A conflicting transaction committed first. {RETRY_ADVICE}"
 MIGRATION_LOCK_LOST = (
-    "This migrate was paused or cut off for too long, and another migrate has taken its lock. The present "
-    "transaction wrote nothing."
+    "This migrate command was paused or unreachable for too long, and another migrate command has "
+    "acquired the migration lock. The current transaction was rolled back."
 )
-_CONSTRAINTS = {
+_ERROR_NAME_SUFFIXES = {
     "UNIQUE": "_UNIQUE",
     "NOT NULL": "_NOTNULL",
     "CHECK": "_CHECK",
@@ -34,56 +35,59 @@ _CONSTRAINTS = {
 }
 
 
-def raise_apply_error(outcome: Outcome, *, nothing_between: bool = False) -> None:
-    """Raise the exception that stands for the outcome's verdict, unless the entry was applied.
+def raise_apply_error(outcome: Outcome, *, no_intervening_writes: bool = False) -> None:
+    """Raise the exception that corresponds to the apply result, unless the entry succeeded.
 
-    `nothing_between` says that the entry could only be applied on its own snapshot.
+    Set `no_intervening_writes` if the entry is only valid on the snapshot that it was created from.
     """
-    verdict = outcome.apply_result
-    kind = verdict.kind
-    seen_at = outcome.winner_index or outcome.log_index
+    result = outcome.apply_result
+    kind = result.kind
+    conflict_index = outcome.winner_index or outcome.log_index
     if kind is ApplyResultKind.APPLIED:
         return
-    if kind is ApplyResultKind.CONFLICT and verdict.message == "fence":
-        raise MigrationLockLost(MIGRATION_LOCK_LOST)
     if kind is ApplyResultKind.CONFLICT:
+        if result.message == "fence":
+            raise MigrationLockLost(MIGRATION_LOCK_LOST)
         raise TransactionConflict(
-            _conflict_message(verdict), table=verdict.table, key=verdict.key, log_index=seen_at
+            _conflict_message(result), table=result.table, key=result.key, log_index=conflict_index
         )
-    is_constraint = kind is ApplyResultKind.CONSTRAINT_CONFLICT
-    # If no other write came in between, this transaction alone broke a deferred constraint.
-    if kind is ApplyResultKind.INTEGRITY_ERROR or (is_constraint and nothing_between):
-        raise integrity_error(verdict.message)
-    if is_constraint:
+    if kind is ApplyResultKind.INTEGRITY_ERROR:
+        raise integrity_error(result.message)
+    if kind is ApplyResultKind.CONSTRAINT_CONFLICT:
+        if no_intervening_writes:
+            # No other transaction was involved, so this transaction violated a deferred constraint.
+            raise integrity_error(result.message)
         raise ConstraintConflict(
-            verdict.message, table=verdict.table, key=verdict.key, log_index=seen_at
+            result.message, table=result.table, key=result.key, log_index=conflict_index
         )
     if kind is ApplyResultKind.EXPIRED:
         raise ClusterUnavailable(
-            "The cluster took the write only after its deadline. Nothing was written."
+            "The write reached the cluster after its deadline. Nothing was written."
         )
-    raise OperationalError(with_advice(verdict.message))
+    raise OperationalError(with_advice(result.message))
 
 
 def integrity_error(message: str) -> IntegrityError:
-    """Return Django's exception, with the driver's as the `__cause__` that Django promises.
+    """Return an `IntegrityError` whose `__cause__` is a `sqlite3` exception, as Django documents.
 
-    The message does not tell a primary key from other unique columns, so both get the code UNIQUE.
+    The message does not distinguish a primary key from other unique columns, so both are reported
+    as SQLITE_CONSTRAINT_UNIQUE.
     """
-    error, cause = IntegrityError(message), sqlite3.IntegrityError(message)
-    kind = _CONSTRAINTS.get(message.partition(" constraint failed")[0], "")
-    cause.sqlite_errorname = f"SQLITE_CONSTRAINT{kind}"
+    error = IntegrityError(message)
+    cause = sqlite3.IntegrityError(message)
+    suffix = _ERROR_NAME_SUFFIXES.get(message.partition(" constraint failed")[0], "")
+    cause.sqlite_errorname = f"SQLITE_CONSTRAINT{suffix}"
     cause.sqlite_errorcode = getattr(sqlite3, cause.sqlite_errorname)
     error.__cause__ = cause
     return error
 
 
-def _conflict_message(verdict: ApplyResult) -> str:
-    if verdict.table:
-        return (
-            f"Another transaction changed {row_name(verdict.table, verdict.key)} first. "
-            "Nothing was written; run it again."
-        )
-    if verdict.message == "schema":
-        return f"{SCHEMA_CHANGED} Nothing was written; run it again."
-    return CAME_FIRST if verdict.message in {"", "read"} else verdict.message
+def _conflict_message(result: ApplyResult) -> str:
+    if result.table:
+        name = row_name(result.table, result.key)
+        return f"Another transaction changed {name} first. {RETRY_ADVICE}"
+    if result.message == "schema":
+        return f"{SCHEMA_CHANGED} {RETRY_ADVICE}"
+    if result.message in {"", "read"}:
+        return GENERIC_CONFLICT
+    return result.message

@@ -59,7 +59,7 @@ def is_backfill(local: LocalTransaction, statement: UserStatement) -> bool:
     if not _table_qualifies(local, change) or _uses_overridden_functions(local, change):
         return False
     row_count = 0
-    with local.trial():
+    with local.ignore_probe_errors():
         where_parameters = (params or ())[change.set_parameter_count :]
         ((row_count,),) = local.connection.rows(change.count_sql, (*where_parameters, ROWS_MIN))
     return bool(row_count >= ROWS_MIN)
@@ -82,7 +82,7 @@ def _uses_overridden_functions(local: LocalTransaction, change: _Change) -> bool
     connection = local.connection
     if connection.overrides(change.calls | _COLLATIONS):
         return True
-    return "like" in change.calls and connection.is_customised
+    return "like" in change.calls and connection.is_customized
 
 
 @lru_cache(maxsize=256)

@@ -1,7 +1,8 @@
-"""Django's SQLite backend, changed so that commits go through the replicated log.
+"""A subclass of Django's SQLite backend that commits through the replicated log.
 
-A worker's connection never commits to the file. `transaction.py` captures what a transaction has
-changed, rolls it back and proposes it, and `commit()` returns once this machine has applied it.
+A connection in an application process never commits to the database file. Instead, `transaction.py`
+captures a transaction's changes, rolls them back and proposes them to the cluster. `commit()`
+returns once this machine has applied the resulting entry.
 """
 
 from __future__ import annotations
@@ -37,35 +38,35 @@ from raftdjango.backends.sqlite3.replication import (
     may_keep_file_open,
     replicate,
 )
-from raftdjango.backends.sqlite3.reuse import HoldingCursor, Reusable, idle_connections
+from raftdjango.backends.sqlite3.reuse import ProxyCursor, ReusableConnection, idle_connections
 from raftdjango.backends.sqlite3.schema import DatabaseSchemaEditor
 from raftdjango.conf import database_directory_problem
 from raftdjango.sql.classify import Kind, classify
 
 
 class ReplicatedDatabaseWrapperMixin:
-    """Makes Django's SQLite `DatabaseWrapper`, or a subclass of it, a replicated one."""
+    """Adds replication to Django's SQLite `DatabaseWrapper` or to a subclass of it."""
 
     replication: Replication
     connection: Any
     database_file: DatabaseFile
     run_on_commit: list[Any]
     init_commands: list[str]
-    """The statements of `OPTIONS["init_command"]`. Django sets this attribute."""
-    _reusable: Reusable | None = None
+    """The statements in `OPTIONS["init_command"]`. Django sets this attribute."""
+    _reusable: ReusableConnection | None = None
     _may_reuse = False
     _needs_rollback = False
-    _asked_to_roll_back = False
-    _is_manual = False
-    """Whether the project has switched autocommit off itself, rather than through `atomic()`."""
+    _rollback_requested = False
+    _is_manual_commit = False
+    """Whether the application has disabled autocommit explicitly rather than with `atomic()`."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self._chunk_pool = ChunkPool()
         self.replication = Replication(self)  # type: ignore[arg-type]
         super().__init__(*args, **kwargs)
-        forking.notice(self)
+        forking.register(self)
 
-    # -- connecting -----------------------------------------------------------------------------
+    # -- Connecting -----------------------------------------------------------------------------
 
     def get_connection_params(self) -> dict[str, Any]:
         """Return Django's parameters for `sqlite3.connect()`, without `OPTIONS["raft"]`."""
@@ -76,29 +77,21 @@ class ReplicatedDatabaseWrapperMixin:
         check_installed(self.alias)  # type: ignore[attr-defined]
         if self.is_in_memory_db():  # type: ignore[attr-defined]
             raise ImproperlyConfigured(
-                f"DATABASES[{self.alias!r}]['NAME'] must be a file: its node applies "  # type: ignore[attr-defined]
-                "what other machines write to it."
+                f"DATABASES[{self.alias!r}]['NAME'] must be a file. In-memory databases are "  # type: ignore[attr-defined]
+                "not supported, because the raftnode cannot apply replicated writes to them."
             )
         return params
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
-        """Return a connection to the local file with capture and guard, new or as good as new."""
+        """Return a new or reused connection to the local file, set up for replication."""
         catch_up(self.alias)  # type: ignore[attr-defined]
         self.database_file = DatabaseFile(os.fspath(conn_params["database"]))
         options = type(self), conn_params, self.init_commands
-        self._reusable = idle_connections.take(self.alias, self.database_file, options)  # type: ignore[attr-defined]
+        self._reusable = idle_connections.checkout(self.alias, self.database_file, options)  # type: ignore[attr-defined]
         if self._reusable is not None:
             self.replication.attach(self._reusable.local)
             return self._reusable.lend()
-        try:
-            connection = self._connect(conn_params)
-        except DriverError as error:
-            # SQLite only says that it cannot open the file.
-            path = Path(conn_params["database"]).absolute()
-            missing = database_directory_problem(self.alias, path)  # type: ignore[attr-defined]
-            if missing:
-                raise OperationalError(missing) from error
-            raise
+        connection = self._connect_or_explain(conn_params)
         try:
             self.database_file.pin(connection)
             local = replicate(connection, self.alias)  # type: ignore[attr-defined]
@@ -108,17 +101,30 @@ class ReplicatedDatabaseWrapperMixin:
         except BaseException:
             connection.close()
             raise
-        # Other commands than PRAGMAs may do something for each connection.
+        # Only reuse the connection if all init commands are PRAGMAs. Other statements may have side
+        # effects that the application expects on every new connection.
         commands = [command for command in self.init_commands if command.strip()]
         if may_keep_file_open(self.alias) and commands == self._init_pragmas():  # type: ignore[attr-defined]
-            self._reusable = Reusable(local, self.database_file, options)
+            self._reusable = ReusableConnection(local, self.database_file, options)
             return self._reusable.lend()
         return connection
 
+    def _connect_or_explain(self, conn_params: dict[str, Any]) -> LockedConnection:
+        """Connect, replacing SQLite's generic error with a more specific message if possible."""
+        try:
+            return self._connect(conn_params)
+        except DriverError as error:
+            path = Path(conn_params["database"]).absolute()
+            problem = database_directory_problem(self.alias, path)  # type: ignore[attr-defined]
+            if problem:
+                raise OperationalError(problem) from error
+            raise
+
     def _connect(self, conn_params: dict[str, Any]) -> LockedConnection:
-        """Connect without the PRAGMAs of `init_command`, which must pass the guard first."""
-        forking.check(conn_params["database"])
-        commands, pragmas = self.init_commands, self._init_pragmas()
+        """Connect, skipping the PRAGMAs in `init_command` because the guard must check them."""
+        forking.check_can_open(conn_params["database"])
+        commands = self.init_commands
+        pragmas = self._init_pragmas()
         self.init_commands = [command for command in commands if command not in pragmas]
         try:
             return super().get_new_connection({**conn_params, "factory": LockedConnection})  # type: ignore[misc,no-any-return]
@@ -130,36 +136,36 @@ class ReplicatedDatabaseWrapperMixin:
 
     def create_cursor(self, name: str | None = None) -> ReplicatedCursor:
         """Return a cursor whose writes are replicated."""
-        return self.replicated_cursor(HoldingCursor)
+        return self.replicated_cursor(ProxyCursor)
 
-    def replicated_cursor(self, factory: type[HoldingCursor]) -> ReplicatedCursor:
-        """Return a cursor of this class that executes through the connection's transaction."""
-        cursor: HoldingCursor = self.replication.capture.connection.cursor(factory=factory)
+    def replicated_cursor(self, factory: type[ProxyCursor]) -> ReplicatedCursor:
+        """Return a cursor of the given class that executes statements through `Transaction`."""
+        cursor: ProxyCursor = self.replication.capture.connection.cursor(factory=factory)
         cursor.connection = self.connection
         cursor.execute_statement = self.replication.transaction.execute
         return cursor
 
     def chunked_cursor(self) -> Any:
-        """Return a cursor for `iterator()`, which keeps few rows in memory: see `iterator.py`."""
+        """Return a memory-efficient cursor for `QuerySet.iterator()`. See `iterator.py`."""
         self.close_if_health_check_failed()
         self.ensure_connection()  # type: ignore[attr-defined]
         with self.wrap_database_errors:
-            if not self.autocommit or self.connection.is_customised:  # type: ignore[attr-defined]
+            if not self.autocommit or self.connection.is_customized:  # type: ignore[attr-defined]
                 cursor: Any = self.replicated_cursor(SpillingCursor)
             else:
-                self.replication.freshness.before_statement()
-                cursor = self._own_connection_cursor()
+                self.replication.consistency.before_statement()
+                cursor = self._dedicated_connection_cursor()
             return self._prepare_cursor(cursor)  # type: ignore[attr-defined]
 
-    def _own_connection_cursor(self) -> ChunkedCursor:
+    def _dedicated_connection_cursor(self) -> ChunkedCursor:
         if self._chunk_pool.idle:
             connection = self._chunk_pool.idle.pop()
         else:
-            self.database_file.refuse_if_lost()
+            self.database_file.raise_if_lost()
             connection = self._connect(self.get_connection_params())
             connection.execute("PRAGMA query_only = ON")
-            # This guard never sees a transaction begin, and so refuses every write.
-            connection.guard_by(Guard({}, connection.lock))
+            # No transaction is ever opened on this guard, so it rejects every write.
+            connection.install_guard(Guard({}, connection.lock))
             for pragma in self._init_pragmas():
                 connection.execute(pragma)
         cursor: ChunkedCursor = connection.cursor(factory=ChunkedCursor)
@@ -168,14 +174,14 @@ class ReplicatedDatabaseWrapperMixin:
         return cursor
 
     def close_if_unusable_or_obsolete(self) -> None:
-        """Between requests, also let go of a file that was replaced."""
+        """Extend Django's check to close the connection if the database file has been replaced."""
         with self.between_requests():
             super().close_if_unusable_or_obsolete()  # type: ignore[misc]
-        self._leave_old_file()
+        self._close_if_file_replaced()
 
     @contextmanager
     def between_requests(self) -> Iterator[None]:
-        """Let a `close()` inside keep SQLite's connection for another request: see `reuse.py`."""
+        """Allow `close()` to keep the SQLite connection for a later request. See `reuse.py`."""
         self._may_reuse = not self.errors_occurred and not self.in_atomic_block  # type: ignore[attr-defined]
         try:
             yield
@@ -183,73 +189,85 @@ class ReplicatedDatabaseWrapperMixin:
             self._may_reuse = False
 
     def close_if_health_check_failed(self) -> None:
-        """Before each cursor and each transaction, also let go of a file that was replaced."""
-        super().close_if_health_check_failed()  # type: ignore[misc]
-        self._leave_old_file()
+        """Extend Django's health check to close the connection if the file has been replaced.
 
-    def _leave_old_file(self: Any) -> None:
+        Django calls this method before it creates a cursor or begins a transaction.
+        """
+        super().close_if_health_check_failed()  # type: ignore[misc]
+        self._close_if_file_replaced()
+
+    def _close_if_file_replaced(self: Any) -> None:
         is_idle = self.connection is not None and self.autocommit and not self.in_atomic_block
         if is_idle and self.database_file.is_superseded():
             self.close()
 
     @cached_property
     def wrap_database_errors(self) -> CorruptionReporter:
-        """Translate the driver's errors as Django does, and report those that show damage."""
+        """Translate `sqlite3` errors as Django does, and report any sign of corruption."""
         return CorruptionReporter(self)
 
     def _close(self) -> None:
-        reusable, self._reusable = self._reusable, None
+        reusable = self._reusable
+        self._reusable = None
         self.replication.detach()
         self._chunk_pool.close()
         if not self._may_reuse or reusable is None:
             super()._close()  # type: ignore[misc]
             return
-        self.connection = None  # This ends the loan, unless the project or a cursor has it too.
+        # This frees the connection proxy, unless the application or a cursor still refers to it.
+        self.connection = None
         with self.wrap_database_errors:
-            idle_connections.give_back(self.alias, reusable)  # type: ignore[attr-defined]
+            idle_connections.checkin(self.alias, reusable)  # type: ignore[attr-defined]
 
-    def forget_parent(self: Any) -> None:
-        """In a forked child, close all that is the parent's. An open transaction is lost here."""
-        connection, self.connection, self._reusable = self.connection, None, None
+    def after_fork(self: Any) -> None:
+        """Close inherited connections in a forked child, which discards any open transaction."""
+        connection = self.connection
+        self.connection = None
+        self._reusable = None
         self.replication.detach(in_child=True)
         path = str(self.settings_dict["NAME"])
-        pool, self._chunk_pool = self._chunk_pool, ChunkPool()
+        pool = self._chunk_pool
+        self._chunk_pool = ChunkPool()
         pool.close()
         for cursor in list(pool.in_use):
             forking.close_inherited(cursor.connection, path, cursor)
         self.run_on_commit = []
         if self.in_atomic_block:
-            # Django does the same when a connection is closed inside `atomic()`.
-            self.closed_in_transaction = self.needs_rollback = True
+            # Django sets the same flags when a connection is closed inside `atomic()`.
+            self.closed_in_transaction = True
+            self.needs_rollback = True
         if connection is not None:
             forking.close_inherited(connection, path)
 
-    # -- transactions ---------------------------------------------------------------------------
+    # -- Transactions ---------------------------------------------------------------------------
 
     def _set_autocommit(self, autocommit: bool) -> None:  # noqa: FBT001 - Django's signature
-        """Commit when the project switches autocommit back on, as stock SQLite does.
+        """Commit when the application re-enables autocommit, as the stock SQLite backend does.
 
-        The driver itself always stays in autocommit, since the backend executes BEGIN.
+        The `sqlite3` connection always stays in autocommit mode, because this backend executes
+        BEGIN itself.
         """
-        was_manual, self._is_manual = self._is_manual, not autocommit
-        if autocommit and was_manual:
+        was_manual_commit = self._is_manual_commit
+        self._is_manual_commit = not autocommit
+        if autocommit and was_manual_commit:
             with self.wrap_database_errors:
                 self.replication.transaction.commit()
         elif autocommit and self.replication.transaction.is_open:
-            self._rollback()  # A signal handler's exception has broken off the commit.
+            self._rollback()  # An exception from a signal handler interrupted the commit.
 
     def set_autocommit(self, autocommit: bool, *args: Any, **kwargs: Any) -> None:  # noqa: FBT001
-        """Allow the BEGIN that Django executes here for `atomic()`.
+        """Allow the BEGIN statement that Django executes from this method for `atomic()`.
 
-        The backend recognises that statement, because some projects replace the method that
-        executes it.
+        The backend intercepts the statement instead of overriding the method that executes it,
+        because some projects monkey-patch that method.
         """
         django = self.replication.django
-        before, django.is_beginning = django.is_beginning, not autocommit
+        was_beginning = django.is_beginning
+        django.is_beginning = not autocommit
         try:
             super().set_autocommit(autocommit, *args, **kwargs)  # type: ignore[misc]
         finally:
-            django.is_beginning = before
+            django.is_beginning = was_beginning
 
     def _commit(self) -> None:
         if self.connection is not None:
@@ -263,30 +281,30 @@ class ReplicatedDatabaseWrapperMixin:
 
     @property
     def needs_rollback(self) -> bool:
-        """Whether Django has to roll the open `atomic()` block back.
+        """Whether Django must roll back the current `atomic()` block.
 
-        For an aborted transaction this is False, unless the project has called
-        `set_rollback(True)`. The block then ends in a commit, which raises the error again. After a
-        silent rollback, code that had caught the conflict would believe that the block was
-        committed.
+        This is False for an aborted transaction, unless the application has called
+        `set_rollback(True)`. Django then tries to commit the block, which raises the error again.
+        If the block were rolled back silently, code that had caught the conflict would wrongly
+        assume that it had been committed.
         """
         return self._needs_rollback and (
-            self._asked_to_roll_back or not self.replication.is_aborted
+            self._rollback_requested or not self.replication.is_aborted
         )
 
     @needs_rollback.setter
     def needs_rollback(self, value: bool) -> None:
         self._needs_rollback = value
-        self._asked_to_roll_back = False
+        self._rollback_requested = False
 
     def set_rollback(self, rollback: bool) -> None:  # noqa: FBT001 - Django's signature
-        """Remember that the project itself has asked for the rollback: see `needs_rollback`."""
+        """Record that the application explicitly requested a rollback. See `needs_rollback`."""
         super().set_rollback(rollback)  # type: ignore[misc]
-        self._asked_to_roll_back = rollback
+        self._rollback_requested = rollback
 
 
 class DatabaseWrapper(ReplicatedDatabaseWrapperMixin, sqlite3.DatabaseWrapper):
-    """The connection class of the `ENGINE` "raftdjango.backends.sqlite3"."""
+    """The database wrapper for the "raftdjango.backends.sqlite3" engine."""
 
     display_name = "SQLite (replicated)"
     SchemaEditorClass = DatabaseSchemaEditor
@@ -296,5 +314,5 @@ class DatabaseWrapper(ReplicatedDatabaseWrapperMixin, sqlite3.DatabaseWrapper):
 
     @classproperty
     def creation_class(cls) -> Any:  # noqa: N805 - Django's decorator
-        """The class by which Django's test runner makes test databases, and so enters test mode."""
+        """The class that creates test databases for Django's test runner and enables test mode."""
         return import_string("raftdjango.testing.creation.DatabaseCreation")

@@ -1,8 +1,8 @@
-"""Sends a connection's writes to the log, and raises the errors of their verdicts.
+"""Proposes a connection's writes to the cluster, and raises an exception if they fail.
 
-A write outside of transactions is proposed at once if its plan is to stay unexecuted. Every other
-write waits in the journal until its transaction commits. Test databases have another committer
-(`testing/testcase.py`), which replaces the public members of this one.
+A blind write in autocommit mode is proposed immediately. All other writes are collected in the
+journal until their transaction commits. Test databases use a subclass, defined in
+`testing/testcase.py`, that overrides the public methods of `Committer`.
 """
 
 from __future__ import annotations
@@ -11,9 +11,13 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftdjango.backends.sqlite3 import large_inserts
-from raftdjango.backends.sqlite3.apply_errors import CAME_FIRST, integrity_error, raise_apply_error
+from raftdjango.backends.sqlite3.apply_errors import (
+    GENERIC_CONFLICT,
+    integrity_error,
+    raise_apply_error,
+)
 from raftdjango.backends.sqlite3.blind.by_key import set_insert_result
-from raftdjango.backends.sqlite3.cursor import UnexecutedResult
+from raftdjango.backends.sqlite3.cursor import BlindResult
 from raftdjango.backends.sqlite3.modes import Mode
 from raftdjango.backends.sqlite3.planner import BlindPlan, WriteContext
 from raftdjango.client import LockedOut
@@ -27,231 +31,282 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from raftdjango.backends.sqlite3.capture.triggers import Journal
-    from raftdjango.backends.sqlite3.consistent_reads import Freshness
+    from raftdjango.backends.sqlite3.consistent_reads import ConsistencyTracker
     from raftdjango.backends.sqlite3.cursor import UserStatement
     from raftdjango.backends.sqlite3.django_state import DjangoState
     from raftdjango.backends.sqlite3.executor import Executor
     from raftdjango.client import Outcome
-    from raftdjango.entries import Operation, Wanted
+    from raftdjango.entries import ApplyResult, Operation, Wanted
     from raftdjango.sql.classify import Kind
 
 ATTEMPTS_MAX = 50
-"""How often the worker proposes a transaction that keeps losing the write lock on its way."""
-_NO_PARENT = "FOREIGN KEY constraint failed"
-_REJECTED = "Nothing was written"
-"""How the verdict begins on an entry that all nodes have rejected. It must not be sent again."""
+"""Maximum number of commit attempts for a transaction that keeps losing the write lock."""
+_FOREIGN_KEY_FAILED = "FOREIGN KEY constraint failed"
+_REJECTED_PREFIX = "Nothing was written"
+"""Prefix of the apply result of an entry that all nodes rejected. The write must not be retried.
+
+Do not reword this prefix: it is stored in the log, and older releases also match on it.
+"""
 
 
 class Committer:
     """Commits the writes of one connection to the cluster."""
 
-    def __init__(self, django: DjangoState, executor: Executor, freshness: Freshness) -> None:
-        self.django, self.executor, self.freshness = django, executor, freshness
-        self.local, self.lock, self.proposer = executor.local, executor.lock, executor.proposer
+    def __init__(
+        self, django: DjangoState, executor: Executor, consistency: ConsistencyTracker
+    ) -> None:
+        self.django = django
+        self.executor = executor
+        self.consistency = consistency
+        self.local = executor.local
+        self.lock = executor.lock
+        self.proposer = executor.proposer
 
     @property
     def takes_locks(self) -> bool:
-        """Whether other transactions may run beside this one, so that it has to take locks."""
+        """Whether the transaction needs locks because other transactions may run concurrently."""
         return True
 
     @property
     def pins_keys(self) -> bool:
-        """Whether an INSERT needs a parameter for its automatic key, for the sake of a replay."""
+        """Whether INSERTs need a parameter for the primary key, so that a replay can reuse it."""
         return True
 
     @property
     def in_autocommit(self) -> bool:
-        """Whether the next write is committed by itself."""
+        """Whether the next write will be committed immediately."""
         return self.django.wrapper.autocommit
 
     def renew(self, wait: Callable[[], object]) -> None:
-        """Have the transaction go on at the newer snapshot that `wait` waits for."""
+        """Call `wait` to wait for newer data, then move the transaction to a new snapshot."""
         self.executor.renew(wait)
 
-    def settle(self, kind: Kind | None = None) -> None:
-        """Before a statement of this kind, commit any block whose end Django has not announced."""
+    def commit_pending_block(self, kind: Kind | None = None) -> None:
+        """Commit an `atomic()` block that has exited without Django notifying the backend.
+
+        This hook is only needed for test databases. `kind` is the kind of the next statement.
+        """
 
     def forget(self) -> None:
-        """Drop what is known of a transaction that has ended."""
+        """Discard the state of a finished transaction. This is a hook for subclasses."""
 
-    # -- a write outside of transactions ----------------------------------------------------------
+    # -- Writes in autocommit mode ----------------------------------------------------------------
 
-    def write_alone(self, statement: UserStatement) -> bool:
-        """Have the appliers execute the statement. Return False if it needs a transaction."""
+    def try_autocommit_write(self, statement: UserStatement) -> bool:
+        """Commit the statement as a blind write. Return False if it needs a transaction instead."""
         if not statement.parsed.table:
             return False
-        version = self.schema_version()
+        schema_version = self.schema_version()
         plan = self.executor.planner.plan(statement, WriteContext.AUTOCOMMIT)
         if not isinstance(plan, BlindPlan):
             return False
-        first = plan.operations[0]
-        outcome = self._propose_alone(WriteSet(version, plan.operations), first)
+        operation = plan.operations[0]
+        outcome = self._propose_blind(WriteSet(schema_version, plan.operations), operation)
         if outcome is None:
-            return False  # As a transaction it can wait in the queue for as long as it takes.
-        verdict = outcome.apply_result
-        if verdict.kind is ApplyResultKind.CONFLICT and isinstance(first, ChangeWhere):
-            # After a change of the schema, try again rather than send every row.
-            return verdict.message == "schema" and self.write_alone(statement)
-        if verdict.kind is ApplyResultKind.CONFLICT and verdict.message == "schema":
-            return False
-        if (
-            verdict.kind is ApplyResultKind.OPERATIONAL_ERROR
-            and not isinstance(first, BlindInsert)
-            and not verdict.message.startswith(_REJECTED)
-        ):
-            # The appliers cannot read a row with text that is not UTF-8, but a transaction can.
+            return False  # Unlike a blind write, a transaction can wait in the lock queue.
+        result = outcome.apply_result
+        if result.kind is ApplyResultKind.CONFLICT and isinstance(operation, ChangeWhere):
+            if result.message != "schema":
+                return False
+            # Retry with the new schema, since a transaction would have to send every changed row.
+            return self.try_autocommit_write(statement)
+        if _should_retry_as_transaction(result, operation):
             return False
         raise_apply_error(outcome)
-        if isinstance(first, BlindInsert):
-            set_insert_result(statement, self.local.capture.spec(first.table.name), first, verdict)
+        if isinstance(operation, BlindInsert):
+            spec = self.local.capture.spec(operation.table.name)
+            set_insert_result(statement, spec, operation, result)
         else:
-            statement.cursor.answer_unexecuted(UnexecutedResult(verdict.row_count))
+            statement.cursor.set_blind_result(BlindResult(result.row_count))
         return True
 
     def schema_version(self) -> int:
-        """Bring the descriptions of the tables up to date, and return their version."""
+        """Refresh the cached table specs, and return the schema version that they describe."""
         return self.local.capture.sync_schema_version(self.local.snapshot().schema_version)
 
-    def _propose_alone(self, write_set: WriteSet, first: Operation) -> Outcome | None:
-        """Return the outcome, or None if another transaction's lock has kept the write out."""
+    def _propose_blind(self, write_set: WriteSet, operation: Operation) -> Outcome | None:
+        """Propose a blind write. Return None if another transaction's lock blocks it."""
         with suppress(LockedOut):
             return self.proposer.propose(write_set, fail_if_locked=True)
-        if not isinstance(first, ChangeWhere):
+        if not isinstance(operation, ChangeWhere):
             return None
-        # A condition may match millions of rows, which a transaction would send one by one. So it
-        # waits in the queue for the lock, and then travels as it is.
+        # A WHERE clause may match millions of rows, which a transaction would send individually.
+        # To avoid that, wait for the write lock and then propose the same blind write again.
         lock = self.lock
         try:
-            lock.take(Mode())
-            # Only a transaction learns which rows it changes, and can wait for the locked ones.
-            if lock.hold is not None and first.table.name not in lock.hold.locked_tables:
+            lock.acquire(Mode())
+            # If the table has locked rows, fall back to a transaction. Only a transaction can
+            # determine which rows it changes and wait for their locks.
+            if lock.hold is not None and operation.table.name not in lock.hold.locked_tables:
                 with suppress(LockedOut):
                     outcome = self.proposer.propose(write_set, lock.token, fail_if_locked=True)
                     lock.forget()
                     return outcome
         finally:
-            lock.end()
+            lock.release_all()
         return None
 
-    # -- a transaction ----------------------------------------------------------------------------
+    # -- Transactions -----------------------------------------------------------------------------
 
     def begins_implicit_block(self) -> bool:
         """Return whether the next statement is the first of a `delete()` or `bulk_create()`."""
         return self.django.in_implicit_block() and not self.executor.progress.history.count
 
     def execute(self, statement: UserStatement, for_update: Wanted | None) -> None:
-        """Execute a statement of a transaction. Of a large `delete()`, only count the rows."""
-        executor, parsed = self.executor, statement.parsed
+        """Execute a statement in a transaction.
+
+        A large `delete()` becomes a blind write, so its rows are only counted at this point.
+        """
+        executor = self.executor
+        parsed = statement.parsed
         if parsed.keyword == "DELETE" and parsed.table and self.begins_implicit_block():
             executor.follow_schema(needs_lock=True)
             plan = executor.planner.plan(statement, WriteContext.FIRST_IN_DELETE)
             if isinstance(plan, BlindPlan):
-                statement.cursor.answer_unexecuted(UnexecutedResult(plan.row_count))
-                executor.remember(statement)
+                statement.cursor.set_blind_result(BlindResult(plan.row_count))
+                executor.record(statement)
                 executor.close_local()
                 self.lock.begin_writing()
-                executor.progress.history.writes, executor.progress.unexecuted = True, plan
+                executor.progress.history.has_writes = True
+                executor.progress.blind_plan = plan
                 return
         executor.execute(statement, for_update)
 
     def commit(self) -> None:
-        """Propose the transaction until it is applied, with a replay after each rejection."""
-        executor, attempts = self.executor, 0
+        """Propose the transaction until it succeeds, replaying it after each conflict."""
+        executor = self.executor
+        attempts = 0
         while True:
             try:
                 conflict = self._try_commit()
             except LockedOut:
                 executor.reserve_keys()
-                # The leader grants the write lock once the rows are free.
+                # The leader grants the write lock once the conflicting row locks are released.
                 executor.wait_for_lock(optional=False)
                 continue
             if conflict is None:
                 return
-            # A rejected entry usually means that the lock was lost with a leader or raftnode.
-            executor.progress.met_outage = True
-            self.lock.note(LockEvent.LOST_OUTAGE)
-            if (attempts := attempts + 1) == ATTEMPTS_MAX:
+            # A conflict usually means that the lock was lost when the leader or raftnode failed.
+            executor.progress.had_outage = True
+            self.lock.report_event(LockEvent.LOST_OUTAGE)
+            attempts += 1
+            if attempts == ATTEMPTS_MAX:
                 raise conflict
 
     def _try_commit(self) -> TransactionConflict | None:
-        """Propose what the transaction has changed. Return the conflict if a replay is due."""
-        executor, progress, lock = self.executor, self.executor.progress, self.lock
-        self.freshness.check_file()  # In a cluster that has gone back, indexes mean other entries.
-        plan, progress.unexecuted = progress.unexecuted, None
-        if plan is not None and lock.hold is not None:  # Its count holds only under the lock.
-            return self.propose(self._on_snapshot(plan.operations))
+        """Propose the transaction's changes once. Return the conflict if a replay is needed."""
+        executor = self.executor
+        progress = executor.progress
+        lock = self.lock
+        # If the cluster was reset to an earlier state, the old file's log indexes are meaningless.
+        self.consistency.check_file()
+        plan = progress.blind_plan
+        progress.blind_plan = None
+        # The row count of a blind write is only valid as long as the write lock is held.
+        if plan is not None and lock.hold is not None:
+            return self.propose(self._write_set_on_snapshot(plan.operations))
         if not progress.is_caught_up:
             executor.prepare()
         journal = self.local.capture.read_journal()
-        alone = progress.autocommit_statement
-        if not progress.was_in_pieces and large_inserts.should_stage(
-            self.local, self.proposer, [alone] if alone else progress.history.steps, journal
-        ):
+        if self._should_send_in_chunks(journal):
             executor.close_local()
             if lock.hold and progress.keys.reserve(self.proposer, lock.token):
-                return self._commit_in_pieces(journal)
-            executor.prepare()  # Without a lease of its keys, the insert is sent whole.
+                return self._commit_in_chunks(journal)
+            executor.prepare()  # The keys could not be leased, so send a single entry instead.
             journal = self.local.capture.read_journal()
+        return self._commit_journal(journal)
+
+    def _should_send_in_chunks(self, journal: Journal) -> bool:
+        progress = self.executor.progress
+        if progress.was_sent_in_chunks:
+            return False
+        statement = progress.autocommit_statement
+        return large_inserts.should_stage(
+            self.local, self.proposer, [statement] if statement else progress.history.steps, journal
+        )
+
+    def _commit_journal(self, journal: Journal) -> TransactionConflict | None:
+        """Propose the changes in the journal as a single entry."""
+        progress = self.executor.progress
+        lock = self.lock
         if self.local.capture.has_reassigned_orphan(journal):
-            raise integrity_error(_NO_PARENT)
+            raise integrity_error(_FOREIGN_KEY_FAILED)
         write_set = self.collect(journal)
-        executor.close_local()
+        self.executor.close_local()
         if lock.hold is not None and not progress.history.changes_schema:
-            changes = write_set.operations if write_set else ()
-            progress.keys.reserve_ignored(self.proposer, lock.token, changes)
+            operations = write_set.operations if write_set else ()
+            progress.keys.reserve_ignored(self.proposer, lock.token, operations)
         if write_set is not None:
             return self.propose(write_set)
-        # No row has changed. Answers such as "no such row" are true of the whole cluster, unless
-        # the leader that granted the lock had been deposed.
-        lock.end()
-        self.freshness.refresh(get_settings().commit_timeout_s)
-        is_same_term = self.local.snapshot().term == progress.history.snapshot.term
-        return None if is_same_term else TransactionConflict(CAME_FIRST)
+        # No rows changed, so there is nothing to propose. However, a result such as "no match"
+        # may be stale if the lock was granted by a deposed leader, so check the term.
+        lock.release_all()
+        self.consistency.refresh(get_settings().commit_timeout_s)
+        if self.local.snapshot().term == progress.history.snapshot.term:
+            return None
+        return TransactionConflict(GENERIC_CONFLICT)
 
-    def _commit_in_pieces(self, journal: Journal) -> TransactionConflict | None:
-        """Commit a large insert without the write lock, so that other writes get in between."""
+    def _commit_in_chunks(self, journal: Journal) -> TransactionConflict | None:
+        """Commit a large insert without the write lock, so that it does not block other writes."""
         progress = self.executor.progress
-        self.lock.end()
-        progress.was_in_pieces = True
-        with large_inserts.staged(self.proposer, self.executor.packer.operations(journal)) as rest:
-            write_set = WriteSet(progress.history.snapshot.schema_version, rest)
+        self.lock.release_all()
+        progress.was_sent_in_chunks = True
+        with large_inserts.staged(
+            self.proposer, self.executor.packer.operations(journal)
+        ) as final_operations:
+            write_set = WriteSet(progress.history.snapshot.schema_version, final_operations)
             while True:
                 try:
                     return self.propose(write_set)
                 except LockedOut:
-                    self.lock.take(progress.mode)
+                    self.lock.acquire(progress.mode)
 
     def collect(self, journal: Journal) -> WriteSet | None:
-        """Return the write-set of the journal, or None if no row has changed."""
+        """Build a write-set from the journal. Return None if no rows have changed."""
         if journal.foreign_keys_hold is False:
-            raise integrity_error(_NO_PARENT)
-        changes = self.executor.packer.operations(journal)
-        if not changes:
+            raise integrity_error(_FOREIGN_KEY_FAILED)
+        operations = self.executor.packer.operations(journal)
+        if not operations:
             return None
-        return self._on_snapshot(changes, foreign_keys_off=journal.needs_no_foreign_keys)
+        return self._write_set_on_snapshot(
+            operations, foreign_keys_off=journal.needs_no_foreign_keys
+        )
 
-    def _on_snapshot(
-        self, changes: Sequence[Operation], *, foreign_keys_off: bool = False
+    def _write_set_on_snapshot(
+        self, operations: Sequence[Operation], *, foreign_keys_off: bool = False
     ) -> WriteSet:
         snapshot = self.executor.progress.history.snapshot
         return WriteSet(
             snapshot.schema_version,
-            changes,
+            operations,
             foreign_keys_off=foreign_keys_off or not self.local.capture.foreign_keys_enabled(),
-            # Safety rests on this, not on the lock: the entry is void if any write came in between.
+            # Safety depends on this check rather than on the write lock: the applier rejects the
+            # entry if any other write has been applied since the snapshot.
             reads=Reads(snapshot.index, (ANY_TABLE,), ()),
         )
 
     def propose(self, write_set: WriteSet) -> TransactionConflict | None:
-        """Propose the write-set, which ends the transaction's locks unless `LockedOut` is raised."""
+        """Propose the write-set. This releases all locks, unless `LockedOut` is raised."""
         outcome = self.proposer.propose(write_set, self.lock.token, fail_if_locked=True)
         self.lock.forget()
-        return self.conflict_of(outcome, write_set)
+        return self.check_outcome(outcome, write_set)
 
-    def conflict_of(self, outcome: Outcome, write_set: WriteSet) -> TransactionConflict | None:
-        """Return the conflict if a replay may help, and raise any other error of the verdict."""
+    def check_outcome(self, outcome: Outcome, write_set: WriteSet) -> TransactionConflict | None:
+        """Return None on success, or a conflict that a replay may resolve. Raise other errors."""
         try:
-            raise_apply_error(outcome, nothing_between=write_set.reads is not None)
+            raise_apply_error(outcome, no_intervening_writes=write_set.reads is not None)
         except TransactionConflict as conflict:
             return conflict
         return None
+
+
+def _should_retry_as_transaction(result: ApplyResult, operation: Operation) -> bool:
+    """Return whether a blind write failed in a way that a regular transaction may avoid."""
+    if result.kind is ApplyResultKind.CONFLICT:
+        return result.message == "schema"
+    # The applier cannot read a row that contains invalid UTF-8, but a transaction can.
+    return (
+        result.kind is ApplyResultKind.OPERATIONAL_ERROR
+        and not isinstance(operation, BlindInsert)
+        and not result.message.startswith(_REJECTED_PREFIX)
+    )

@@ -103,7 +103,7 @@ class SQLInsertCompiler(_NowAsValue, compiler.SQLInsertCompiler):
         # `pre_save()` methods may be slow.
         self.returning_fields = returning_fields
         self._precompiled_sql = self.as_sql()
-        return transaction.keeping_keys(insert, self._returned_keys)
+        return transaction.insert_and_pin_keys(insert, self._returned_keys)
 
     def _returned_keys(self, rows: Sequence[Sequence[Any]]) -> ReturnedKeys:
         keys = self._extract_keys(rows)

@@ -1,9 +1,10 @@
-"""Words the conflicts that a worker finds by itself, and says how the project can avoid them."""
+"""Builds the exceptions for conflicts that the application process detects locally."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from raftdjango.backends.sqlite3.apply_errors import RETRY_ADVICE
 from raftdjango.backends.sqlite3.modes import DEFERRED, IMMEDIATE
 from raftdjango.exceptions import ConstraintConflict, TransactionConflict
 from raftdjango.sql.row_names import row_name
@@ -12,110 +13,136 @@ from raftdjango.wire.application_pb2 import LockEvent
 if TYPE_CHECKING:
     import sqlite3
 
-    from raftdjango.backends.sqlite3.history import StatementAnswer
+    from raftdjango.backends.sqlite3.history import StatementResult
     from raftdjango.backends.sqlite3.modes import Mode
     from raftdjango.entries import Row
 
-BY_CHANCE = (
-    "This transaction had to be replayed, and one of its statements gives another result each time."
+NONDETERMINISTIC = (
+    "This transaction had to be replayed, but one of its statements returns a different result "
+    "each time it is executed."
 )
-WOULD_HAVE_WAITED = (
-    'With transaction_mode "IMMEDIATE" in the database\'s OPTIONS, or inside '
-    'raftdjango.transaction.transaction_mode("IMMEDIATE"), the other transaction would have waited, '
-    "unless this one was idle for longer than OPTIONS['timeout']."
+USE_IMMEDIATE_ADVICE = (
+    'To make other transactions wait instead, set transaction_mode to "IMMEDIATE" in the '
+    'database\'s OPTIONS, or use raftdjango.transaction.transaction_mode("IMMEDIATE"). They will '
+    "then wait unless this transaction is idle for longer than OPTIONS['timeout']."
 )
-YIELDED = (
-    'Though "IMMEDIATE", this transaction had yielded the write lock: it was idle for longer than '
-    "OPTIONS['timeout'] or busy for longer than 30 s, or it waited for rows or for another database."
+YIELDED_ADVICE = (
+    'Although its mode is "IMMEDIATE", this transaction had yielded the write lock, because it was '
+    "idle for longer than OPTIONS['timeout'], was busy for longer than 30 s, or had to wait for "
+    "row locks or for another database."
 )
-OUTAGE = (
-    "This transaction was without the write lock for a while, because the leader or the raftnode was away or "
-    'this process stood still. Otherwise the mode "IMMEDIATE" has the other transaction wait.'
+OUTAGE_ADVICE = (
+    "This transaction ran without the write lock for a while, because the leader or the raftnode "
+    'was unavailable or this process was paused. Normally, the "IMMEDIATE" mode makes other '
+    "transactions wait."
 )
 
 
 def add_advice(
-    conflict: TransactionConflict, mode: Mode, log_index: int, *, met_outage: bool
+    conflict: TransactionConflict, mode: Mode, log_index: int, *, had_outage: bool
 ) -> None:
-    """Add to the conflict of a replay why the transaction was without the write lock."""
-    advice = YIELDED if mode.name == IMMEDIATE else WOULD_HAVE_WAITED
-    advice = OUTAGE if met_outage else advice
-    conflict.args = (f"{conflict} Nothing was written; run it again. {advice}",)
-    conflict.log_index, conflict.stale_read = log_index, True
+    """Extend a replay conflict with the reason why the transaction did not hold the write lock."""
+    if had_outage:
+        advice = OUTAGE_ADVICE
+    elif mode.name == IMMEDIATE:
+        advice = YIELDED_ADVICE
+    else:
+        advice = USE_IMMEDIATE_ADVICE
+    conflict.args = (f"{conflict} {RETRY_ADVICE} {advice}",)
+    conflict.log_index = log_index
+    conflict.stale_read = True
 
 
-def event_of(mode: Mode, *, met_outage: bool) -> LockEvent.Event:
-    """Return the event as which the raftnode counts the conflict of a replay."""
-    if met_outage:
+def lock_event(mode: Mode, *, had_outage: bool) -> LockEvent.Event:
+    """Return the event to report to the raftnode for a replay conflict."""
+    if had_outage:
         return LockEvent.CONFLICT_OUTAGE
-    events = {IMMEDIATE: LockEvent.CONFLICT_IMMEDIATE, DEFERRED: LockEvent.CONFLICT_DEFERRED}
-    return events.get(mode.name or "", LockEvent.CONFLICT_NO_MODE)
+    if mode.name == IMMEDIATE:
+        return LockEvent.CONFLICT_IMMEDIATE
+    if mode.name == DEFERRED:
+        return LockEvent.CONFLICT_DEFERRED
+    return LockEvent.CONFLICT_NO_MODE
 
 
 def read_changed(table: str, key: Row) -> TransactionConflict:
-    """Describe a query that gives other rows in the replay. Table and key may be unknown."""
+    """Return the conflict for a query that returned different rows during a replay.
+
+    `table` and `key` are empty if they are unknown.
+    """
     name = row_name(table, key)
-    rows = f"Rows of {name}" if table and not key else name or "Rows"
-    return TransactionConflict(
-        f"{rows} that the transaction had read {'was' if key else 'were'} changed meanwhile by another one.",
-        table=table,
-        key=key,
-    )
+    if key:
+        message = f"Another transaction changed {name} after this transaction had read it."
+    elif table:
+        message = f"Another transaction changed rows of {name} that this transaction had read."
+    else:
+        message = "Another transaction changed rows that this transaction had read."
+    return TransactionConflict(message, table=table, key=key)
 
 
-def write_changed(before: StatementAnswer, now: StatementAnswer) -> TransactionConflict:
-    """Describe a write that succeeds, fails or counts otherwise in the replay than at first."""
-    kind, _, message = now.error.partition(": ")
-    if kind == "IntegrityError":
+def write_changed(original: StatementResult, replayed: StatementResult) -> TransactionConflict:
+    """Return the conflict for a write that had a different result or error during a replay."""
+    error_class, _, message = replayed.error.partition(": ")
+    if error_class == "IntegrityError":
         return ConstraintConflict(
-            f"Another transaction came first, and a constraint now forbids what this one wrote ({message})."
+            "Another transaction committed first, and this transaction now violates a constraint "
+            f"({message})."
         )
-    if now.error:
+    if replayed.error:
         return TransactionConflict(
-            f"Another transaction came first, and a statement of this one now fails ({message})."
+            "Another transaction committed first, and a statement in this transaction now fails "
+            f"({message})."
         )
-    if before.error:
-        return TransactionConflict("A statement failed because this transaction had read old data.")
-    return TransactionConflict("Another transaction has changed rows that this one was to write.")
+    if original.error:
+        return TransactionConflict(
+            "A statement failed because this transaction had read stale data."
+        )
+    return TransactionConflict(
+        "Another transaction changed rows that this transaction was trying to write."
+    )
 
 
 def key_taken(table: str) -> TransactionConflict:
-    """Describe an automatic key that the project's code knows and another transaction has used."""
+    """Return the conflict for an auto-increment primary key that two transactions have used."""
     return TransactionConflict(
-        f"Another transaction has taken a key of {row_name(table, ())} that this one was told.",
+        f"Another transaction used a primary key of {row_name(table, ())} that had already been "
+        "assigned to a new row in this transaction.",
         table=table,
     )
 
 
-def too_long(limit_s: float) -> TransactionConflict:
-    """Describe a transaction that cannot finish one more statement while it has the lock."""
+def held_too_long(limit_s: float) -> TransactionConflict:
+    """Return the conflict for a transaction that cannot make progress before it has to yield."""
     return TransactionConflict(
-        f"This transaction needs the write lock for more than {limit_s:g} s while others wait. Nothing was "
-        'written. Split it, or run it inside raftdjango.transaction.transaction_mode("IMMEDIATE").'
+        f"This transaction needs to hold the write lock for more than {limit_s:g} s while other "
+        "transactions are waiting. Nothing was written. Split it into smaller transactions, or run "
+        'it inside raftdjango.transaction.transaction_mode("IMMEDIATE").'
     )
 
 
-def locked_here(waited_s: float) -> TransactionConflict:
-    """Describe a transaction that another program keeps from writing to the local file."""
+def local_file_locked(waited_s: float) -> TransactionConflict:
+    """Return the conflict for a transaction that timed out waiting for SQLite's own write lock."""
     return TransactionConflict(
-        f"The database is locked: another process or connection has kept SQLite's own write lock on this "
-        f"machine for {waited_s:g} s. Nothing was written; run it again."
+        "The database is locked: another process or connection on this machine has held SQLite's "
+        f"write lock for {waited_s:g} s. {RETRY_ADVICE}"
     )
 
 
-def broken_off(error: BaseException) -> TransactionConflict:
-    """Describe a transaction that has met an error while it packed its journal."""
-    what = f"The whole transaction was rolled back after an error in a large write ({error!r})"
-    return _ended(what, error)
+def packing_failed(error: BaseException) -> TransactionConflict:
+    """Return the conflict for a transaction that failed while its journal was being packed."""
+    conflict = TransactionConflict(
+        f"The entire transaction was rolled back after an error in a large write ({error!r}). "
+        "It cannot execute any more statements. Nothing was written."
+    )
+    conflict.__cause__ = error
+    return conflict
 
 
 def rolled_back(error: sqlite3.Error | MemoryError) -> TransactionConflict:
-    """Describe a transaction that SQLite has rolled back itself, as for ON CONFLICT ROLLBACK."""
-    what = "SQLite has rolled back the whole transaction after an error in it"
-    return _ended(f"{what} ({str(error) or 'out of memory'})", error)
-
-
-def _ended(what: str, cause: BaseException) -> TransactionConflict:
-    conflict = TransactionConflict(f"{what}, so nothing can follow in it. Nothing was written.")
-    conflict.__cause__ = cause
+    """Return the conflict for a rollback by SQLite itself, such as for ON CONFLICT ROLLBACK."""
+    reason = str(error) or "out of memory"
+    conflict = TransactionConflict(
+        f"SQLite rolled back the entire transaction after an error ({reason}). "
+        "The transaction cannot execute any more statements. Nothing was written."
+    )
+    conflict.__cause__ = error
     return conflict

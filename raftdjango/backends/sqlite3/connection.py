@@ -1,12 +1,13 @@
-"""The `sqlite3` connection of a worker: safe for two threads, and unable to bypass replication.
+"""A `sqlite3` connection that is thread-safe and cannot be used to bypass replication.
 
-The watchdog of the write lock rolls back from its own thread. SQLite allows that, but Python could
-deadlock: one thread holds the connection's mutex and waits for the GIL to call the authorizer,
-while the other holds the GIL and waits for the mutex. So every call that may reach the authorizer,
-or sets a callback, takes this connection's lock first.
+The write lock's watchdog rolls back transactions from its own thread. SQLite allows this, but it
+could deadlock in Python: one thread holds SQLite's connection mutex and needs the GIL to call the
+authorizer, while the other thread holds the GIL and waits for the mutex. To prevent this, every
+method that may invoke the authorizer or that sets a callback first acquires the connection's lock.
 
-The class also refuses those methods of the driver that would write past the guard and the journal.
-`tests/raftdjango/backends/sqlite3/test_connection.py` lists every method, and why it is safe.
+The connection also rejects the `sqlite3` methods that could write without going through the guard
+and the journal. `tests/raftdjango/backends/sqlite3/test_connection.py` lists every method and
+explains why it is safe.
 """
 
 from __future__ import annotations
@@ -33,38 +34,37 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 _TEXT_FACTORY: Any = vars(sqlite3.Connection)["text_factory"]
 _ISOLATION_LEVEL: Any = vars(sqlite3.Connection)["isolation_level"]
-_CURSORS_LOCK = attrgetter("connection.lock")
+_GET_CURSOR_LOCK = attrgetter("connection.lock")
 _LEGACY_TRANSACTION_CONTROL = -1
-_HARMLESS_SETTINGS = frozenset({1007, 1013, 1014})
-"""SQLITE_DBCONFIG_ENABLE_QPSG, DQS_DML and DQS_DDL, which Python 3.11 has no names for."""
+_SAFE_CONFIG_OPTIONS = frozenset({1007, 1013, 1014})
+"""SQLITE_DBCONFIG_ENABLE_QPSG, DQS_DML and DQS_DDL. Python 3.11 does not define these constants."""
 STEPS_BETWEEN_CHECKS = 100_000
-"""How many steps SQLite runs between two checks of `abort_if`. Each check waits for the GIL."""
+"""Number of SQLite instructions between calls to the `abort_if` callback, which needs the GIL."""
 
-_ONLY_HERE = (
-    "is the project's own, and raftnodes do not have it. Use it in queries, and store what it gives "
-    "in a column"
+_USE_DJANGO_TRANSACTIONS = (
+    "The sqlite3 module's transaction control is not supported. Use django.db.transaction instead."
 )
 
 
-def _locked(method: T, lock_of: Callable[[Any], Any] = attrgetter("lock")) -> T:
-    """Return the driver's method behind the connection's lock."""
+def _locked(method: T, get_lock: Callable[[Any], Any] = attrgetter("lock")) -> T:
+    """Wrap a `sqlite3` method so that it runs with the connection's lock held."""
     call: Any = method
 
     def locked(self: Any, /, *args: Any, **kwargs: Any) -> Any:
-        with lock_of(self):
+        with get_lock(self):
             return call(self, *args, **kwargs)
 
     return cast("T", locked)
 
 
 def _registering(method: Callable[..., None]) -> Any:
-    """Likewise for a method that registers a function or collation, whose name it notes."""
+    """Wrap a `create_*` method so that it records the registered name and acquires the lock."""
 
     def register(self: LockedConnection, name: str, *args: Any, **kwargs: Any) -> None:
-        self.made_by_user.add(name.lower())
+        self.registered_names.add(name.lower())
         # Django registers its own functions before the guard is installed.
         if self.guard is not None and name.lower() not in PINNED_FUNCTIONS:
-            self._of_project.add(name.lower())
+            self._application_names.add(name.lower())
         with self.lock:
             method(self, name, *args, **kwargs)
 
@@ -72,33 +72,35 @@ def _registering(method: Callable[..., None]) -> Any:
 
 
 class LockedConnection(sqlite3.Connection):
-    """The driver's connection, which one thread at a time may use."""
+    """A `sqlite3` connection that only one thread can use at a time."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self.lock = threading.RLock()
-        self.made_by_user: set[str] = set()
-        """The lower-case names of all functions and collations that Python code has registered."""
-        self._of_project: set[str] = set()
-        """The names in `made_by_user` that the project has registered, and that appliers lack."""
+        self.registered_names: set[str] = set()
+        """The lowercase names of all functions and collations registered from Python."""
+        self._application_names: set[str] = set()
+        """The names registered by the application itself, which the applier does not have."""
         self.may_have_spilled = False
-        """Whether the open transaction may have pages in SQLite's write-ahead log."""
-        self._extensible = False
+        """Whether the open transaction may have written pages to SQLite's write-ahead log."""
+        self._extensions_enabled = False
         self.guard: Guard | None = None
-        self._progress: tuple[Callable[[], Any], int] | None = None
-        self._is_aborting: Callable[[], Any] | None = None
-        self._plain = 0
-        kwargs.pop("autocommit", None)  # It could make `rollback()` do nothing, or begin anew.
+        self._progress_handler: tuple[Callable[[], Any], int] | None = None
+        self._should_abort: Callable[[], Any] | None = None
+        self._plain_depth = 0
+        # This option could make `rollback()` do nothing, or make it begin a new transaction.
+        kwargs.pop("autocommit", None)
         super().__init__(*args, **kwargs)
 
-    # -- what is fetched ------------------------------------------------------------------------
+    # -- Row and text factories -----------------------------------------------------------------
 
-    # The project's row and text factories apply to the project's cursors only. These attributes hide
-    # the driver's, so `execute()` and `rows()` fetch the stored values, on which the capture depends.
+    # The application's factories must only affect its own cursors, because change capture needs the
+    # values exactly as they are stored. These attributes shadow the `sqlite3` descriptors, so that
+    # assigning to them has no effect on `execute()` and `rows()`.
     row_factory: Any = None
     text_factory: Any = str
 
     def fetch(self, fetch: Callable[[], T]) -> T:
-        """Call `fetch` with the project's text factory in force."""
+        """Call `fetch` with the application's text factory enabled."""
         with self.lock:
             if self.text_factory is str:
                 return fetch()
@@ -110,24 +112,24 @@ class LockedConnection(sqlite3.Connection):
 
     @contextmanager
     def plain(self) -> Iterator[None]:
-        """Have the cursors that are made inside ignore the project's factories."""
-        self._plain += 1
+        """Disable the application's row and text factories for cursors created in this block."""
+        self._plain_depth += 1
         try:
             yield
         finally:
-            self._plain -= 1
+            self._plain_depth -= 1
 
     def cursor(self, factory: Any = None) -> Any:
-        """Return a cursor that uses the project's factories, except inside `plain()`."""
+        """Return a cursor that uses the application's factories, except inside `plain()`."""
         with self.lock:
             if factory is None:
-                factory = LockedCursor if self._plain else ApplicationCursor
-            made = super().cursor(factory)
-            made.row_factory = None if self._plain else self.row_factory
-            return made
+                factory = LockedCursor if self._plain_depth else ApplicationCursor
+            cursor = super().cursor(factory)
+            cursor.row_factory = None if self._plain_depth else self.row_factory
+            return cursor
 
     def execute(self, *args: Any) -> Any:
-        """Execute a statement on a cursor that ignores the project's factories."""
+        """Execute a statement on a cursor that ignores the application's factories."""
         with self.lock:
             return super().cursor(LockedCursor).execute(*args)
 
@@ -136,21 +138,21 @@ class LockedConnection(sqlite3.Connection):
             return super().cursor(LockedCursor).executemany(*args)
 
     def rows(self, sql: str, parameters: Sequence[Any] = ()) -> list[Any]:
-        """Execute one of the backend's own statements, and return all its rows."""
+        """Execute an internal statement and return all of its rows."""
         with self.lock:
             cursor = sqlite3.Cursor(self)
             try:
                 return cursor.execute(sql, parameters).fetchall()
             finally:
-                cursor.close()  # A query left half-read would pin the snapshot.
+                cursor.close()  # A partially read query would keep its snapshot open.
 
     def unguarded(self, *statements: str, parameters: Sequence[Any] = ()) -> None:
-        """Execute statements of the backend's own that the guard would refuse to the project."""
+        """Execute internal statements that the guard would reject in application code."""
         with self.guard or self.lock:
             for sql in statements:
                 self.rows(sql, parameters)
 
-    # -- the driver's methods, behind the lock --------------------------------------------------
+    # -- Methods that acquire the lock ----------------------------------------------------------
 
     commit = _locked(sqlite3.Connection.commit)
     rollback = _locked(sqlite3.Connection.rollback)
@@ -162,82 +164,103 @@ class LockedConnection(sqlite3.Connection):
     create_window_function = _registering(sqlite3.Connection.create_window_function)
     create_collation = _registering(sqlite3.Connection.create_collation)
 
-    def only_here(self, sql: str) -> str | None:
-        """Return why appliers cannot execute this SQL, if it uses a function that they lack."""
-        for token, is_collation in functions_and_collations(sql) if self._of_project else ():
-            if token.unquoted.lower() in self._of_project:
-                if is_collation:
-                    return f"the collation {token.unquoted} {_ONLY_HERE}"
-                if token.kind is TokenKind.WORD:
-                    return f"the function {token.unquoted}() {_ONLY_HERE}"
+    def local_function_reason(self, sql: str) -> str | None:
+        """Return an error message if the SQL uses an application-defined function or collation."""
+        if not self._application_names:
+            return None
+        for token, is_collation in functions_and_collations(sql):
+            if token.unquoted.lower() not in self._application_names:
+                continue
+            if is_collation:
+                return (
+                    f"The collation {token.unquoted} is defined by the application and is not "
+                    "available to raftnodes. Use it only in queries, or store a sort key in a "
+                    "column."
+                )
+            if token.kind is TokenKind.WORD:
+                return (
+                    f"The function {token.unquoted}() is defined by the application and is not "
+                    "available to raftnodes. Use it only in queries, and store its result in a "
+                    "column."
+                )
         return None
 
-    def refuse_own_functions(self, table: str) -> None:
-        """Refuse a table whose definition uses one of the project's functions or collations."""
-        if self._of_project:
-            for each in objects_of(self, table):
-                if each.type in {"table", "index"} and (reason := self.only_here(each.sql or "")):
-                    _refuse(f'in "{each.name}" {reason}')
+    def reject_local_functions(self, table: str) -> None:
+        """Reject a table whose definition uses an application-defined function or collation."""
+        if not self._application_names:
+            return
+        for schema_object in objects_of(self, table):
+            if schema_object.type not in {"table", "index"}:
+                continue
+            reason = self.local_function_reason(schema_object.sql or "")
+            if reason is not None:
+                _reject(f'The definition of "{schema_object.name}" is not supported. {reason}')
 
     def overrides(self, names: frozenset[str]) -> bool:
-        """Return whether a function or collation of one of these names may not be SQLite's own."""
-        return self._extensible or not names.isdisjoint(self.made_by_user)
+        """Return whether any of these built-in functions or collations may have been overridden."""
+        return self._extensions_enabled or not names.isdisjoint(self.registered_names)
 
     @property
-    def is_customised(self) -> bool:
-        """Whether a query may give another result on this connection than on a new one."""
+    def is_customized(self) -> bool:
+        """Whether a query may return different results here than on a new connection."""
         has_like_pragma = self.guard is not None and self.guard.has_like_pragma
         has_factory = self.row_factory is not None or self.text_factory is not str
-        return bool(self._of_project) or self._extensible or has_like_pragma or has_factory
+        has_functions = bool(self._application_names) or self._extensions_enabled
+        return has_functions or has_like_pragma or has_factory
 
     def enable_load_extension(self, *args: Any) -> None:
-        """Allow extensions, and assume from now on that they may replace any function."""
-        self._extensible = True
+        """Enable extensions, and assume from now on that any function may be overridden."""
+        self._extensions_enabled = True
         with self.lock:
             super().enable_load_extension(*args)
 
     def set_progress_handler(self, progress_handler: Callable[[], Any] | None, n: int) -> None:
-        """Set the project's handler. SQLite allows one, so `abort_if` then checks at its interval."""
-        self._progress = (progress_handler, n) if progress_handler and n > 0 else None
-        self.abort_if(self._is_aborting)
+        """Set the application's progress handler.
 
-    def abort_if(self, is_aborting: Callable[[], Any] | None) -> None:
-        """Have SQLite abort a long statement as soon as this function returns something true.
+        SQLite supports only one handler, so the `abort_if` callback runs at the same interval.
+        """
+        self._progress_handler = (progress_handler, n) if progress_handler and n > 0 else None
+        self.abort_if(self._should_abort)
 
-        `interrupt()` would also abort all later statements, even a ROLLBACK, for as long as a query
-        is half-read or a blob is open. FTS5 keeps one open until its transaction ends.
+    def abort_if(self, should_abort: Callable[[], Any] | None) -> None:
+        """Make SQLite abort a long-running statement as soon as `should_abort` returns true.
+
+        `interrupt()` is unsuitable, because it also aborts all later statements, even ROLLBACK,
+        while a query is partially read or a blob is open. FTS5 keeps a blob open until the end of
+        the transaction.
         """
         with self.lock:
-            self._is_aborting = is_aborting
-            handler, steps = self._progress or (is_aborting, STEPS_BETWEEN_CHECKS)
-            if handler and is_aborting and handler is not is_aborting:
-                super().set_progress_handler(lambda: handler() or is_aborting(), steps)
+            self._should_abort = should_abort
+            handler, steps = self._progress_handler or (should_abort, STEPS_BETWEEN_CHECKS)
+            if handler and should_abort and handler is not should_abort:
+                super().set_progress_handler(lambda: handler() or should_abort(), steps)
             else:
                 super().set_progress_handler(handler, steps)
 
-    # -- what would bypass replication ----------------------------------------------------------
+    # -- Methods that could bypass replication --------------------------------------------------
 
-    def guard_by(self, guard: Guard) -> None:
-        """Have SQLite ask `guard` before it compiles a statement."""
-        self.guard, self.isolation_level = guard, None
+    def install_guard(self, guard: Guard) -> None:
+        """Install `guard` as the authorizer that SQLite calls when it compiles a statement."""
+        self.guard = guard
+        self.isolation_level = None
         super().set_authorizer(guard)
 
-    def refuse_changes(self, sql: Any) -> None:
-        """Refuse a write on the driver's own cursors, which the history would miss in a replay."""
+    def reject_write(self, sql: Any) -> None:
+        """Reject a write on a raw `sqlite3` cursor, since it would be missing from a replay."""
         guard = self.guard
         if guard is None or guard.expects_changes or not isinstance(sql, str):
             return
         if classify(sql) is Kind.WRITE:
-            _refuse(
-                "rows are changed through Django's cursors, not the driver's own. "
-                "Use django.db.connection.cursor()"
+            _reject(
+                "Rows cannot be modified through a raw sqlite3 cursor. "
+                "Use django.db.connection.cursor() instead."
             )
 
     def set_authorizer(self, *args: Any, **kwargs: Any) -> Never:
-        """Refuse: SQLite allows one authorizer, and that is the guard."""
-        _refuse(
-            "set_authorizer() would take the place of the authorizer that keeps writes from "
-            "slipping past replication"
+        """Raise `NotReplicable`, because SQLite's only authorizer is reserved for the guard."""
+        _reject(
+            "Calling set_authorizer() would replace the authorizer that prevents writes from "
+            "bypassing replication."
         )
 
     def blobopen(
@@ -250,84 +273,87 @@ class LockedConnection(sqlite3.Connection):
         readonly: bool = False,
         name: str = "main",
     ) -> sqlite3.Blob:
-        """Open a blob for reading only. A write to it would pass neither triggers nor the guard."""
+        """Open a blob, which must be read-only because blob writes skip triggers and the guard."""
         if not readonly:
-            _refuse(
-                f'blobopen() would write "{table}" on this machine alone. '
-                "Use UPDATE, or readonly=True to read"
+            _reject(
+                f'Writing through blobopen() would change "{table}" on this machine only. '
+                "Use UPDATE to write the value, or pass readonly=True to read it."
             )
         with self.lock:
             return super().blobopen(table, column, row, readonly=True, name=name)
 
     def deserialize(self, *args: Any, **kwargs: Any) -> Never:
-        """Refuse: the connection would leave the replicated file for a copy in memory."""
-        _refuse("deserialize() would have this connection leave the replicated database")
+        """Raise `NotReplicable`, because the connection would switch to an in-memory database."""
+        _reject("Calling deserialize() would detach this connection from the replicated database.")
 
     def setlimit(self, category: int, limit: int, /) -> int:
-        """Set any of SQLite's limits except the depth of triggers, which the capture controls."""
+        """Set any SQLite limit except the trigger depth, which change capture controls."""
         if category == sqlite3.SQLITE_LIMIT_TRIGGER_DEPTH:
-            _refuse("the limit of triggers' depth is what keeps changes to transactions")
+            _reject(
+                "The trigger depth limit cannot be changed, because raftdjango uses it to prevent "
+                "writes outside of transactions."
+            )
         return super().setlimit(category, limit)
 
     def setconfig(self, op: int, enable: bool = True, /) -> None:  # noqa: FBT001, FBT002
-        """Set an option (Python 3.12 and later) if it affects no triggers, keys or schema."""
-        if op not in _HARMLESS_SETTINGS:
-            _refuse(
-                "setconfig() may not switch what replication rests on. For foreign keys there is "
-                "connection.disable_constraint_checking()"
+        """Set an option that does not affect triggers, keys or the schema (Python 3.12+)."""
+        if op not in _SAFE_CONFIG_OPTIONS:
+            _reject(
+                "Options that replication depends on cannot be changed with setconfig(). To "
+                "disable foreign key checks, use connection.disable_constraint_checking()."
             )
         super().setconfig(op, enable)  # type: ignore[misc]
 
     @property
     def isolation_level(self) -> Any:
-        """Always None, since the backend executes BEGIN itself."""
+        """Always None, because the backend executes BEGIN itself."""
         return None
 
     @isolation_level.setter
     def isolation_level(self, level: Any) -> None:
         if level is not None:
-            _refuse("transactions of the driver's own. Use django.db.transaction")
-        if not self.in_transaction:  # Otherwise the driver would commit.
+            _reject(_USE_DJANGO_TRANSACTIONS)
+        if not self.in_transaction:  # Setting the attribute would commit an open transaction.
             _ISOLATION_LEVEL.__set__(self, None)
 
     @property
     def autocommit(self) -> int:
-        """Always the legacy setting (Python 3.12 and later), which leaves BEGIN to the backend."""
+        """Always LEGACY_TRANSACTION_CONTROL (Python 3.12+), so that the backend controls BEGIN."""
         return _LEGACY_TRANSACTION_CONTROL
 
     @autocommit.setter
     def autocommit(self, value: int) -> None:
         if value != _LEGACY_TRANSACTION_CONTROL:
-            _refuse("transactions of the driver's own. Use django.db.transaction")
+            _reject(_USE_DJANGO_TRANSACTIONS)
 
 
-def _refuse(reason: str) -> Never:
-    raise NotReplicable(f"Not replicable: {reason}.")
+def _reject(reason: str) -> Never:
+    raise NotReplicable(f"Not replicable: {reason}")
 
 
 class LockedCursor(sqlite3.Cursor):
-    """The driver's cursor, which takes its connection's lock for every call."""
+    """A `sqlite3` cursor that holds its connection's lock during every call."""
 
     connection: LockedConnection
 
     def execute(self, *args: Any, **kwargs: Any) -> Self:
         with self.connection.lock:
-            self.connection.refuse_changes(args[0] if args else None)
+            self.connection.reject_write(args[0] if args else None)
             return super().execute(*args, **kwargs)
 
     def executemany(self, *args: Any, **kwargs: Any) -> Self:
         with self.connection.lock:
-            self.connection.refuse_changes(args[0] if args else None)
+            self.connection.reject_write(args[0] if args else None)
             return super().executemany(*args, **kwargs)
 
-    executescript = _locked(sqlite3.Cursor.executescript, _CURSORS_LOCK)
-    fetchone = _locked(sqlite3.Cursor.fetchone, _CURSORS_LOCK)
-    fetchmany = _locked(sqlite3.Cursor.fetchmany, _CURSORS_LOCK)
-    __next__ = _locked(sqlite3.Cursor.__next__, _CURSORS_LOCK)
-    close = _locked(sqlite3.Cursor.close, _CURSORS_LOCK)
+    executescript = _locked(sqlite3.Cursor.executescript, _GET_CURSOR_LOCK)
+    fetchone = _locked(sqlite3.Cursor.fetchone, _GET_CURSOR_LOCK)
+    fetchmany = _locked(sqlite3.Cursor.fetchmany, _GET_CURSOR_LOCK)
+    __next__ = _locked(sqlite3.Cursor.__next__, _GET_CURSOR_LOCK)
+    close = _locked(sqlite3.Cursor.close, _GET_CURSOR_LOCK)
 
     def fetchall(self) -> list[Any]:
-        """Fetch all rows. After an error, close the cursor, or it would pin the snapshot."""
+        """Fetch all rows. On error, close the cursor so that it does not keep its snapshot open."""
         with self.connection.lock:
             try:
                 return super().fetchall()
@@ -337,12 +363,16 @@ class LockedCursor(sqlite3.Cursor):
 
 
 def _with_text_factory(fetch: Callable[..., Any]) -> Any:
-    """Return the cursor's method with the project's text factory in force."""
-    return lambda self, *args, **kw: self.connection.fetch(partial(fetch, self, *args, **kw))
+    """Wrap a cursor method so that it runs with the application's text factory enabled."""
+
+    def wrapper(self: LockedCursor, *args: Any, **kwargs: Any) -> Any:
+        return self.connection.fetch(partial(fetch, self, *args, **kwargs))
+
+    return wrapper
 
 
 class ApplicationCursor(LockedCursor):
-    """The cursor that `connection.connection.cursor()` returns. It uses the project's factories."""
+    """The cursor for `connection.connection.cursor()`, which uses the application's factories."""
 
     fetchone = _with_text_factory(LockedCursor.fetchone)
     fetchmany = _with_text_factory(LockedCursor.fetchmany)

@@ -1,8 +1,8 @@
-"""Has reads wait until the local database is as fresh as the consistency level in force demands.
+"""Delays reads until the local database satisfies the active consistency level.
 
-A statement outside of transactions, and a transaction that begins, take a new snapshot, so they
-wait first. Inside a transaction the snapshot stays. If the project enters a stricter level there,
-the transaction is replayed on a newer snapshot.
+A new transaction and a statement in autocommit mode each take a new snapshot, so they wait before
+they start. Within a transaction, the snapshot does not change. If the application switches to a
+stricter level in the middle of a transaction, the transaction is replayed on a newer snapshot.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raftdjango.client.consistency_scopes import active_scope
+from raftdjango.client.interface import NOTHING_WRITTEN, as_sentence
 from raftdjango.conf import get_settings
 from raftdjango.exceptions import ClusterUnavailable
 
@@ -25,117 +26,129 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
     from raftdjango.client.consistency_levels import Level
 
-PAUSE_S_MIN, PAUSE_S_MAX = 0.002, 0.1
-"""A read that waits for a future log index doubles its pause between these bounds."""
+# Bounds of the exponential backoff for a read that waits for a future log index.
+PAUSE_S_MIN = 0.002
+PAUSE_S_MAX = 0.1
 
-_proven: dict[str, tuple[float, int]] = {}
-"""For each database file, a moment and a log index that covers all commits before that moment.
+_sync_points: dict[str, tuple[float, int]] = {}
+"""The latest sync point of each database file: a time, and an index that covers all prior commits.
 
-All connections of the process share this, so `bounded()` asks the leader once per bound. The file
-may have been lost and made anew since, so a reader checks that it has reached the index.
+All connections in the process share these values, so `bounded()` contacts the leader only once per
+staleness period. The file may have been lost and rebuilt since the sync point, so a reader must
+still check that the file has reached the index.
 """
-_UNPROVEN = -math.inf, 0
+_NEVER_SYNCED = -math.inf, 0
 
 
-def note_fresh(path: str, asked_at: float, index: int) -> None:
-    """Record that the log up to `index` holds everything that was committed before `asked_at`."""
-    if asked_at >= _proven.get(path, _UNPROVEN)[0]:
-        _proven[path] = asked_at, index
+def record_sync_point(path: str, requested_at: float, index: int) -> None:
+    """Record that the log up to `index` contains everything committed before `requested_at`."""
+    if requested_at >= _sync_points.get(path, _NEVER_SYNCED)[0]:
+        _sync_points[path] = requested_at, index
 
 
-class Freshness:
-    """Tracks how fresh the snapshots of one connection are, and waits for fresher ones."""
+class ConsistencyTracker:
+    """Tracks how up to date a connection's snapshots are, and waits for newer data when needed."""
 
     def __init__(
         self, django: DjangoState, local: LocalTransaction, refresh: Callable[[float], int]
     ) -> None:
         self._django = django
         self._local = local
-        self._ask_node = refresh
+        self._request_refresh = refresh
         self._index = 0
-        """The local database is known to have applied the log up to this index."""
+        """A lower bound on the applied index of the local database."""
         self._began_at = -math.inf
-        """When the open transaction began."""
+        """The time at which the open transaction began."""
         self._snapshot_index = 0
-        """The open transaction's snapshot is known to show the log up to this index."""
-        self._fresh_at, self._fresh_index = _UNPROVEN
-        """The entry of `_proven` when the open transaction took its snapshot."""
+        """A lower bound on the log index of the open transaction's snapshot."""
+        self._sync_point = _NEVER_SYNCED
+        """The latest sync point at the time when the open transaction took its snapshot."""
         self._file: DatabaseFile = django.wrapper.database_file  # type: ignore[attr-defined]
 
-    # -- before a read --------------------------------------------------------------------------
+    # -- Before a read --------------------------------------------------------------------------
 
     def before_reading_changes(self) -> None:
-        """Make the system tables show this connection's writes. Only in a `TestCase` they lag."""
+        """Ensure that the system tables reflect this connection's writes.
+
+        This is a hook for subclasses, since the tables can only be out of date in a `TestCase`.
+        """
 
     def before_statement(self) -> None:
-        """Wait for the level in force before a statement outside of transactions."""
+        """Wait for the active consistency level before a statement in autocommit mode."""
         self.check_file()
         scope = active_scope(self._django.alias)
         if scope is not None:
-            self.reach(scope.level)
+            self.wait_for_level(scope.level)
 
     def before_transaction(self) -> None:
-        """Wait for the level in force before a transaction begins and takes any lock."""
+        """Wait for the active consistency level before a transaction begins or acquires a lock."""
         now = time.monotonic()
         self.before_statement()
-        self._note_snapshot(now)
+        self._record_snapshot(now)
 
     def inside_transaction(self, renew: Callable[[Callable[[], object]], None]) -> None:
-        """Call `renew` if the transaction's snapshot is too old for the level in force."""
+        """Call `renew` if the transaction's snapshot is too old for the active level."""
         self.check_file()
         scope = active_scope(self._django.alias)
         if scope is None:
             return
-        level, began_at = scope.level, self._began_at
-        moment = max(scope.entered_at, began_at)
-        if self._fresh_at >= moment - level.staleness_s:
-            index = max(level.index, 0 if level.staleness_s == math.inf else self._fresh_index)
-            if self._snapshot_index < index:
+        level = scope.level
+        began_at = self._began_at
+        read_at = max(scope.entered_at, began_at)
+        synced_at, synced_index = self._sync_point
+        if synced_at >= read_at - level.staleness_s:
+            required_index = max(level.index, 0 if level.staleness_s == math.inf else synced_index)
+            if self._snapshot_index < required_index:
                 self._snapshot_index = self._read_index()
-            if self._snapshot_index >= index:
+            if self._snapshot_index >= required_index:
                 return
-        renew(partial(self.reach, level, moment))
-        self._note_snapshot(began_at)
+        renew(partial(self.wait_for_level, level, read_at))
+        self._record_snapshot(began_at)
 
-    def _note_snapshot(self, began_at: float) -> None:
-        # SQLite takes the snapshot later, so that shows at least what is known now.
+    def _record_snapshot(self, began_at: float) -> None:
+        # SQLite takes the snapshot after this call, so it is at least as recent as these values.
         self._began_at = began_at
-        self._fresh_at, self._fresh_index = _proven.get(self._django.path, _UNPROVEN)
+        self._sync_point = _sync_points.get(self._django.path, _NEVER_SYNCED)
         self._snapshot_index = self._index
 
-    # -- waiting --------------------------------------------------------------------------------
+    # -- Waiting --------------------------------------------------------------------------------
 
-    def reach(self, level: Level, moment: float | None = None) -> None:
-        """Wait until the local database satisfies the level for a read that began at `moment`."""
+    def wait_for_level(self, level: Level, read_at: float | None = None) -> None:
+        """Wait until the local database satisfies `level` for a read that began at `read_at`."""
         timeout_s = level.timeout_s or get_settings().commit_timeout_s
         deadline = time.monotonic() + timeout_s
-        if not self._is_recent(level, time.monotonic() if moment is None else moment):
+        if read_at is None:
+            read_at = time.monotonic()
+        if not self._is_recent(level, read_at):
             self._refresh_for(level, timeout_s)
         if self._index < level.index:
-            self.note_index(self.await_index(level, deadline, timeout_s))
+            self.record_index(self.wait_for_index(level, deadline, timeout_s))
 
-    def _is_recent(self, level: Level, moment: float) -> bool:
+    def _is_recent(self, level: Level, read_at: float) -> bool:
         if level.staleness_s == math.inf:
             return True
-        fresh_at, index = _proven.get(self._django.path, _UNPROVEN)
-        if fresh_at <= moment - level.staleness_s:
+        synced_at, synced_index = _sync_points.get(self._django.path, _NEVER_SYNCED)
+        if synced_at <= read_at - level.staleness_s:
             return False
-        if self._index < index:
-            found = self._read_index()
-            self.note_index(found)
-            return found >= index
+        if self._index < synced_index:
+            applied_index = self._read_index()
+            self.record_index(applied_index)
+            return applied_index >= synced_index
         return True
 
-    def await_index(self, level: Level, deadline: float, timeout_s: float) -> int:
-        index, pause_s = self._read_index(), PAUSE_S_MIN
+    def wait_for_index(self, level: Level, deadline: float, timeout_s: float) -> int:
+        """Wait until the local database has reached `level.index`, and return its applied index."""
+        index = self._read_index()
+        pause_s = PAUSE_S_MIN
         while index < level.index:
-            left_s = deadline - time.monotonic()
-            if left_s <= 0:
+            remaining_s = deadline - time.monotonic()
+            if remaining_s <= 0:
                 raise ClusterUnavailable(
-                    f"A read was to show the database as of log index {level.index}, and the cluster "
-                    f"has come to {index} only within {timeout_s:g} s. Is that index of this database?"
+                    f"The read timed out after {timeout_s:g} s waiting for log index "
+                    f"{level.index}. The cluster has only reached index {index}. Check that the "
+                    "requested index belongs to this database."
                 )
-            index = self._refresh_for(level, left_s)
+            index = self._refresh_for(level, remaining_s)
             if index < level.index:
                 time.sleep(min(pause_s, max(deadline - time.monotonic(), 0)))
                 pause_s = min(pause_s * 2, PAUSE_S_MAX)
@@ -145,43 +158,49 @@ class Freshness:
         try:
             return self.refresh(timeout_s)
         except ClusterUnavailable as error:
-            reason = str(error).removeprefix("Nothing was written: ")
+            reason = as_sentence(str(error).removeprefix(NOTHING_WRITTEN))
             raise ClusterUnavailable(
-                f"This machine could not answer a fresh read ({level}): {reason} What this machine has can "
-                "be read under raftdjango.consistency.local()."
+                f"This machine could not serve a consistent read ({level}). {reason} To read the "
+                "local data, which may be stale, use raftdjango.consistency.local()."
             ) from error
 
     def refresh(self, timeout_s: float) -> int:
-        """Wait until the local file shows all that is committed now, and return that index."""
-        index = self._ask_node(timeout_s)
-        if not self._file.is_here():
-            self._refuse_old_file()
-        self.note_index(index)
+        """Wait until the local file contains all commits so far, and return the commit index."""
+        index = self._request_refresh(timeout_s)
+        if not self._file.is_current():
+            self._raise_file_replaced()
+        self.record_index(index)
         return index
 
-    # -- the local file -------------------------------------------------------------------------
+    # -- The local file -------------------------------------------------------------------------
 
     def check_file(self) -> None:
-        """Raise `ClusterUnavailable` if another file has taken the place of the connection's."""
+        """Raise `ClusterUnavailable` if the connection's database file has been replaced."""
         if self._file.is_superseded():
-            self._refuse_old_file("Nothing was written. ")
+            self._raise_file_replaced(nothing_written=True)
 
-    def _refuse_old_file(self, outcome: str = "") -> Never:
-        """Fail what cannot move to the new file: an open transaction, or a cursor made earlier."""
-        self._django.wrapper.close_at = 0.0  # Django closes it when the request ends.
+    def _raise_file_replaced(self, *, nothing_written: bool = False) -> Never:
+        """Raise an error for an open transaction or cursor, which cannot switch to the new file."""
+        self._django.wrapper.close_at = 0.0  # Make Django close the connection after the request.
         alias = self._django.alias
-        raise ClusterUnavailable(
-            f"The database file of {alias!r} was removed or replaced while this connection had it "
-            f"open, and shows no more changes. {outcome}Open it anew: "
-            f"connections[{alias!r}].close()."
-        )
+        sentences = [
+            (
+                f"The database file of {alias!r} was removed or replaced while this connection had "
+                "it open, so the connection no longer sees new changes."
+            )
+        ]
+        if nothing_written:
+            sentences.append("Nothing was written.")
+        sentences.append(f"To reconnect, call connections[{alias!r}].close().")
+        raise ClusterUnavailable(" ".join(sentences))
 
     def _read_index(self) -> int:
-        """Return the last log index that the connection's snapshot shows."""
+        """Return the log index of the connection's current snapshot."""
         try:
             return self._local.snapshot().index
         except ClusterUnavailable:
-            return 0  # The raftnode has not set the database up yet.
+            return 0  # The raftnode has not initialized the database yet.
 
-    def note_index(self, index: int) -> None:
+    def record_index(self, index: int) -> None:
+        """Record that the local database has applied the log at least up to `index`."""
         self._index = max(self._index, index)

@@ -1,7 +1,7 @@
-"""The cursor that hands every statement to the connection's `Transaction`, and buffers its result.
+"""A cursor that passes every statement to the connection's `Transaction` and buffers the result.
 
-An unfinished SELECT would pin the snapshot of the whole connection. The connection would then not
-see what the applier has written since, not even its own commits.
+Buffering is necessary because a partially read SELECT keeps the whole connection on its snapshot.
+The connection would not see anything that the applier wrote later, including its own commits.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.db.backends.sqlite3.base import SQLiteCursorWrapper
 
-from raftdjango.backends.sqlite3.history import HistoryStep, ResultDigest, StatementAnswer
-from raftdjango.backends.sqlite3.parameters import frozen, frozen_sets
+from raftdjango.backends.sqlite3.history import HistoryStep, ResultDigest, StatementResult
+from raftdjango.backends.sqlite3.parameters import copy_param_sets, copy_params
 from raftdjango.exceptions import NotReplicable
 from raftdjango.sql.classify import Kind, parse
 
@@ -25,21 +25,21 @@ if TYPE_CHECKING:
     Rows = Iterable[tuple[Any, ...]]
 
 BATCH_ROWS = 10_000
-"""So many rows are fetched at once where the result need not fit into memory."""
+"""Number of rows to fetch at a time from a result that may not fit in memory."""
 
 
-class UnexecutedResult(NamedTuple):
-    """What a cursor reports of a write that this connection has not executed."""
+class BlindResult(NamedTuple):
+    """The values that a cursor reports for a blind write, which it has not executed itself."""
 
     changed_rows: int
     key: int | None = None
     """The rowid of the last inserted row."""
     names: tuple[str, ...] = ()
-    """The names of the columns in RETURNING."""
+    """The column names in the RETURNING clause."""
 
 
 class UserStatement:
-    """One call of `execute()` or `executemany()`, by the project's code or by a replay."""
+    """A call to `execute()` or `executemany()`, made by the application or by a replay."""
 
     __slots__ = ("as_statement", "cursor", "kind", "many", "params", "parsed", "sql")
 
@@ -59,11 +59,11 @@ class UserStatement:
         self.parsed = parse(sql)
         self.kind = self.parsed.kind
         self.as_statement = as_statement
-        """Whether it is replicated as its SQL, and not as the rows that it changes."""
+        """Whether the statement is replicated as SQL rather than as the rows that it changes."""
 
     @property
-    def is_of_rows(self) -> bool:
-        """Whether this is a write whose changed rows are replicated."""
+    def is_row_write(self) -> bool:
+        """Whether this is a write that is replicated as the rows that it changes."""
         return self.kind is Kind.WRITE and not self.as_statement
 
     def run(self) -> None:
@@ -71,88 +71,96 @@ class UserStatement:
         self.cursor.run(self.sql, self.params, many=self.many)
 
     def driver_sql(self) -> str:
-        """Return the SQL with SQLite's placeholders in place of Django's."""
+        """Return the SQL with Django's placeholders converted to SQLite's syntax."""
         if self.params is None:
             return self.sql
         names = list(self.params) if isinstance(self.params, Mapping) else None
         return str(self.cursor.convert_query(self.sql, param_names=names))
 
-    def step(self, answer: StatementAnswer) -> HistoryStep:
-        """Return what the history keeps of this statement."""
-        return HistoryStep(self.sql, self.params, self.many, self.as_statement, answer)
+    def step(self, result: StatementResult) -> HistoryStep:
+        """Return the history step that records this statement and its result."""
+        return HistoryStep(self.sql, self.params, self.many, self.as_statement, result)
 
 
 class ReplicatedCursor(SQLiteCursorWrapper):
-    """Django's SQLite cursor, with buffered results and replicated writes."""
+    """Extends Django's SQLite cursor with buffered results and replicated writes."""
 
     execute_statement: Callable[[UserStatement], None]
-    """`Transaction.execute` of the cursor's connection. The wrapper sets it."""
-    answer: StatementAnswer | None = None
-    """The last statement's answer in the transaction's history; None outside of transactions."""
+    """The connection's `Transaction.execute` method. The database wrapper sets this attribute."""
+    recorded_result: StatementResult | None = None
+    """The last statement's result in the transaction's history, or None outside a transaction."""
     _rows: Rows | None = None
-    """The rows of the last statement that the project's code has yet to fetch."""
-    _unexecuted: UnexecutedResult | None = None
-    """The result of the last statement, if this connection has not executed it."""
+    """The rows of the last statement that the application has not fetched yet."""
+    _blind_result: BlindResult | None = None
+    """The result of the last statement, if that statement was a blind write."""
 
-    def last_answer(self, error: Exception | None = None) -> StatementAnswer:
-        """Return what the execution that has just ended gave, before any row is fetched."""
+    def last_result(self, error: Exception | None = None) -> StatementResult:
+        """Return the result of the last statement. Call this before any rows are fetched."""
         if error is not None:
-            return StatementAnswer(None, error=f"{type(error).__name__}: {error}")
-        return StatementAnswer(self._digest(), *self._count_and_key())
+            return StatementResult(None, error=f"{type(error).__name__}: {error}")
+        return StatementResult(self._digest(), *self._count_and_key())
 
     def _digest(self) -> ResultDigest | None:
         return None if self._rows is None else ResultDigest(self._rows)
 
     def _count_and_key(self) -> tuple[int, int | None]:
-        count, key, _ = self._unexecuted or (super().rowcount, None, ())
-        return count, super().lastrowid if key is None else key
+        if self._blind_result is None:
+            return super().rowcount, super().lastrowid
+        count, key, _ = self._blind_result
+        if key is None:
+            key = super().lastrowid
+        return count, key
 
     @property
     def rowcount(self) -> int:
-        """The number of changed rows. Once the project has read it, a replay must give the same."""
-        answer = self.answer
-        if answer is None or answer.error:
+        """The number of changed rows. Once it has been read, a replay must reproduce it."""
+        result = self.recorded_result
+        if result is None or result.error:
             return self._count_and_key()[0]
-        answer.count_seen = True
-        return answer.count
+        result.count_seen = True
+        return result.count
 
     @property
     def lastrowid(self) -> int | None:
-        """The last inserted rowid. Once the project has read it, a replay must give the same."""
-        answer = self.answer
-        if answer is None or answer.error:
+        """The last inserted rowid. Once it has been read, a replay must reproduce it."""
+        result = self.recorded_result
+        if result is None or result.error:
             return self._count_and_key()[1]
-        answer.key_seen = True
-        return answer.key
+        result.key_seen = True
+        return result.key
 
     @property
     def description(self) -> Any:
-        """The columns of the result, also for a write that was sent unexecuted."""
-        if self._unexecuted is None:
+        """The DB-API description of the result columns, which is emulated for blind writes."""
+        if self._blind_result is None:
             return super().description
-        names = self._unexecuted.names
-        return tuple((name, *[None] * 6) for name in names) or None
+        names = self._blind_result.names
+        if not names:
+            return None
+        return tuple((name, None, None, None, None, None, None) for name in names)
 
     def execute(self, query: str, params: Any = None) -> Self:
-        """Execute a statement. In autocommit, a write is committed when this returns."""
-        self.execute_statement(UserStatement(self, query, frozen(params)))
+        """Execute a statement. In autocommit mode, a write is committed before this returns."""
+        self.execute_statement(UserStatement(self, query, copy_params(params)))
         return self
 
     def executemany(self, query: str, param_list: Iterable[Any]) -> Self:
-        """Execute a statement once for each set of parameters, as one transaction."""
-        self.execute_statement(UserStatement(self, query, frozen_sets(param_list), many=True))
+        """Execute a statement once for each set of parameters, in a single transaction."""
+        self.execute_statement(UserStatement(self, query, copy_param_sets(param_list), many=True))
         return self
 
     def executescript(self, *args: Any) -> Any:
-        """Refuse, since the driver commits before it runs a script."""
+        """Raise `NotReplicable`, because `sqlite3` commits before it runs a script."""
         raise NotReplicable(
-            "Not replicable: executescript() commits on this machine alone. "
-            "Execute the statements one by one."
+            "Not replicable: Calling executescript() would commit on this machine only. "
+            "Execute the statements one at a time."
         )
 
     def run(self, query: str, params: Any, *, many: bool) -> None:
-        """Execute on the local database and buffer the result."""
-        self._rows = self.answer = self._unexecuted = None
+        """Execute a statement on the local database and buffer the result."""
+        self._rows = None
+        self.recorded_result = None
+        self._blind_result = None
         if many:
             super().executemany(query, params)
         else:
@@ -161,42 +169,49 @@ class ReplicatedCursor(SQLiteCursorWrapper):
             self._rows = self._buffer()
 
     def _buffer(self) -> Rows:
-        """Return the rows of the query that has just been executed."""
+        """Fetch and return all rows of the query that was just executed."""
         return self._fetch(super().fetchall)
 
     def _batches(self) -> Iterator[list[Any]]:
         return iter(partial(self._fetch, partial(super().fetchmany, BATCH_ROWS)), [])
 
     def _fetch(self, fetch: Callable[[], list[Any]]) -> list[Any]:
-        """Fetch rows as tuples, since a replay could not compare the objects of a row factory."""
-        factory, self.row_factory = self.row_factory, None
+        """Fetch rows as tuples, because a replay cannot compare objects from a row factory."""
+        factory = self.row_factory
+        self.row_factory = None
         try:
             return super().connection.fetch(fetch)  # type: ignore[attr-defined,no-any-return]
         finally:
             self.row_factory = factory
 
-    def answer_unexecuted(self, result: UnexecutedResult, rows: Rows | None = None) -> None:
-        """Give the cursor the result of a write that this connection has not executed."""
-        self._rows, self.answer, self._unexecuted = rows, None, result
+    def set_blind_result(self, result: BlindResult, rows: Rows | None = None) -> None:
+        """Set the cursor's result for a blind write, as if the cursor had executed the write."""
+        self._rows = rows
+        self.recorded_result = None
+        self._blind_result = result
 
-    def _unread(self) -> Iterator[Any]:
+    def _remaining_rows(self) -> Iterator[Any]:
         if self._rows is None:
-            return iter(super().fetchone, None)  # The driver knows whether the cursor is closed.
-        self._rows = rows = iter(self._rows)
+            # Delegate to `sqlite3`, which raises an error if the cursor is closed.
+            return iter(super().fetchone, None)
+        rows = iter(self._rows)
+        self._rows = rows
         factory: Any = self.row_factory
         return rows if factory is None else map(partial(factory, self), rows)
 
     def fetchone(self) -> Any:
-        return next(self._unread(), None)
+        return next(self._remaining_rows(), None)
 
     def fetchmany(self, size: int | None = None) -> list[Any]:
-        return list(islice(self._unread(), max(0, self.arraysize if size is None else size)))
+        if size is None:
+            size = self.arraysize
+        return list(islice(self._remaining_rows(), max(0, size)))
 
     def fetchall(self) -> list[Any]:
-        return list(self._unread())
+        return list(self._remaining_rows())
 
     def __next__(self) -> Any:
-        return next(self._unread())
+        return next(self._remaining_rows())
 
     def close(self) -> None:
         self._rows = None

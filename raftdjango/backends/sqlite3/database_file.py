@@ -1,7 +1,8 @@
-"""A worker's part in healing: it reports damage, and follows its raftnode to the new file.
+"""Reports database corruption to the raftnode, and detects when the database file is replaced.
 
-The raftnode moves a damaged file away and makes another. A connection to the old one would go on
-reading it, and never see another write.
+To heal a corrupt database, the raftnode moves the file to quarantine and creates a new file. An
+existing connection would keep reading the old file and would never see another write, so the
+application process has to detect the replacement and reconnect.
 """
 
 from __future__ import annotations
@@ -28,97 +29,109 @@ from raftdjango.sql.integrity import may_be_corruption
 if TYPE_CHECKING:
     from types import TracebackType
 
-TRUSTED_S = 0.001
-"""How long one look at the file holds. No raftnode makes a new file and serves it in that time."""
+FILE_CHECK_INTERVAL_S = 0.001
+"""Minimum interval between checks for a replaced file.
+
+A raftnode cannot create a new file and start serving it within this time.
+"""
 INDEX_MISMATCH = (
-    "An index does not match its table, and the raftnode has been asked to repair it. If SQLite, "
-    "Python or the time zone data was upgraded, restart this machine's raftnode and then its "
-    "application processes, so that they use the same versions."
+    "An index does not match its table, and the raftnode has been asked to repair it. If you have "
+    "upgraded SQLite, Python or the time zone data, restart the raftnode on this machine and then "
+    "the application processes, so that they all use the same versions."
 )
 
 
 class DatabaseFile:
-    """Remembers which file a connection has open. Create it before the connection."""
+    """Tracks which file a connection has open. It must be created before the connection."""
 
     def __init__(self, path: str) -> None:
-        """Raise `ClusterUnavailable` if the file is lost, and not replaced yet."""
-        self._path = os.path.abspath(path)  # noqa: PTH100 - the process may change its folder
+        """Raise `ClusterUnavailable` if the file has been lost and not yet replaced."""
+        self._path = os.path.abspath(path)  # noqa: PTH100 - the working directory may change
         self.identity = self._present_identity()
-        """The device and the inode of the connection's file."""
-        self.refuse_if_lost()
+        """The device and inode numbers of the file that the connection has open."""
+        self.raise_if_lost()
         if self.identity is None:
             create_private(self._path)
-        self._trusted_until = 0.0
+        self._next_check_at = 0.0
 
-    def refuse_if_lost(self) -> None:
-        """Raise `ClusterUnavailable` where a new connection would find an empty database."""
+    def raise_if_lost(self) -> None:
+        """Raise `ClusterUnavailable` if the database is empty because its data has been lost."""
         if is_nearly_empty(self._path) and has_lost_data(get_settings().data_dir, Path(self._path)):
-            what = "is lost or was damaged, and this machine's raftnode has yet to make it anew"
             if is_replica(get_settings().data_dir):
-                what = "has no data until this replica has got a copy from its source"
+                raise ClusterUnavailable(
+                    f"The database file {self._path} has no data until this replica has downloaded "
+                    "a snapshot from its source. To check the progress, run manage.py raftctl "
+                    "status."
+                )
             raise ClusterUnavailable(
-                f"The database file {self._path} {what}. See how far it is: manage.py raftctl "
+                f"The database file {self._path} was lost or corrupted, and the raftnode on this "
+                "machine has not rebuilt it yet. To check the progress, run manage.py raftctl "
                 "status."
             )
 
     def pin(self, connection: sqlite3.Connection) -> None:
-        """Have a new connection open the `-wal` now. Later, that name may be another database's."""
-        if not self.is_here():
-            self.refuse_if_lost()
-        if connection.execute("PRAGMA schema_version").fetchall() == [(0,)]:
-            self.refuse_if_lost()  # The file or its `-wal` may have gone since the first look.
+        """Force a new connection to open the `-wal` file immediately.
 
-    def is_here(self) -> bool:
-        """Return whether the connection's file is still the one that its raftnode writes to."""
-        present = self._present_identity()
+        If SQLite opened it lazily, the path might by then belong to a replacement database.
+        """
+        if not self.is_current():
+            self.raise_if_lost()
+        if connection.execute("PRAGMA schema_version").fetchall() == [(0,)]:
+            # The database or its `-wal` file may have been removed since the first check.
+            self.raise_if_lost()
+
+    def is_current(self) -> bool:
+        """Return whether the database path still refers to the connection's file."""
+        identity = self._present_identity()
         if self.identity is None:
-            self.identity = present  # The connection has created the file.
-        return present == self.identity
+            self.identity = identity  # The file was created for this connection.
+        return identity == self.identity
 
     def is_superseded(self) -> bool:
-        """Return whether another file has taken its place, and has the cluster's data by now.
+        """Return whether the file has been replaced by a file that contains the cluster's data.
 
-        Until then the old file is the newest that this machine has.
+        While the new file is still empty, the old file has the most recent data on this machine.
         """
         now = time.monotonic()
-        if now < self._trusted_until:
+        if now < self._next_check_at:
             return False
-        if self.is_here():
-            self._trusted_until = now + TRUSTED_S
+        if self.is_current():
+            self._next_check_at = now + FILE_CHECK_INTERVAL_S
             return False
         state = local_state(Path(self._path))
         return state is not None and state.applied_index > 0
 
     def identities(self) -> list[tuple[int, int] | None]:
-        """Return which files have the names of the database, its `-wal` and its `-shm` now."""
+        """Return the current device and inode numbers of the database, `-wal` and `-shm` files."""
         return [self._present_identity(suffix) for suffix in ("", "-wal", "-shm")]
 
     def _present_identity(self, suffix: str = "") -> tuple[int, int] | None:
         try:
-            status = os.stat(self._path + suffix)  # noqa: PTH116 - several times as fast as a Path
+            status = os.stat(self._path + suffix)  # noqa: PTH116 - several times faster than Path
         except OSError:
             return None
         return status.st_dev, status.st_ino
 
 
 class CorruptionReporter(DatabaseErrorWrapper):
-    """Django's translator of the driver's errors, which also tells the raftnode of damage."""
+    """Extends Django's `DatabaseErrorWrapper` to report corruption to the raftnode."""
 
     wrapper: Any
 
     def __exit__(
         self,
-        kind: type[BaseException] | None,
+        exc_type: type[BaseException] | None,
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        if error is not None:
-            if may_be_corruption(error):
-                report_corruption(get_settings().group_dir(group_of(self.wrapper.alias)))
-            if is_index_mismatch(error):
-                error.args = (f"{error}. {INDEX_MISMATCH}",)
-            if isinstance(error, sqlite3.OperationalError) and (
-                reason := explain_missing_table(str(error), self.wrapper.alias)
-            ):
-                error.args = (reason,)
-            super().__exit__(kind, error, traceback)
+        if error is None:
+            return
+        if may_be_corruption(error):
+            report_corruption(get_settings().group_dir(group_of(self.wrapper.alias)))
+        if is_index_mismatch(error):
+            error.args = (f"{error}. {INDEX_MISMATCH}",)
+        if isinstance(error, sqlite3.OperationalError):
+            explanation = explain_missing_table(str(error), self.wrapper.alias)
+            if explanation:
+                error.args = (explanation,)
+        super().__exit__(exc_type, error, traceback)

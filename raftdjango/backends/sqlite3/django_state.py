@@ -1,5 +1,4 @@
-"""What Django is doing with a connection: its settings, its autocommit and its
-`atomic()` blocks."""
+"""Exposes the Django side of a connection: its settings, autocommit state and `atomic()` blocks."""
 
 from __future__ import annotations
 
@@ -13,24 +12,24 @@ if TYPE_CHECKING:
 
 
 class DjangoState:
-    """The backend's view of one of Django's `DatabaseWrapper`s. It outlasts reconnections."""
+    """The backend's view of a Django `DatabaseWrapper`. It persists across reconnections."""
 
     def __init__(self, wrapper: BaseDatabaseWrapper) -> None:
-        # A weak reference lets the wrapper end with its thread, without the garbage collector.
+        # A weak reference avoids a cycle, so the wrapper is freed as soon as its thread exits.
         self._wrapper = weakref.ref(wrapper)
         self.is_beginning = False
-        """Whether Django is executing the BEGIN of an `atomic()` block."""
+        """Whether Django is executing the BEGIN statement of an `atomic()` block."""
         self.writes_as_statements = False
-        """Whether writes are replicated as their SQL, and not as the rows that they change."""
+        """Whether writes are replicated as SQL rather than as the rows that they change."""
         self.serves_safe_request = False
-        """Whether `ATOMIC_REQUESTS` opens the next transaction for a GET, HEAD or OPTIONS."""
+        """Whether the next transaction wraps a GET, HEAD or OPTIONS request (`ATOMIC_REQUESTS`)."""
 
     @property
     def wrapper(self) -> BaseDatabaseWrapper:
-        """The object that Django's code knows as `connection`."""
+        """The `DatabaseWrapper`, which Django code refers to as `connection`."""
         wrapper = self._wrapper()
         if wrapper is None:
-            raise ReferenceError("The database connection is gone.")
+            raise ReferenceError("The database connection no longer exists.")
         return wrapper
 
     @property
@@ -40,16 +39,18 @@ class DjangoState:
 
     @property
     def path(self) -> str:
-        """The database file, as the settings name it."""
+        """The path of the database file, as specified in the settings."""
         return str(self.wrapper.settings_dict["NAME"])
 
     def in_implicit_block(self) -> bool:
-        """Return whether the only open block is one that `delete()` or `bulk_create()` opens."""
+        """Return whether the only open block is of the kind `delete()` and `bulk_create()` use."""
         blocks = self.wrapper.atomic_blocks
         return len(blocks) == 1 and self.wrapper.commit_on_exit and not blocks[0].savepoint
 
     def next_mode(self, name: str | None) -> modes.Mode:
-        """Return the mode of a transaction that begins now. `name` is the mode in its BEGIN."""
+        """Return the mode for a new transaction. `name` is the mode in its BEGIN statement."""
         name = modes.NAMES.get(name or self.wrapper.transaction_mode or "")  # type: ignore[attr-defined]
-        is_safe, self.serves_safe_request = self.serves_safe_request, False
-        return modes.chosen(self.alias) or modes.Mode(name or (modes.DEFERRED if is_safe else None))
+        if name is None and self.serves_safe_request:
+            name = modes.DEFERRED
+        self.serves_safe_request = False
+        return modes.current_override(self.alias) or modes.Mode(name)

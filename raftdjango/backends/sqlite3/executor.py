@@ -1,8 +1,9 @@
-"""Executes a transaction's statements locally, under the locks that they need.
+"""Executes a transaction's statements on the local database, acquiring locks as needed.
 
-The local transaction may be rolled back at any time, to yield the write lock or to get a newer
-snapshot. The history keeps each statement with the answer that the project's code got, so a replay
-can bring a new local transaction to the same point. `prepare` does that before each statement.
+The local SQLite transaction may be rolled back at any time, either to yield the write lock or to
+move to a newer snapshot. The history records each statement and the result that the application
+received, so a replay can bring a new local transaction to the same state. `Executor.prepare`
+performs this replay, if necessary, before each statement.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from django.db import OperationalError
 from raftdjango.backends.sqlite3 import conflicts, size_checks
 from raftdjango.backends.sqlite3.capture.journal import changed_rows
 from raftdjango.backends.sqlite3.capture.packing import Packer, PackingFailed
-from raftdjango.backends.sqlite3.history import History, StatementAnswer
+from raftdjango.backends.sqlite3.history import History, StatementResult
 from raftdjango.backends.sqlite3.keys import Keys
 from raftdjango.backends.sqlite3.local_transaction import Interrupted, LocalState
 from raftdjango.backends.sqlite3.modes import DEFERRED, Mode
@@ -44,38 +45,38 @@ if TYPE_CHECKING:
     from raftdjango.exceptions import TransactionConflict
 
 LOCAL_WAIT_S = 1.0
-"""How long a holder waits for SQLite's own write lock before it lets other machines go first."""
+"""Time to wait for SQLite's own write lock before yielding the cluster's write lock."""
 
 
 @dataclass(slots=True)
 class Progress:
-    """How far one transaction has come. Each transaction gets a new one."""
+    """The mutable state of a single transaction."""
 
     mode: Mode
     keys: Keys
     lock_at_next_query: bool
-    """Whether the next query takes the write lock. After a yield, queries go on without it."""
+    """Whether the next query acquires the write lock. After a yield, queries run without it."""
     history: History = field(default_factory=History)
     is_caught_up: bool = False
-    """Whether the local transaction has executed the whole history. If not, call `catch_up`."""
-    unexecuted: BlindPlan | None = None
-    """The plan of the transaction's only statement, until `catch_up` executes that statement."""
+    """Whether the local transaction has executed the whole history. See `Executor.catch_up`."""
+    blind_plan: BlindPlan | None = None
+    """The plan of a blind write that is the transaction's only statement. A replay clears it."""
     autocommit_statement: UserStatement | None = None
-    """The statement, if it is a transaction of its own. Its answer is given after the commit."""
+    """The only statement of an autocommit transaction. Its result is returned after the commit."""
     error_after_commit: sqlite3.Error | None = None
-    """The error that this statement raises once the rows before the error are committed."""
+    """An error from the autocommit statement, to raise after committing its partial changes."""
     is_ending: bool = False
-    """Whether commit or rollback has begun. If a signal breaks that off, no commit may follow."""
-    met_outage: bool = False
-    """Whether the transaction was without the lock because the leader or raftnode was away."""
-    was_in_pieces: bool = False
-    """Whether it was proposed in pieces. After a replay it is sent whole, under the lock."""
+    """Whether a commit or rollback has begun. If it is interrupted, no commit may follow."""
+    had_outage: bool = False
+    """Whether the transaction ran without the write lock because of a leader or raftnode outage."""
+    was_sent_in_chunks: bool = False
+    """Whether the transaction was proposed in chunks. A retry uses one entry and the write lock."""
     local_wait_s: float = 0.0
-    """How long another program has kept the transaction from writing to the local file."""
+    """Total time spent waiting for another connection to release SQLite's own write lock."""
 
 
 class Executor:
-    """Executes the transactions of one connection, one after the other."""
+    """Executes the transactions of one connection sequentially."""
 
     def __init__(self, local: LocalTransaction, lock: WriteLock, proposer: Proposer) -> None:
         self.local = local
@@ -84,72 +85,97 @@ class Executor:
         self.planner = Planner(local, proposer)
         self.packer = Packer(local.capture, lambda: proposer.client)
         self.aborted: ReplicationError | None = None
-        """The error that ended the transaction. Every statement raises it until the rollback."""
-        self.refuses_writes = False
-        """Set while the worker locks, replays or commits, when a signal handler must not write."""
+        """The error that aborted the transaction. Every statement raises it until the rollback."""
+        self.rejects_writes = False
+        """True while locking, replaying or committing, to stop signal handlers from writing."""
         self.start(Mode())
 
     def start(self, mode: Mode) -> Progress:
-        """Forget the last transaction, and return the progress of the next."""
+        """Discard the state of the previous transaction, and return the new transaction's state."""
         self.progress = Progress(mode, Keys(self.local), lock_at_next_query=mode.name != DEFERRED)
         return self.progress
 
-    # -- a statement ------------------------------------------------------------------------------
+    # -- Statements -------------------------------------------------------------------------------
 
     def execute(self, statement: UserStatement, for_update: Wanted | None) -> None:
-        """Execute a statement and add it to the history. After a yield, begin it again."""
-        progress, kind, has_waited = self.progress, statement.kind, False
-        if (
-            kind in SAVEPOINTS
-            and not progress.is_caught_up
-            and self.note_savepoint(kind, statement.parsed.name)
-        ):
-            # The replay will execute it, so it needs no lock now.
-            progress.history.add(statement.step(StatementAnswer(None)))
+        """Execute a statement and add it to the history, restarting the statement after a yield."""
+        kind = statement.kind
+        if kind in SAVEPOINTS and self._defer_savepoint(statement):
             return
-        may_lock = for_update in (None, Wanted.WAIT)  # `skip_locked` and `nowait` lock rows only.
+        has_waited = False
         while True:
-            if kind not in SAVEPOINTS or not progress.is_caught_up:
-                needs_lock = for_update is Wanted.WAIT
-                self.prepare(writes=kind in WRITES, needs_lock=needs_lock, may_lock=may_lock)
-                progress.lock_at_next_query &= not may_lock
-            capture, hold = self.local.capture, self.lock.hold
-            locked = hold.locked_tables if hold and kind is Kind.WRITE and not has_waited else ()
-            before = capture.length() if locked else 0
-            try:
-                self.perform(statement)
-            except Interrupted:
-                self._yield_in_statement()
+            self._prepare_statement(kind, for_update)
+            hold = self.lock.hold
+            locked_tables: frozenset[str] = frozenset()
+            if hold and kind is Kind.WRITE and not has_waited:
+                locked_tables = hold.locked_tables
+            journal_start = self.local.capture.length() if locked_tables else 0
+            if not self._try_perform(statement):
                 continue
-            except Exception as error:
-                if not isinstance(error, ReplicationError):
-                    self.remember(statement, error)
-                raise
-            # A writer of a locked row waits before its code learns how many rows it has changed.
-            # It waits only once, so it cannot starve.
-            if (
-                locked
-                and self.lock_rows(changed_rows(capture, before, locked), Wanted.WAIT) is None
-            ):
-                has_waited = True
-                continue
-            self.remember(statement)
+            # If the statement changed rows that another transaction has locked, wait for them and
+            # execute it again before the application sees the row count. To avoid starvation, a
+            # statement waits only once.
+            if self._lock_changed_rows(journal_start, locked_tables):
+                break
+            has_waited = True
+        self.record(statement)
+
+    def _defer_savepoint(self, statement: UserStatement) -> bool:
+        """Leave a savepoint statement to the pending replay, which avoids acquiring a lock now.
+
+        Return False if no replay is pending or if the savepoint is unknown.
+        """
+        progress = self.progress
+        if progress.is_caught_up or not self.track_savepoint(statement.kind, statement.parsed.name):
+            return False
+        progress.history.add(statement.step(StatementResult(None)))
+        return True
+
+    def _prepare_statement(self, kind: Kind, for_update: Wanted | None) -> None:
+        progress = self.progress
+        if kind in SAVEPOINTS and progress.is_caught_up:
             return
+        may_lock = for_update in (None, Wanted.WAIT)  # `skip_locked` and `nowait` only lock rows.
+        self.prepare(writes=kind in WRITES, needs_lock=for_update is Wanted.WAIT, may_lock=may_lock)
+        if may_lock:
+            progress.lock_at_next_query = False
+
+    def _try_perform(self, statement: UserStatement) -> bool:
+        """Run a statement. Return False if it was interrupted to yield the write lock."""
+        try:
+            self.perform(statement)
+        except Interrupted:
+            self._yield_in_statement()
+            return False
+        except Exception as error:
+            if not isinstance(error, ReplicationError):
+                self.record(statement, error)
+            raise
+        return True
+
+    def _lock_changed_rows(self, journal_start: int, tables: frozenset[str]) -> bool:
+        """Lock the rows that a statement changed. Return False if it must be executed again."""
+        if not tables:
+            return True
+        rows = changed_rows(self.local.capture, journal_start, tables)
+        return self.lock_rows(rows, Wanted.WAIT) is not None
 
     def perform(self, statement: UserStatement) -> None:
-        """Run a statement in the local transaction, for the first time or in a replay."""
-        kind, history = statement.kind, self.progress.history
+        """Run a statement in the local transaction, either for the first time or in a replay."""
+        kind = statement.kind
         if kind in WRITES:
-            history.writes = True
-            history.changes_schema |= kind is Kind.SCHEMA or statement.as_statement
+            history = self.progress.history
+            history.has_writes = True
+            if kind is Kind.SCHEMA or statement.as_statement:
+                history.changes_schema = True
             self._write(statement)
         else:
             self.local.run(statement.run)
             if kind in SAVEPOINTS:
-                self.note_savepoint(kind, statement.parsed.name)
+                self.track_savepoint(kind, statement.parsed.name)
 
     def _write(self, statement: UserStatement) -> None:
-        """Execute a write. If that makes the transaction too large, end all of it."""
+        """Execute a write, and abort the whole transaction if it becomes too large."""
         bytes_max = self.proposer.client.transaction_bytes_max
         try:
             size_checks.check_value_sizes(statement, self.local, bytes_max)
@@ -157,122 +183,146 @@ class Executor:
             self.packer.run(partial(execute_write, self.local, statement, self.planner))
         except TransactionTooLarge as error:
             self._abort(error)
-        except PackingFailed as failed:
-            cause = failed.cause
-            self.end_with(
-                cause if isinstance(cause, ReplicationError) else conflicts.broken_off(cause)
-            )
+        except PackingFailed as failure:
+            cause = failure.cause
+            if isinstance(cause, ReplicationError):
+                self.finish(cause)
+            else:
+                self.finish(conflicts.packing_failed(cause))
             raise cause from None
 
-    def note_savepoint(self, kind: Kind, name: str) -> bool:
-        is_known = self.progress.history.note_savepoint(kind, name)
+    def track_savepoint(self, kind: Kind, name: str) -> bool:
+        """Update the savepoint stack for a statement. Return False if the savepoint is unknown."""
+        is_known = self.progress.history.track_savepoint(kind, name)
         if is_known and kind is Kind.ROLLBACK_TO:
             self.local.capture.sync_after_rollback()
         return is_known
 
-    def remember(self, statement: UserStatement, error: Exception | None = None) -> None:
-        answer = statement.cursor.answer = statement.cursor.last_answer(error)
-        self.progress.history.add(statement.step(answer))
+    def record(self, statement: UserStatement, error: Exception | None = None) -> None:
+        """Add an executed statement to the history, together with its result or error."""
+        result = statement.cursor.last_result(error)
+        statement.cursor.recorded_result = result
+        self.progress.history.add(statement.step(result))
         if self.lock.hold is not None:
             self.lock.hold.has_progressed = True
 
-    # -- locks ------------------------------------------------------------------------------------
+    # -- Locks ------------------------------------------------------------------------------------
 
     def prepare(
         self, *, writes: bool = False, needs_lock: bool = False, may_lock: bool = False
     ) -> None:
-        """Take the lock if the next statement needs it, and open a local transaction if needed."""
-        progress, lock = self.progress, self.lock
-        writes |= progress.history.writes
-        self.refuses_writes = True
+        """Acquire the write lock and open a local transaction, if the next statement needs them.
+
+        The lock is required if `writes` or `needs_lock` is set, or if the transaction has already
+        written. With `may_lock`, the transaction's first query also tries to acquire the lock.
+        """
+        progress = self.progress
+        writes |= progress.history.has_writes
+        self.rejects_writes = True
         while True:
             try:
-                if lock.must_yield():
-                    self.yield_lock()
-                if lock.hold is None and (
-                    writes or needs_lock or (may_lock and progress.lock_at_next_query)
-                ):
-                    self.wait_for_lock(optional=not (writes or needs_lock))
-                if writes and not lock.begin_writing():
+                self._ensure_lock(is_required=writes or needs_lock, may_lock=may_lock)
+                if writes and not self.lock.begin_writing():
                     continue
-                if not progress.is_caught_up or (
-                    writes and self.local.state is not LocalState.WRITING
-                ):
+                must_upgrade = writes and self.local.state is not LocalState.WRITING
+                if must_upgrade or not progress.is_caught_up:
                     self.catch_up(writes=writes)
             except Interrupted:
                 self._yield_in_statement()
             else:
-                self.refuses_writes = progress.is_ending
+                self.rejects_writes = progress.is_ending
                 return
 
+    def _ensure_lock(self, *, is_required: bool, may_lock: bool) -> None:
+        """Yield the write lock if that was requested, then acquire the lock if it is needed."""
+        if self.lock.must_yield():
+            self.yield_lock()
+        if self.lock.hold is not None:
+            return
+        if is_required or (may_lock and self.progress.lock_at_next_query):
+            self.wait_for_lock(optional=not is_required)
+
     def wait_for_lock(self, *, optional: bool) -> None:
+        """Acquire the write lock. On failure, abort the transaction unless `optional` is set."""
         try:
-            if self.lock.take(self.progress.mode, optional=optional):
+            if self.lock.acquire(self.progress.mode, optional=optional):
                 self.close_local()
             else:
-                self.progress.met_outage = True
+                self.progress.had_outage = True
         except ClusterUnavailable as error:
             if not optional:
                 self._abort(error)
 
     def yield_lock(self) -> None:
-        """Pass the write lock on. A transaction that has only read keeps its snapshot."""
+        """Release the write lock. A transaction that has only read keeps its snapshot."""
         try:
             if self.local.state is LocalState.WRITING:
                 self.close_local()
             self.reserve_keys()
         finally:
-            self.lock.give_back()
+            self.lock.release_write_lock()
 
     def reserve_keys(self) -> None:
+        """Lease the primary keys that the transaction has used, if it still holds the lock."""
         hold = self.lock.hold
-        if hold is not None and hold.is_lost:
-            self.progress.met_outage = True
-        elif hold is not None and self.progress.autocommit_statement is None:
+        if hold is None:
+            return
+        if hold.is_lost:
+            self.progress.had_outage = True
+        elif self.progress.autocommit_statement is None:
             self.progress.keys.reserve(self.proposer, hold.token)
 
     def _yield_in_statement(self) -> None:
         hold = self.lock.hold
-        if hold and not hold.has_progressed and time.monotonic() - hold.since >= hold.limit_s:
-            self.lock.note(LockEvent.CONFLICT_TOO_LONG)
-            self._abort(conflicts.too_long(hold.limit_s))
+        if hold and not hold.has_progressed:
+            limit_s = hold.limits.total_s
+            # If one full turn was not enough to finish a statement, retrying would not help.
+            if time.monotonic() - hold.granted_at >= limit_s:
+                self.lock.report_event(LockEvent.CONFLICT_TOO_LONG)
+                self._abort(conflicts.held_too_long(limit_s))
         self.yield_lock()
 
     def lock_rows(self, rows: list[LockedRow], wanted: Wanted) -> list[LockedRow] | None:
-        """Return the rows that were refused, or None if the rows may have changed meanwhile."""
-        lock, is_writing = self.lock, self.local.state is LocalState.WRITING
-        # A holder must not wait for rows: their holder needs the write lock to finish.
-        at_first = Wanted.NOWAIT if lock.hold is not None and wanted is Wanted.WAIT else wanted
-        index, refused = lock.take_rows(rows, at_first, at_once=is_writing)
-        if refused and wanted is Wanted.NOWAIT:
-            raise OperationalError(
-                f"{row_name(refused[0].table, refused[0].key)} is taken by another transaction, and the query "
-                "was not to wait for it (nowait=True)."
-            )
-        if refused and wanted is Wanted.WAIT:
-            self.yield_lock()
-            lock.take_rows(rows, Wanted.WAIT, at_once=True)
-            return None
+        """Lock rows, and return the rows that other transactions have already locked.
+
+        Return None if the rows may have changed since they were read.
+        """
+        lock = self.lock
+        is_writing = self.local.state is LocalState.WRITING
+        # Never wait for rows while holding the write lock, because the transaction that has locked
+        # the rows needs the write lock to finish.
+        first_attempt = Wanted.NOWAIT if lock.hold is not None and wanted is Wanted.WAIT else wanted
+        index, unavailable_rows = lock.acquire_rows(rows, first_attempt, at_once=is_writing)
+        if unavailable_rows:
+            if wanted is Wanted.NOWAIT:
+                raise _row_locked_error(unavailable_rows[0])
+            if wanted is Wanted.WAIT:
+                self.yield_lock()
+                lock.acquire_rows(rows, Wanted.WAIT, at_once=True)
+                return None
         if index and not is_writing and index > self.local.snapshot().index:
             self.close_local()
-            return refused or None
-        return refused
+            return unavailable_rows or None
+        return unavailable_rows
 
-    # -- the local transaction, and replay --------------------------------------------------------
+    # -- The local transaction and replay ---------------------------------------------------------
 
     def close_local(self) -> None:
-        """Roll the local transaction back. A replay can bring it to the same point again."""
-        progress, history, state = self.progress, self.progress.history, self.local.state
-        has_read = state is LocalState.READING and history.count
-        if progress.is_caught_up and state is LocalState.WRITING:
-            progress.keys.note_used()
-        elif progress.is_caught_up and has_read and not history.snapshot.index:
-            history.snapshot = self.local.snapshot()  # Only `catch_up` records it in advance.
+        """Roll back the local transaction. A replay can restore its state later."""
+        progress = self.progress
+        history = progress.history
+        state = self.local.state
+        if progress.is_caught_up:
+            if state is LocalState.WRITING:
+                progress.keys.record_used_keys()
+            elif state is LocalState.READING and history.count and not history.snapshot.index:
+                # The snapshot is only recorded in advance if `catch_up` opened the transaction.
+                history.snapshot = self.local.snapshot()
         progress.is_caught_up = False
         self.local.close()
 
     def catch_up(self, *, writes: bool) -> None:
-        """Open a new local transaction, and bring it to the point that the project's code is at.
+        """Open a new local transaction, and replay the statements executed so far.
 
         There is nothing to replay before a transaction's first statement, or for a statement
         outside `atomic()`.
@@ -283,7 +333,7 @@ class Executor:
         if progress.history.count:
             self._replay(snapshot, table_with_lost_keys)
         else:
-            progress.history.savepoints.clear()  # Any savepoint ended with the old transaction.
+            progress.history.savepoints.clear()  # The rollback discarded all savepoints.
         if progress.autocommit_statement is not None:
             try:
                 progress.error_after_commit = None
@@ -294,9 +344,9 @@ class Executor:
         progress.is_caught_up = True
 
     def _open_local(self, *, writes: bool) -> Snapshot:
-        """Replace the local transaction with an empty one, and return its snapshot."""
+        """Roll back the local transaction, begin a new transaction, and return its snapshot."""
         self.close_local()
-        self.progress.unexecuted = None
+        self.progress.blind_plan = None
         if not writes:
             self.local.capture.follow_schema()
             self.local.open_to_read()
@@ -305,10 +355,10 @@ class Executor:
         return self.local.snapshot()
 
     def _replay(self, snapshot: Snapshot, table_with_lost_keys: str | None) -> None:
-        """Execute the history on `snapshot`, and abort the transaction if an answer has changed.
+        """Replay the history on `snapshot`, and abort the transaction if a result has changed.
 
-        Also abort if another transaction has taken a primary key that this transaction has already
-        returned to the project's code. `table_with_lost_keys` then names the table.
+        Also abort if another transaction has used a primary key that this transaction has already
+        returned to the application. In that case, `table_with_lost_keys` is the affected table.
         """
         progress = self.progress
         conflict: TransactionConflict | None
@@ -323,10 +373,9 @@ class Executor:
                 must_yield=self.lock.must_yield,
             )
         if conflict is not None:
-            conflicts.add_advice(
-                conflict, progress.mode, snapshot.index, met_outage=progress.met_outage
-            )
-            self.lock.note(conflicts.event_of(progress.mode, met_outage=progress.met_outage))
+            had_outage = progress.had_outage
+            conflicts.add_advice(conflict, progress.mode, snapshot.index, had_outage=had_outage)
+            self.lock.report_event(conflicts.lock_event(progress.mode, had_outage=had_outage))
             self._abort(conflict)
 
     def _open_to_write(self) -> bool:
@@ -335,37 +384,46 @@ class Executor:
             return True
         self.progress.local_wait_s += wait_s
         if self.progress.local_wait_s >= self.lock.timeout_s:
-            self.lock.note(LockEvent.CONFLICT_LOCAL_FILE)
-            self._abort(conflicts.locked_here(self.progress.local_wait_s))
+            self.lock.report_event(LockEvent.CONFLICT_LOCAL_FILE)
+            self._abort(conflicts.local_file_locked(self.progress.local_wait_s))
         return False
 
     def renew(self, wait: Callable[[], object]) -> None:
-        """Have the transaction go on at the newer snapshot that `wait` waits for."""
+        """Call `wait` to wait for newer data, then move the transaction to a new snapshot."""
         if self.local.state is LocalState.WRITING:
-            self.close_local()  # SQLite's write lock would keep the applier waiting.
+            self.close_local()  # Holding SQLite's write lock would block the applier.
         wait()
         self.close_local()
 
     def follow_schema(self, *, needs_lock: bool) -> None:
-        """Have `local.spec()` describe the tables as the next query will find them."""
+        """Ensure that `local.spec()` matches the schema that the next query will see."""
         self.prepare(needs_lock=needs_lock)
         while self.local.state is LocalState.READING and not self.local.capture.is_current:
             self.close_local()
             self.prepare()
 
-    # -- the end of a transaction -----------------------------------------------------------------
+    # -- Ending a transaction ---------------------------------------------------------------------
 
     def _abort(self, error: ReplicationError) -> NoReturn:
-        self.end_with(error)
+        self.finish(error)
         raise error
 
-    def end_with(self, error: ReplicationError | None) -> None:
-        self.aborted, self.progress.is_caught_up = error, False
+    def finish(self, error: ReplicationError | None) -> None:
+        """Roll back and release all locks. If `error` is given, mark the transaction as aborted."""
+        self.aborted = error
+        self.progress.is_caught_up = False
         try:
             self.local.close()
         finally:
-            self.lock.end()
+            self.lock.release_all()
 
     def raise_if_aborted(self) -> None:
         if self.aborted is not None:
             raise copy.copy(self.aborted) from self.aborted.__cause__
+
+
+def _row_locked_error(row: LockedRow) -> OperationalError:
+    return OperationalError(
+        f"Could not lock {row_name(row.table, row.key)}, because it is locked by another "
+        "transaction and the query uses nowait=True."
+    )

@@ -1,10 +1,13 @@
-"""Has a forked child, as of gunicorn or Celery, open its own connections.
+"""Ensures that a forked child, such as a gunicorn or Celery worker, opens its own connections.
 
-The child inherits the parent's socket to the raftnode, and SQLite's record of the parent's file
-locks. So it closes every inherited connection: SQLite then starts a new record, and the parent
-keeps its locks. This is safe even inside a transaction, whose pages never leave memory (`PRAGMA
-cache_spill`). A connection cannot be closed if another thread was using it at the fork, or if it is
-in a migration whose pages do leave memory. Then the child cannot open that file at all.
+The child inherits the parent's socket to the raftnode, as well as SQLite's in-memory record of the
+parent's file locks. It therefore closes every inherited connection, which makes SQLite start a new
+record and does not affect the parent's locks. This is safe even during a transaction, because
+uncommitted pages stay in memory (see `PRAGMA cache_spill`).
+
+A connection cannot be closed if another thread was using it at the time of the fork, or if it is
+running a migration that may have spilled pages to disk. In those cases, the child cannot open that
+database file at all.
 """
 
 from __future__ import annotations
@@ -21,53 +24,53 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.connection import LockedConnection
 
 
-class Inheritable(Protocol):
-    """Something with open connections that a forked child must not use."""
+class ConnectionOwner(Protocol):
+    """An object with open connections that a forked child must not use."""
 
-    def forget_parent(self) -> None:
-        """Close these connections in the child."""
-
-
-_wrappers: weakref.WeakSet[Inheritable] = weakref.WeakSet()
-_left: dict[str, list[LockedConnection]] = {}
-"""The inherited connections that could not be closed, by database file."""
-FORKED = (
-    "This process was forked while another thread was using {!r} or a migration was changing its "
-    "tables, and SQLite cannot open that file again in it. "
-    "Start it another way: multiprocessing.get_context('forkserver')."
-)
+    def after_fork(self) -> None:
+        """Close the inherited connections. This method is called in the child process."""
 
 
-def notice(wrapper: Inheritable) -> None:
-    """Call the wrapper's `forget_parent` in every child that is forked from now on."""
-    _wrappers.add(wrapper)
+_owners: weakref.WeakSet[ConnectionOwner] = weakref.WeakSet()
+_unclosed_connections: dict[str, list[LockedConnection]] = {}
+"""The inherited connections that could not be closed, keyed by database path."""
 
 
-def close_inherited(raw: LockedConnection, path: str, *cursors: sqlite3.Cursor) -> None:
-    """In the child, close a connection that the parent goes on using."""
-    # A thread that held the lock at the fork does not exist in the child, and will never release
-    # it. A rollback of spilled pages would remove them from the index that the parent shares.
-    if raw.may_have_spilled or not raw.lock.acquire(blocking=False):
-        _left.setdefault(path, []).append(raw)
+def register(owner: ConnectionOwner) -> None:
+    """Arrange for `owner.after_fork()` to be called in every child process forked from now on."""
+    _owners.add(owner)
+
+
+def close_inherited(connection: LockedConnection, path: str, *cursors: sqlite3.Cursor) -> None:
+    """Close the child's copy of a connection that the parent is still using, if that is safe."""
+    # Rolling back spilled pages would remove them from the WAL index, which the parent shares. And
+    # if a thread held the lock at the time of the fork, the lock will never be released, because
+    # that thread does not exist in the child.
+    if connection.may_have_spilled or not connection.lock.acquire(blocking=False):
+        _unclosed_connections.setdefault(path, []).append(connection)
         return
     try:
         for cursor in cursors:
             cursor.close()
-        raw.close()
+        connection.close()
     finally:
-        raw.lock.release()
+        connection.lock.release()
 
 
-def check(path: str) -> None:
-    """Raise an error if this process cannot open the file because of how it was forked."""
-    if path in _left:
-        raise OperationalError(FORKED.format(path))
+def check_can_open(path: str) -> None:
+    """Raise `OperationalError` if an inherited connection to this file could not be closed."""
+    if path in _unclosed_connections:
+        raise OperationalError(
+            f"SQLite cannot open {path!r} in this process, because the process was forked while "
+            "another thread was using the database or a migration was altering its tables. Use a "
+            "different start method, such as multiprocessing.get_context('forkserver')."
+        )
 
 
 def _after_fork() -> None:
-    for wrapper in list(_wrappers):
+    for owner in list(_owners):
         with suppress(ReferenceError):
-            wrapper.forget_parent()
+            owner.after_fork()
 
 
 if hasattr(os, "register_at_fork"):

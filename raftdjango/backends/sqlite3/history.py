@@ -1,4 +1,4 @@
-"""Records a transaction's statements and their answers, so that a replay needs none of its code."""
+"""Records a transaction's statements and results, so that it can be replayed without its code."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from hashlib import blake2b
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.backends.sqlite3.local_transaction import Snapshot
-from raftdjango.backends.sqlite3.parameters import VALUE_BYTES, memory_of
+from raftdjango.backends.sqlite3.parameters import VALUE_BYTES, estimate_memory
 from raftdjango.conf import get_settings
 from raftdjango.entries.immutable import immutable
 from raftdjango.sql.classify import Kind, parse
@@ -18,71 +18,77 @@ if TYPE_CHECKING:
 
 
 STEPS_MAX = 200_000
-"""A history keeps at most so many statements."""
+"""Maximum number of statements that a history stores."""
 BYTES_MAX = 256 * 1024 * 1024
-"""It takes at most about so much memory, or four times `TRANSACTION_BYTES_MAX` if that is more."""
+"""Approximate memory limit of a history, raised to 4 * `TRANSACTION_BYTES_MAX` if that is more."""
 STEP_BYTES = 600
-"""About so much memory is needed for a step, besides its SQL and its parameters."""
-FIRST_STEPS = 16
-"""So many steps are kept as they come, which spares short transactions the bookkeeping."""
+"""Approximate memory usage of one step, excluding its SQL and parameters."""
+UNCOMPACTED_STEPS = 16
+"""Number of initial steps that are stored without compaction, to keep short transactions fast."""
 SHARED_BYTES_MIN = 1_000
-"""Equal parameters of this size or more are kept once, as when a row is saved again and again."""
-NAMING_STEPS_MAX = 10_000
-"""Later steps keep only a hash of their result, so that a conflict cannot name the row."""
-WRAPPERS_STEPS_MAX = 16
-"""Code that wraps Django's cursors may execute so many statements of its own after each one."""
+"""Minimum size of a parameter to deduplicate. This helps when a row is saved repeatedly."""
+STEPS_WITH_ROWS_MAX = 10_000
+"""Maximum number of steps that keep their result rows. Later conflicts cannot identify a row."""
+WRAPPER_STEPS_MAX = 16
+"""Number of recent steps to search, since cursor wrappers may execute extra statements."""
 KEPT_BYTES_MAX = 1_000
-"""The history keeps the rows of a result up to this size, and only a hash of a larger one."""
+"""Maximum size of a result whose rows are stored. For larger results, only a hash is stored."""
 
 
 class ResultDigest:
-    """Identifies the rows that a query has returned, in a bounded amount of memory."""
+    """A fingerprint of the rows that a query returned, which uses a bounded amount of memory."""
 
     __slots__ = ("hash", "rows")
 
     def __init__(self, rows: Iterable[tuple[Any, ...]]) -> None:
-        digest, size, kept = blake2b(), 0, []
+        digest = blake2b()
+        size = 0
+        kept_rows = []
         for row in rows:
-            shown = repr(row)  # Unlike `==`, this tells 1 from 1.0.
-            digest.update(shown.encode("utf-8", "surrogatepass"))
-            if (size := size + len(shown)) <= KEPT_BYTES_MAX:
-                kept.append(row)
+            text = repr(row)  # Unlike `==`, `repr()` distinguishes 1 from 1.0.
+            digest.update(text.encode("utf-8", "surrogatepass"))
+            size += len(text)
+            if size <= KEPT_BYTES_MAX:
+                kept_rows.append(row)
         self.hash = digest.digest()
-        self.rows = kept if size <= KEPT_BYTES_MAX else None
-        """The rows themselves if they are few, so that a conflict can name the changed one."""
+        self.rows = kept_rows if size <= KEPT_BYTES_MAX else None
+        """The rows of a small result, which allow a conflict to identify the changed row."""
 
 
 @dataclass(slots=True, eq=False)
-class StatementAnswer:
-    """What the project's code can learn from one statement: rows, row count, last key or error."""
+class StatementResult:
+    """The observable result of a statement: its rows, row count and last rowid, or its error."""
 
-    result: ResultDigest | None
+    digest: ResultDigest | None
     count: int = -1
     key: int | None = None
     error: str = ""
     count_seen: bool = False
+    """Whether the application has read `rowcount`."""
     key_seen: bool = False
-    """Whether the project's code has read `rowcount`, and whether it has read `lastrowid`."""
+    """Whether the application has read `lastrowid`."""
 
-    def holds(self, now: StatementAnswer) -> bool:
-        """Return whether `now` is the same answer in all that the project's code has read."""
+    def matches(self, replayed: StatementResult) -> bool:
+        """Return whether `replayed` is identical in everything that the application has seen."""
+        original_hash = None if self.digest is None else self.digest.hash
+        replayed_hash = None if replayed.digest is None else replayed.digest.hash
         return (
-            (self.result and self.result.hash) == (now.result and now.result.hash)
-            and self.error == now.error
-            and (not self.count_seen or self.count == now.count)
-            and (not self.key_seen or self.key == now.key)
+            original_hash == replayed_hash
+            and self.error == replayed.error
+            and (not self.count_seen or self.count == replayed.count)
+            and (not self.key_seen or self.key == replayed.key)
         )
 
 
 @immutable
 class HistoryStep:
-    """A statement that the transaction has executed, with its answer."""
+    """A statement that the transaction has executed, together with its result."""
 
     sql: str
     params: Any
     many: bool
     as_statement: bool
-    answer: StatementAnswer
+    result: StatementResult
 
     @property
     def kind(self) -> Kind:
@@ -91,33 +97,33 @@ class HistoryStep:
 
 @dataclass(slots=True)
 class History:
-    """What one transaction has done so far."""
+    """The statements that a transaction has executed so far."""
 
     steps: list[HistoryStep] = field(default_factory=list)
     count: int = 0
-    """The number of statements. If they are too many to keep, no replay is possible."""
-    snapshot: Snapshot = Snapshot()  # noqa: RUF009 - a tuple
-    """The snapshot on which all these answers hold."""
+    """The number of executed statements, including any that were discarded to save memory."""
+    snapshot: Snapshot = Snapshot()  # noqa: RUF009 - a tuple is immutable
+    """The snapshot for which the recorded results are valid."""
     savepoints: list[str] = field(default_factory=list)
-    """The names of the open savepoints, the outermost first."""
-    writes: bool = False
-    """Whether the transaction has tried to write."""
+    """The names of the open savepoints, from outermost to innermost."""
+    has_writes: bool = False
+    """Whether the transaction has attempted a write."""
     changes_schema: bool = False
     _size: int = 0
     _shared: dict[tuple[type, Any], Any] = field(default_factory=dict)
 
     @property
-    def complete(self) -> bool:
-        """Whether all steps are kept."""
+    def is_complete(self) -> bool:
+        """Whether all steps are still stored, which is required to replay them."""
         return self.count == len(self.steps)
 
     def add(self, step: HistoryStep) -> None:
-        """Append a step, or only count it if the history has grown too long."""
-        is_kept = self.complete and self.count < STEPS_MAX
-        if is_kept and self.count >= FIRST_STEPS:
+        """Append a step. If the history has become too large, discard all steps and only count."""
+        should_store = self.is_complete and self.count < STEPS_MAX
+        if should_store and self.count >= UNCOMPACTED_STEPS:
             step = self._compact(step)
-            is_kept = self._size <= max(BYTES_MAX, 4 * get_settings().transaction_bytes_max)
-        if is_kept:
+            should_store = self._size <= max(BYTES_MAX, 4 * get_settings().transaction_bytes_max)
+        if should_store:
             self.steps.append(step)
         else:
             self.steps.clear()
@@ -125,53 +131,61 @@ class History:
         self.count += 1
 
     def _compact(self, step: HistoryStep) -> HistoryStep:
-        """Return a step that shares what it can with earlier ones, and count its memory."""
+        """Return the step with its SQL and large parameters deduplicated, and track its size."""
         self._size += STEP_BYTES
-        if step.answer.result is not None and self.count >= NAMING_STEPS_MAX:
-            step.answer.result.rows = None
+        if step.result.digest is not None and self.count >= STEPS_WITH_ROWS_MAX:
+            step.result.digest.rows = None
         params = step.params
         if type(params) is tuple and size_of(params) >= SHARED_BYTES_MIN:
-            params = tuple([self._share(value, SHARED_BYTES_MIN) for value in params])
+            params = tuple([self._intern(value, SHARED_BYTES_MIN) for value in params])
             self._size += VALUE_BYTES * len(params)
         else:
-            self._size += sum(map(memory_of, params if type(params) is list else [params]))
-        return HistoryStep(self._share(step.sql), params, step.many, step.as_statement, step.answer)
+            self._size += sum(map(estimate_memory, params if type(params) is list else [params]))
+        sql = self._intern(step.sql)
+        return HistoryStep(sql, params, step.many, step.as_statement, step.result)
 
-    def _share(self, value: Any, length_min: int = 0) -> Any:
-        """Return the equal text or blob of an earlier step, or else count the memory of this."""
+    def _intern(self, value: Any, length_min: int = 0) -> Any:
+        """Return an equal string or blob from an earlier step, or else track the value's size."""
         if type(value) is not str and type(value) is not bytes:
             return value
-        key = type(value), value
-        if len(value) < length_min or key not in self._shared:
+        if len(value) < length_min:
             self._size += len(value)
-        return value if len(value) < length_min else self._shared.setdefault(key, value)
+            return value
+        key = type(value), value
+        if key not in self._shared:
+            self._size += len(value)
+        return self._shared.setdefault(key, value)
 
-    def note_savepoint(self, kind: Kind, name: str) -> bool:
-        """Follow a statement about a savepoint. Return False if there is none of that name."""
+    def track_savepoint(self, kind: Kind, name: str) -> bool:
+        """Update the savepoint stack for a statement. Return False if the savepoint is unknown."""
         names = self.savepoints
         if kind is Kind.SAVEPOINT:
             names.append(name)
-        elif name in names:
-            del names[len(names) - names[::-1].index(name) - (kind is Kind.RELEASE) :]
-        else:
+            return True
+        if name not in names:
             return False
+        position = len(names) - 1 - names[::-1].index(name)
+        if kind is Kind.RELEASE:
+            del names[position:]
+        else:
+            del names[position + 1 :]  # ROLLBACK TO leaves the savepoint itself open.
         return True
 
-    def forget(self, answer: StatementAnswer) -> None:
-        """Remove a query whose answer the project's code will not get."""
-        for place in self._latest():
-            if self.steps[place].answer is answer:
-                del self.steps[place]
+    def forget(self, result: StatementResult) -> None:
+        """Remove a query whose result will not be returned to the application."""
+        for position in self._recent_positions():
+            if self.steps[position].result is result:
+                del self.steps[position]
                 self.count -= 1
                 return
 
     def rewrite(self, old_sql: str, rewrite: Callable[[HistoryStep], HistoryStep]) -> None:
-        """Have a replay execute something else in place of the last statement with this SQL."""
-        for place in self._latest():
-            if old_sql in self.steps[place].sql:  # A tracer may have added a comment.
-                self.steps[place] = rewrite(self.steps[place])
+        """Replace the latest step that contains `old_sql` with the return value of `rewrite`."""
+        for position in self._recent_positions():
+            if old_sql in self.steps[position].sql:  # A tracing tool may have added a SQL comment.
+                self.steps[position] = rewrite(self.steps[position])
                 return
 
-    def _latest(self) -> range:
-        """Return the positions of the last few steps, the latest first."""
-        return range(len(self.steps))[::-1][:WRAPPERS_STEPS_MAX]
+    def _recent_positions(self) -> range:
+        """Return the positions of the last few steps, newest first."""
+        return range(len(self.steps))[::-1][:WRAPPER_STEPS_MAX]

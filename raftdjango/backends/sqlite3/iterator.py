@@ -1,9 +1,10 @@
-"""Cursors for `QuerySet.iterator()`, whose results may be too large for memory.
+"""Cursors for `QuerySet.iterator()`, whose results may not fit in memory.
 
-Outside of transactions each iteration streams from a read-only connection of its own, since an
-unfinished SELECT pins its connection's snapshot. Inside a transaction the rows must come from that
-transaction, so the cursor reads them all and spills them to a temporary file. It does the same if
-the project has added functions or collations, which another connection would lack.
+Outside a transaction, each iterator streams rows from a dedicated read-only connection, because a
+partially read SELECT keeps its connection on an old snapshot. Inside a transaction, the rows must
+come from that transaction, so the cursor reads all of them and spills them to a temporary file. It
+also does this if the application has registered functions or collations, which a separate
+connection would not have.
 """
 
 from __future__ import annotations
@@ -14,8 +15,8 @@ from weakref import WeakSet
 
 from django.db.backends.sqlite3.base import SQLiteCursorWrapper
 
-from raftdjango.backends.sqlite3.parameters import Spilled
-from raftdjango.backends.sqlite3.reuse import HoldingCursor
+from raftdjango.backends.sqlite3.parameters import SpillBuffer
+from raftdjango.backends.sqlite3.reuse import ProxyCursor
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -25,39 +26,40 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.cursor import Rows
 
 IDLE_MAX = 2
+"""Maximum number of idle connections in a `ChunkPool`."""
 
 
 class ChunkPool:
-    """Keeps a few read-only connections of one `DatabaseWrapper` for its next iterations."""
+    """A small pool of read-only connections for the iterators of one `DatabaseWrapper`."""
 
     def __init__(self) -> None:
         self.idle: list[LockedConnection] = []
         self.in_use: WeakSet[ChunkedCursor] = WeakSet()
-        """The cursors of the iterations that are running."""
+        """The cursors of the active iterators."""
 
     def close(self) -> None:
-        """Close the idle connections. The others are closed when their iterations end."""
+        """Close the idle connections. Connections in use are closed when their iterators finish."""
         for cursor in self.in_use:
-            cursor.is_last = True
+            cursor.closes_connection = True
         while self.idle:
             self.idle.pop().close()
 
 
 class ChunkedCursor(SQLiteCursorWrapper):
-    """Streams the rows of a query from a read-only connection of its own."""
+    """Streams the rows of a query from a dedicated read-only connection."""
 
     connection: LockedConnection
     pool: ChunkPool | None = None
-    is_last = False
-    """Whether the connection is to be closed with this cursor."""
+    closes_connection = False
+    """Whether `close()` closes the connection instead of returning it to the pool."""
 
     def execute(self, query: str, params: Any = None) -> Self:
-        return self._guarded(super().execute, query, params)
+        return self._execute_guarded(super().execute, query, params)
 
     def executemany(self, query: str, param_list: Any) -> Self:
-        return self._guarded(super().executemany, query, param_list)
+        return self._execute_guarded(super().executemany, query, param_list)
 
-    def _guarded(self, execute: Callable[[str, Any], Any], query: str, params: Any) -> Self:
+    def _execute_guarded(self, execute: Callable[[str, Any], Any], query: str, params: Any) -> Self:
         guard: Any = self.connection.guard
         guard.reset()
         try:
@@ -71,22 +73,23 @@ class ChunkedCursor(SQLiteCursorWrapper):
     def close(self) -> None:
         """Close the cursor, and return its connection to the pool."""
         super().close()
-        pool, self.pool = self.pool, None
+        pool = self.pool
+        self.pool = None
         if pool is not None:
             pool.in_use.discard(self)
-            if self.is_last or len(pool.idle) >= IDLE_MAX:
+            if self.closes_connection or len(pool.idle) >= IDLE_MAX:
                 self.connection.close()
             else:
                 pool.idle.append(self.connection)
 
 
-class SpillingCursor(HoldingCursor):
-    """Reads a result on the transaction's connection, and buffers a large one in a file."""
+class SpillingCursor(ProxyCursor):
+    """Runs a query on the main connection, and buffers a large result in a temporary file."""
 
     def _buffer(self) -> Rows:
-        """Return the rows, of which all but the first batch wait in a temporary file."""
+        """Fetch all rows, keeping the first batch in memory and writing the rest to a file."""
         batches = self._batches()
-        rows = Spilled(next(batches, []))
+        rows = SpillBuffer(next(batches, []))
         for batch in batches:
             rows.extend(batch)
         return rows

@@ -1,9 +1,10 @@
-"""Keeps the automatic keys of a transaction that yields the write lock.
+"""Preserves the auto-increment primary keys of a transaction that yields the write lock.
 
-SQLite chooses these keys, counting on from the largest that a table has had. After a yield, the
-next holder would get the keys that this transaction's code already knows. So a transaction that
-yields reserves them with a `KeyLease`, and every holder counts on past all leases. A replay
-then gives the keys as parameters: see `Keys.pin`.
+SQLite assigns these keys by counting up from the largest key that the table has ever had. After a
+yield, the next lock holder would be assigned the same keys that the yielding transaction has
+already returned to the application. To prevent this, a transaction reserves its keys with a
+`KeyLease` before it yields, and every lock holder skips past all leased keys. A replay then passes
+the original keys as explicit parameters (see `Keys.pin`).
 """
 
 from __future__ import annotations
@@ -24,130 +25,139 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.proposer import Proposer
     from raftdjango.entries import Operation
 
-RESERVE_S = 5.0
-"""How long a transaction waits for a lease. Without the lease it only risks a conflict."""
-_COUNTERS = "SELECT name, CAST(ifnull(seq, 0) AS INTEGER) FROM main.sqlite_sequence"
-_LEASED = "SELECT table_name, next_key - 1 FROM main.raftdjango_key"
+LEASE_TIMEOUT_S = 5.0
+"""Timeout for obtaining a key lease. A transaction without a lease only risks a conflict."""
+_COUNTERS_SQL = "SELECT name, CAST(ifnull(seq, 0) AS INTEGER) FROM main.sqlite_sequence"
+_LEASES_SQL = "SELECT table_name, next_key - 1 FROM main.raftdjango_key"
 
 
 class ReturnedKeys(NamedTuple):
-    """The keys that one of Django's INSERTs has returned."""
+    """The primary keys returned by an INSERT statement that Django generated."""
 
     sql: str
     table: str
-    by_place: Iterable[tuple[int, int]]
-    """Pairs of the position of a parameter that was NULL, and the key that SQLite chose for it."""
+    by_position: Iterable[tuple[int, int]]
+    """Pairs of (position of a NULL parameter, key that SQLite assigned in its place)."""
 
 
 class Keys:
-    """Tracks the automatic keys of one transaction. Every dictionary maps a table to a key."""
+    """Tracks the auto-increment keys of one transaction. All dictionaries are keyed by table."""
 
     def __init__(self, local: LocalTransaction) -> None:
         self._local = local
         self._counter_at_begin: dict[str, int] = {}
-        """SQLite's counter when the local transaction began."""
+        """The value of SQLite's counter when the local transaction began."""
         self._max_key_at_begin: dict[str, int] = {}
-        """The largest key that anyone had used or leased when the local transaction began."""
+        """The largest key that had been used or leased when the local transaction began."""
         self._counter_at_end: dict[str, int] = {}
-        """SQLite's counter when the local transaction ended, if it has used new keys."""
+        """The value of SQLite's counter when the local transaction ended, if it used new keys."""
         self._max_own_key: dict[str, int] = {}
         """The largest key that this transaction has used."""
-        self._unreserved: dict[str, int] = {}
-        """The first key that the project's code knows and that no lease protects."""
+        self._first_unreserved: dict[str, int] = {}
+        """The first key that was returned to the application but is not protected by a lease."""
         self._reserved: dict[str, range] = {}
 
     def advance_past_leases(self) -> str | None:
-        """Raise SQLite's counters past all leases, in a local transaction that has just begun.
+        """Advance SQLite's counters past all leased keys at the start of a local transaction.
 
-        Return a table in which others have taken a key that this transaction's code knows, if there
-        is one.
+        If another transaction has used a key that this transaction has already returned to the
+        application, return the name of the affected table.
         """
-        connection, counters = self._local.connection, self._counters()
-        self._max_key_at_begin, self._max_own_key = dict(counters), {}
-        for table, leased in connection.rows(_LEASED):
-            self._max_key_at_begin[table] = max(leased, counters.get(table, 0))
-            own = self._reserved.get(table, range(0))
-            # If this transaction's lease is the last, SQLite chooses the same keys again, also for
-            # raw SQL.
-            last = own.start - 1 if leased in own else leased
-            if last > counters.get(table, 0):
+        connection = self._local.connection
+        counters = self._read_counters()
+        self._max_key_at_begin = dict(counters)
+        self._max_own_key = {}
+        for table, last_leased in connection.rows(_LEASES_SQL):
+            self._max_key_at_begin[table] = max(last_leased, counters.get(table, 0))
+            own_lease = self._reserved.get(table, range(0))
+            # If this transaction owns the latest lease, stop just before that lease. SQLite then
+            # assigns the same keys again, even for raw SQL.
+            new_counter = own_lease.start - 1 if last_leased in own_lease else last_leased
+            if new_counter > counters.get(table, 0):
                 connection.unguarded(
                     "DELETE FROM main.sqlite_sequence WHERE name = ?2",
                     "INSERT INTO main.sqlite_sequence VALUES (?2, ?1)",
-                    parameters=(last, table),
+                    parameters=(new_counter, table),
                 )
-                counters[table] = last
+                counters[table] = new_counter
         self._counter_at_begin = counters
-        return next(
-            (t for t, key in self._unreserved.items() if key <= self._max_key_at_begin.get(t, 0)),
-            None,
-        )
+        for table, key in self._first_unreserved.items():
+            if key <= self._max_key_at_begin.get(table, 0):
+                return table
+        return None
 
     def pin(self, returned: ReturnedKeys, step: HistoryStep) -> HistoryStep:
-        """Return the INSERT for a replay, with the keys that SQLite has chosen in place of NULL."""
-        table, params = returned.table, list(step.params)
-        counter, taken = self._counter_at_begin.get(table, 0), self._max_key_at_begin.get(table, 0)
-        for place, key in returned.by_place:
-            # An upsert also returns the keys of rows that existed before.
-            if params[place : place + 1] == [None] and key > counter:
-                params[place] = key
-                if key > taken:
-                    self._unreserved.setdefault(table, key)
+        """Return a copy of an INSERT step, with NULL parameters replaced by the assigned keys."""
+        table = returned.table
+        params = list(step.params)
+        counter = self._counter_at_begin.get(table, 0)
+        max_key = self._max_key_at_begin.get(table, 0)
+        for position, key in returned.by_position:
+            # Skip the keys of existing rows, which an upsert also returns.
+            if params[position : position + 1] == [None] and key > counter:
+                params[position] = key
+                if key > max_key:
+                    self._first_unreserved.setdefault(table, key)
                     self._max_own_key[table] = max(key, self._max_own_key.get(table, 0))
-        return HistoryStep(step.sql, tuple(params), step.many, step.as_statement, step.answer)
+        return HistoryStep(step.sql, tuple(params), step.many, step.as_statement, step.result)
 
-    def note_used(self) -> None:
-        """Read how far SQLite has counted, before the local transaction is rolled back."""
+    def record_used_keys(self) -> None:
+        """Save SQLite's counters before the local transaction is rolled back."""
         self._counter_at_end = {}
-        for table, last in self._counters().items():
-            if last > self._max_key_at_begin.get(table, 0):
-                self._counter_at_end[table] = last
-                self._max_own_key[table] = max(last, self._max_own_key.get(table, 0))
+        for table, counter in self._read_counters().items():
+            if counter > self._max_key_at_begin.get(table, 0):
+                self._counter_at_end[table] = counter
+                self._max_own_key[table] = max(counter, self._max_own_key.get(table, 0))
 
     def reserve_ignored(
         self, proposer: Proposer, token: bytes, operations: Sequence[Operation]
     ) -> None:
-        """Before the commit, lease the keys that SQLite has spent on rows that it then ignored.
+        """Before a commit, lease the keys that SQLite consumed for rows that it then ignored.
 
-        The entry has no such rows, so the appliers' counters would otherwise stay lower than stock
-        SQLite's.
+        The entry does not contain those rows, so without a lease the counters on the nodes would be
+        lower than with stock SQLite.
         """
-        unseen = dict(self._counter_at_end)
-        for each in reversed(operations if unseen else ()):
-            if type(each) is Insert and each.row[each.table.key[0]] == unseen.get(each.table.name):
-                del unseen[each.table.name]
-                if not unseen:
-                    break
-        if unseen:
-            self._max_own_key = unseen
-            self.reserve(proposer, token)
+        missing_keys = dict(self._counter_at_end)
+        if not missing_keys:
+            return
+        for operation in reversed(operations):
+            if type(operation) is not Insert:
+                continue
+            table = operation.table
+            if operation.row[table.key[0]] == missing_keys.get(table.name):
+                del missing_keys[table.name]
+                if not missing_keys:
+                    return
+        self._max_own_key = missing_keys
+        self.reserve(proposer, token)
 
     def reserve(self, proposer: Proposer, token: bytes) -> bool:
-        """Lease the used keys, under the write lock. Return whether all were granted."""
-        used, self._max_own_key = self._max_own_key, {}
-        has_all = True
-        for table, last in used.items():
-            first = self._max_key_at_begin.get(table, 0) + 1
-            lease = KeyLease(table, last + 1 - first)
+        """Lease the used keys while holding the write lock. Return whether all were granted."""
+        used_keys = self._max_own_key
+        self._max_own_key = {}
+        all_granted = True
+        for table, last_key in used_keys.items():
+            first_key = self._max_key_at_begin.get(table, 0) + 1
+            lease = KeyLease(table, last_key + 1 - first_key)
             try:
-                verdict = proposer.propose_aside(lease, RESERVE_S, token=token)
+                result = proposer.propose_auxiliary(lease, LEASE_TIMEOUT_S, token=token)
             except OperationalError:
                 return False
-            known = self._unreserved.get(table, first)
-            if verdict.kind is not ApplyResultKind.APPLIED or verdict.first_key > known:
-                has_all = False
+            first_needed = self._first_unreserved.get(table, first_key)
+            if result.kind is not ApplyResultKind.APPLIED or result.first_key > first_needed:
+                all_granted = False
                 continue
-            self._unreserved.pop(table, None)
-            own = self._reserved.setdefault(table, range(first, first))
-            if own.stop == first:
-                self._reserved[table] = range(own.start, last + 1)
-        return has_all
+            self._first_unreserved.pop(table, None)
+            own_lease = self._reserved.setdefault(table, range(first_key, first_key))
+            if own_lease.stop == first_key:
+                self._reserved[table] = range(own_lease.start, last_key + 1)
+        return all_granted
 
-    def _counters(self) -> dict[str, int]:
+    def _read_counters(self) -> dict[str, int]:
         try:
-            # A table may have several rows, of which the largest counts. GROUP BY would be slower.
-            return dict(sorted(self._local.connection.rows(_COUNTERS), key=itemgetter(1)))
+            # If a table has several rows, keep the largest value. Sorting is faster than GROUP BY.
+            return dict(sorted(self._local.connection.rows(_COUNTERS_SQL), key=itemgetter(1)))
         except sqlite3.OperationalError as error:
             if "no such table" not in str(error):
                 raise
-            return {}  # No table has had AUTOINCREMENT yet.
+            return {}  # No table with AUTOINCREMENT has been created yet.

@@ -179,7 +179,7 @@ def stage(proposer: Proposer, chunks: Sequence[InsertChunk]) -> None:
     for number, chunk in enumerate(chunks, 1):
         body = Stage(chunk.first, unpack_rows(chunk.data, STAGED_COLUMNS_MAX))
         try:
-            result = proposer.propose_aside(body, get_settings().commit_timeout_s)
+            result = proposer.propose_auxiliary(body, get_settings().commit_timeout_s)
         except CommitUncertain as error:
             raise ClusterUnavailable(
                 f"Nothing was written: the cluster did not confirm chunk {number} of {len(chunks)} "
@@ -196,4 +196,4 @@ def unstage(proposer: Proposer, chunks: Sequence[InsertChunk]) -> None:
         for start in range(0, len(chunks), UNSTAGE_BATCH_CHUNKS):
             batch = chunks[start : start + UNSTAGE_BATCH_CHUNKS]
             row_count = sum(chunk.length for chunk in batch)
-            proposer.propose_aside(Unstage(batch[0].first, row_count), UNSTAGE_TIMEOUT_S)
+            proposer.propose_auxiliary(Unstage(batch[0].first, row_count), UNSTAGE_TIMEOUT_S)

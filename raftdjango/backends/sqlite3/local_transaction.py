@@ -1,4 +1,4 @@
-"""SQLite's own transaction on the local file. A worker writes in it and always rolls it back."""
+"""Manages the SQLite transaction on the local file, which is always rolled back in the end."""
 
 from __future__ import annotations
 
@@ -21,21 +21,26 @@ if TYPE_CHECKING:
 
 STATE_SQL = "SELECT schema_version, applied_index, applied_term FROM main.raftdjango_state"
 _ROLLBACK = "ROLLBACK /* raftdjango */"
-"""With the usual spelling, the project's ROLLBACK would come from the cache, unseen by the guard."""
+"""The backend's own ROLLBACK statement, with a comment that makes its text unique.
+
+Otherwise, a ROLLBACK from the application would hit the statement cache and bypass the guard.
+"""
 NOT_SET_UP = (
-    "This database has not been set up for replication yet. Its node does that: "
-    "start it with manage.py raftnode."
+    "This database has not been set up for replication yet. To set it up, start the raftnode with "
+    "manage.py raftnode."
 )
-SPILL, NEVER_SPILL = (f"PRAGMA main.cache_spill = -{kib}" for kib in (8 * 1024, 2**31 - 1))
-"""How much of the changed pages a migration keeps in memory, after and before its first DDL."""
+SPILL = f"PRAGMA main.cache_spill = -{8 * 1024}"
+"""Lets a migration spill changed pages beyond 8 MiB to disk, starting with its first DDL."""
+NEVER_SPILL = f"PRAGMA main.cache_spill = -{2**31 - 1}"
+"""Keeps all of a migration's changed pages in memory until its first DDL statement."""
 
 
 class LocalState(Enum):
-    """Whether the local transaction is closed, reads, or holds SQLite's write lock."""
+    """The state of the local SQLite transaction."""
 
-    IDLE = "no transaction"
-    READING = "begun, on a snapshot"
-    WRITING = "has SQLite's write lock, so the applier waits"
+    IDLE = "no transaction is open"
+    READING = "reading from a snapshot"
+    WRITING = "holding SQLite's write lock, which blocks the applier"
 
 
 class Snapshot(NamedTuple):
@@ -47,31 +52,33 @@ class Snapshot(NamedTuple):
 
 
 class Interrupted(Exception):
-    """The transaction has to yield during a statement, and then executes that statement again."""
+    """Raised when a transaction must yield during a statement, which is then executed again."""
 
 
 class LocalTransaction:
-    """Opens and rolls back SQLite's transactions on one connection, and runs statements in them."""
+    """Begins and rolls back SQLite transactions on one connection, and runs statements in them."""
 
     def __init__(self, capture: Capture, set_up: Callable[[], None]) -> None:
-        """`set_up` is called for a database that no raftnode has set up, and may start one."""
+        """The `set_up` callback is called for an uninitialized database to start a raftnode."""
         self._set_up = set_up
-        self.capture, self.connection, self.guard = capture, capture.connection, capture.guard
+        self.capture = capture
+        self.connection = capture.connection
+        self.guard = capture.guard
         self.explainer = Explainer(capture.explain, capture.guard)
         self.timeout_s = self._busy_timeout_ms() / 1000
-        """The database's `OPTIONS["timeout"]`."""
+        """The database's `OPTIONS["timeout"]` setting."""
         self.state = LocalState.IDLE
         self.is_migrating = False
-        self._interrupting = threading.Lock()
+        self._interrupt_lock = threading.Lock()
         self._is_running = False
         self._interrupts: list[None] = []
-        """Not empty once the running statement is to be aborted."""
+        """A flag that is non-empty if the running statement should be aborted."""
 
     def _busy_timeout_ms(self) -> int:
         return int(self.connection.rows("PRAGMA busy_timeout")[0][0])
 
     def spec(self, name: str) -> TableSpec | None:
-        """Describe a table, or return None if its rows cannot be replicated."""
+        """Return the spec of a table, or None if its rows cannot be replicated."""
         try:
             return self.capture.spec(utils.strip_quotes(name))
         except NotReplicable:
@@ -79,17 +86,19 @@ class LocalTransaction:
 
     @contextmanager
     def migrating(self) -> Iterator[None]:
-        """Let the transactions inside rebuild and index tables of any size in flat memory.
+        """Allow transactions in this block to rebuild and index large tables in constant memory.
 
-        Other transactions keep all in memory, so that a forked child can close the connection.
+        Other transactions keep all their changes in memory, so that a forked child can safely close
+        the connection.
         """
         connection = self.connection
-        if connection.in_transaction or self.is_migrating:  # SQLite would refuse the change.
+        # SQLite does not allow these settings to be changed during a transaction.
+        if connection.in_transaction or self.is_migrating:
             yield
             return
         ((secure_delete,),) = connection.rows("PRAGMA main.secure_delete")
         self.capture.set_temp_store("FILE")
-        # Overwriting a dropped table takes long, and this connection only rolls back.
+        # Overwriting a dropped table is slow, and unnecessary on a connection that never commits.
         connection.unguarded("PRAGMA main.secure_delete = OFF")
         connection.unguarded(NEVER_SPILL, NEVER_SPILL.replace("main", "temp"))
         self.is_migrating = True
@@ -97,26 +106,28 @@ class LocalTransaction:
             yield
         finally:
             self.is_migrating = False
-            with suppress(sqlite3.Error):  # The project's code may have closed the connection.
+            with suppress(sqlite3.Error):  # The application may have closed the connection.
                 connection.unguarded("PRAGMA cache_spill = OFF")
                 connection.unguarded(f"PRAGMA main.secure_delete = {secure_delete}")
                 self.capture.set_temp_store("MEMORY")
 
     def allow_spill(self) -> None:
-        """In a migration, let SQLite move this transaction's pages to its write-ahead log."""
+        """During a migration, allow SQLite to spill uncommitted pages to the write-ahead log."""
         if self.is_migrating and not self.connection.may_have_spilled:
             self.connection.may_have_spilled = True
             self.connection.unguarded(SPILL)
 
     def open_to_read(self) -> None:
-        """Begin a transaction. SQLite takes its snapshot at the first read."""
+        """Begin a read transaction. SQLite takes the snapshot at the first read."""
         self.connection.unguarded("BEGIN")
-        self.state, self.guard.transaction_open = LocalState.READING, True
+        self.state = LocalState.READING
+        self.guard.transaction_open = True
 
     def open_to_write(self, wait_s: float) -> bool:
-        """Begin with SQLite's write lock. Return False if that is not free within `wait_s`."""
-        connection, capture = self.connection, self.capture
-        usual_ms = self._busy_timeout_ms()
+        """Begin a write transaction. Return False if SQLite is still locked after `wait_s`."""
+        connection = self.connection
+        capture = self.capture
+        original_timeout_ms = self._busy_timeout_ms()
         connection.unguarded(f"PRAGMA busy_timeout = {int(1000 * wait_s)}")
         try:
             while True:
@@ -131,18 +142,21 @@ class LocalTransaction:
                 raise
             return False
         finally:
-            connection.unguarded(f"PRAGMA busy_timeout = {usual_ms}")
-        self.state, self.guard.transaction_open = LocalState.WRITING, True
-        # The callback is a built-in method on purpose. Python code would run pending signal handlers,
-        # and `sqlite3` drops any exception of a callback, even a KeyboardInterrupt.
+            connection.unguarded(f"PRAGMA busy_timeout = {original_timeout_ms}")
+        self.state = LocalState.WRITING
+        self.guard.transaction_open = True
+        # The callback must be a built-in method. A Python function would run pending signal
+        # handlers, and `sqlite3` swallows all exceptions from callbacks, even KeyboardInterrupt.
         connection.abort_if(self._interrupts.__len__)
-        self.guard.compiled_uncaptured_write |= not capture.foreign_keys_enabled()
+        if not capture.foreign_keys_enabled():
+            self.guard.compiled_uncaptured_write = True
         capture.allow_changes()
         return True
 
     def close(self) -> None:
-        """Roll back. Writes are forbidden first, so that none can slip in after the rollback."""
-        connection, capture = self.connection, self.capture
+        """Roll back. Writes are disabled first, so that none can be committed afterward."""
+        connection = self.connection
+        capture = self.capture
         with connection.lock:
             if self.state is LocalState.IDLE and not connection.in_transaction:
                 return
@@ -157,26 +171,26 @@ class LocalTransaction:
                 connection.may_have_spilled = False
             capture.sync_after_rollback()
             capture.invalidate_statement_cache()
-            self.state = (
-                LocalState.IDLE
-            )  # Only now, so that a close which is broken off is repeated.
+            # Set the state last, so that the next call repeats the cleanup if it was interrupted.
+            self.state = LocalState.IDLE
 
     def snapshot(self) -> Snapshot:
-        """Return the state of the database that the connection sees now."""
-        found = self._state_rows()
-        if not found and self.state is not LocalState.WRITING:
-            # No transaction gets past this on such a file, so an open one has read nothing yet. Its
-            # lock would keep the raftnode out.
+        """Return the state of the database that the connection currently sees."""
+        rows = self._state_rows()
+        if not rows and self.state is not LocalState.WRITING:
+            # The database is not initialized. Close any open transaction, because its lock would
+            # block the raftnode. This is safe, since no transaction can read from such a database
+            # without reaching this point first.
             was_open = self.state is LocalState.READING
             self.close()
             self._set_up()
             if was_open:
                 self.capture.follow_schema()
                 self.open_to_read()
-            found = self._state_rows()
-        if not found:
+            rows = self._state_rows()
+        if not rows:
             raise ClusterUnavailable(NOT_SET_UP)
-        return Snapshot(*found[0])
+        return Snapshot(*rows[0])
 
     def _state_rows(self) -> list[Any]:
         try:
@@ -187,17 +201,17 @@ class LocalTransaction:
             return []
 
     def interrupt(self) -> None:
-        """From another thread, break off a running statement that keeps the applier waiting."""
-        with self._interrupting:
+        """Abort the running statement if it is blocking the applier. Any thread may call this."""
+        with self._interrupt_lock:
             if self._is_running and self.state is LocalState.WRITING:
                 self._interrupts.append(None)
 
     @contextmanager
-    def trial(self) -> Iterator[None]:
-        """Ignore the error of a query that looks ahead at a write, which will report it itself.
+    def ignore_probe_errors(self) -> Iterator[None]:
+        """Ignore errors from a query that previews a write, since the write will raise them too.
 
-        But after a disk error SQLite may have rolled the transaction back, and would then commit
-        that write to the local file.
+        The error is not ignored if SQLite has rolled back the transaction, as it may after a disk
+        error. The write would otherwise be committed directly to the local file.
         """
         try:
             yield
@@ -206,17 +220,17 @@ class LocalTransaction:
                 raise
 
     def run(self, execute: Callable[[], Any]) -> None:
-        """Execute a statement, with capture triggers on every table that it writes."""
+        """Execute a statement, installing capture triggers on every table that it writes to."""
         with self.connection.lock:
             try:
                 self.guard.is_executing = True
-                while missing := self._try(execute):
-                    self.capture.install(missing)
+                while uncaptured_table := self._try_execute(execute):
+                    self.capture.install(uncaptured_table)
             finally:
                 self.guard.is_executing = False
 
-    def _try(self, execute: Callable[[], Any]) -> str | None:
-        """Execute the statement, or return a table that it would write without capture triggers."""
+    def _try_execute(self, execute: Callable[[], Any]) -> str | None:
+        """Execute the statement, or return the name of a table that needs capture triggers."""
         guard = self.guard
         guard.reset()
         try:
@@ -231,12 +245,12 @@ class LocalTransaction:
                 raise
             if self.state is not LocalState.WRITING:
                 raise NotReplicable(
-                    f'Not replicable: the write of "{guard.missing_table}" was not '
-                    "recognised as one in this statement."
+                    f'Not replicable: The statement modifies "{guard.missing_table}" but was not '
+                    "recognized as a write."
                 ) from error
             return guard.missing_table
         finally:
             self._is_running = False
-            with self._interrupting:  # No interrupt may hit the backend's next statement.
+            with self._interrupt_lock:  # A late interrupt must not abort the next statement.
                 self._interrupts.clear()
         return None

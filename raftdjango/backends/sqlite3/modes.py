@@ -1,4 +1,4 @@
-"""Transaction modes, which say when a transaction takes the write lock and how long it keeps it."""
+"""Transaction modes, which determine when the write lock is acquired and how long it is held."""
 
 from __future__ import annotations
 
@@ -11,49 +11,53 @@ from raftdjango.conf import raw_settings
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-IMMEDIATE, DEFERRED = "IMMEDIATE", "DEFERRED"
+IMMEDIATE = "IMMEDIATE"
+DEFERRED = "DEFERRED"
 NAMES = {"IMMEDIATE": IMMEDIATE, "EXCLUSIVE": IMMEDIATE, "DEFERRED": DEFERRED}
 LIMIT_S = 30.0
-"""How long a holder that keeps executing statements may keep others waiting."""
+"""Maximum time that a busy transaction may hold the write lock while others are waiting."""
 READER_LIMIT_S = 1.0
-"""How long a holder that has only read may keep others waiting. On stock SQLite they would not."""
+"""Maximum time that a transaction that has only read may block other transactions.
+
+The limit is short because a reader never blocks writers on stock SQLite.
+"""
 
 
 class Mode(NamedTuple):
-    """The mode of one transaction."""
+    """A transaction's mode and its time limits for holding the write lock."""
 
     name: str | None = None
-    """IMMEDIATE, DEFERRED, or None where the project has set no mode."""
+    """IMMEDIATE, DEFERRED, or None if the application has not set a mode."""
     idle_s: float | None = None
-    """How long the holder may be idle while others wait. None leaves that to the settings."""
+    """Maximum idle time while other transactions are waiting. If None, the settings apply."""
     limit_s: float = LIMIT_S
-    """How long a busy holder may keep others waiting."""
+    """Maximum time for holding the write lock while other transactions are waiting."""
 
     @property
-    def tells_readers_apart(self) -> bool:
-        """Whether a holder that has written keeps the lock for longer than one that has not."""
-        return self in _OF_SETTINGS and "LOCK_YIELD_MS" not in raw_settings()
+    def has_reader_limits(self) -> bool:
+        """Whether shorter time limits apply until the transaction's first write."""
+        return self in _DEFAULT_MODES and "LOCK_YIELD_MS" not in raw_settings()
 
 
-_OF_SETTINGS = {Mode(), Mode(DEFERRED)}
-"""`transaction_mode()` gives neither of these, since it lifts the limit."""
-_chosen: ContextVar[tuple[tuple[str | None, Mode], ...]] = ContextVar("raft_modes", default=())
+_DEFAULT_MODES = {Mode(), Mode(DEFERRED)}
+"""Modes that come from the settings. `transaction_mode()` always sets a different `limit_s`."""
+_overrides: ContextVar[tuple[tuple[str | None, Mode], ...]] = ContextVar("raft_modes", default=())
 
 
 @contextmanager
-def choose(mode: Mode, alias: str | None) -> Iterator[None]:
-    """Give the mode to the transactions that begin inside, of one database or (None) of all."""
-    before = _chosen.get()
-    _chosen.set(((alias, mode), *before))
+def override(mode: Mode, alias: str | None) -> Iterator[None]:
+    """Use `mode` for transactions that begin in this block, on all databases if `alias` is None."""
+    previous = _overrides.get()
+    _overrides.set(((alias, mode), *previous))
     try:
         yield
     finally:
-        _chosen.set(before)
+        _overrides.set(previous)
 
 
-def chosen(alias: str | None) -> Mode | None:
-    """Return the mode that the innermost `choose` has given to this database, if any."""
-    for each, mode in _chosen.get():
-        if each in (None, alias):
+def current_override(alias: str | None) -> Mode | None:
+    """Return the mode set for this database by the innermost `override()` block, if any."""
+    for override_alias, mode in _overrides.get():
+        if override_alias in (None, alias):
             return mode
     return None

@@ -1,4 +1,4 @@
-"""Copies the parameters of a statement, since a replay needs them again as they were."""
+"""Copies the parameters of statements, so that a replay can use their original values."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
 VALUE_BYTES = 32
-"""About so much memory is needed for a parameter, besides the content of a text or blob."""
+"""Approximate memory usage of one parameter, excluding the contents of a string or blob."""
 IN_MEMORY_BYTES_MAX = 32 * 1024 * 1024
-"""The parameters of a larger `executemany()` wait in a temporary file."""
+"""Size above which the parameters of an `executemany()` call are spilled to a temporary file."""
 
 
-def frozen(params: Any) -> Any:
-    """Copy the parameters of one execution, since the project may change its objects."""
+def copy_params(params: Any) -> Any:
+    """Copy one set of parameters, because the application may modify the objects later."""
     if isinstance(params, dict):
-        return dict(zip(params, frozen(tuple(params.values())), strict=True))
+        return dict(zip(params, copy_params(tuple(params.values())), strict=True))
     if isinstance(params, (list, tuple)):
         if STORAGE_TYPES.issuperset(map(type, params)):
             return tuple(params)
@@ -33,65 +33,77 @@ def frozen(params: Any) -> Any:
 
 
 def positional(sql: str, params: Any, convert: Callable[..., str]) -> tuple[str, tuple[Any, ...]]:
-    """Return an executed statement as an entry carries it: with `?`, and a row of values.
+    """Convert a statement to the form used in entries: `?` placeholders and a tuple of values.
 
-    `convert` is the cursor's `convert_query`.
+    `convert` is the cursor's `convert_query` method.
     """
     if params is None:
         return sql, ()
     if not isinstance(params, Mapping):
         return convert(sql), adapt_row(params)
-    sql, parts, values, end = convert(sql, param_names=list(params)), [], [], 0
+    sql = convert(sql, param_names=list(params))
+    fragments = []
+    values = []
+    offset = 0
     for token in tokenize(sql):
         if token.kind is TokenKind.PARAMETER:
-            parts.append(sql[end : token.start])
+            fragments.append(sql[offset : token.start])
             values.append(params[token.text[1:]])
-            end = token.end
-    return "?".join([*parts, sql[end:]]), adapt_row(values)
+            offset = token.end
+    fragments.append(sql[offset:])
+    return "?".join(fragments), adapt_row(values)
 
 
-def memory_of(params: Any) -> int:
-    """Estimate how many bytes of memory the result of `frozen()` takes."""
+def estimate_memory(params: Any) -> int:
+    """Estimate the memory usage, in bytes, of a value returned by `copy_params()`."""
     values = tuple(params.values()) if type(params) is dict else params
-    return size_of(values) + VALUE_BYTES * (len(values) + 2) if type(values) is tuple else 0
+    if type(values) is not tuple:
+        return 0
+    return size_of(values) + VALUE_BYTES * (len(values) + 2)
 
 
-def frozen_sets(sets: Iterable[Any]) -> Iterable[Any]:
-    """Read all parameters of an `executemany()`. The result can be iterated again and again."""
-    spilled, some, size = None, [], 0
-    for params in map(frozen, sets):
-        some.append(params)
-        if (size := size + memory_of(params)) > IN_MEMORY_BYTES_MAX:
-            spilled = spilled or Spilled([])
-            spilled.extend(some)
-            some, size = [], 0
-    if spilled is not None:
-        spilled.extend(some)
-    return spilled or some
+def copy_param_sets(param_sets: Iterable[Any]) -> Iterable[Any]:
+    """Copy all parameters of an `executemany()` call into an iterable that can be reused."""
+    buffer = None
+    batch = []
+    batch_bytes = 0
+    for params in map(copy_params, param_sets):
+        batch.append(params)
+        batch_bytes += estimate_memory(params)
+        if batch_bytes > IN_MEMORY_BYTES_MAX:
+            if buffer is None:
+                buffer = SpillBuffer([])
+            buffer.extend(batch)
+            batch = []
+            batch_bytes = 0
+    if buffer is None:
+        return batch
+    buffer.extend(batch)
+    return buffer
 
 
-class Spilled:
-    """Sets of parameters, or rows, which are in a temporary file as far as that is possible."""
+class SpillBuffer:
+    """A sequence of rows or parameter sets that is stored in a temporary file where possible."""
 
-    def __init__(self, first: list[Any]) -> None:
-        """The first items stay in memory."""
+    def __init__(self, first_batch: list[Any]) -> None:
+        """The items in `first_batch` are always kept in memory."""
         self._file: Any = None
-        self._batches: list[list[Any] | range] = [first]
-        """Each batch itself, or where it is in the file."""
+        self._batches: list[list[Any] | range] = [first_batch]
+        """For each batch, either its items or its byte range in the file."""
 
-    def extend(self, some: list[Any]) -> None:
-        """Append items. They stay in memory if there is no room, or if they cannot be pickled."""
+    def extend(self, batch: list[Any]) -> None:
+        """Append items, keeping them in memory if they cannot be pickled or written to disk."""
         try:
-            data = pickle.dumps(some)
+            data = pickle.dumps(batch)
             if self._file is None:
-                # Without a buffer, a forked child has nothing to write when it closes the file.
+                # The file is unbuffered, so that a forked child flushes nothing when it closes it.
                 self._file = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115
                 weakref.finalize(self, self._file.close)
             start = self._file.seek(0, os.SEEK_END)
             is_stored = self._file.write(data) == len(data)
         except (OSError, pickle.PicklingError, TypeError, AttributeError):
             is_stored = False
-        self._batches.append(range(start, start + len(data)) if is_stored else some)
+        self._batches.append(range(start, start + len(data)) if is_stored else batch)
 
     def __iter__(self) -> Iterator[Any]:
         for batch in self._batches:

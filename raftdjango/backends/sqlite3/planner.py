@@ -80,7 +80,7 @@ class Planner:
 
     def plan(self, statement: UserStatement, context: WriteContext) -> ExecutedPlan | BlindPlan:
         """Return the plan for a write in the given context."""
-        if not statement.is_of_rows:
+        if not statement.is_row_write:
             return ExecutedPlan.SQL
         if context is WriteContext.TRANSACTION:
             if self._local.is_migrating and is_backfill(self._local, statement):
@@ -214,7 +214,7 @@ class Planner:
             "DELETE": f"DELETE FROM {quote(name)} WHERE ?",
         }[keyword]
         parameters = [None] * (1 if keyword == "DELETE" else len(columns))
-        functions = self._local.connection.made_by_user
+        functions = self._local.connection.registered_names
         try:
             return self._local.explainer.calls_python(sample_sql, parameters, functions)
         except sqlite3.Error:

@@ -1,4 +1,4 @@
-"""Sends a connection's commands to the log through its raftnode, and waits for their verdicts."""
+"""Proposes a connection's commands through the local raftnode, and waits for the outcomes."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import time
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from raftdjango.backends.sqlite3.consistent_reads import note_fresh
+from raftdjango.backends.sqlite3.consistent_reads import record_sync_point
 from raftdjango.client import proposal_ids
 from raftdjango.client.own_writes import proposing, record_commit, record_write
 from raftdjango.conf import get_settings
@@ -20,40 +20,41 @@ if TYPE_CHECKING:
     from raftdjango.client import NodeClient, Outcome
     from raftdjango.entries import ApplyResult, Body
 
-LEVEL_WAIT_S, LEVEL_POLL_S = 3.0, 0.25
-"""A new cluster learns within the first time which format level all its nodes support."""
+FORMAT_VERSION_WAIT_S = 3.0
+"""Time that a new cluster may need to determine which format version all its nodes support."""
+FORMAT_VERSION_POLL_S = 0.25
 
 
 class Proposer:
-    """Proposes the commands of one connection. It outlasts reconnections."""
+    """Proposes the commands of one connection. It persists across reconnections."""
 
     def __init__(self, django: DjangoState, new_client: Callable[[], NodeClient]) -> None:
         self._django = django
         self._new_client = new_client
         self._client: NodeClient | None = None
         self.last_index = 0
-        """The log index of the last write-set that this connection has proposed."""
+        """The log index of the last write-set that this connection proposed."""
         self.commits = 0
-        """How many write-sets of this connection have been applied."""
+        """The number of write-sets from this connection that were applied successfully."""
         self.fence = b""
-        """The holder of the migration lock while this connection migrates. Write-sets name it."""
+        """The fencing token of the migration lock, added to each write-set during a migration."""
         self.is_proposing = False
-        """Whether the connection is waiting for a verdict. Any thread may read this."""
+        """Whether the connection is waiting for an apply result. Any thread may read this flag."""
 
     @property
     def client(self) -> NodeClient:
-        """The raftnode's client. It is made late, since a process that only reads needs none."""
+        """The raftnode client. It is created lazily, since read-only processes do not need it."""
         if self._client is None:
             self._client = self._new_client()
         return self._client
 
     def disconnect(self) -> None:
-        """Close the client's connection to the raftnode. The next call opens one again."""
+        """Disconnect from the raftnode. The client reconnects on its next request."""
         if self._client is not None:
             self._client.close()
 
     def forget_client(self) -> None:
-        """Drop the client without closing it, so that the next call makes another."""
+        """Discard the client without closing it. A new client is created on the next request."""
         self._client = None
 
     def propose(
@@ -66,12 +67,12 @@ class Proposer:
     ) -> Outcome:
         """Propose a command, and wait until this machine has applied it.
 
-        With `fail_if_locked` this raises `LockedOut` if another transaction's lock is in the way.
-        Without `timeout_s` it waits for as long as the local applier works towards the entry.
+        If `fail_if_locked` is set, raise `LockedOut` when another transaction's lock blocks the
+        command. If `timeout_s` is None, keep waiting as long as the local applier makes progress.
         """
         proposal_id = proposal_id or proposal_ids.next()
         command = self.encode(body, proposal_id)
-        asked_at = time.monotonic()
+        requested_at = time.monotonic()
         with proposing(proposal_id):
             self.is_proposing = True
             try:
@@ -84,32 +85,35 @@ class Proposer:
                 )
             finally:
                 self.is_proposing = False
-            if is_applied := outcome.apply_result.kind is ApplyResultKind.APPLIED:
+            is_applied = outcome.apply_result.kind is ApplyResultKind.APPLIED
+            if is_applied:
                 record_commit()
         if isinstance(body, WriteSet):
-            self.note_write_set(outcome.log_index, asked_at, is_applied=is_applied)
+            self.record_write_set(outcome.log_index, requested_at, is_applied=is_applied)
         return outcome
 
-    def propose_aside(self, body: Body, timeout_s: float, *, token: bytes = b"") -> ApplyResult:
-        """Propose a command that only prepares a commit, and so is no write of the request.
+    def propose_auxiliary(self, body: Body, timeout_s: float, *, token: bytes = b"") -> ApplyResult:
+        """Propose a command that only prepares a commit and does not count as a write.
 
-        With the `token` of the write lock's holder, it passes that lock and leaves it in place.
+        If `token` identifies the holder of the write lock, the lock does not block the command and
+        remains held afterward.
         """
-        client, proposal_id = self.client, token + proposal_ids.next()
+        client = self.client
+        proposal_id = token + proposal_ids.next()
         command = Command(proposal_id, client.cluster_time_ms() + int(timeout_s * 2000), body)
-        return client.propose(
-            proposal_id, encode_command(command), timeout_s=timeout_s
-        ).apply_result
+        outcome = client.propose(proposal_id, encode_command(command), timeout_s=timeout_s)
+        return outcome.apply_result
 
-    def note_write_set(self, index: int, asked_at: float, *, is_applied: bool) -> None:
-        """Record that this machine has passed the entry of a write-set proposed at `asked_at`."""
+    def record_write_set(self, index: int, requested_at: float, *, is_applied: bool) -> None:
+        """Record that this machine has processed a write-set proposed at `requested_at`."""
         self.last_index = index
-        note_fresh(self._django.path, asked_at, index)
+        record_sync_point(self._django.path, requested_at, index)
         record_write(self._django.alias, index)
-        self.commits += is_applied
+        if is_applied:
+            self.commits += 1
 
     def encode(self, body: Body, proposal_id: bytes) -> bytes:
-        """Return the command as the log stores it, or raise `TransactionTooLarge`."""
+        """Encode a command for the log. Raise `TransactionTooLarge` if it exceeds the limit."""
         client = self.client
         if isinstance(body, WriteSet) and self.fence:
             body = replace(body, fence=self.fence)
@@ -119,22 +123,22 @@ class Proposer:
         )
         if len(command) > client.transaction_bytes_max:
             raise TransactionTooLarge(
-                f"The transaction comes to {len(command):,} bytes and "
+                f"The transaction is {len(command):,} bytes, but "
                 f"RAFTDJANGO['TRANSACTION_BYTES_MAX'] is {client.transaction_bytes_max:,}. "
-                "Nothing was written. Split it into several."
+                "Nothing was written. Split it into smaller transactions."
             )
         return command
 
     def refresh(self, timeout_s: float) -> int:
-        """Wait until this machine has applied all that is committed now, and return that index."""
-        asked_at = time.monotonic()
+        """Wait until this machine has applied all commits so far, and return the commit index."""
+        requested_at = time.monotonic()
         index = self.client.refresh(timeout_s=timeout_s)
-        note_fresh(self._django.path, asked_at, index)
+        record_sync_point(self._django.path, requested_at, index)
         return index
 
-    def await_level(self, format_version: int) -> None:
-        """Give a cluster that has just been bootstrapped a moment to reach this format level."""
-        deadline = time.monotonic() + LEVEL_WAIT_S
+    def wait_for_format_version(self, format_version: int) -> None:
+        """Wait briefly for a newly bootstrapped cluster to reach the given format version."""
+        deadline = time.monotonic() + FORMAT_VERSION_WAIT_S
         while self.client.format_version() < format_version and time.monotonic() < deadline:
-            time.sleep(LEVEL_POLL_S)
+            time.sleep(FORMAT_VERSION_POLL_S)
             self.refresh(get_settings().commit_timeout_s)

@@ -1,7 +1,7 @@
-"""Executes a transaction's statements again, and compares the answers with those that its code got.
+"""Re-executes a transaction's statements, and compares the results with the original results.
 
-If all answers are the same, the project's code would have done the same on the newer snapshot, so
-the transaction can go on there without running that code again.
+If all results are identical, the application would have behaved the same way on the newer snapshot.
+The transaction can then continue on that snapshot without running the application's code again.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import sqlite3
 from contextlib import closing
 from itertools import chain
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from raftdjango.backends.sqlite3 import conflicts
 from raftdjango.backends.sqlite3.apply_errors import SCHEMA_CHANGED
@@ -28,12 +28,7 @@ from raftdjango.system_tables.changes import Changes
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from raftdjango.backends.sqlite3.history import (
-        History,
-        HistoryStep,
-        ResultDigest,
-        StatementAnswer,
-    )
+    from raftdjango.backends.sqlite3.history import History, HistoryStep, StatementResult
     from raftdjango.backends.sqlite3.local_transaction import LocalTransaction, Snapshot
     from raftdjango.entries import Row, Table
 
@@ -46,146 +41,200 @@ def replay(
     perform: Callable[[UserStatement], None],
     must_yield: Callable[[], bool],
 ) -> TransactionConflict | None:
-    """Execute the history on a new snapshot. Return the conflict if an answer has changed."""
-    if history.complete:
-        history.savepoints.clear()  # The replay opens them again.
-    seen = history.snapshot.index
+    """Execute the history on a new snapshot. Return a conflict if any result has changed."""
+    if history.is_complete:
+        history.savepoints.clear()  # The replay creates the savepoints again.
+    old_index = history.snapshot.index
     if snapshot.schema_version != history.snapshot.schema_version:
-        # To rebuild a table as it was planned would drop the columns that were added since.
+        # Replaying a table rebuild would drop any columns that have been added in the meantime.
         if history.changes_schema:
             return TransactionConflict(SCHEMA_CHANGED)
-        seen = -1  # A change of the schema erases the record of which tables were written.
-    is_newer = seen != snapshot.index and Changes(local.connection.cursor()).last(ANY_TABLE) > seen
-    if not history.complete:
-        return _without_steps(history, local, is_newer=is_newer)
-    has_written = False
-    for step in history.steps:
-        if must_yield():
-            raise Interrupted
-        has_written |= (kind := step.kind) in WRITES
-        is_sure = kind is Kind.READ and not (is_newer or has_written)
-        if not is_sure and (conflict := _repeat(local, perform, step, seen, is_newer=is_newer)):
-            return conflict
-    return None
+        old_index = -1  # A schema change erases the record of which tables were written.
+    has_new_writes = (
+        old_index != snapshot.index
+        and Changes(local.connection.cursor()).last(ANY_TABLE) > old_index
+    )
+    if not history.is_complete:
+        return _resume_without_steps(history, local, has_new_writes=has_new_writes)
+    return _replay_steps(
+        history.steps,
+        local,
+        old_index,
+        perform=perform,
+        must_yield=must_yield,
+        has_new_writes=has_new_writes,
+    )
 
 
-def _without_steps(
-    history: History, local: LocalTransaction, *, is_newer: bool
+def _resume_without_steps(
+    history: History, local: LocalTransaction, *, has_new_writes: bool
 ) -> TransactionConflict | None:
-    """Go on with a transaction whose history was too long to keep, if nothing has been written."""
-    if is_newer or history.writes:
+    """Resume a transaction whose history was discarded, provided that nothing has been written."""
+    if has_new_writes or history.has_writes:
         return TransactionConflict(
-            "This transaction has too many statements for a replay, or too large ones: split it."
+            "This transaction cannot be replayed because its statements are too numerous or too "
+            "large. Split it into smaller transactions."
         )
     for name in history.savepoints:
         local.connection.execute(f"SAVEPOINT {quote(name)}")
     return None
 
 
-def _repeat(
+def _replay_steps(
+    steps: Iterable[HistoryStep],
+    local: LocalTransaction,
+    old_index: int,
+    *,
+    perform: Callable[[UserStatement], None],
+    must_yield: Callable[[], bool],
+    has_new_writes: bool,
+) -> TransactionConflict | None:
+    """Execute the steps in order, and return the first conflict, if any."""
+    has_written = False
+    for step in steps:
+        if must_yield():
+            raise Interrupted
+        kind = step.kind
+        if kind in WRITES:
+            has_written = True
+        if kind is Kind.READ and not has_new_writes and not has_written:
+            continue  # The data is unchanged, so the query's original result is still valid.
+        conflict = _replay_step(local, perform, step, old_index, has_new_writes=has_new_writes)
+        if conflict is not None:
+            return conflict
+    return None
+
+
+def _replay_step(
     local: LocalTransaction,
     perform: Callable[[UserStatement], None],
     step: HistoryStep,
-    seen: int,
+    old_index: int,
     *,
-    is_newer: bool,
+    has_new_writes: bool,
 ) -> TransactionConflict | None:
-    """Execute one statement again, and return a conflict if the project's code would notice a
-    change.
+    """Re-execute one statement, and return a conflict if the application could see a difference.
 
-    `seen` is the log index of the transaction's old snapshot, or -1 after a change of the schema.
-    `is_newer` says whether others have written since.
+    `old_index` is the log index of the transaction's previous snapshot, or -1 after a schema
+    change. `has_new_writes` indicates whether other transactions have written since that snapshot.
     """
+    original = step.result
     with closing(local.connection.cursor(ComparingCursor)) as cursor:
-        again = UserStatement(
+        statement = UserStatement(
             cursor, step.sql, step.params, many=step.many, as_statement=step.as_statement
         )
-        try:
-            perform(again)
-            now = cursor.last_answer()
-        except (ReplicationError, Interrupted):
-            raise
-        except Exception as error:
-            if not isinstance(error, sqlite3.Error) and not step.answer.error:
-                raise  # A signal handler has raised it, so it says nothing about the database.
-            now = cursor.last_answer(error)
-        if step.answer.holds(now):
-            step.answer.count, step.answer.key = now.count, now.key  # The code may read them later.
+        replayed = _execute(statement, perform, original)
+        if original.matches(replayed):
+            # The application may still read these values later.
+            original.count = replayed.count
+            original.key = replayed.key
             return None
-        if step.kind is Kind.READ and not (now.error or step.answer.error):
-            return _read_changed(local, step, again, now, seen)
-    if is_newer or now.error != step.answer.error:
-        return conflicts.write_changed(step.answer, now)
-    return None if step.kind is Kind.PRAGMA else TransactionConflict(conflicts.BY_CHANCE)
+        if step.kind is Kind.READ and not (replayed.error or original.error):
+            return _read_conflict(local, step, statement, replayed, old_index)
+    if has_new_writes or replayed.error != original.error:
+        return conflicts.write_changed(original, replayed)
+    if step.kind is Kind.PRAGMA:
+        return None
+    return TransactionConflict(conflicts.NONDETERMINISTIC)
 
 
-def _read_changed(
+def _execute(
+    statement: UserStatement, perform: Callable[[UserStatement], None], original: StatementResult
+) -> StatementResult:
+    """Execute a statement and return its result, which may describe an error."""
+    try:
+        perform(statement)
+        return statement.cursor.last_result()
+    except (ReplicationError, Interrupted):
+        raise
+    except Exception as error:
+        if not isinstance(error, sqlite3.Error) and not original.error:
+            raise  # The exception came from a signal handler, not from the database.
+        return statement.cursor.last_result(error)
+
+
+def _read_conflict(
     local: LocalTransaction,
     step: HistoryStep,
-    again: UserStatement,
-    now: StatementAnswer,
-    seen: int,
+    statement: UserStatement,
+    replayed: StatementResult,
+    old_index: int,
 ) -> TransactionConflict | None:
-    """Return the conflict of a query that gives other rows now.
+    """Return the conflict for a query that returned different rows during the replay.
 
-    There is none if its tables are unchanged, since the query then only depends on time or chance.
+    Return None if the query's tables are unchanged, because the difference can then only come from
+    the current time or from random values.
     """
-    read = local.explainer.tables_read(again.driver_sql(), step.params or ())
+    tables = local.explainer.tables_read(statement.driver_sql(), step.params or ())
     changes = Changes(local.connection.cursor())
-    by_others = any(changes.last(table) > seen for table in read) or seen < 0
-    if not by_others and not _has_written(local, read):
+    changed_by_others = any(changes.last(table) > old_index for table in tables) or old_index < 0
+    if not changed_by_others and not _has_written(local, tables):
         return None
-    if changes.last(ANY_TABLE) <= seen:
-        return TransactionConflict(conflicts.BY_CHANCE)
-    table = next(iter(read)) if len(read) == 1 else ""
+    if changes.last(ANY_TABLE) <= old_index:
+        return TransactionConflict(conflicts.NONDETERMINISTIC)
+    table = next(iter(tables)) if len(tables) == 1 else ""
     key: Row = ()
     if table:
-        try:
-            columns = [column[0] for column in again.cursor.description or ()]
-            key = _changed_key(
-                local.capture.spec(table).table, columns, step.answer.result, now.result
-            )
-        except NotReplicable:
-            pass  # This is a view, or a table without a primary key.
+        key = _find_changed_key(local, table, statement, step.result.digest, replayed.digest)
     return conflicts.read_changed(table, key)
 
 
 def _has_written(local: LocalTransaction, tables: Iterable[str]) -> bool:
-    """Return whether the transaction itself has changed one of these tables."""
-    written = local.capture.read().origins()
-    if any(op == STATEMENT for _, op in written) or (written and ANY_TABLE in tables):
+    """Return whether the transaction itself has changed any of the given tables."""
+    origins = local.capture.read().origins()
+    if any(operation == STATEMENT for _, operation in origins) or (origins and ANY_TABLE in tables):
         return True
-    names = {fold_case(local.capture.specs[number].name) for number, _ in written if number}
+    names = {fold_case(local.capture.specs[number].name) for number, _ in origins if number}
     return not names.isdisjoint(map(fold_case, tables))
 
 
-def _changed_key(
-    table: Table, columns: Sequence[str], before: ResultDigest | None, now: ResultDigest | None
+def _find_changed_key(
+    local: LocalTransaction,
+    table_name: str,
+    statement: UserStatement,
+    original: ResultDigest | None,
+    replayed: ResultDigest | None,
 ) -> Row:
-    """Return the key of the only row in which two results differ, or () if that is not known."""
-    names = [table.columns[place] for place in table.key]
-    if before is None or now is None or before.rows is None or now.rows is None:
+    """Return the key of the only row that differs between two results, or () if it is unknown."""
+    columns = [column[0] for column in statement.cursor.description or ()]
+    try:
+        table = local.capture.spec(table_name).table
+    except NotReplicable:
+        return ()  # The query reads a view or a table without a primary key.
+    if original is None or replayed is None or original.rows is None or replayed.rows is None:
         return ()
-    if any(name not in columns for name in names):
+    changed_rows = _symmetric_difference(original.rows, replayed.rows)
+    return _common_key(table, columns, changed_rows)
+
+
+def _symmetric_difference(first: Sequence[Any], second: Sequence[Any]) -> list[Any]:
+    """Return the rows that appear in only one of the two sequences."""
+    return [row for row in first if row not in second] + [row for row in second if row not in first]
+
+
+def _common_key(table: Table, columns: Sequence[str], rows: Sequence[Any]) -> Row:
+    """Return the primary key that all the rows share, or () if it cannot be determined."""
+    key_columns = [table.columns[position] for position in table.key]
+    if not set(key_columns).issubset(columns):
         return ()
-    places = [columns.index(name) for name in names]
-    changed = [row for row in before.rows if row not in now.rows]
-    changed += [row for row in now.rows if row not in before.rows]
-    keys = {tuple(row[place] for place in places) for row in changed}
+    positions = [columns.index(name) for name in key_columns]
+    keys = {tuple(row[position] for position in positions) for row in rows}
     if len(keys) != 1:
         return ()
     (key,) = keys
-    return key if all(type(value) in STORAGE_TYPES and value is not None for value in key) else ()
+    if all(type(value) in STORAGE_TYPES and value is not None for value in key):
+        return key
+    return ()
 
 
 class ComparingCursor(ReplicatedCursor):
-    """The cursor of one statement in a replay. It keeps a digest of the result, and no rows."""
+    """The cursor for a replayed statement, which stores a digest of the result instead of rows."""
 
-    _result: ResultDigest | None = None
+    _result_digest: ResultDigest | None = None
 
     def _buffer(self) -> tuple[()]:
-        self._result = ResultDigest(chain.from_iterable(self._batches()))
+        self._result_digest = ResultDigest(chain.from_iterable(self._batches()))
         return ()
 
     def _digest(self) -> ResultDigest | None:
-        return self._result
+        return self._result_digest

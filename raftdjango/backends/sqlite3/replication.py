@@ -1,4 +1,4 @@
-"""Builds and connects the parts of one replicated connection: `connection.replication`."""
+"""Assembles the components of a replicated connection, available as `connection.replication`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from raftdjango.backends.sqlite3.capture.triggers import Capture
 from raftdjango.backends.sqlite3.committer import Committer
-from raftdjango.backends.sqlite3.consistent_reads import Freshness
+from raftdjango.backends.sqlite3.consistent_reads import ConsistencyTracker
 from raftdjango.backends.sqlite3.django_state import DjangoState
 from raftdjango.backends.sqlite3.executor import Executor
 from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
@@ -33,26 +33,28 @@ if TYPE_CHECKING:
     from raftdjango.client import NodeClient
 
 
+def _socket_client(django: DjangoState) -> NodeClient:
+    return SocketClient(django.alias, pooled=True, starter=starter_for(django.alias))
+
+
 class Parts(NamedTuple):
-    """The replaceable parts of a connection. The defaults work with this machine's raftnode."""
+    """The replaceable components of a connection. The defaults use the local raftnode."""
 
-    client: Callable[[DjangoState], NodeClient] = lambda django: SocketClient(
-        django.alias, pooled=True, starter=starter_for(django.alias)
-    )
+    client: Callable[[DjangoState], NodeClient] = _socket_client
     committer: type[Committer] = Committer
-    freshness: type[Freshness] = Freshness
+    consistency: type[ConsistencyTracker] = ConsistencyTracker
 
 
-_USUAL_PARTS = Parts()
-substitutes: dict[str, Parts] = {}
-"""The parts that new connections get in place of the usual ones, by alias."""
+_DEFAULT_PARTS = Parts()
+part_overrides: dict[str, Parts] = {}
+"""The components that new connections use instead of the defaults, keyed by alias."""
 
 
 class Replication:
-    """Owns the parts of one connection. `attach` builds those that need SQLite's connection."""
+    """Owns the components of one connection. Most of them are created by `attach()`."""
 
     capture: Capture
-    freshness: Freshness
+    consistency: ConsistencyTracker
     transaction: Transaction
 
     def __init__(self, wrapper: BaseDatabaseWrapper) -> None:
@@ -61,121 +63,127 @@ class Replication:
         self._is_attached = False
 
     def attach(self, local: LocalTransaction) -> None:
-        """Build the parts around a connection to SQLite that `replicate` has prepared."""
-        django, proposer = self.django, self.proposer
-        self.capture, parts = local.capture, substitutes.get(django.alias, _USUAL_PARTS)
+        """Create the components for a SQLite connection that `replicate()` has prepared."""
+        django = self.django
+        proposer = self.proposer
+        parts = part_overrides.get(django.alias, _DEFAULT_PARTS)
+        self.capture = local.capture
         lock = WriteLock(
             django.alias,
             local.timeout_s,
             client=lambda: proposer.client,
             new_client=partial(_new_client, django),
         )
-        self.freshness = parts.freshness(django, local, proposer.refresh)
+        self.consistency = parts.consistency(django, local, proposer.refresh)
         executor = Executor(local, lock, proposer)
-        self.transaction = Transaction(parts.committer(django, executor, self.freshness))
+        self.transaction = Transaction(parts.committer(django, executor, self.consistency))
         self._is_attached = True
 
     def detach(self, *, in_child: bool = False) -> None:
-        """Let go of a connection that is being closed, or that a forked child has inherited."""
+        """Detach from a connection that is being closed or was inherited by a forked child."""
         if self._is_attached:
             self._is_attached = False
             self.transaction.forget(in_child=in_child)
         if in_child:
             self.proposer.forget_client()
         else:
-            self.proposer.disconnect()  # This ends the locks of the open transaction.
+            self.proposer.disconnect()  # This releases the locks of any open transaction.
 
     @property
     def client(self) -> NodeClient:
-        """The client through which this connection talks to its raftnode."""
+        """The client that this connection uses to communicate with the raftnode."""
         return self.proposer.client
 
     @property
     def last_index(self) -> int:
-        """The log index of the last write of this connection."""
+        """The log index of this connection's most recent write."""
         return self.proposer.last_index
 
     @property
     def is_aborted(self) -> bool:
-        """Whether the open transaction can only be rolled back."""
+        """Whether the open transaction has been aborted and can only be rolled back."""
         return self._is_attached and self.transaction.executor.aborted is not None
 
     @property
     def has_write_lock(self) -> bool:
-        """Whether the open transaction has the cluster's write lock."""
+        """Whether the open transaction holds the cluster's write lock."""
         return self._is_attached and self.transaction.lock.hold is not None
 
     def refresh(self) -> int:
-        """Wait until this machine has applied all that is committed now, and return that index."""
+        """Wait until this machine has applied all commits so far, and return the commit index."""
         self.django.wrapper.close_if_health_check_failed()
         self.django.wrapper.ensure_connection()
-        return self.freshness.refresh(get_settings().commit_timeout_s)
+        return self.consistency.refresh(get_settings().commit_timeout_s)
 
     @contextmanager
     def as_statements(self) -> Iterator[None]:
-        """Replicate the writes inside as their SQL, and not as the rows that they change."""
-        before, self.django.writes_as_statements = self.django.writes_as_statements, True
+        """Replicate the writes in this block as SQL rather than as the rows that they change."""
+        previous = self.django.writes_as_statements
+        self.django.writes_as_statements = True
         try:
             yield
         finally:
-            self.django.writes_as_statements = before
+            self.django.writes_as_statements = previous
 
 
 def replicate(connection: LockedConnection, alias: str) -> LocalTransaction:
-    """Set up capture and guard on a new connection to SQLite."""
-    # Without this, INSERT OR REPLACE would delete rows that no trigger sees.
+    """Set up change capture and the guard on a new SQLite connection."""
+    # Without this setting, rows deleted by INSERT OR REPLACE would not fire the capture triggers.
     connection.execute("PRAGMA recursive_triggers = ON")
     connection.execute("PRAGMA temp_store = MEMORY")
-    # Uncommitted pages in SQLite's log would look as if another program had written to the
-    # file, and a forked child could not close the connection safely.
+    # Uncommitted pages in the write-ahead log would look like a write by another program. They
+    # would also make it unsafe for a forked child to close the connection.
     connection.execute("PRAGMA cache_spill = OFF")
     capture = Capture(connection)
     capture.forbid_changes()
-    connection.guard_by(capture.guard)
+    connection.install_guard(capture.guard)
     return LocalTransaction(capture, partial(_set_up, alias))
 
 
 def may_keep_file_open(alias: str) -> bool:
-    """Return whether the file may stay open after Django has closed its connection.
+    """Return whether the database file may stay open after Django closes the connection.
 
-    It may where a raftnode has it open all the time. Developers and tests delete or replace theirs.
+    This is only allowed if a permanently running raftnode keeps the file open anyway. In
+    development and in tests, the file is often deleted or replaced.
     """
-    return alias not in substitutes and bool(raw_settings().get("NODES"))
+    return alias not in part_overrides and bool(raw_settings().get("NODES"))
 
 
 def replication_of(connection: Any) -> Replication:
-    """Return the `Replication` of one of Django's connections, which must be a replicated one."""
+    """Return the `Replication` object of a Django connection that uses the replicated backend."""
     replication: Replication = connection.replication
     return replication
 
 
 def catch_up(alias: str) -> None:
-    """Before a connection reads, have a node that starts on demand bring the file up to date."""
-    if alias not in substitutes and (starter := starter_for(alias)):
+    """If the raftnode is started on demand, bring the database file up to date before reading."""
+    if alias not in part_overrides and (starter := starter_for(alias)):
         starter.catch_up(database_path(alias))
 
 
 def check_installed(alias: str) -> None:
-    """Refuse a database whose commands, checks and admin page would be missing.
+    """Raise `ImproperlyConfigured` if raftdjango is not in `INSTALLED_APPS`.
 
-    A system check cannot find this, since Django runs only the checks of installed applications.
+    The management commands, system checks and admin page would be missing. A system check cannot
+    detect this, because Django only runs the checks of installed applications.
     """
-    if not substitutes and apps.apps_ready and not apps.is_installed("raftdjango"):
+    if not part_overrides and apps.apps_ready and not apps.is_installed("raftdjango"):
         raise ImproperlyConfigured(
-            f"DATABASES[{alias!r}] has the engine {ENGINE!r}, but 'raftdjango' is not in "
-            'INSTALLED_APPS. Add it: INSTALLED_APPS += ["rest_framework", "raftdjango"]'
+            f"DATABASES[{alias!r}] uses the engine {ENGINE!r}, but 'raftdjango' is not in "
+            "INSTALLED_APPS. Add this line to your settings: "
+            'INSTALLED_APPS += ["rest_framework", "raftdjango"]'
         )
 
 
 def _set_up(alias: str) -> None:
-    """Start a raftnode for a new database if one may start, or say that the file needs adopting."""
-    if alias in substitutes:
+    """Start an on-demand raftnode for a new database, or raise if the file must be adopted."""
+    if alias in part_overrides:
         return
-    if problem := adoption_instructions(database_path(alias)):
-        raise ClusterUnavailable(problem)
+    if instructions := adoption_instructions(database_path(alias)):
+        raise ClusterUnavailable(instructions)
     if starter := starter_for(alias):
         starter.start()
 
 
 def _new_client(django: DjangoState) -> NodeClient:
-    return substitutes.get(django.alias, _USUAL_PARTS).client(django)
+    return part_overrides.get(django.alias, _DEFAULT_PARTS).client(django)

@@ -1,14 +1,17 @@
-"""Keeps SQLite's connection for the next request when Django closes it after a request.
+"""Keeps the SQLite connection open for reuse when Django closes it at the end of a request.
 
-By default, and always under ASGI, each request gets a new connection. SQLite then parses the whole
-schema and compiles every statement again, and a transaction creates its journal and its triggers
-while it has the write lock. That doubles the time of a page.
+By default, and always under ASGI, each request opens a new connection. SQLite then has to parse the
+whole schema and compile every statement again, and the first transaction has to create its journal
+and triggers while holding the write lock. This doubles the response time of a page.
 
-A kept connection follows the data and the schema as a persistent one does. It is kept only if the
-next request could not tell it from a new one, and nothing of the last request can still reach it.
-So a request gets a `Loan`, to which its cursors refer too. The connection is kept if the loan has
-ceased to exist, and has never given out a part of it. C code does not take a loan, so a process
-that serves no requests, such as a command or a script, gets the connection itself.
+A reused connection sees data and schema changes just as a persistent connection does. A connection
+is only reused if it is indistinguishable from a new connection, and if no object from the previous
+request still refers to it. To check this, each request receives a `ConnectionProxy`, which its
+cursors also refer to. The connection is reused only if the proxy has been freed and has never
+exposed the underlying connection.
+
+C extensions do not accept the proxy, so a process that does not serve requests, such as a
+management command or a script, receives the real connection.
 """
 
 from __future__ import annotations
@@ -30,25 +33,25 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
 
 IDLE_MAX = 8
-"""The most idle connections that a process keeps for each database."""
-HARMLESS = frozenset(
-    {"fetch", "getlimit", "in_transaction", "is_customised", "lock", "rows", "text_factory"}
+"""Maximum number of idle connections that a process keeps for each database."""
+SAFE_ATTRIBUTES = frozenset(
+    {"fetch", "getlimit", "in_transaction", "is_customized", "lock", "rows", "text_factory"}
 )
-"""What Django and the backend read of a connection. It changes nothing, and opens no cursor."""
+"""Attributes used by Django and the backend that neither change state nor leave a cursor open."""
 
 
-class Loan:
-    """`connection.connection` during one request. It passes everything on to the driver's."""
+class ConnectionProxy:
+    """Stands in for `connection.connection` during a request, and forwards all operations."""
 
-    def __init__(self, reusable: Reusable) -> None:
+    def __init__(self, reusable: ReusableConnection) -> None:
         object.__setattr__(self, "_reusable", reusable)
 
     def __getattribute__(self, name: str) -> Any:
         reusable = object.__getattribute__(self, "_reusable")
-        found = getattr(reusable.local.connection, name)
-        if name not in HARMLESS and name != "__class__":  # for `isinstance()`
+        value = getattr(reusable.local.connection, name)
+        if name not in SAFE_ATTRIBUTES and name != "__class__":  # `isinstance()` reads `__class__`.
             reusable.is_exposed = True
-        return found
+        return value
 
     def __setattr__(self, name: str, value: Any) -> None:
         self.__getattribute__("__setattr__")(name, value)
@@ -59,99 +62,115 @@ class Loan:
     def __enter__(self) -> Any:
         return self.__getattribute__("__enter__")()
 
-    def __exit__(self, *error: object) -> Any:
-        return self.__getattribute__("__exit__")(*error)
+    def __exit__(self, *exc_info: object) -> Any:
+        return self.__getattribute__("__exit__")(*exc_info)
 
 
-# The driver refuses a loan with "must be sqlite3.Connection, not" and this name.
-Loan.__name__ = "a proxy: pass its cursor().connection"
+# The `sqlite3` module rejects the proxy with "must be sqlite3.Connection, not <class name>". Use
+# the class name to add advice to that message.
+ConnectionProxy.__name__ = "a proxy: pass its cursor().connection"
 
 
-class HoldingCursor(ReplicatedCursor):
-    """A cursor whose `connection` can be set, so that it holds the loan and gives only that out."""
+class ProxyCursor(ReplicatedCursor):
+    """A cursor whose `connection` attribute can be set to the proxy, to hide the real connection.
+
+    The attribute also keeps the proxy alive for as long as the cursor exists.
+    """
 
     connection: Any = None
 
 
-class Reusable:
-    """A connection with its capture, and what it was like when it was new."""
+class ReusableConnection:
+    """A connection that may be reused, together with a record of its initial state."""
 
     def __init__(self, local: LocalTransaction, file: DatabaseFile, options: object) -> None:
-        """`options` is all that the connection was made from."""
-        self.local, self._options = local, options
+        """The `options` argument contains all settings that were used to open the connection."""
+        self.local = local
+        self._options = options
         self.is_exposed = False
-        """Whether the driver's own API was used, which sets things and makes cursors and blobs."""
-        files = file.identities()
-        self._files = files if None not in files and file.is_here() else None
-        self._changes = local.connection.total_changes
-        local.guard.has_set_pragma = False  # Those of `init_command` are among the options.
+        """Whether raw `sqlite3` access may have changed settings or opened cursors or blobs."""
+        identities = file.identities()
+        self._file_identities = identities if None not in identities and file.is_current() else None
+        self._total_changes = local.connection.total_changes
+        # PRAGMAs from `init_command` do not prevent reuse, because they are part of `options`.
+        local.guard.has_set_pragma = False
 
     def lend(self) -> Any:
-        """Return what stands for the connection until Django closes it."""
+        """Return the object that Django uses as its connection until it calls `close()`."""
         if not idle_connections.serves_requests:
             self.is_exposed = True
             return self.local.connection
-        loan = Loan(self)
-        self._loan = weakref.ref(loan)
-        return loan
+        proxy = ConnectionProxy(self)
+        self._proxy = weakref.ref(proxy)
+        return proxy
 
-    def make_as_new(self) -> bool:
-        """Clear what a request has left behind. Return False if the connection must be closed."""
+    def reset(self) -> bool:
+        """Clear the state left by the last request. Return False if reuse is not possible."""
         local = self.local
-        is_held = self.is_exposed or self._loan() is not None
-        if is_held or local.connection.in_transaction or local.guard.has_set_pragma:
+        is_referenced = self.is_exposed or self._proxy() is not None
+        if is_referenced or local.connection.in_transaction or local.guard.has_set_pragma:
             return False
-        if local.connection.total_changes != self._changes:
+        if local.connection.total_changes != self._total_changes:
             try:
                 local.capture.reset_last_write()
             except sqlite3.Error:
                 return False
-            self._changes = local.connection.total_changes
+            self._total_changes = local.connection.total_changes
         return True
 
-    def stands_for(self, file: DatabaseFile, options: object) -> bool:
-        """Return whether a new connection would have the same options and open the same files."""
-        return self._options == options and self._files == file.identities()
+    def matches(self, file: DatabaseFile, options: object) -> bool:
+        """Return whether a new connection would use the same options and open the same files."""
+        return self._options == options and self._file_identities == file.identities()
 
 
 class IdleConnections:
-    """The idle connections by alias. A lock could deadlock a signal handler or a forked child."""
+    """A pool of idle connections, keyed by alias.
+
+    The pool uses no lock, because a lock could deadlock a signal handler or a forked child.
+    """
 
     def __init__(self) -> None:
-        self._idle: dict[str, deque[Reusable]] = {}
+        self._idle: dict[str, deque[ReusableConnection]] = {}
         self.serves_requests = False
 
-    def note_request(self, **kwargs: object) -> None:
+    def on_request_started(self, **kwargs: object) -> None:
         self.serves_requests = True
 
-    def give_back(self, alias: str, reusable: Reusable) -> None:
-        """Keep a connection, or close it if enough are idle or it is not as new."""
-        self.note_request()  # Workers of tasks send no signal, and only close their connections.
+    def checkin(self, alias: str, reusable: ReusableConnection) -> None:
+        """Add a connection to the pool, or close it if the pool is full or it cannot be reset."""
+        # Task workers close their connections between tasks, but never send `request_started`.
+        self.serves_requests = True
         idle = self._idle.setdefault(alias, deque())
-        if len(idle) < IDLE_MAX and reusable.make_as_new():
+        if len(idle) < IDLE_MAX and reusable.reset():
             idle.append(reusable)
         else:
             reusable.local.connection.close()
 
-    def take(self, alias: str, file: DatabaseFile, options: object) -> Reusable | None:
-        """Return the newest connection that is as good as a new one, if there is one."""
+    def checkout(
+        self, alias: str, file: DatabaseFile, options: object
+    ) -> ReusableConnection | None:
+        """Remove and return the most recently used matching connection, if there is one."""
         with suppress(LookupError):
-            while not (reusable := self._idle[alias].pop()).stands_for(file, options):
+            while True:
+                reusable = self._idle[alias].pop()
+                if reusable.matches(file, options):
+                    return reusable
                 reusable.local.connection.close()
-            return reusable
         return None
 
     def close(self) -> None:
-        """Close all idle connections. A forked child does too: no thread was using them."""
+        """Close all idle connections."""
         for idle in list(self._idle.values()):
             with suppress(IndexError):
                 while True:
                     idle.pop().local.connection.close()
 
-    forget_parent = close
+    def after_fork(self) -> None:
+        """Close the inherited idle connections, which is safe because no thread was using them."""
+        self.close()
 
 
 idle_connections = IdleConnections()
-forking.notice(idle_connections)
-request_started.connect(idle_connections.note_request)
+forking.register(idle_connections)
+request_started.connect(idle_connections.on_request_started)
 atexit.register(idle_connections.close)

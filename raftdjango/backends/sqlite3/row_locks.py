@@ -1,11 +1,12 @@
-"""`select_for_update()`: locks the rows that a query has read.
+"""Implements `select_for_update()` by locking the rows that a query returns.
 
-The plain form takes the write lock first, so it sees every earlier commit. `skip_locked` and
-`nowait` lock rows only, so that queue workers run side by side. A query that returns no rows of a
-table, such as an aggregate, takes the write lock alone.
+A plain `select_for_update()` first acquires the write lock, so the query sees all earlier commits.
+With `skip_locked` or `nowait`, only the rows are locked, so that queue consumers can run
+concurrently. A query that does not return table rows, such as an aggregate, acquires only the write
+lock.
 
-The compiler adds the rows' keys to the selected columns. A second query for the keys would not do:
-it could have another plan, and so find other rows.
+The compiler appends the primary key columns to the SELECT list. It cannot fetch the keys with a
+second query, because that query might use a different plan and return different rows.
 """
 
 from __future__ import annotations
@@ -26,31 +27,34 @@ from raftdjango.entries import LockedRow, Wanted
 from raftdjango.sql.values import converter
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
+    from raftdjango.backends.sqlite3.capture.table_specs import TableSpec
+    from raftdjango.backends.sqlite3.history import StatementResult
     from raftdjango.backends.sqlite3.transaction import Transaction
     from raftdjango.entries import Table
 
-JOBS_MAX = 900
-"""So many keys fit among the parameters of one query in every version of SQLite."""
-TRIES_MAX, TRIES_S = 3, 1.0
-"""After so many tries and so much time, a query with `skip_locked` takes the write lock."""
+KEY_PARAMETERS_MAX = 900
+"""Maximum number of keys to pass as query parameters. This is safe on all SQLite versions."""
+# A `skip_locked` query falls back to the write lock once it has reached both of these limits.
+SKIP_LOCKED_ATTEMPTS_MAX = 3
+SKIP_LOCKED_TIMEOUT_S = 1.0
 
 
 class SQLCompiler(compiler.SQLCompiler):
-    """Compiles SELECTs, and locks the rows of those with `select_for_update()`."""
+    """Compiles SELECT queries, and locks the returned rows for `select_for_update()`."""
 
     connection: Any
     having: Any
     qualify: Any
     _locks_rows = False
-    _extra = 0
-    """How many columns follow those that the queryset has selected."""
+    _extra_column_count = 0
+    """The number of columns appended to the queryset's own columns."""
     _tables: Sequence[Table] = ()
-    """The tables whose keys are among those columns. That of the query's model is the first."""
+    """The tables whose key columns were appended, starting with the table of the query's model."""
 
     def as_sql(self, *args: Any, **kwargs: Any) -> Any:
-        """Compile the query. In autocommit, ignore `select_for_update()` as stock Django does."""
+        """Compile the query, ignoring `select_for_update()` in autocommit mode as Django does."""
         if not (self.query.select_for_update and self.connection.get_autocommit()):
             return super().as_sql(*args, **kwargs)
         self.query.select_for_update = False
@@ -60,31 +64,43 @@ class SQLCompiler(compiler.SQLCompiler):
             self.query.select_for_update = True
 
     def get_extra_select(self, order_by: Any, select: Any) -> Any:
-        """Select the keys of the rows to be locked, too."""
-        extra, query = super().get_extra_select(order_by, select), self.query
+        """Append the primary key columns of the tables whose rows will be locked."""
+        extra_select = super().get_extra_select(order_by, select)
         if not self._locks_rows:
-            return extra
-        self._tables = tables = []
-        self._extra = len(extra)
-        is_computed = query.combinator or query.distinct or query.group_by is not None
-        has_factory = self.connection.connection.text_factory is not str
-        if is_computed or self.having or self.qualify or has_factory:
-            return extra
-        columns = []
+            return extra_select
+        tables: list[Table] = []
+        self._tables = tables
+        self._extra_column_count = len(extra_select)
+        if not self._can_select_keys():
+            return extra_select
+        key_columns: list[Any] = []
         for alias, name in self._tables_to_lock().items():
-            if (spec := replication_of(self.connection).transaction.local.spec(name)) is not None:
+            spec = replication_of(self.connection).transaction.local.spec(name)
+            if spec is not None:
                 tables.append(spec.table)
-                for column in (spec.table.columns[place] for place in spec.table.key):
-                    # A plus hides the declared type, so the driver returns the stored value. It may
-                    # keep SQLite from using an index, so only columns with a converter get one.
-                    plus = "+" if converter(spec.types[column]) else ""
-                    sql = f"{plus}{self._quoted(alias)}.{self.connection.ops.quote_name(column)}"
-                    columns.append((RawSQL(sql, ()), (sql, ()), None))  # noqa: S611 - quoted
-        self._extra += len(columns)
-        return [*extra, *columns]
+                key_columns.extend(self._key_columns(alias, spec))
+        self._extra_column_count += len(key_columns)
+        return [*extra_select, *key_columns]
+
+    def _can_select_keys(self) -> bool:
+        """Return whether the query returns table rows whose keys can be fetched unmodified."""
+        query = self.query
+        is_computed = query.combinator or query.distinct or query.group_by is not None
+        has_text_factory = self.connection.connection.text_factory is not str
+        return not (is_computed or self.having or self.qualify or has_text_factory)
+
+    def _key_columns(self, alias: str, spec: TableSpec) -> Iterator[Any]:
+        """Yield the SELECT list items for the primary key of a table."""
+        for position in spec.table.key:
+            column = spec.table.columns[position]
+            # A unary plus hides the declared type, so `sqlite3` returns the value as stored. It can
+            # prevent SQLite from using an index, so only add it to columns that have a converter.
+            plus = "+" if converter(spec.types[column]) else ""
+            sql = f"{plus}{self._quote_alias(alias)}.{self.connection.ops.quote_name(column)}"
+            yield RawSQL(sql, ()), (sql, ()), None  # noqa: S611 - the names are quoted
 
     def _tables_to_lock(self) -> dict[str, str]:
-        """Return the tables in FROM, or only those that `of` names, by their aliases."""
+        """Map aliases to table names for the FROM clause, restricted to `of` if it is given."""
         query = self.query
         tables = {
             alias: query.alias_map[alias].table_name
@@ -93,93 +109,154 @@ class SQLCompiler(compiler.SQLCompiler):
         }
         for name in query.extra_tables:
             tables.setdefault(query.table_map.get(name, [name])[0], name)
-        named = set(self.get_select_for_update_of_arguments())
-        return {a: t for a, t in tables.items() if not named or self._quoted(a) in named}
+        requested = set(self.get_select_for_update_of_arguments())
+        if not requested:
+            return tables
+        return {
+            alias: name for alias, name in tables.items() if self._quote_alias(alias) in requested
+        }
 
-    def _quoted(self, alias: str) -> str:
-        """Quote an alias as the query's columns do. Django 6.1 has renamed the method for that."""
+    def _quote_alias(self, alias: str) -> str:
+        """Quote a table alias with the compiler's quoting method, which Django 6.1 renamed."""
         quote = getattr(self, "quote_name", None) or self.quote_name_unless_alias
         return str(quote(alias))
 
     def execute_sql(self, result_type: Any = MULTI, *args: Any, **kwargs: Any) -> Any:
-        """Run the query, and lock its rows if it has `select_for_update()` inside a transaction."""
+        """Run the query, and lock its rows if it uses `select_for_update()` in a transaction."""
         query = self.query
-        locks = query.select_for_update and not query.explain_info
-        if not locks or result_type not in {MULTI, SINGLE} or self.connection.get_autocommit():
+        wants_locks = query.select_for_update and not query.explain_info
+        if (
+            not wants_locks
+            or result_type not in {MULTI, SINGLE}
+            or self.connection.get_autocommit()
+        ):
             return super().execute_sql(result_type, *args, **kwargs)
         self.connection.ensure_connection()
         transaction = replication_of(self.connection).transaction
         if not transaction.takes_locks:
             return super().execute_sql(result_type, *args, **kwargs)
-        transaction.for_update, self._locks_rows = Wanted.WAIT, True
-        if query.select_for_update_nowait:
-            transaction.for_update = Wanted.NOWAIT
-        elif query.select_for_update_skip_locked:
-            transaction.for_update = Wanted.SKIP
+        wanted = self._wait_policy()
+        transaction.for_update = wanted
+        self._locks_rows = True
         try:
-            rows = self._locked_rows(transaction, transaction.for_update, result_type)
+            rows = self._fetch_locked_rows(transaction, wanted, result_type)
         finally:
-            transaction.for_update, self._locks_rows = None, False
-        selected = [row[: len(row) - self._extra] for row in rows]
-        return [selected] if result_type == MULTI else next(iter(selected), None)
+            transaction.for_update = None
+            self._locks_rows = False
+        rows = [row[: len(row) - self._extra_column_count] for row in rows]
+        return [rows] if result_type == MULTI else next(iter(rows), None)
 
-    def _locked_rows(self, transaction: Transaction, wanted: Wanted, result_type: Any) -> list[Any]:
-        """Execute the query until it gives only rows that the transaction has locked."""
-        began = time.monotonic()
-        for tries in itertools.count(1):
+    def _wait_policy(self) -> Wanted:
+        if self.query.select_for_update_nowait:
+            return Wanted.NOWAIT
+        if self.query.select_for_update_skip_locked:
+            return Wanted.SKIP
+        return Wanted.WAIT
+
+    def _fetch_locked_rows(
+        self, transaction: Transaction, wanted: Wanted, result_type: Any
+    ) -> list[Any]:
+        """Execute the query repeatedly until the transaction has locked every row it returns."""
+        started_at = time.monotonic()
+        for attempt in itertools.count(1):
             transaction.follow_schema()
             cursor = super().execute_sql(CURSOR)
-            if cursor is None:  # Django knows that the result is empty.
+            if cursor is None:  # Django determined that the result is empty without running SQL.
                 return []
-            with closing(cursor):
-                rows = list(cursor.fetchmany(1) if result_type == SINGLE else cursor.fetchall())
-            can_lock = self._has_own_keys if wanted is Wanted.SKIP else self._tables
-            if not can_lock and wanted is not Wanted.WAIT:
-                transaction.progress.history.forget(cursor.answer)
-                transaction.for_update = wanted = Wanted.WAIT
+            rows = _fetch_and_close(cursor, result_type)
+            if self._needs_write_lock(wanted):
+                transaction.progress.history.forget(cursor.recorded_result)
+                wanted = Wanted.WAIT
+                transaction.for_update = wanted
                 continue
-            table_rows = [self._table_rows_of(row) for row in rows]
-            # An outer join without a match has no row to lock.
-            named = (each for row in table_rows for each in row if None not in each.key)
-            taken = transaction.lock_rows(named, wanted, cursor.answer)
-            if taken == []:
+            source_rows = [self._source_rows(row) for row in rows]
+            if self._try_lock(transaction, source_rows, wanted, cursor.recorded_result):
                 break
-            if taken:
-                refused = itertools.filterfalse(set(taken).isdisjoint, table_rows)
-                self._narrow(~self._any_of(list(refused)))
-            if wanted is Wanted.SKIP and tries >= TRIES_MAX and time.monotonic() - began > TRIES_S:
-                # On a slow machine each job that it finds is one that another has done since.
-                transaction.take_lock()
-        if not rows:  # The lock brings a replay, in which a new row would fail a mere reader.
+            if _is_starving(wanted, attempt, started_at):
+                # On a slow machine, other consumers may finish every job before it can be locked.
+                transaction.acquire_write_lock()
+        if not rows:
+            # Acquiring the write lock later would trigger a replay, and a newly inserted row would
+            # then cause a conflict in a transaction that has only read.
             transaction.progress.lock_at_next_query = False
-        elif wanted is Wanted.SKIP and len(rows) <= JOBS_MAX:
-            # A queue worker may skip any row, so a job that has arrived since must be no conflict.
-            # Its replay therefore asks only for the rows that it has locked.
-            executed = self.as_sql()[0]
-            self._narrow(self._any_of(table_rows))
-            self.query.clear_limits()
-            self.query.set_limits(high=len(rows))
-            sql, params = self.as_sql()
-            transaction.progress.history.rewrite(
-                executed, lambda step: replace(step, sql=sql, params=params)
-            )
+        elif wanted is Wanted.SKIP and len(rows) <= KEY_PARAMETERS_MAX:
+            self._restrict_replay(transaction, source_rows)
         return rows
 
-    def _table_rows_of(self, row: Sequence[Any]) -> list[LockedRow]:
-        """Return the rows of tables from which one row of the result was joined."""
-        keys = iter(row[len(row) - sum(len(table.key) for table in self._tables) :])
+    def _needs_write_lock(self, wanted: Wanted) -> bool:
+        """Return whether a `skip_locked` or `nowait` query is unable to lock individual rows."""
+        if wanted is Wanted.SKIP:
+            return not self._selects_model_key
+        return wanted is not Wanted.WAIT and not self._tables
+
+    def _try_lock(
+        self,
+        transaction: Transaction,
+        source_rows: list[list[LockedRow]],
+        wanted: Wanted,
+        result: StatementResult,
+    ) -> bool:
+        """Lock the rows of a result. Return False if the query must be executed again.
+
+        Rows that other transactions have locked are excluded from the next execution.
+        """
+        # An outer join without a match has a NULL key, and there is no row to lock.
+        rows = (row for joined_rows in source_rows for row in joined_rows if None not in row.key)
+        unavailable_rows = transaction.lock_rows(rows, wanted, result)
+        if unavailable_rows:
+            skipped_rows = itertools.filterfalse(set(unavailable_rows).isdisjoint, source_rows)
+            self._add_filter(~self._primary_key_filter(list(skipped_rows)))
+        return unavailable_rows == []
+
+    def _restrict_replay(
+        self, transaction: Transaction, source_rows: list[list[LockedRow]]
+    ) -> None:
+        """Rewrite a `skip_locked` query in the history so that it selects only the locked rows.
+
+        A queue consumer may skip any row, so a job that arrives later must not cause a conflict
+        when the transaction is replayed.
+        """
+        executed_sql = self.as_sql()[0]
+        self._add_filter(self._primary_key_filter(source_rows))
+        self.query.clear_limits()
+        self.query.set_limits(high=len(source_rows))
+        sql, params = self.as_sql()
+        transaction.progress.history.rewrite(
+            executed_sql, lambda step: replace(step, sql=sql, params=params)
+        )
+
+    def _source_rows(self, row: Sequence[Any]) -> list[LockedRow]:
+        """Return the table rows that were joined to produce one result row."""
+        key_column_count = sum(len(table.key) for table in self._tables)
+        key_values = iter(row[len(row) - key_column_count :])
         return [
-            LockedRow(table.name, tuple(next(keys) for _ in table.key)) for table in self._tables
+            LockedRow(table.name, tuple(next(key_values) for _ in table.key))
+            for table in self._tables
         ]
 
     @property
-    def _has_own_keys(self) -> bool:
+    def _selects_model_key(self) -> bool:
         name = self.query.get_meta().db_table.strip('"')
         return bool(self._tables) and self._tables[0].name == name
 
-    def _any_of(self, rows: list[list[LockedRow]]) -> Q:
-        return Q(pk__in=[key[0] if len(key) == 1 else key for key in (row[0].key for row in rows)])
+    def _primary_key_filter(self, source_rows: list[list[LockedRow]]) -> Q:
+        keys = (joined_rows[0].key for joined_rows in source_rows)
+        return Q(pk__in=[key[0] if len(key) == 1 else key for key in keys])
 
-    def _narrow(self, condition: Q) -> None:
-        self.query = self.query.clone()  # The original belongs to the queryset.
+    def _add_filter(self, condition: Q) -> None:
+        self.query = self.query.clone()  # The original query belongs to the queryset.
         self.query.add_q(condition)
+
+
+def _fetch_and_close(cursor: Any, result_type: Any) -> list[Any]:
+    with closing(cursor):
+        return list(cursor.fetchmany(1) if result_type == SINGLE else cursor.fetchall())
+
+
+def _is_starving(wanted: Wanted, attempts: int, started_at: float) -> bool:
+    """Return whether a `skip_locked` query has been failing to lock its rows for too long."""
+    return (
+        wanted is Wanted.SKIP
+        and attempts >= SKIP_LOCKED_ATTEMPTS_MAX
+        and time.monotonic() - started_at > SKIP_LOCKED_TIMEOUT_S
+    )

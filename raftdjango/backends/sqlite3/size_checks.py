@@ -81,14 +81,14 @@ def check_insert_select_size(
 
     This executes the query an extra time without storing its rows, and stops at the limit.
     """
-    if _ORM_WRITE.match(statement.sql) or statement.many or not statement.is_of_rows:
+    if _ORM_WRITE.match(statement.sql) or statement.many or not statement.is_row_write:
         return
     insert = _parse_insert_select(statement.driver_sql())
     if insert is None or _may_skip_rows(local, insert.table):
         return
-    if local.connection.only_here(statement.sql):
+    if local.connection.local_function_reason(statement.sql):
         return  # A user-defined function may have side effects, so it must not be called twice.
-    with local.trial():
+    with local.ignore_probe_errors():
         local.run(lambda: _measure_query(statement, local, insert, bytes_max))
 
 

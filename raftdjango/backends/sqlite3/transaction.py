@@ -1,19 +1,20 @@
-"""A connection's transaction, from its beginning to its commit.
+"""Coordinates a connection's transaction from BEGIN to COMMIT.
 
-1. **Begin.** The worker opens a local SQLite transaction. The mode says when it takes the write
-   lock.
-2. **Plan.** The `Planner` says how a write travels: as its captured rows, unexecuted, or as SQL.
-3. **Execute.** The `Executor` waits for the cluster's write lock, and runs the statement in the
-   local transaction. If the transaction has read without the lock, or has lost it, a replay comes
-   first.
-4. **Commit.** The `Committer` rolls the local transaction back and proposes what it has written,
-   which releases the lock.
+1. **Begin.** The application process opens a local SQLite transaction. The transaction mode
+   determines when it acquires the write lock.
+2. **Plan.** The `Planner` decides how to replicate each write: as captured rows, as a blind write,
+   or as SQL.
+3. **Execute.** The `Executor` waits for the cluster's write lock and runs the statement in the
+   local transaction. If the transaction has read without the lock or has lost the lock, it is
+   replayed first.
+4. **Commit.** The `Committer` rolls back the local transaction and proposes its changes, which
+   releases the lock.
 
-A write outside of transactions is a short transaction of its own, unless it is sent unexecuted.
+A write in autocommit mode runs as a short transaction of its own, unless it is a blind write.
 
-Two things can break into these steps. The watchdog's thread has an idle transaction yield the lock;
-a mutex keeps it out while the connection's own thread is here. And a signal handler can raise an
-exception, or use the connection, between any two lines.
+These steps can be interrupted in two ways. First, the watchdog thread can make an idle transaction
+yield the lock. A mutex prevents this while the connection's own thread is inside this module.
+Second, a signal handler can raise an exception or use the connection between any two lines.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.committer import Committer
     from raftdjango.backends.sqlite3.cursor import UserStatement
     from raftdjango.backends.sqlite3.executor import Progress
-    from raftdjango.backends.sqlite3.history import StatementAnswer
+    from raftdjango.backends.sqlite3.history import StatementResult
     from raftdjango.backends.sqlite3.keys import ReturnedKeys
     from raftdjango.backends.sqlite3.write_lock import LockHold
     from raftdjango.entries import LockedRow
@@ -51,40 +52,44 @@ R = TypeVar("R")
 def _without_watchdog(
     method: Callable[Concatenate[Transaction, P], R],
 ) -> Callable[Concatenate[Transaction, P], R]:
-    """Keep the watchdog out while the connection's own thread is in the method.
+    """Prevent the watchdog from modifying the transaction while the decorated method runs.
 
-    However the method ends, restore `refuses_writes` and restart the clock of idle time.
+    When the method returns or raises, restore `rejects_writes` and reset the idle timer.
     """
 
     @functools.wraps(method)
-    def guarded(self: Transaction, /, *args: P.args, **kwargs: P.kwargs) -> R:
+    def wrapper(self: Transaction, /, *args: P.args, **kwargs: P.kwargs) -> R:
         with self._mutex:
-            refused_before = self.executor.refuses_writes
+            rejected_writes = self.executor.rejects_writes
             try:
                 return method(self, *args, **kwargs)
             finally:
-                self.executor.refuses_writes, self._idle_since = refused_before, time.monotonic()
+                self.executor.rejects_writes = rejected_writes
+                self._idle_since = time.monotonic()
 
-    return guarded
+    return wrapper
 
 
 class Transaction:
-    """Runs the transactions of one connection, one after the other."""
+    """Runs the transactions of one connection sequentially."""
 
     def __init__(self, committer: Committer) -> None:
-        self.committer, self.executor = committer, committer.executor
-        self.django, self.freshness = committer.django, committer.freshness
+        self.committer = committer
+        self.executor = committer.executor
+        self.django = committer.django
+        self.consistency = committer.consistency
         self.local = self.executor.local
-        self.lock = lock = self.executor.lock
-        weak = weakref.proxy(self)  # The watchdog must not keep a finished thread's connection.
-        lock.ask_to_yield = lambda hold, idle_s: weak.yield_lock(hold, idle_s=idle_s)
-        lock.idle_s = lambda: weak.idle_s
+        self.lock = self.executor.lock
+        # Use a weak proxy so that the watchdog does not keep an exited thread's connection alive.
+        proxy = weakref.proxy(self)
+        self.lock.ask_to_yield = lambda hold, idle_s: proxy.yield_lock(hold, idle_s=idle_s)
+        self.lock.idle_s = lambda: proxy.idle_s
         self.is_open = False
         self.for_update: Wanted | None = None
-        """The compiler sets this while it executes a query with `select_for_update()`."""
+        """The wait policy of the running `select_for_update()` query. The compiler sets this."""
         self._mutex = threading.RLock()
         self._idle_since = 0.0
-        self._is_forgotten = False
+        self._is_detached = False
 
     @property
     def progress(self) -> Progress:
@@ -94,19 +99,20 @@ class Transaction:
     def takes_locks(self) -> bool:
         return self.committer.takes_locks
 
-    # -- begin, execute, commit -------------------------------------------------------------------
+    # -- Begin, execute and commit ----------------------------------------------------------------
 
     @_without_watchdog
     def begin(self, mode_name: str | None = None) -> None:
-        """Begin a transaction, in the mode that its BEGIN names unless the project chose one."""
+        """Begin a transaction in the given mode, unless the application has overridden the mode."""
         if self.is_open:
             self.roll_back()
-        self.freshness.before_transaction()
-        progress, self.is_open = self.executor.start(self.django.next_mode(mode_name)), True
+        self.consistency.before_transaction()
+        progress = self.executor.start(self.django.next_mode(mode_name))
+        self.is_open = True
         try:
             if progress.mode.name == modes.IMMEDIATE:
-                progress.met_outage = not self.lock.take(progress.mode, optional=True)
-                progress.lock_at_next_query = not progress.met_outage
+                progress.had_outage = not self.lock.acquire(progress.mode, optional=True)
+                progress.lock_at_next_query = not progress.had_outage
             self.local.open_to_read()
             progress.is_caught_up = True
         except BaseException:
@@ -114,36 +120,43 @@ class Transaction:
             raise
 
     def _ensure_begun(self) -> None:
-        """Begin a transaction with its first statement, as SQLite does when autocommit is off."""
+        """Begin a transaction implicitly, as `sqlite3` does when autocommit is disabled."""
         self.executor.raise_if_aborted()
         if not self.is_open or self.executor.progress.is_ending:
             self.begin()
 
     @_without_watchdog
     def execute(self, statement: UserStatement) -> None:
-        """Execute one of the project's statements."""
-        django, kind = self.django, statement.kind
+        """Execute a statement on behalf of the application."""
+        django = self.django
+        kind = statement.kind
         statement.as_statement = django.writes_as_statements
-        if self.executor.refuses_writes:  # Only a signal handler gets here.
+        if self.executor.rejects_writes:  # Only a signal handler can reach this branch.
             if kind is not Kind.READ:
                 raise OperationalError(INTERRUPTED)
             self.local.run(statement.run)
             return
         if self.is_open and django.wrapper.autocommit and not django.is_beginning:
-            self.roll_back()  # A signal handler's exception has broken off a begin or an end.
+            # An exception from a signal handler interrupted a BEGIN, COMMIT or ROLLBACK.
+            self.roll_back()
         if self.executor.aborted is not None:
-            # If a SAVEPOINT failed with autocommit off, Django would stay in `atomic()` for ever.
+            # SAVEPOINT must not fail. With autocommit disabled, Django would never exit `atomic()`.
             if kind is not Kind.SAVEPOINT:
                 self.executor.raise_if_aborted()
             return
-        self.committer.settle(kind)
+        self.committer.commit_pending_block(kind)
         if django.is_beginning and statement.parsed.keyword == "BEGIN":
             self.begin(statement.parsed.name)
-            return
+        else:
+            self._check_and_dispatch(statement)
+
+    def _check_and_dispatch(self, statement: UserStatement) -> None:
+        """Execute a statement if it is supported. Abort the transaction if SQLite rolls it back."""
         local = self.local
+        kind = statement.kind
         if kind is not Kind.READ and kind is not Kind.WRITE:
-            unsupported.check_replicable(statement, django, in_transaction=self.is_open)
-            may_wait = local.state is not LocalState.WRITING  # A writer keeps the applier waiting.
+            unsupported.check_replicable(statement, self.django, in_transaction=self.is_open)
+            may_wait = local.state is not LocalState.WRITING  # A writer would block the applier.
             unsupported.check_triggers_supported(
                 statement, self.executor.proposer, may_wait=may_wait
             )
@@ -151,7 +164,7 @@ class Transaction:
             self._dispatch(statement)
         except (sqlite3.Error, MemoryError) as error:
             if local.state is not LocalState.IDLE and not local.connection.in_transaction:
-                self.executor.end_with(conflicts.rolled_back(error))
+                self.executor.finish(conflicts.rolled_back(error))
             raise
 
     def _dispatch(self, statement: UserStatement) -> None:
@@ -161,83 +174,91 @@ class Transaction:
         elif kind is Kind.PRAGMA or kind in SAVEPOINTS or not self.committer.in_autocommit:
             self._ensure_begun()
             if kind is Kind.READ:
-                self.freshness.inside_transaction(self.committer.renew)
+                self.consistency.inside_transaction(self.committer.renew)
             self.committer.execute(statement, self.for_update)
         elif kind is Kind.READ:
-            self.freshness.before_statement()
+            self.consistency.before_statement()
             self.local.run(statement.run)
         else:
             self._write_in_autocommit(statement)
 
     def _write_in_autocommit(self, statement: UserStatement) -> None:
-        """Have the committer write at once, or else commit a transaction of this one statement."""
+        """Commit a write directly if possible, or else as a single-statement transaction."""
         bytes_max = self.executor.proposer.client.transaction_bytes_max
         size_checks.check_value_sizes(statement, self.local, bytes_max)
-        if self.committer.write_alone(statement):
+        if self.committer.try_autocommit_write(statement):
             return
         progress = self.executor.start(self.django.next_mode(None))
-        progress.autocommit_statement, progress.history.writes, self.is_open = statement, True, True
+        progress.autocommit_statement = statement
+        progress.history.has_writes = True
+        self.is_open = True
         self.commit()
         if progress.error_after_commit is not None:
             raise progress.error_after_commit
 
     @_without_watchdog
     def commit(self) -> None:
-        """Commit the transaction. Afterwards it is over, whether the commit has failed or not."""
+        """Commit the transaction. The transaction ends even if the commit fails."""
         self.executor.raise_if_aborted()
-        progress, self.executor.refuses_writes = self.progress, True
-        is_due = self.is_open and progress.history.writes and not progress.is_ending
+        progress = self.progress
+        self.executor.rejects_writes = True
+        should_commit = self.is_open and progress.history.has_writes and not progress.is_ending
         progress.is_ending = True
         try:
-            if is_due:
+            if should_commit:
                 self.committer.commit()
         finally:
             self.roll_back()
 
     @_without_watchdog
     def roll_back(self) -> None:
-        """End the transaction, and forget the error that has aborted it."""
-        self.executor.refuses_writes = self.progress.is_ending = True
-        if not self._is_forgotten:  # A signal handler may have closed the connection.
-            self.executor.end_with(None)
-        self.is_open, self.executor.aborted = False, None
+        """Roll back the transaction, and clear any error that aborted it."""
+        self.executor.rejects_writes = True
+        self.progress.is_ending = True
+        if not self._is_detached:  # A signal handler may have closed the connection.
+            self.executor.finish(None)
+        self.is_open = False
+        self.executor.aborted = None
         self.executor.start(modes.Mode())
         self.committer.forget()
 
     def forget(self, *, in_child: bool = False) -> None:
         """Reset the transaction's state without executing any SQL.
 
-        The connection is being closed or, with `in_child`, was inherited by a forked process.
+        Call this when the connection is closed, or with `in_child=True` in a forked child.
         """
         if in_child:
             self._mutex = threading.RLock()
             self.lock.forget()
         with self._mutex:
-            self._is_forgotten, self.is_open, self.executor.aborted = True, False, None
+            self._is_detached = True
+            self.is_open = False
+            self.executor.aborted = None
             self.local.state = LocalState.IDLE
             self.lock.forget()
         self.committer.forget()
 
-    # -- yielding the write lock ------------------------------------------------------------------
+    # -- Yielding the write lock ------------------------------------------------------------------
 
     @property
     def idle_s(self) -> float:
-        """For how long the project's code has executed no statement. For the watchdog's thread."""
+        """The time since the last statement finished, or 0 while a statement is running."""
         if not self._mutex.acquire(blocking=False):
             return 0.0
         self._mutex.release()
         return time.monotonic() - self._idle_since
 
     def yield_lock(self, hold: LockHold | None = None, *, idle_s: float | None = None) -> None:
-        """Give the write lock up at once, or only after `idle_s` without a statement.
+        """Yield the write lock if the transaction has been idle for `idle_s`, or always if None.
 
-        Any thread may call this. If the connection's own thread is busy, that one yields.
+        Any thread may call this method. If `idle_s` is None and the connection's own thread is
+        busy, that thread yields the lock at its next opportunity.
         """
         hold = hold or self.lock.hold
         if hold is None or hold is not self.lock.hold:
             return
         if idle_s is None:
-            hold.is_over = True
+            hold.must_yield = True
             self.local.interrupt()
         if self._mutex.acquire(blocking=False):
             try:
@@ -248,52 +269,55 @@ class Transaction:
             finally:
                 self._mutex.release()
 
-    # -- for the compilers and for named locks ----------------------------------------------------
+    # -- Methods for the SQL compilers and named locks --------------------------------------------
 
     @_without_watchdog
-    def take_lock(self) -> None:
-        """Take the write lock now, whatever the mode is."""
+    def acquire_write_lock(self) -> None:
+        """Acquire the write lock now, regardless of the transaction mode."""
         self._ensure_begun()
         if self.takes_locks:
             self.executor.prepare(needs_lock=True)
 
     @_without_watchdog
     def lock_rows(
-        self, rows: Iterable[LockedRow], wanted: Wanted, answer: StatementAnswer
+        self, rows: Iterable[LockedRow], wanted: Wanted, result: StatementResult
     ) -> list[LockedRow] | None:
-        """Lock the rows that a query has given as this answer.
+        """Lock the rows returned by the query whose recorded result is `result`.
 
-        Return one of three things:
+        Return one of the following:
 
-        * An empty list: all rows are locked.
-        * The rows that were refused because others have them, for `skip_locked`.
-        * None: the rows may have changed since the query has read them.
+        * An empty list, if all rows were locked.
+        * The rows that other transactions have locked, if the query uses `skip_locked`.
+        * None, if the rows may have changed since the query read them.
 
-        In the last two cases the history forgets the query, and the caller executes it again.
+        In the last two cases, the query is removed from the history and must be executed again.
         """
-        refused = None
+        unavailable_rows = None
         try:
             if self.progress.is_caught_up:
-                refused = self.executor.lock_rows(list(rows), wanted)
+                unavailable_rows = self.executor.lock_rows(list(rows), wanted)
         finally:
-            if refused != []:
-                self.progress.history.forget(answer)
-        return refused
+            if unavailable_rows != []:
+                self.progress.history.forget(result)
+        return unavailable_rows
 
     @_without_watchdog
-    def keeping_keys(self, insert: Callable[[], R], returned: Callable[[R], ReturnedKeys]) -> R:
-        """Call `insert`, and have a replay give the keys that it returned as parameters.
+    def insert_and_pin_keys(
+        self, insert: Callable[[], R], get_keys: Callable[[R], ReturnedKeys]
+    ) -> R:
+        """Call `insert`, and record the assigned primary keys so that a replay reuses them.
 
-        SQLite would not choose the same keys again once another transaction has used larger ones.
+        SQLite would assign different keys once another transaction had used larger keys.
         """
         result = insert()
         if self.lock.hold is not None:
-            keys, progress = returned(result), self.progress
+            keys = get_keys(result)
+            progress = self.progress
             progress.history.rewrite(keys.sql, functools.partial(progress.keys.pin, keys))
         return result
 
     @_without_watchdog
     def follow_schema(self) -> None:
-        """Have `local.spec()` describe the tables as the next query will find them."""
+        """Ensure that `local.spec()` matches the schema that the next query will see."""
         self._ensure_begun()
         self.executor.follow_schema(needs_lock=self.for_update is Wanted.WAIT)

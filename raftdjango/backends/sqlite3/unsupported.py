@@ -57,7 +57,7 @@ def check_triggers_supported(
     if statement.parsed.name not in {"TRIGGER", "VIRTUAL"}:
         return
     if may_wait:
-        proposer.await_level(project_triggers.FORMAT_VERSION)
+        proposer.wait_for_format_version(project_triggers.FORMAT_VERSION)
     if proposer.client.format_version() < project_triggers.FORMAT_VERSION:
         raise NotReplicable(
             "Triggers and full-text tables cannot be created until all nodes support them. At "

@@ -1,8 +1,8 @@
-"""A thread that has an idle or slow holder of the write lock yield when others wait.
+"""A background thread that makes idle or slow transactions yield the write lock to waiters.
 
-The thread keeps asking the raftnode whether others wait. That also shows that this process is
-alive, so a stopped process loses the lock. Each database has its own thread, since an answer may
-take long.
+The thread polls the raftnode to find out whether other transactions are waiting. These requests
+also serve as a heartbeat, so a paused process loses the lock. Each database has its own thread,
+because the raftnode may be slow to respond.
 """
 
 from __future__ import annotations
@@ -24,31 +24,33 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.client")
 
-LOOK_S = 0.025
-"""The thread checks its holders at this interval. Most transactions end before the first check."""
-IDLE_LOOKS = 200
-"""The thread ends after so many checks without a holder."""
+CHECK_INTERVAL_S = 0.025
+"""Interval between checks of the lock holders. Most transactions finish before the first check."""
+IDLE_CHECKS_MAX = 200
+"""Number of consecutive checks without a lock holder after which the thread exits."""
 
+# These collections are not protected by a lock, because a signal handler or a forked child could
+# deadlock on it. The threads are keyed by database alias.
 _watched: set[LockHold] = set()
 _threads: dict[str, threading.Thread] = {}
-"""By alias. Neither has a lock, for which a signal handler or a forked child could wait for ever."""
 
 
 def watch(hold: LockHold) -> None:
-    """Watch a transaction that has just got the write lock."""
+    """Start watching a transaction that has just acquired the write lock."""
     _watched.add(hold)
-    if (thread := _threads.get(hold.alias)) is None or not thread.is_alive():
+    thread = _threads.get(hold.alias)
+    if thread is None or not thread.is_alive():
         _start(hold.alias)
 
 
 def unwatch(hold: LockHold | None) -> None:
-    """Stop watching a transaction that no longer has the lock."""
+    """Stop watching a transaction that no longer holds the write lock."""
     _watched.discard(hold)
 
 
-def held_by(thread: int) -> list[LockHold]:
-    """Return the write locks that a thread has."""
-    return [hold for hold in _watched.copy() if hold.thread == thread]
+def held_by(thread_id: int) -> list[LockHold]:
+    """Return the write locks held by the given thread."""
+    return [hold for hold in _watched.copy() if hold.thread_id == thread_id]
 
 
 def _start(alias: str) -> None:
@@ -57,62 +59,75 @@ def _start(alias: str) -> None:
     thread.start()
 
 
-def _holds(alias: str) -> list[LockHold]:
+def _holds_for(alias: str) -> list[LockHold]:
     return [hold for hold in _watched.copy() if hold.alias == alias]
 
 
 def _run(alias: str) -> None:
-    idle_looks = 0
-    while idle_looks < IDLE_LOOKS:
-        time.sleep(LOOK_S)
-        idle_looks += 1
-        for hold in _holds(alias):
-            idle_looks = 0
+    idle_checks = 0
+    while idle_checks < IDLE_CHECKS_MAX:
+        time.sleep(CHECK_INTERVAL_S)
+        idle_checks += 1
+        for hold in _holds_for(alias):
+            idle_checks = 0
             try:
-                _look(hold, hold.holder)
+                _check(hold, hold.holder)
             except Exception as error:
                 unwatch(hold)
-                # That only means that its thread has ended.
+                # A ReferenceError only means that the transaction's thread has exited.
                 if not isinstance(error, ReferenceError):
-                    logger.exception("A transaction could not be made to yield the write lock.")
+                    logger.exception("Failed to make a transaction yield the write lock.")
     _threads.pop(alias, None)
-    if _holds(alias):  # A holder has come while this thread was still listed.
+    if _holds_for(alias):  # A transaction acquired the lock just before this thread unregistered.
         _start(alias)
 
 
-def _look(hold: LockHold, holder: WriteLock) -> None:
-    held_s = time.monotonic() - hold.since
-    if held_s < LOOK_S:
+def _check(hold: LockHold, holder: WriteLock) -> None:
+    """Send a heartbeat for a lock holder, and ask the holder to yield if necessary."""
+    held_s = time.monotonic() - hold.granted_at
+    if held_s < CHECK_INTERVAL_S:
         return
-    # The transaction's own client may be busy for seconds with a large proposal.
-    state = LockState(wanted=True)
+    state = LockState(wanted=True)  # If the request fails, assume that there are waiters.
+    # Use a separate client, since a large proposal can block the transaction's client for seconds.
     with suppress(OperationalError), closing(holder.new_client()) as client:
-        if (idle_s := holder.idle_s()) >= LOOK_S:
-            idle_ms = int(1000 * min(idle_s, held_s - hold.watched_s))
+        idle_s = holder.idle_s()
+        if idle_s >= CHECK_INTERVAL_S:
+            idle_ms = int(1000 * min(idle_s, held_s - hold.last_check_s))
             client.note(LockEvent(caller=hold.caller, idle_ms=idle_ms))
         state = client.keep(hold.token)
         hold.is_lost = not state.granted
         if state.wanted and _release_reader(hold, client, idle_s):
             unwatch(hold)
-            holder.ask_to_yield(hold, None if hold.has_read_enough(time.monotonic()) else 0)
+            holder.ask_to_yield(hold, None if hold.reader_time_expired(time.monotonic()) else 0)
             return
-    hold.watched_s, hold.is_wanted = held_s, state.wanted
-    is_deadlock = hold.waits_against_order and state.waiter_holds_another
-    if hold.is_lost or (state.wanted and (held_s >= hold.limit_s or is_deadlock)):
+    hold.last_check_s = held_s
+    hold.has_waiters = state.wanted
+    _enforce_limits(hold, holder, state, held_s)
+
+
+def _enforce_limits(hold: LockHold, holder: WriteLock, state: LockState, held_s: float) -> None:
+    """Ask the holder to yield immediately or once it is idle, depending on the lock's state."""
+    may_deadlock = hold.waits_out_of_order and state.waiter_holds_another
+    if hold.is_lost or (state.wanted and (held_s >= hold.limits.total_s or may_deadlock)):
         holder.ask_to_yield(hold, None)
     elif state.wanted:
-        holder.ask_to_yield(hold, hold.idle_s)
+        holder.ask_to_yield(hold, hold.limits.idle_s)
 
 
 def _release_reader(hold: LockHold, client: NodeClient, idle_s: float) -> bool:
-    """Release the lock of a reader whose time is up. Its own thread may be in a long query."""
-    with hold.deciding:
-        if hold.is_over or hold.reader_idle_s is None:
+    """Release the lock of a transaction that has only read, if it has exceeded its limits.
+
+    The watchdog does this itself because the transaction's thread may be busy with a long query.
+    Return whether the lock was released.
+    """
+    with hold.mutex:
+        reader_idle_s = hold.limits.reader_idle_s
+        if hold.must_yield or reader_idle_s is None:
             return False
-        if idle_s >= hold.reader_idle_s or hold.has_read_enough(time.monotonic()):
-            hold.is_over = True
+        if idle_s >= reader_idle_s or hold.reader_time_expired(time.monotonic()):
+            hold.must_yield = True
             client.unlock(hold.token, keep_rows=True)
-        return hold.is_over
+        return hold.must_yield
 
 
 if hasattr(os, "register_at_fork"):

@@ -1,7 +1,8 @@
-"""Asks the raftnode for the cluster's write lock and for row locks, and gives them back.
+"""Acquires and releases the cluster's write lock and row locks through the local raftnode.
 
-Where stock SQLite would have its own write lock, a holder keeps this one for as long as a waiter
-would wait there. Where it would not, the holder soon yields.
+The time limits mimic stock SQLite. If a transaction would hold SQLite's write lock, it may keep the
+cluster's write lock for as long as another connection would wait for SQLite. Such a hold is called
+"firm". Any other transaction would block no one on stock SQLite, so it yields quickly.
 """
 
 from __future__ import annotations
@@ -33,84 +34,99 @@ if TYPE_CHECKING:
     from raftdjango.entries import LockedRow
 
 WAIT_S = LIMIT_S + 5
-"""How long a transaction waits until it has the lock, unless `OPTIONS["timeout"]` is longer."""
+"""Timeout for acquiring the write lock. `OPTIONS["timeout"]` is used instead if it is longer."""
 GRACE_S = 1.0
-"""The nodes take the lock away this much later than the worker should have yielded it."""
+"""Grace period before the cluster revokes a lock that its holder should have yielded."""
 QUEUE_TIMEOUT_S_MIN = 0.75
-"""Three of the leader's answers fit into this time, however short the election timeout is."""
+"""Minimum stall timeout for a queued request, long enough for three responses from the leader."""
 
-_without_node: set[str] = set()
-"""The databases whose raftnode did not answer last time. Readers do not wait for it again."""
+_unreachable_aliases: set[str] = set()
+"""Databases whose raftnode did not respond last time. Optional lock requests do not wait for it."""
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True, kw_only=True)
+class HoldLimits:
+    """Limits on how long a transaction may hold the write lock while others are waiting."""
+
+    idle_s: float
+    """Maximum time between statements."""
+    total_s: float
+    """Maximum total time since the lock was granted."""
+    is_firm: bool
+    """Whether the lock is kept, as in SQLite, while the thread waits for another database."""
+    reader_idle_s: float | None
+    """Maximum idle time before the first write, or None if no reader limits apply."""
+    reader_deadline: float | None = None
+    """The time at which a transaction that has only read must yield.
+
+    If the lock was required, this is None until the replay and the first query have finished.
+    """
+
+
+@dataclass(slots=True, eq=False, kw_only=True)
 class LockHold:
-    """One stretch of time for which a transaction has the write lock."""
+    """The state of one continuous period during which a transaction holds the write lock."""
 
     token: bytes
-    """The id by which the leader knows the transaction."""
-    since: float
-    """When the lock was granted, by the monotonic clock. `Mode` explains the two limits below."""
-    idle_s: float
-    limit_s: float
-    locked_tables: frozenset[str]
-    """The tables in which others had locked rows when the lock was granted."""
-    caller: str
-    """The view, task or command, for the notes that other threads send."""
-    is_firm: bool
-    """Whether it lasts as stock SQLite's lock does, so also while the thread waits for another."""
-    reader_idle_s: float | None
-    """How long the holder may be idle until it writes. None if the same limits hold for both."""
-    read_until: float | None
-    """When a holder that has only read must yield. None until its replay and query are done."""
+    """The id that identifies the transaction to the leader."""
     alias: str
     holder: WriteLock
-    """A weak proxy, so that the locks of a thread end with it."""
-    thread: int
-    deciding: threading.RLock = field(default_factory=threading.RLock)
-    """Keeps the first write and the watchdog's release of a reader apart."""
-    waits_against_order: bool = False
-    """Whether the thread needs the lock of a database that comes earlier in `DATABASES`."""
-    is_wanted: bool = False
-    """Whether others were waiting at the watchdog's last check."""
-    is_over: bool = False
-    """Whether the transaction has to yield as soon as it can."""
+    """A weak proxy to the `WriteLock`, so that a thread's locks are released when it exits."""
+    thread_id: int
+    caller: str
+    """The view, task or command that holds the lock, for events reported by other threads."""
+    granted_at: float
+    """The monotonic time at which the lock was granted."""
+    limits: HoldLimits
+    locked_tables: frozenset[str]
+    """The tables in which other transactions held row locks when the write lock was granted."""
+    mutex: threading.RLock = field(default_factory=threading.RLock)
+    """Prevents the watchdog from releasing a reader's lock just as the reader starts to write."""
+    waits_out_of_order: bool = False
+    """Whether the thread is waiting for the lock of a database listed earlier in `DATABASES`."""
+    has_waiters: bool = False
+    """Whether other transactions were waiting at the watchdog's last check."""
+    must_yield: bool = False
+    """Whether the transaction must yield the lock as soon as possible."""
     is_lost: bool = False
-    """Whether the leader has taken the lock away already."""
+    """Whether the leader has already revoked the lock."""
     has_progressed: bool = False
-    """Whether the transaction has finished a new statement since it got the lock."""
-    watched_s: float = 0.0
-    """How long after `since` the watchdog made its last check."""
+    """Whether the transaction has completed a new statement since it acquired the lock."""
+    last_check_s: float = 0.0
+    """The time of the watchdog's last check, in seconds since `granted_at`."""
     was_idle: bool = False
-    """Whether the transaction yields because it has been idle."""
+    """Whether the transaction is yielding because it was idle."""
 
     @property
-    def why_given_back(self) -> LockEvent.Event:
-        """Why the transaction gives the lock back before its end."""
+    def yield_reason(self) -> LockEvent.Event:
+        """The reason why the transaction is releasing the lock before it has finished."""
         if self.is_lost:
             return LockEvent.LOST_OUTAGE
         if self.was_idle:
             return LockEvent.LOST_IDLE
         now = time.monotonic()
-        is_overdue = now - self.since >= self.limit_s or self.has_read_enough(now)
-        return LockEvent.LOST_BUSY if is_overdue else LockEvent.LOST_WAITING
+        if now - self.granted_at >= self.limits.total_s or self.reader_time_expired(now):
+            return LockEvent.LOST_BUSY
+        return LockEvent.LOST_WAITING
 
-    def has_read_enough(self, now: float) -> bool:
-        """Return whether a holder that has only read has had its time."""
-        if self.reader_idle_s is None:
+    def reader_time_expired(self, now: float) -> bool:
+        """Return whether the transaction has only read and has exceeded the limit for readers."""
+        limits = self.limits
+        if limits.reader_idle_s is None:
             return False
-        if self.read_until is None and self.has_progressed:
-            self.read_until = now + READER_LIMIT_S
-        return self.read_until is not None and now >= self.read_until
+        if limits.reader_deadline is None and self.has_progressed:
+            limits.reader_deadline = now + READER_LIMIT_S
+        return limits.reader_deadline is not None and now >= limits.reader_deadline
 
 
 class WriteLock:
-    """Takes and releases the write lock and the row locks for one connection's transactions."""
+    """Acquires and releases the write lock and row locks for one connection's transactions."""
 
+    # `Transaction` sets both of these callbacks.
     ask_to_yield: Callable[[LockHold, float | None], None]
-    """Yields if the transaction has been idle for so long, or at once. The transaction sets it."""
+    """Yields the lock if the transaction has been idle for the given time, or always if None."""
     idle_s: Callable[[], float]
-    """Likewise. It returns for how long the transaction has executed no statement."""
+    """Returns the time since the transaction last executed a statement."""
 
     def __init__(
         self,
@@ -120,184 +136,265 @@ class WriteLock:
         client: Callable[[], NodeClient],
         new_client: Callable[[], NodeClient],
     ) -> None:
-        self._alias, self._client, self.new_client = alias, client, new_client
+        self._alias = alias
+        self._client = client
+        self.new_client = new_client
         self.timeout_s = timeout_s
-        """The database's `OPTIONS["timeout"]`."""
+        """The database's `OPTIONS["timeout"]` setting."""
         self.token = b""
-        """The transaction's id at the leader, and the id of its proposal. It is empty at first."""
+        """The transaction's lock id and proposal id. It is empty until the first lock request."""
         self.hold: LockHold | None = None
         self._rows: set[LockedRow] = set()
         self._waited_s = 0.0
-        """How long the transaction has waited for the write lock in vain, since it last had it."""
+        """Time spent on unsuccessful requests for the write lock since it was last granted."""
 
-    def take(self, mode: Mode, *, optional: bool = False) -> bool:
-        """Wait for the write lock, and until this machine shows every earlier write.
+    def acquire(self, mode: Mode, *, optional: bool = False) -> bool:
+        """Acquire the write lock, and wait until this machine has applied all earlier writes.
 
-        Raise `ClusterUnavailable` if the lock does not come. If it is `optional` and no leader or
-        raftnode answers, return False within an election timeout instead.
+        Raise `ClusterUnavailable` if the lock is not granted. If `optional` is set and the leader
+        or the raftnode does not respond, return False within one election timeout instead.
         """
-        settings, alias = get_settings(), self._alias
-        idle_s, yield_s = mode.idle_s, settings.lock_yield_ms / 1000
-        is_firm = mode.name == IMMEDIATE
-        reader_idle_s = yield_s if mode.tells_readers_apart else None
-        if idle_s is None:
-            idle_s = self.timeout_s if is_firm or reader_idle_s else yield_s
+        settings = get_settings()
+        limits = self._limits_for(mode, yield_s=settings.lock_yield_ms / 1000)
         timeout_s = settings.election_timeout_ms / 1000 if optional else settings.commit_timeout_s
         self._drop_hold()
+        request = self._build_request(limits, timeout_s, optional=optional)
+        requested_at = time.monotonic() - self._waited_s
+        deadline = requested_at + max(WAIT_S, self.timeout_s)
+        if optional and self._alias in _unreachable_aliases:
+            timeout_s = 0
+        is_query = optional and not limits.is_firm
+        try:
+            state = self._wait(request, timeout_s, deadline, is_query=is_query)
+        except ClusterUnavailable:
+            _unreachable_aliases.add(self._alias)
+            if optional:
+                return False
+            raise
+        _unreachable_aliases.discard(self._alias)
+        if state.granted:
+            self._waited_s = 0.0
+            self._start_hold(request, state, limits)
+            return True
+        self._waited_s = time.monotonic() - requested_at
+        self._give_up(state, deadline, optional=optional)
+        return False
+
+    def _limits_for(self, mode: Mode, *, yield_s: float) -> HoldLimits:
+        is_firm = mode.name == IMMEDIATE
+        reader_idle_s = yield_s if mode.has_reader_limits else None
+        if mode.idle_s is not None:
+            idle_s = mode.idle_s
+        elif is_firm or reader_idle_s:
+            idle_s = self.timeout_s
+        else:
+            idle_s = yield_s
+        return HoldLimits(
+            idle_s=idle_s, total_s=mode.limit_s, is_firm=is_firm, reader_idle_s=reader_idle_s
+        )
+
+    def _build_request(
+        self, limits: HoldLimits, timeout_s: float, *, optional: bool
+    ) -> LockRequest:
         self.token = self.token or proposal_ids.next()
-        take = LockRequest(
+        return LockRequest(
             proposal_id=self.token,
-            hold_limit_ms=_milliseconds(mode.limit_s + 2 * GRACE_S),
-            silence_ms=_milliseconds(min(idle_s, LIMIT_S) + GRACE_S),
+            hold_limit_ms=_milliseconds(limits.total_s + 2 * GRACE_S),
+            silence_ms=_milliseconds(min(limits.idle_s, LIMIT_S) + GRACE_S),
             stall_timeout_ms=_milliseconds(max(timeout_s, QUEUE_TIMEOUT_S_MIN)),
             optional=optional,
             holder=f"process {os.getpid()} ({callers.program()})",
             caller=callers.current(),
         )
-        asked_at = time.monotonic() - self._waited_s
-        deadline = asked_at + max(WAIT_S, self.timeout_s)
-        try:
-            is_futile = optional and alias in _without_node
-            is_query = optional and not is_firm
-            state = self._wait(take, 0 if is_futile else timeout_s, deadline, is_query=is_query)
-        except ClusterUnavailable:
-            _without_node.add(alias)
-            if optional:
-                return False
-            raise
-        _without_node.discard(alias)
-        self._waited_s = 0.0 if state.granted else time.monotonic() - asked_at
-        if state.granted:
-            self.hold = LockHold(
-                self.token,
-                now := time.monotonic(),
-                idle_s,
-                mode.limit_s,
-                frozenset(state.locked_tables),
-                take.caller,
-                is_firm,
-                reader_idle_s,
-                now + READER_LIMIT_S if optional else None,
-                alias,
-                weakref.proxy(self),
-                threading.get_ident(),
-            )
-            watchdog.watch(self.hold)
-            return True
+
+    def _start_hold(self, request: LockRequest, state: LockState, limits: HoldLimits) -> None:
+        """Record that the write lock was granted, and register the hold with the watchdog."""
+        now = time.monotonic()
+        if request.optional:
+            limits.reader_deadline = now + READER_LIMIT_S
+        self.hold = LockHold(
+            token=self.token,
+            alias=self._alias,
+            holder=weakref.proxy(self),
+            thread_id=threading.get_ident(),
+            caller=request.caller,
+            granted_at=now,
+            limits=limits,
+            locked_tables=frozenset(state.locked_tables),
+        )
+        watchdog.watch(self.hold)
+
+    def _give_up(self, state: LockState, deadline: float, *, optional: bool) -> None:
+        """Cancel a request that was not granted.
+
+        Raise `ClusterUnavailable`, unless the request was optional and is no longer queued.
+        """
         if not optional or time.monotonic() >= deadline:
-            self.note(LockEvent.GAVE_UP)
-        self.give_back()
+            self.report_event(LockEvent.GAVE_UP)
+        self.release_write_lock()
         if optional and not state.waiting:
-            return False
-        reason = as_sentence(state.reason or "The leader has not granted the write lock.")
+            return
+        reason = as_sentence(state.reason or "The leader did not grant the write lock.")
         raise ClusterUnavailable(f"Nothing was written: {reason}")
 
     def _wait(
-        self, take: LockRequest, timeout_s: float, deadline: float, *, is_query: bool
+        self, request: LockRequest, timeout_s: float, deadline: float, *, is_query: bool
     ) -> LockState:
-        """Wait in the leader's queue. Ask once even after the deadline, since the lock may be free.
+        """Wait in the leader's queue, taking care to avoid deadlocks between databases.
 
-        A deadlock needs a thread that waits against the order of `DATABASES`. So such a thread
-        yields its later locks: a firm one once its waiter has another lock too, others at once.
-        A query, which would not wait on SQLite, stops waiting once others want a firm lock.
+        A deadlock is only possible if some thread acquires locks in a different order than that of
+        `DATABASES`. A thread that does so therefore yields its locks on later databases. It yields
+        a firm lock only if a waiter also holds another lock, and any other lock as soon as it has
+        to wait.
+
+        A query would not wait at all on stock SQLite, so it stops waiting as soon as another
+        transaction is waiting for one of this thread's firm locks.
+
+        The request is sent at least once, even after the deadline, because the lock may be free.
         """
-        mine = watchdog.held_by(threading.get_ident())
-        aliases = list(django_settings.DATABASES) if mine else []
-        later = [each for each in mine if each.alias in aliases[aliases.index(self._alias) + 1 :]]
-        yielding = [each for each in later if not each.is_firm]
-        take.wanted = (Wanted.NOWAIT if yielding else Wanted.WAIT).value
-        kept = (each for each in mine if each.reader_idle_s is None and each not in yielding)
-        take.holds_another = not is_query and any(kept)
+        own_holds = watchdog.held_by(threading.get_ident())
+        later_holds = self._holds_on_later_databases(own_holds)
+        holds_to_yield = [hold for hold in later_holds if not hold.limits.is_firm]
+        request.wanted = (Wanted.NOWAIT if holds_to_yield else Wanted.WAIT).value
+        request.holds_another = not is_query and _keeps_a_lock(own_holds, holds_to_yield)
         try:
-            for hold in later:
-                hold.waits_against_order = not is_query
-            while True:
-                state = self._client().lock(take, timeout_s=timeout_s)
-                holds_up = is_query and any(each.is_firm and each.is_wanted for each in mine)
-                if yielding and not state.granted:
-                    for hold in yielding:
-                        hold.holder.ask_to_yield(hold, None)
-                    yielding, take.wanted = [], Wanted.WAIT.value
-                elif not state.waiting or holds_up or time.monotonic() >= deadline:
-                    return state
+            for hold in later_holds:
+                hold.waits_out_of_order = not is_query
+            return self._poll(
+                request,
+                timeout_s,
+                deadline,
+                holds_to_yield=holds_to_yield,
+                holds_to_monitor=own_holds if is_query else [],
+            )
         finally:
-            for hold in later:
-                hold.waits_against_order = False
+            for hold in later_holds:
+                hold.waits_out_of_order = False
+
+    def _holds_on_later_databases(self, holds: list[LockHold]) -> list[LockHold]:
+        """Return the holds on databases that are listed after this database in `DATABASES`."""
+        if not holds:
+            return []
+        aliases = list(django_settings.DATABASES)
+        later_aliases = aliases[aliases.index(self._alias) + 1 :]
+        return [hold for hold in holds if hold.alias in later_aliases]
+
+    def _poll(
+        self,
+        request: LockRequest,
+        timeout_s: float,
+        deadline: float,
+        *,
+        holds_to_yield: list[LockHold],
+        holds_to_monitor: list[LockHold],
+    ) -> LockState:
+        """Repeat a lock request until it leaves the queue or the deadline passes.
+
+        If the first request is not granted, yield `holds_to_yield`. Stop early if another
+        transaction is waiting for a firm lock in `holds_to_monitor`.
+        """
+        while True:
+            state = self._client().lock(request, timeout_s=timeout_s)
+            blocks_others = any(
+                hold.limits.is_firm and hold.has_waiters for hold in holds_to_monitor
+            )
+            if holds_to_yield and not state.granted:
+                for hold in holds_to_yield:
+                    hold.holder.ask_to_yield(hold, None)
+                holds_to_yield = []
+                request.wanted = Wanted.WAIT.value
+            elif not state.waiting or blocks_others or time.monotonic() >= deadline:
+                return state
 
     def begin_writing(self) -> bool:
-        """Make a reader's hold a writer's. Return False if the watchdog has released it first."""
-        if (hold := self.hold) is None or hold.reader_idle_s is None:
+        """Switch from reader limits to writer limits. Return False if the lock must be yielded."""
+        hold = self.hold
+        if hold is None or hold.limits.reader_idle_s is None:
             return True
-        with hold.deciding:
-            if not hold.is_over:
-                hold.reader_idle_s, hold.is_firm = None, True
-            return not hold.is_over
+        with hold.mutex:
+            if not hold.must_yield:
+                hold.limits.reader_idle_s = None
+                hold.limits.is_firm = True
+            return not hold.must_yield
 
     def must_yield(self) -> bool:
-        """Return whether the transaction has the write lock and has been asked to give it up."""
-        if (hold := self.hold) is None:
+        """Return whether the transaction holds the write lock and has been asked to yield it."""
+        hold = self.hold
+        if hold is None:
             return False
-        # Under gevent the watchdog runs only while the holder sleeps.
-        if time.monotonic() - hold.since - hold.watched_s > 10 * watchdog.LOOK_S:
+        # Under gevent, the watchdog can only run while this thread sleeps.
+        since_last_check_s = time.monotonic() - hold.granted_at - hold.last_check_s
+        if since_last_check_s > 10 * watchdog.CHECK_INTERVAL_S:
             time.sleep(0.001)
-        return hold.is_over
+        return hold.must_yield
 
-    def take_rows(
+    def acquire_rows(
         self, rows: Iterable[LockedRow], wanted: Wanted, *, at_once: bool
     ) -> tuple[int, list[LockedRow]]:
-        """Lock rows. Return the index of their last possible write, and those that others have.
+        """Lock rows, and return a log index and the rows that other transactions have locked.
 
-        Unless `at_once` is set, wait until this machine has applied that index. After a deadlock,
-        or without a leader, the transaction goes on as if it had the rows, since its replay would
-        notice a change.
+        The index covers the last write that may have changed the rows. Unless `at_once` is set,
+        wait until this machine has applied that index.
+
+        If there is a deadlock or no leader, the transaction proceeds as if it had locked the rows.
+        This is safe because a replay would detect any change to them.
         """
-        new = [row for row in dict.fromkeys(rows) if row not in self._rows]
-        if not new:
+        new_rows = [row for row in dict.fromkeys(rows) if row not in self._rows]
+        if not new_rows:
             return 0, []
         self.token = self.token or proposal_ids.next()
-        take = LockRequest(
+        request = LockRequest(
             proposal_id=self.token,
-            rows=encode_locked_rows(new),
+            rows=encode_locked_rows(new_rows),
             wanted=wanted.value,
             at_once=at_once,
             caller=callers.current(),
         )
-        state = self._client().lock(take, timeout_s=get_settings().commit_timeout_s)
-        taken = [new[position] for position in state.taken]
-        if state.granted or not taken:
-            self._rows.update(set(new).difference(taken))
-        return state.index, taken
+        state = self._client().lock(request, timeout_s=get_settings().commit_timeout_s)
+        unavailable_rows = [new_rows[position] for position in state.taken]
+        if state.granted or not unavailable_rows:
+            self._rows.update(set(new_rows).difference(unavailable_rows))
+        return state.index, unavailable_rows
 
-    def give_back(self) -> None:
-        """Give the write lock back, and keep the row locks."""
-        if (hold := self.hold) is not None:
-            with hold.deciding:  # A release by the watchdog must not end the next request.
-                hold.is_over = True
-            self._client().note(LockEvent(caller=hold.caller, event=hold.why_given_back))
+    def release_write_lock(self) -> None:
+        """Release the write lock, but keep the row locks."""
+        hold = self.hold
+        if hold is not None:
+            # Wait for any release by the watchdog, which could otherwise cancel the next request.
+            with hold.mutex:
+                hold.must_yield = True
+            self._client().note(LockEvent(caller=hold.caller, event=hold.yield_reason))
         self._drop_hold()
         if self.token:
             self._client().unlock(self.token, keep_rows=True)
 
-    def note(self, event: LockEvent.Event) -> None:
-        """Have the raftnode count an event of the view, task or command that is running."""
+    def report_event(self, event: LockEvent.Event) -> None:
+        """Report a lock event to the raftnode on behalf of the current view, task or command."""
         self._client().note(LockEvent(caller=callers.current(), event=event))
 
-    def end(self) -> None:
-        """Give the write lock and the row locks back."""
+    def release_all(self) -> None:
+        """Release the write lock and all row locks."""
         self._drop_hold()
         if self.token:
             self._client().unlock(self.token)
         self.forget()
 
     def forget(self) -> None:
-        """Forget locks that have already ended, with the proposal or with the connection."""
+        """Clear the local state of locks that a proposal or a disconnect has already released."""
         self._drop_hold()
-        self.token, self._waited_s = b"", 0.0
+        self.token = b""
+        self._waited_s = 0.0
         self._rows.clear()
 
     def _drop_hold(self) -> None:
-        hold, self.hold = self.hold, None
+        hold = self.hold
+        self.hold = None
         watchdog.unwatch(hold)
+
+
+def _keeps_a_lock(holds: list[LockHold], holds_to_yield: list[LockHold]) -> bool:
+    """Return whether the thread keeps any of its locks, other than a reader's, while it waits."""
+    return any(hold.limits.reader_idle_s is None and hold not in holds_to_yield for hold in holds)
 
 
 def _milliseconds(seconds: float) -> int:

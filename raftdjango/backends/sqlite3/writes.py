@@ -37,7 +37,7 @@ def execute_write(local: LocalTransaction, statement: UserStatement, planner: Pl
     try:
         _execute_as_sql(local, statement)
     finally:
-        if statement.is_of_rows:
+        if statement.is_row_write:
             # The guard must check this statement again the next time it is executed.
             local.capture.invalidate_statement_cache()
 
@@ -81,7 +81,7 @@ def _replicable_sql(local: LocalTransaction, statement: UserStatement) -> str:
     sql = statement.sql
     if statement.parsed.name == "TRIGGER":
         return make_replicable(local.connection, sql, virtual_tables(local.connection))
-    reason = nondeterminism_reason(sql) or local.connection.only_here(sql)
+    reason = nondeterminism_reason(sql) or local.connection.local_function_reason(sql)
     if reason:
         raise NotReplicable(
             f"This statement cannot be replicated. {reason} The statement was: {sql}"

@@ -98,7 +98,7 @@ def _cancel_batch(app: Celery, using: str, keys: set[int]) -> set[int]:
 
 def _acquire_write_lock(using: str) -> None:
     """Acquire the write lock, which makes all previously sent tasks visible on this machine."""
-    replication_of(connections[using]).transaction.take_lock()
+    replication_of(connections[using]).transaction.acquire_write_lock()
 
 
 # -- revoke() ------------------------------------------------------------------------------------

@@ -234,7 +234,7 @@ class Holder:
             return False
         self._is_commit_uncertain = True
         with transaction_mode("IMMEDIATE", self.using), transaction.atomic(self.using):
-            replication_of(connections[self.using]).transaction.take_lock()
+            replication_of(connections[self.using]).transaction.acquire_write_lock()
             if self.gate is not None:
                 # More tasks may have finished while this thread was waiting for the lock.
                 self.gate.select_tasks()

@@ -268,7 +268,7 @@ class Channel(virtual.Channel):
         """Remove and return the next message. The `rpc://` backend uses this to read results."""
         if queues.has_work(self.using, [queue]):
             with transaction.atomic(self.using):
-                replication_of(connections[self.using]).transaction.take_lock()
+                replication_of(connections[self.using]).transaction.acquire_write_lock()
                 payload = queues.pop(self.using, queue)
             if payload is not None:
                 return loads(payload)

@@ -201,7 +201,7 @@ def _obstacles(copy: sqlite3.Connection, worker: LockedConnection) -> Iterator[s
         key=lambda each: each.name,
     )
     for each in declared:
-        if reason := worker.only_here(each.sql):
+        if reason := worker.local_function_reason(each.sql):
             yield f"{each.name}: {reason}"
     for name, sql in [(each.name, each.sql) for each in declared if each.type == "table"]:
         if name in virtual:

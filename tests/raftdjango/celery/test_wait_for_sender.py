@@ -8,7 +8,7 @@ from unittest.mock import patch
 import pytest
 from django.db import connections
 
-from raftdjango.backends.sqlite3.consistent_reads import Freshness
+from raftdjango.backends.sqlite3.consistent_reads import ConsistencyTracker
 from raftdjango.celery.wait_for_sender import HEADER, wait_for_applied_indexes
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.transaction.waiting import applied_index
@@ -29,14 +29,14 @@ def test_an_index_that_this_cluster_has_not_committed_is_not_awaited(caplog) -> 
 
 
 def test_a_machine_that_is_up_to_date_does_not_ask_the_leader() -> None:
-    with patch.object(Freshness, "refresh") as refresh:
+    with patch.object(ConsistencyTracker, "refresh") as refresh:
         start_task(ahead_by=0)
     refresh.assert_not_called()
 
 
 def test_the_wait_outlasts_an_election(caplog) -> None:
     answers = [ClusterUnavailable("There is no leader."), 1, 1]
-    with patch.object(Freshness, "refresh", side_effect=answers) as refresh:
+    with patch.object(ConsistencyTracker, "refresh", side_effect=answers) as refresh:
         start_task(ahead_by=1)
     assert (refresh.call_count, caplog.messages) == (3, [])
 
@@ -44,7 +44,9 @@ def test_the_wait_outlasts_an_election(caplog) -> None:
 def test_without_a_leader_the_task_runs_with_a_warning(caplog) -> None:
     with (
         patch("raftdjango.celery.wait_for_sender.get_settings") as get_settings,
-        patch.object(Freshness, "refresh", side_effect=ClusterUnavailable("There is no leader.")),
+        patch.object(
+            ConsistencyTracker, "refresh", side_effect=ClusterUnavailable("There is no leader.")
+        ),
     ):
         get_settings().commit_timeout_s = 0.05
         start_task(ahead_by=1)

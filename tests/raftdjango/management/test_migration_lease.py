@@ -90,7 +90,7 @@ class TestFence(TransactionTestCase):
         with (
             self.overtaken(at=at, by=by or same),
             pytest.raises(
-                CommandError, match=r"another migrate has taken its lock(?s:.*)Run migrate again"
+                CommandError, match=r"has acquired the migration lock(?s:.*)Run migrate again"
             ),
         ):
             same()

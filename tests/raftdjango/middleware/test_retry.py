@@ -229,7 +229,7 @@ def test_attempts_have_an_end() -> None:
 
 def test_after_some_conflicts_the_view_runs_in_the_mode_immediate() -> None:
     def noting(**_: Any) -> Any:
-        chosen.append(modes.chosen("default"))
+        chosen.append(modes.current_override("default"))
         return Account.objects.all()
 
     chosen: list[Any] = []

@@ -38,7 +38,7 @@ def cluster(monkeypatch):
     """Production, with the note 1 in each of two databases."""
     worker = mock.Mock()
     worker.connection.execute = (memory := sqlite3.connect(":memory:")).execute
-    worker.connection.only_here.return_value = None
+    worker.connection.local_function_reason.return_value = None
     for module in (adopt, clone):
         monkeypatch.setattr(module, "connections", dict.fromkeys(GROUPS, worker))
     with closing(memory), Cluster(3, groups=GROUPS) as cluster:

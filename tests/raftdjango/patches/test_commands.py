@@ -171,7 +171,7 @@ def test_an_apps_loaddata_keeps_the_write_lock(install, is_first):
 
     def look():
         with transaction.atomic():
-            limits.append(connection.replication.transaction.lock.hold.limit_s)
+            limits.append(connection.replication.transaction.lock.hold.limits.total_s)
 
     command = load_command_class(get_commands()["loaddata"], "loaddata")
     command.look = look

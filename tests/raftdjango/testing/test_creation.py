@@ -15,7 +15,7 @@ from django.db import OperationalError, connection, connections, transaction
 from django.test import TransactionTestCase
 
 from raftdjango.backends.sqlite3.base import DatabaseWrapper
-from raftdjango.backends.sqlite3.replication import substitutes
+from raftdjango.backends.sqlite3.replication import part_overrides
 from raftdjango.backends.sqlite3.write_lock import WriteLock
 from raftdjango.entries import Statement
 from raftdjango.exceptions import ClusterUnavailable, TransactionConflict
@@ -39,7 +39,7 @@ class TestTestDatabase(TransactionTestCase):
     def test_a_connection_from_before_the_switch_is_refused(self) -> None:
         """It would ignore `VERIFY` and injected conflicts."""
         with closing(connection.copy()) as early:
-            with mock.patch.dict(substitutes, clear=True):
+            with mock.patch.dict(part_overrides, clear=True):
                 early.ensure_connection()
             with pytest.raises(ImproperlyConfigured, match="before it became a test database"):
                 early.cursor().execute("INSERT INTO backend_account VALUES (1, 'ada', 0)")
@@ -174,7 +174,7 @@ class TestFreshFile(TransactionTestCase):
     def test_a_write_names_the_command_to_start(self) -> None:
         wrapper = self.wrapper("fresh-2.db")
         self.enterContext(
-            mock.patch.object(WriteLock, "take")
+            mock.patch.object(WriteLock, "acquire")
         )  # The tests' leader has no such file.
         for sql in ("CREATE TABLE t (id INTEGER PRIMARY KEY)", "DELETE FROM t", 'DELETE FROM "t"'):
             with wrapper.cursor() as cursor, pytest.raises(ClusterUnavailable, match="raftnode"):

@@ -11,7 +11,7 @@ from django.db import DEFAULT_DB_ALIAS, IntegrityError, connection, transaction
 from django.db.models import F
 from django.test import TestCase, TransactionTestCase
 
-from raftdjango.backends.sqlite3.replication import substitutes
+from raftdjango.backends.sqlite3.replication import part_overrides
 from raftdjango.client import Outcome
 from raftdjango.entries import ApplyResult, ApplyResultKind, Command, WriteSet
 from raftdjango.exceptions import (
@@ -58,7 +58,7 @@ def without_savepoint() -> None:
     with transaction.atomic(savepoint=False):
         Account.objects.filter(name="ada").update(balance=F("balance") + 1)
         Tag.objects.create(slug="in the same block")
-    connection.replication.transaction.committer.settle()
+    connection.replication.transaction.committer.commit_pending_block()
 
 
 def statement() -> None:
@@ -310,7 +310,7 @@ def test_inject_works_in_test_databases_only(db: None) -> None:
     proposer = connection.replication.proposer
     assert isinstance(proposer.client, InProcessClient)
     with pytest.MonkeyPatch.context() as patch:
-        patch.delitem(substitutes, DEFAULT_DB_ALIAS)
+        patch.delitem(part_overrides, DEFAULT_DB_ALIAS)
         patch.setattr(proposer, "_client", None)
         with pytest.raises(ImproperlyConfigured, match="test databases only"), inject(conflict):
             pass

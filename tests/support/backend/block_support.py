@@ -160,5 +160,5 @@ def many(sql: str, *params: Any) -> None:
 
 def lock_to_write() -> None:
     """Have the open block take the cluster's write lock, and SQLite's own."""
-    connection.replication.transaction.take_lock()
+    connection.replication.transaction.acquire_write_lock()
     connection.replication.transaction.committer.start_writing()

@@ -17,7 +17,7 @@ from raftdjango.conf import Settings
 from tests.support.project.models import Account, Item, Tag
 
 SLOW_S = 0.3
-yields_as_by_default = modes.choose(modes.Mode(idle_s=Settings.lock_yield_ms / 1000), None)
+yields_as_by_default = modes.override(modes.Mode(idle_s=Settings.lock_yield_ms / 1000), None)
 """The slow blocks yield the write lock, also where the settings let the others keep it."""
 
 

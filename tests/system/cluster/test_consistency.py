@@ -47,7 +47,7 @@ def test_a_node_without_a_majority_says_so_and_reads_what_it_has(cluster: Cluste
     worker.call("write_value", "alone", 1)
     cluster.signal(signal.SIGSTOP, *others)
     try:
-        with pytest.raises(WorkerError, match=r"a fresh read \(linearizable\): Node"):
+        with pytest.raises(WorkerError, match=r"a consistent read \(linearizable\)\. Node"):
             worker.call("read_value", "alone", "linearizable, soon")
         assert worker.call("read_value", "alone", "local") == 1
         assert worker.call("read_value", "alone", "bounded") == 1

@@ -154,7 +154,7 @@ def test_one_that_stood_still_migrates_nothing_twice(evolving: Cluster, tmp_path
         first.result()  # If it meets a conflict first, it begins again and finds nothing to do.
     except WorkerError as raised:
         error = str(raised)
-    assert not error or "another migrate has taken its lock" in error
+    assert not error or "has acquired the migration lock" in error
     evolving.assert_equal()
     assert other.call("rows", "SELECT count(*) FROM evolving_book WHERE name = 'bonus'") == [[1]]
     recorded = "SELECT count(*) FROM django_migrations WHERE app = 'evolving' AND name LIKE '0002%'"

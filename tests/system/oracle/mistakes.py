@@ -24,7 +24,7 @@ def no_reads() -> None:
 
 def careless_replay() -> None:
     """A replay does not compare its answers with those that the program got."""
-    mock.patch.object(history.StatementAnswer, "holds", lambda self, now: True).start()
+    mock.patch.object(history.StatementResult, "matches", lambda self, now: True).start()
 
 
 MISTAKES = {"no-reads": no_reads, "careless-replay": careless_replay}

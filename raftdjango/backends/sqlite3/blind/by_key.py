@@ -13,7 +13,7 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from raftdjango.backends.sqlite3.cursor import UnexecutedResult
+from raftdjango.backends.sqlite3.cursor import BlindResult
 from raftdjango.entries import BlindDelete, BlindInsert, BlindUpdate
 from raftdjango.sql.determinism import is_literal
 from raftdjango.sql.quoting import quote
@@ -168,8 +168,8 @@ def set_insert_result(
     last_rowid: Any = None
     if stored_rows:
         last_rowid = stored_rows[-1].get(spec.rowid_key or "")
-    result = UnexecutedResult(insert.row_count, last_rowid, insert.returning)
-    statement.cursor.answer_unexecuted(result, rows if insert.returning else None)
+    result = BlindResult(insert.row_count, last_rowid, insert.returning)
+    statement.cursor.set_blind_result(result, rows if insert.returning else None)
 
 
 # UPDATE and DELETE -------------------------------------------------------------------------------

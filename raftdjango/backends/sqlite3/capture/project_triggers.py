@@ -138,7 +138,7 @@ def make_replicable(connection: LockedConnection, sql: str, virtual: Iterable[st
     virtual = {name.lower() for name in virtual}
     virtual_targets = [name for name in trigger.written_tables if name in virtual]
     ordinary_targets = [name for name in trigger.written_tables if name not in virtual]
-    nondeterminism = _describe_nondeterminism(trigger, connection.made_by_user)
+    nondeterminism = _describe_nondeterminism(trigger, connection.registered_names)
     if virtual_targets:
         _check_virtual_table_trigger(trigger, virtual_targets[0], ordinary_targets, nondeterminism)
         return sql
@@ -177,7 +177,7 @@ def _check_virtual_table_trigger(
 
 def _check_conditional_trigger(connection: LockedConnection, name: str, sql: str) -> None:
     """Raise `NotReplicable` if a trigger that fires only in application processes is unsafe."""
-    reason = nondeterminism_reason(sql, in_time_zone=True) or connection.only_here(sql)
+    reason = nondeterminism_reason(sql, in_time_zone=True) or connection.local_function_reason(sql)
     if reason:
         raise NotReplicable(f'The trigger "{name}" cannot be replicated. {reason}')
     if replaces_rows(sql):

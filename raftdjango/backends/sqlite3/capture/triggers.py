@@ -366,7 +366,7 @@ class Capture:
         spec = self._spec_cache.get(name)
         if spec is None:
             with self.connection.lock:  # Prevent the watchdog from rolling back between queries.
-                self.connection.refuse_own_functions(name)
+                self.connection.reject_local_functions(name)
                 spec = read_spec(self.connection, name)
                 self._spec_cache[name] = spec
         return spec

@@ -66,7 +66,7 @@ class TestNames(TransactionTestCase):
             assert (lost.model, lost.table) == ("backend.Account", "backend_account")
             assert lost.key == (ada.pk,)
             assert str(lost).startswith(
-                f"backend.Account {ada.pk} that the transaction had read was"
+                f"Another transaction changed backend.Account {ada.pk} after this transaction had read it"
             )
         gone = Account.objects.filter(pk=bob.pk)
         lost = self.lost(lambda: Account.objects.get(name="bob"), gone.delete)
@@ -92,7 +92,9 @@ class TestNames(TransactionTestCase):
                 ],
             )
             assert (lost.model, lost.key) == ("backend.Account", ())
-            assert str(lost).startswith("Rows of backend.Account that the transaction had read")
+            assert str(lost).startswith(
+                "Another transaction changed rows of backend.Account that this transaction had read"
+            )
 
     def test_rows_of_several_tables(self) -> None:
         booking = Booking.objects.create(account=Account.objects.create(name="ada"))
@@ -111,7 +113,7 @@ class TestNames(TransactionTestCase):
         conflict = caught.value
         assert (conflict.model, conflict.key) == ("backend.Account", (account.pk,))
         assert conflict.log_index == applied_index()
-        assert "Nothing was written; run it again." in str(conflict)
+        assert "Nothing was written. Retry the transaction." in str(conflict)
 
 
 def test_what_has_no_model_has_no_name() -> None:

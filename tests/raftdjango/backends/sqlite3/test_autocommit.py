@@ -261,7 +261,7 @@ class TestVerdicts(TransactionTestCase):
     def test_conflict_of_schemas(self) -> None:
         error = self.raised(ApplyResult(ApplyResultKind.CONFLICT, message="schema"))
         assert isinstance(error, TransactionConflict)
-        assert "schema was changed" in str(error)
+        assert "schema changed" in str(error)
 
     def test_an_expired_verdict_raises_cluster_unavailable(self) -> None:
         error = self.raised(ApplyResult(ApplyResultKind.EXPIRED))

@@ -157,9 +157,9 @@ class TestDriverMethods(TransactionTestCase):
             Account.objects.create(name="undone")
             for execute in (driver().execute, driver().cursor().execute):
                 for sql in changes:
-                    with pytest.raises(NotReplicable, match="Django's cursors"):
+                    with pytest.raises(NotReplicable, match="raw sqlite3 cursor"):
                         execute(sql)
-            with pytest.raises(NotReplicable, match="Django's cursors"):
+            with pytest.raises(NotReplicable, match="raw sqlite3 cursor"):
                 driver().executemany("UPDATE backend_account SET balance = ?", [(1,)])
             transaction.set_rollback(True)
         with transaction.atomic():

@@ -85,7 +85,7 @@ def test_where_it_cannot_be_fresh_it_says_so(node: Node) -> None:
             linearizable(timeout_s=3),
             pytest.raises(
                 ClusterUnavailable,
-                match=r"a fresh read \(linearizable\): no raftnode answers\. What this",
+                match=r"a consistent read \(linearizable\)\. No raftnode answers\. To read",
             ),
         ):
             read()
@@ -220,7 +220,7 @@ def test_an_index_that_the_cluster_comes_to_later(node: Node, clock: Clock) -> N
 def test_an_index_that_never_comes(node: Node) -> None:
     with (
         at_least(10**9, "default", timeout_s=2),
-        pytest.raises(ClusterUnavailable, match=r"log index 1000000000, .* within 2 s"),
+        pytest.raises(ClusterUnavailable, match=r"after 2 s waiting for log index 1000000000"),
     ):
         balance()
 
@@ -293,10 +293,10 @@ def test_in_a_test_case_every_read_is_up_to_date() -> None:
 
 @pytest.mark.django_db
 def test_what_a_test_case_undoes_proves_nothing_to_the_next(clock: Clock) -> None:
-    known = connection.replication.freshness._index
+    known = connection.replication.consistency._index
     Account.objects.create(name="ada")
     with at_least(last_write("default"), "default"):
         assert balance() == 0
     with linearizable():
         assert balance() == 0
-    assert connection.replication.freshness._index == known < applied_index()
+    assert connection.replication.consistency._index == known < applied_index()

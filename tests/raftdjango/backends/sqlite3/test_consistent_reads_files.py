@@ -27,7 +27,7 @@ committed = pytest.mark.django_db(transaction=True)
 def rebuilt(node: Node, clock: Clock) -> Node:
     """This process knew the database when it had come further: now it is made anew from the log."""
     proven = clock.now, applied_index() + 1
-    consistent_reads._proven[str(connection.settings_dict["NAME"])] = proven
+    consistent_reads._sync_points[str(connection.settings_dict["NAME"])] = proven
     connection.close()
     return node
 
@@ -58,7 +58,7 @@ def test_a_bound_inside_an_open_block_asks_again_after_the_file_was_lost(rebuilt
 @committed
 def test_one_that_has_come_so_far_again_does(node: Node, clock: Clock) -> None:
     proven = clock.now, applied_index()
-    consistent_reads._proven[str(connection.settings_dict["NAME"])] = proven
+    consistent_reads._sync_points[str(connection.settings_dict["NAME"])] = proven
     connection.close()
     with bounded(30):
         assert balance() == 0
@@ -98,7 +98,7 @@ def test_a_transaction_is_not_committed_after_its_file_was_replaced(monkeypatch)
 def test_a_lasting_connection_to_a_replaced_file_is_closed_between_requests(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(database_file, "TRUSTED_S", 0)
+    monkeypatch.setattr(database_file, "FILE_CHECK_INTERVAL_S", 0)
     connection.close()
     connection.ensure_connection()
     connection.close_at = None
@@ -129,7 +129,7 @@ def test_a_file_that_is_lost_while_a_worker_connects_is_refused(
     with monkeypatch.context() as patch:
         patch.setattr(database_file, "has_lost_data", find_the_data_and_then_lose_it)
         file = DatabaseFile(str(path))
-    with closing(sqlite3.connect(path)) as new, pytest.raises(ClusterUnavailable, match="is lost"):
+    with closing(sqlite3.connect(path)) as new, pytest.raises(ClusterUnavailable, match="was lost"):
         file.pin(new)
 
 

@@ -67,7 +67,10 @@ def test_what_was_read_before_and_is_the_same_now(node: Node) -> None:
 
 
 def test_what_was_read_before_and_is_different_now(node: Node) -> None:
-    with pytest.raises(TransactionConflict, match="changed meanwhile"), transaction.atomic():
+    with (
+        pytest.raises(TransactionConflict, match="this transaction had read"),
+        transaction.atomic(),
+    ):
         assert balance() == 0
         with linearizable():
             slugs()
@@ -150,7 +153,7 @@ def test_a_block_that_began_immediate_keeps_the_lock_and_its_rows(node: Node) ->
 
 def test_a_block_that_has_lost_the_lock_unawares_learns_of_later_commits(node: Node) -> None:
     with (
-        pytest.raises(TransactionConflict, match="changed meanwhile"),
+        pytest.raises(TransactionConflict, match="this transaction had read"),
         transaction_mode("IMMEDIATE"),
         transaction.atomic(),
     ):
@@ -162,7 +165,10 @@ def test_a_block_that_has_lost_the_lock_unawares_learns_of_later_commits(node: N
 
 
 def test_an_empty_write_after_a_stale_read_hides_no_conflict(node: Node) -> None:
-    with pytest.raises(TransactionConflict, match="changed meanwhile"), transaction.atomic():
+    with (
+        pytest.raises(TransactionConflict, match="this transaction had read"),
+        transaction.atomic(),
+    ):
         ada = Account.objects.get(name="ada")
         assert Account.objects.filter(pk=far_key()).update(balance=1) == 0
         ada.balance += 1

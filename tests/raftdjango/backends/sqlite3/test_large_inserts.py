@@ -29,17 +29,17 @@ def _small_pieces(monkeypatch):
 @pytest.fixture
 def after_first(monkeypatch):
     """Has something happen after the first command of a kind."""
-    original = Proposer.propose_aside
+    original = Proposer.propose_auxiliary
 
     def arrange(kind, work):
         def propose(proposer, body, timeout_s, **options):
             verdict = original(proposer, body, timeout_s, **options)
             if isinstance(body, kind):
-                monkeypatch.setattr(Proposer, "propose_aside", original)
+                monkeypatch.setattr(Proposer, "propose_auxiliary", original)
                 work()
             return verdict
 
-        monkeypatch.setattr(Proposer, "propose_aside", propose)
+        monkeypatch.setattr(Proposer, "propose_auxiliary", propose)
 
     return arrange
 
@@ -196,7 +196,7 @@ def test_few_rows_locks_updates_reads_and_earlier_levels_travel_whole(monkeypatc
 def test_an_insert_that_gets_no_lease_sends_the_rows_of_its_replay(monkeypatch):
     def lose_the_lock(*_):
         monkeypatch.setattr(Keys, "reserve", reserve)
-        connection.replication.transaction.lock.give_back()
+        connection.replication.transaction.lock.release_write_lock()
         elsewhere(lambda: Account.objects.create(name="other"))
         return False
 

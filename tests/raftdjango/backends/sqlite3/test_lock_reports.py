@@ -170,7 +170,7 @@ def test_an_idle_holder(notes):
 
 @with_database
 def test_a_busy_holder(notes):
-    with modes.choose(modes.Mode("IMMEDIATE", 60, 0.1), None), transaction.atomic():
+    with modes.override(modes.Mode("IMMEDIATE", 60, 0.1), None), transaction.atomic():
         create("bob")
         with beside(lambda: Tag.objects.create(slug="x")) as other:
             wait_until(lambda: names() and other.done(), "the other write")
@@ -194,7 +194,7 @@ def test_a_lock_that_was_lost_on_the_way(notes):
     ],
 )
 def test_a_conflict(notes, mode, events):
-    with modes.choose(modes.Mode(mode), None), pytest.raises(TransactionConflict):
+    with modes.override(modes.Mode(mode), None), pytest.raises(TransactionConflict):
         with transaction.atomic():
             change_elsewhere(balance=balance() + 1)
             create("bob")

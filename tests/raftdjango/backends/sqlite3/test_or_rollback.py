@@ -32,7 +32,7 @@ class TestOrRollback(TransactionTestCase):
             Account.objects.create(name="undone")
             with pytest.raises(IntegrityError), transaction.atomic():
                 raw(TWICE)
-            with pytest.raises(TransactionConflict, match="rolled back the whole"):
+            with pytest.raises(TransactionConflict, match="rolled back the entire"):
                 Account.objects.create(name="bob")
         assert isinstance(caught.value, TransactionConflict)
         assert elsewhere(Account.objects.count) == 0

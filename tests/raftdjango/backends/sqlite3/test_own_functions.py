@@ -38,7 +38,7 @@ class TestOwnFunctions(TransactionTestCase):
             "CREATE TRIGGER t AFTER INSERT ON backend_account BEGIN"
             " UPDATE backend_booking SET note = shout(note); END": "function shout",
         }.items():
-            with pytest.raises(NotReplicable, match=f"{what}.* is the project's own"):
+            with pytest.raises(NotReplicable, match=f"{what}.* is defined by the application"):
                 raw(sql)
 
     def test_an_iterator_has_them(self) -> None:
@@ -60,7 +60,9 @@ class TestOwnFunctions(TransactionTestCase):
             connection.ensure_connection()
             connection.connection.create_function("lower", 1, str.lower, deterministic=True)
             Tag.objects.create(slug="fine")
-            with pytest.raises(NotReplicable, match=r'in "lowered" the function lower\(\)'):
+            with pytest.raises(
+                NotReplicable, match=r'"lowered" is not supported\. The function lower\(\)'
+            ):
                 Account.objects.create(name="É")
 
         elsewhere(write)

@@ -156,7 +156,7 @@ def test_writers_of_other_rows_do_not_wait():
 
 def test_nowait_says_so_at_once_and_the_block_may_go_on():
     with kept("ada"), transaction.atomic():
-        with pytest.raises(DatabaseError, match="is taken by another transaction"):
+        with pytest.raises(DatabaseError, match="is locked by another transaction"):
             locked("ada", nowait=True)
         add_one(locked("bob", nowait=True))
     assert (balance(), balance("bob")) == (1, 1)
@@ -184,15 +184,15 @@ def test_a_worker_whose_jobs_are_always_done_already_takes_the_write_lock(monkey
     for number in range(10):
         create(f"job {number}")
     lock = connection.replication.transaction.lock
-    take_rows = lock.take_rows
+    acquire_rows = lock.acquire_rows
 
     def come_too_late(*arguments, **options):
         if lock.hold is None:
             elsewhere(lambda: add_one(Account.objects.filter(balance=0).order_by("name")[0]))
-        return take_rows(*arguments, **options)
+        return acquire_rows(*arguments, **options)
 
-    monkeypatch.setattr(row_locks, "TRIES_S", 0, raising=False)
-    monkeypatch.setattr(lock, "take_rows", come_too_late)
+    monkeypatch.setattr(row_locks, "SKIP_LOCKED_TIMEOUT_S", 0, raising=False)
+    monkeypatch.setattr(lock, "acquire_rows", come_too_late)
     with transaction.atomic():
         job = queue().first()
         assert job.name == "job 1"

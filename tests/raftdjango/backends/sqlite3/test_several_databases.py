@@ -98,9 +98,9 @@ def test_a_writer_keeps_its_lock_while_it_waits_for_an_earlier_database(patient_
             wait_until(lambda: len(keeper()) > 1, "the other to wait")
             # This one waits for the writer, but has no lock and so closes no deadlock.
             threads.submit(elsewhere, lambda: Account.objects.using("other").create(name="third"))
-            wait_until(lambda: hold.is_wanted, "the watchdog to notice it")
-            noticed_s = hold.watched_s
-            wait_until(lambda: hold.is_over or hold.watched_s > noticed_s, "its next check")
+            wait_until(lambda: hold.has_waiters, "the watchdog to notice it")
+            noticed_s = hold.last_check_s
+            wait_until(lambda: hold.must_yield or hold.last_check_s > noticed_s, "its next check")
 
     with ThreadPoolExecutor() as threads, writing("other"):
         hold = connections["other"].replication.transaction.lock.hold

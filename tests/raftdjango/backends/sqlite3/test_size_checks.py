@@ -274,7 +274,10 @@ def test_a_history_that_outgrows_its_memory_is_dropped(monkeypatch, settings):
 
     monkeypatch.setattr(history, "BYTES_MAX", 0)
     settings.RAFTDJANGO = {**getattr(settings, "RAFTDJANGO", {}), "TRANSACTION_BYTES_MAX": LIMIT}
-    with pytest.raises(TransactionConflict, match="too large ones"), transaction.atomic():
+    with (
+        pytest.raises(TransactionConflict, match="too numerous or too large"),
+        transaction.atomic(),
+    ):
         read_much()
         meanwhile(lambda: create("bob"))
     with allocating_less_than(2_500_000), transaction.atomic():
@@ -283,8 +286,8 @@ def test_a_history_that_outgrows_its_memory_is_dropped(monkeypatch, settings):
 
 
 def test_answers_that_are_kept_as_a_hash_are_still_compared(monkeypatch):
-    monkeypatch.setattr(history, "FIRST_STEPS", 0)
-    monkeypatch.setattr(history, "NAMING_STEPS_MAX", 0)
+    monkeypatch.setattr(history, "UNCOMPACTED_STEPS", 0)
+    monkeypatch.setattr(history, "STEPS_WITH_ROWS_MAX", 0)
     with pytest.raises(TransactionConflict), transaction.atomic():
         create(f"after {names()}")
         meanwhile(Reading.objects.create)

@@ -24,7 +24,7 @@ class TestStale(TransactionTestCase):
         create("ada")
 
     def lost(self, others: Callable[[], Any], block: Callable[[], Any]) -> None:
-        why = "had read old data|came first|changed meanwhile|has changed rows"
+        why = "had read stale data|committed first|this transaction had read|was trying to write"
         with pytest.raises(TransactionConflict, match=why) as caught, transaction.atomic():
             Tag.objects.create(slug="mine")
             block()

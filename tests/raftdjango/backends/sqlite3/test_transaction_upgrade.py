@@ -59,7 +59,7 @@ class TestUpgrade(TransactionTestCase):
         with closing(sqlite3.connect(connection.settings_dict["NAME"])) as program:
             program.execute("BEGIN IMMEDIATE")
             with (
-                pytest.raises(TransactionConflict, match="own write lock") as caught,
+                pytest.raises(TransactionConflict, match="SQLite's write lock") as caught,
                 transaction.atomic(),
             ):
                 assert Account.objects.count() == 2
@@ -116,7 +116,10 @@ class TestUpgrade(TransactionTestCase):
     def test_a_row_and_then_the_schema_changed_meanwhile(self) -> None:
         """With the schema it is forgotten which tables were changed before."""
         self.addCleanup(raw, "DROP TABLE IF EXISTS fresh")
-        with pytest.raises(TransactionConflict, match="changed meanwhile"), transaction.atomic():
+        with (
+            pytest.raises(TransactionConflict, match="this transaction had read"),
+            transaction.atomic(),
+        ):
             assert Account.objects.get(name="ada").balance == 1
             change_elsewhere(balance=5)
             elsewhere(lambda: raw("CREATE TABLE fresh (id INTEGER PRIMARY KEY)"))
@@ -140,7 +143,7 @@ class TestUpgrade(TransactionTestCase):
         """Its writes are gone with its transaction, also where no other block has committed."""
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(history, "STEPS_MAX", 3)
-            with pytest.raises(TransactionConflict, match="too many"), transaction.atomic():
+            with pytest.raises(TransactionConflict, match="too numerous"), transaction.atomic():
                 for number in range(5):
                     Account.objects.create(name=f"new{number}")
                 give_way()

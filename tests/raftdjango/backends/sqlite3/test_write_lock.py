@@ -111,7 +111,7 @@ def limits_after_a_write() -> tuple[float, float | None, float]:
         create("bob")
         hold = connection.replication.transaction.lock.hold
         transaction.set_rollback(True)
-        return hold.idle_s, hold.reader_idle_s, hold.limit_s
+        return hold.limits.idle_s, hold.limits.reader_idle_s, hold.limits.total_s
 
 
 @pytest.mark.parametrize("mode", ["IMMEDIATE", None, "DEFERRED"])
@@ -155,9 +155,8 @@ def test_a_busy_reader_lets_a_writer_by_and_keeps_its_snapshot(is_one_query):
             connection.connection.create_function("await_other", 0, lambda: other.result(20).pk)
             connection.cursor().execute("SELECT await_other()")
         else:
-            with mock.patch.object(
-                connection.replication.transaction.lock.hold or mock.Mock(), "reader_idle_s", 600
-            ):
+            hold = connection.replication.transaction.lock.hold or mock.Mock()
+            with mock.patch.object(hold.limits, "reader_idle_s", 600):
                 wait_until(lambda: names() and other.done(), "the other", timeout_s=20)
         assert names() == ["ada"]
     assert names() == ["ada", "bob"]
@@ -206,7 +205,7 @@ def test_a_chosen_mode_has_no_limit_and_its_own_timeout():
     def limits() -> tuple[float, float]:
         create(str(Account.objects.count()))
         hold = connection.replication.transaction.lock.hold
-        return hold.idle_s, hold.limit_s
+        return hold.limits.idle_s, hold.limits.total_s
 
     with transaction_mode("DEFERRED", timeout=90):
         assert transaction.atomic(limits)() == (90, math.inf)
@@ -340,7 +339,10 @@ def test_a_reader_that_yields_keeps_its_snapshot(mode):
 
 @pytest.mark.parametrize(
     ("mode", "advice"),
-    [("IMMEDIATE", "had yielded the write lock"), (None, '"IMMEDIATE".* would have waited')],
+    [
+        ("IMMEDIATE", "had yielded the write lock"),
+        (None, 'make other transactions wait instead.*"IMMEDIATE"'),
+    ],
 )
 def test_a_conflict_names_the_mode_that_would_have_waited(mode, advice):
     with options(transaction_mode=mode), pytest.raises(TransactionConflict, match=advice):
@@ -512,7 +514,7 @@ def test_told_keys_survive_a_yield_in_a_table_without_autoincrement():
 
 
 def limited() -> Any:
-    return modes.choose(modes.Mode(modes.IMMEDIATE, idle_s=60, limit_s=0.3), None)
+    return modes.override(modes.Mode(modes.IMMEDIATE, idle_s=60, limit_s=0.3), None)
 
 
 def test_a_busy_holder_yields_at_its_limit_and_goes_on():
@@ -577,7 +579,7 @@ def test_a_query_and_a_write_wait_for_the_lock_only_once(monkeypatch):
     with mock.patch.object(connection.replication.client, "lock", wait_a_second):
         for number in (1, 2):
             with (
-                pytest.raises(ClusterUnavailable, match="another has it"),
+                pytest.raises(ClusterUnavailable, match="Another has it"),
                 transaction.atomic(),
             ):
                 create(f"after {names()}")

@@ -99,7 +99,7 @@ class TestLock(TransactionTestCase):
         def look(**kwargs: object) -> None:
             with transaction.atomic():
                 hold = connection.replication.transaction.lock.hold
-                limits.add((hold.idle_s, hold.limit_s))
+                limits.add((hold.limits.idle_s, hold.limits.total_s))
 
         pre_migrate.connect(look)
         self.addCleanup(pre_migrate.disconnect, look)

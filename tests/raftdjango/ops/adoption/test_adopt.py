@@ -35,13 +35,13 @@ def worker(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Stand in for the connection of a project that has registered the SQL function `shout`."""
 
     class Worker:
-        made_by_user = frozenset({"shout"})
+        registered_names = frozenset({"shout"})
         execute = staticmethod(sqlite3.connect(":memory:", isolation_level=None).execute)
 
         def ensure_connection(self) -> None:
             self.connection = self
 
-        def only_here(self, sql: str) -> str | None:
+        def local_function_reason(self, sql: str) -> str | None:
             return "the function shout() is the project's" if "shout(" in sql else None
 
     monkeypatch.setattr(type(connections), "__getitem__", lambda self, alias: Worker())

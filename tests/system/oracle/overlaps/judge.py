@@ -61,7 +61,7 @@ class Judge:
         alias, error = failed["alias"], program["error"]
         if "nowait=True" in error:
             return "would not wait" if self._was_locked(program, failed, failed["ended"]) else ""
-        if "or the raftnode was away" in error and any(
+        if "or the raftnode was unavailable" in error and any(
             each["steps"][-1]["ended"] - each["steps"][0]["began"] > STALL_S
             for each in self._programs
         ):

@@ -109,14 +109,14 @@ def test_without_a_majority_a_block_that_found_no_row_does_not_commit(
 def locked(read: Callable[[], Any], monkeypatch: pytest.MonkeyPatch) -> set[tuple[str, Any]]:
     """The table and key of each row that a block locks."""
     seen: set[tuple[str, Any]] = set()
-    original = WriteLock.take_rows
+    original = WriteLock.acquire_rows
 
-    def take_rows(self: WriteLock, rows: Any, *args: Any, **kwargs: Any) -> Any:
+    def acquire_rows(self: WriteLock, rows: Any, *args: Any, **kwargs: Any) -> Any:
         seen.update((row.table.removeprefix("backend_"), row.key) for row in rows)
         return original(self, rows, *args, **kwargs)
 
     with monkeypatch.context() as patch, transaction.atomic():
-        patch.setattr(WriteLock, "take_rows", take_rows)
+        patch.setattr(WriteLock, "acquire_rows", acquire_rows)
         read()
     return seen
 

@@ -78,29 +78,31 @@ def _print_counts(rows: QuerySet[QueuedTask], extra_queues: list[str]) -> None:
     The queues in `extra_queues` are listed even if they are empty.
     """
     from raftdjango.ops.health.queues import count_tasks, format_age
-    from raftdjango.ops.text.escaping import plain
+    from raftdjango.ops.text.escaping import escape_unprintable
 
     by_queue = count_tasks(rows)
     for name in sorted({*by_queue, *extra_queues}):
         tasks = by_queue.get(name, [])
-        click.echo(f"{plain(name)}: {sum(task.depth + task.scheduled for task in tasks)}")
+        click.echo(
+            f"{escape_unprintable(name)}: {sum(task.depth + task.scheduled for task in tasks)}"
+        )
         for task in tasks:
             age = f" (longest wait: {format_age(task.age_s)})" if task.depth else ""
             click.echo(
-                f"  {plain(task.name) or '(no name)'}: {task.depth} due{age}, {task.scheduled} "
+                f"  {escape_unprintable(task.name) or '(no name)'}: {task.depth} due{age}, {task.scheduled} "
                 f"scheduled, {task.running} running, {task.aside} dead-lettered"
             )
 
 
 def _print_tasks(rows: QuerySet[QueuedTask]) -> None:
     """Print each task's id, name, queue, state and due time, separated by tabs."""
-    from raftdjango.ops.text.escaping import plain
+    from raftdjango.ops.text.escaping import escape_unprintable
 
     ordered_rows = rows.defer("payload").order_by("state", "queue", "due_at", "pk")
     for row in ordered_rows.iterator():
         due_at = row.due_at.isoformat(timespec="seconds")
         cells = [row.task_id, row.task, row.queue, row.get_state_display(), due_at]
-        click.echo("\t".join(map(plain, cells)))
+        click.echo("\t".join(map(escape_unprintable, cells)))
 
 
 def _cancel(app: Celery, rows: QuerySet[QueuedTask], *, confirm: bool) -> None:

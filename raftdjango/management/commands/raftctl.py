@@ -23,7 +23,7 @@ from raftdjango.management.terminal import Terminal
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.health.status import Unreachable
 from raftdjango.ops.subcommands import OPERATIONS, SUBCOMMANDS, refuse_on_replica
-from raftdjango.ops.text.escaping import plain
+from raftdjango.ops.text.escaping import escape_unprintable
 
 REFUSED = 1
 NOT_TRIED = 2
@@ -112,7 +112,7 @@ def _require_all_models() -> None:
 
 def _message(error: Exception) -> str:
     """Return an error's text, which may quote names and values, so that a terminal only shows it."""
-    return "\n".join(map(plain, str(error).split("\n")))
+    return "\n".join(map(escape_unprintable, str(error).split("\n")))
 
 
 def _seconds(text: str) -> float:

@@ -1,1 +1,1 @@
-"""Turns an ordinary SQLite database into a replicated one."""
+"""Converts an ordinary SQLite database into a replicated database."""

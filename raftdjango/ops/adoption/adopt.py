@@ -1,7 +1,7 @@
-"""Makes a copy of an ordinary SQLite file fit for replication, or lists all that prevents it.
+"""Prepares a copy of an ordinary SQLite file for replication, or reports what prevents that.
 
-This is the first step of `raftctl adopt`, and of `raftctl restore`, which is the same operation.
-`restore/pending.py` then sends the prepared file to the members.
+This is the first step of both `raftctl adopt` and `raftctl restore`, which perform the same
+operation. `restore/pending.py` then sends the prepared file to the members.
 """
 
 from __future__ import annotations
@@ -13,7 +13,8 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from django.db import connections
-from django.utils.translation import gettext
+from django.utils.text import capfirst
+from django.utils.translation import gettext, ngettext
 
 from raftdjango.applier import copy_database, open_for_editing, remove_database
 from raftdjango.applier.restoring import match_page_size
@@ -42,32 +43,33 @@ from raftdjango.sql.virtual_tables import MODULES, shadow_tables, virtual_tables
 from raftdjango.system_tables.schema import PREFIX, STATE, reserved_names_in_use
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Collection, Iterator
     from pathlib import Path
 
     from raftdjango.backends.sqlite3.connection import LockedConnection
     from raftdjango.fileio.progress import Progress
+    from raftdjango.sql.schema import SchemaObject
 
-    Lacking = Callable[[int, int], str]
-    """Says why there is no space for a file of this size, of which so much is still to come."""
+    SpaceCheck = Callable[[int, int], str | None]
+    """Accepts a file's size and the bytes left to write, and describes any disk space shortage."""
 
 LITESTREAM_TABLES = ("_litestream_lock", "_litestream_seq")
-"""Litestream adds these to each database that it backs up. They hold no data of the project."""
+"""Tables that Litestream adds to every database it backs up. They contain no project data."""
 REASONS_SHOWN_MAX = 50
-"""How many obstacles a refusal lists. It only counts the rest."""
+"""Maximum number of problems listed in the error message. Any others are only counted."""
 
 
 def prepare_file(
     source: Path, path: Path, alias: str, progress: Progress, *, is_open: bool = False
 ) -> None:
-    """Copy the database `source` to `path`, and make the copy replicable. `source` is only read.
+    """Copy the database `source` to `path` and make the copy replicable. `source` is not modified.
 
-    Raise `OperationAborted`, with all obstacles at once, if the database cannot be replicated.
-    `is_open` says that this process has a connection to `source`.
+    Set `is_open` if this process has a connection to `source`. If the database cannot be
+    replicated, raise `OperationAborted` with a list of all the problems.
     """
-    lacking = partial(describe_restore_shortage, path.parent, database_path(alias))
-    with _refusing(source):
-        _copy(source, path, lacking, progress, is_open=is_open)
+    find_shortage = partial(describe_restore_shortage, path.parent, database_path(alias))
+    with _abort_on_file_error(source):
+        _copy(source, path, find_shortage, progress, is_open=is_open)
         check_is_of(alias, path)
         with open_for_editing(path) as copy:
             unmark(copy)
@@ -75,60 +77,76 @@ def prepare_file(
 
 
 def copy_file(source: Path, path: Path, progress: Progress) -> None:
-    """Copy the database `source` to `path` as an ordinary file, and refuse a damaged one."""
-    with _refusing(source):
-        # The copy does not go to the node's disk.
-        _copy(source, path, lambda size, rest: describe_shortage([path.parent], rest, 1), progress)
+    """Copy the database `source` to `path` as an ordinary SQLite file.
+
+    Raise `OperationAborted` if the database is corrupt or unreadable.
+    """
+
+    def find_shortage(size: int, remaining: int) -> str | None:
+        # This copy never replaces the node's database, so only the copy itself needs space.
+        return describe_shortage([path.parent], remaining, 1)
+
+    with _abort_on_file_error(source):
+        _copy(source, path, find_shortage, progress)
 
 
 def _copy(
-    source: Path, path: Path, lacking: Lacking, progress: Progress, *, is_open: bool = False
+    source: Path,
+    path: Path,
+    find_shortage: SpaceCheck,
+    progress: Progress,
+    *,
+    is_open: bool = False,
 ) -> None:
-    def check_space(size: int, rest: int) -> None:
-        if reason := lacking(size, rest):
+    def check_space(size: int, remaining: int) -> None:
+        if reason := find_shortage(size, remaining):
             raise OperationAborted(
-                gettext("There is not enough free space to prepare the file: %(why)s.")
-                % {"why": reason}
+                gettext("There is not enough free space to prepare the file: %(reason)s.")
+                % {"reason": reason}
             )
 
-    # Closing any descriptor of a file releases SQLite's locks on it.
+    # Don't inspect a file that this process already has open, because closing any descriptor for
+    # the file would release SQLite's locks on it.
     is_compressed = not is_open and check_kind(source)
     remove_database(path)
     path.touch(PRIVATE_MODE)
-    copying, checking = copying_and_checking(progress)
+    copy_progress, check_progress = copying_and_checking(progress)
     if is_compressed:
-        pacer = IncrementalFlusher()
+        flusher = IncrementalFlusher()
         with path.open("wb") as file:
-            for data in unpack(source, copying):
-                # The size is known only at the end, and the node's disk must not fill up before.
+            for data in unpack(source, copy_progress):
+                # The uncompressed size is not known in advance, so check before every write to
+                # avoid filling the node's disk.
                 check_space(file.tell() + len(data), len(data))
                 file.write(data)
-                pacer.flush(file.fileno())
+                flusher.flush(file.fileno())
     else:
-        check_space(size := source.stat().st_size, size)
+        size = source.stat().st_size
+        check_space(size, size)
         with closing(connect_read_only(source)) as original:
-            copy_database(original, path, progress=copying)
-    check_and_make_ordinary(path, checking)
+            copy_database(original, path, progress=copy_progress)
+    check_and_make_ordinary(path, check_progress)
 
 
 @contextmanager
-def _refusing(source: Path) -> Iterator[None]:
+def _abort_on_file_error(source: Path) -> Iterator[None]:
+    """Convert errors caused by a corrupt or unreadable file to `OperationAborted`."""
     try:
         yield
-    except CorruptCopy as damage:
-        raise OperationAborted(
-            gettext(
-                "%(path)s is damaged: %(wrong)s. Name another backup, or take a new one on a "
-                "machine whose database is intact: manage.py raftctl backup FILE."
-            )
-            % {"path": source, "wrong": damage}
-            + _how_to_rebuild(f"{damage}")
-        ) from damage
+    except CorruptCopy as error:
+        message = gettext(
+            "%(path)s is corrupt: %(error)s. Use a different backup, or create a new one by "
+            "running this command on a machine whose database is intact: manage.py raftctl backup "
+            "FILE."
+        ) % {"path": source, "error": error}
+        if advice := _reindex_advice(str(error)):
+            message = f"{message} {advice}"
+        raise OperationAborted(message) from error
     except (sqlite3.Error, OSError, UnicodeDecodeError) as error:
         raise OperationAborted(
             gettext(
-                "%(path)s cannot be read: %(error)s. If a program is writing to it, stop that "
-                "first. If the file is damaged, name another backup."
+                "%(path)s cannot be read: %(error)s. If another program is writing to the file, "
+                "stop that program first. If the file is corrupt, use a different backup."
             )
             % {
                 "path": source,
@@ -137,16 +155,17 @@ def _refusing(source: Path) -> Iterator[None]:
         ) from error
 
 
-def _how_to_rebuild(finding: str) -> str:
-    """Return how to save a file whose index differs from its table, or "" for other damage."""
+def _reindex_advice(finding: str) -> str | None:
+    """Return repair instructions if an index is inconsistent with its table, otherwise None."""
     index = index_named_in(finding)
     if not index or finding.startswith("non-unique"):
-        return ""
+        return None
     program = "import sqlite3, sys; sqlite3.connect(sys.argv[1]).execute(sys.argv[2])"
     command = f'python -c "{program}" FILE {shlex.quote(f"REINDEX {quote(index)}")}'
     return gettext(
-        " If there is no other, keep a copy of this one, and rebuild the index in the uncompressed "
-        "file. Then look at the table's rows, since the damage may be in one of them:\n"
+        "If you have no other backup, make a copy of this file and rebuild the index by running "
+        "the following command on the uncompressed file. Then check the rows of the table, "
+        "because one of them may be corrupt.\n"
         "    %(command)s"
     ) % {"command": command}
 
@@ -157,101 +176,116 @@ def _make_replicable(source: Path, copy: sqlite3.Connection, alias: str) -> None
         copy.execute(f"DROP TABLE IF EXISTS main.{name}")
     connection = connections[alias]
     connection.ensure_connection()
-    reasons = list(_obstacles(copy, connection.connection))
+    reasons = list(_find_problems(copy, connection.connection))
     if reasons:
-        shown = [f"  * {reason}" for reason in reasons[:REASONS_SHOWN_MAX]]
+        lines = [f"  * {reason}" for reason in reasons[:REASONS_SHOWN_MAX]]
         if len(reasons) > REASONS_SHOWN_MAX:
-            shown.append(
+            lines.append(
                 gettext("  ... and %(count)d more") % {"count": len(reasons) - REASONS_SHOWN_MAX}
             )
         raise OperationAborted(
             gettext(
-                "%(path)s holds what cannot be replicated. Nothing was changed. Correct this in "
-                "the file, or in a copy of it, and run the command again:\n%(reasons)s"
+                "%(path)s cannot be replicated. Nothing was changed. Fix the following problems in "
+                "the file or in a copy of it, and then run the command again:\n%(reasons)s"
             )
-            % {"path": source, "reasons": "\n".join(shown)}
+            % {"path": source, "reasons": "\n".join(lines)}
         )
     match_page_size(connection.connection, copy)
-    # Random bytes give each prepared file a digest of its own. A node deletes a file once it has
-    # become the database, so a second entry with the same digest would find no file.
+    # The random bytes give every prepared file a unique digest. A node deletes the file after
+    # restoring it, so a second restore entry with the same digest would not find its file.
     copy.execute(f"CREATE TABLE {STATE} (attempt BLOB)")
     copy.execute(f"INSERT INTO {STATE} VALUES (randomblob(16))")
 
 
-def _obstacles(copy: sqlite3.Connection, worker: LockedConnection) -> Iterator[str]:
-    """Yield each reason why the backend would refuse to create this schema or these rows.
+def _find_problems(copy: sqlite3.Connection, app_connection: LockedConnection) -> Iterator[str]:
+    """Yield every reason why the database backend would reject the copy's schema or rows.
 
-    This also rewrites the triggers of the copy.
+    As a side effect, rewrite the copy's triggers for replication.
     """
     ((encoding,),) = copy.execute("PRAGMA encoding").fetchall()
     if encoding != "UTF-8":
         yield gettext(
-            "its texts are in %(encoding)s, not in UTF-8: move its rows to a new file with "
-            "manage.py dumpdata and loaddata"
+            "The database encoding is %(encoding)s, but only UTF-8 is supported. Move the data to "
+            "a new file with manage.py dumpdata and loaddata."
         ) % {"encoding": encoding}
     for name in reserved_names_in_use(copy):
-        yield gettext("the name %(name)s begins with %(prefix)s: rename it") % {
-            "name": name,
-            "prefix": PREFIX,
-        }
+        yield gettext(
+            "The name %(name)s begins with %(prefix)s, which is a reserved prefix. Rename the "
+            "object."
+        ) % {"name": name, "prefix": PREFIX}
     virtual = virtual_tables(copy)
     shadows = shadow_tables(virtual)
-    declared = sorted(
-        (each for each in objects(copy, "table", "index", "view") if not each.is_internal),
-        key=lambda each: each.name,
+    schema_objects = sorted(
+        (item for item in objects(copy, "table", "index", "view") if not item.is_internal),
+        key=lambda item: item.name,
     )
-    for each in declared:
-        if reason := worker.local_function_reason(each.sql):
-            yield f"{each.name}: {reason}"
-    for name, sql in [(each.name, each.sql) for each in declared if each.type == "table"]:
-        if name in virtual:
-            module = sql.upper().partition("USING")[2].split("(")[0].strip().lower()
-            if module not in MODULES:
-                yield gettext("the virtual table %(name)s uses the module %(module)s: drop it") % {
-                    "name": name,
-                    "module": module,
-                }
-        elif name not in shadows:
-            yield from _table_obstacles(copy, name)
-    yield from _adapt_triggers(copy, worker, virtual)
+    for item in schema_objects:
+        if reason := app_connection.local_function_reason(item.sql):
+            yield f"{item.name}: {reason}"
+    for item in schema_objects:
+        if item.type == "table":
+            yield from _table_problems(copy, item, virtual, shadows)
+    yield from _adapt_triggers(copy, app_connection, virtual)
 
 
-def _table_obstacles(copy: sqlite3.Connection, name: str) -> Iterator[str]:
-    """Yield the reason, if any, why a primary key cannot identify the rows of a table."""
+def _table_problems(
+    copy: sqlite3.Connection,
+    table: SchemaObject,
+    virtual: Collection[str],
+    shadows: Collection[str],
+) -> Iterator[str]:
+    if table.name in virtual:
+        module = table.sql.upper().partition("USING")[2].split("(")[0].strip().lower()
+        if module not in MODULES:
+            yield gettext(
+                "The virtual table %(name)s uses the module %(module)s, which is not supported. "
+                "Drop the table."
+            ) % {"name": table.name, "module": module}
+    elif table.name not in shadows:
+        yield from _primary_key_problems(copy, table.name)
+
+
+def _primary_key_problems(copy: sqlite3.Connection, name: str) -> Iterator[str]:
+    """Yield a message if the table's rows cannot be identified by a primary key."""
     try:
         spec = read_spec(copy, name)
-    except NotReplicable as refusal:
-        yield _bare_reason(refusal)
+    except NotReplicable as error:
+        yield _without_prefix(error)
         return
     columns = [quote(spec.table.columns[position]) for position in spec.table.key]
-    if spec.rowid_key is None and (
-        found := copy.execute(
-            f"SELECT count(*) FROM main.{quote(name)} WHERE "
-            + " OR ".join(f"{column} IS NULL" for column in columns)
-        ).fetchone()[0]
-    ):
-        yield gettext(
-            "%(count)d rows of the table %(name)s have NULL in their primary key: give them one, "
-            "or delete them"
-        ) % {"count": found, "name": name}
+    if spec.rowid_key is not None:
+        return
+    count = copy.execute(
+        f"SELECT count(*) FROM main.{quote(name)} WHERE "
+        + " OR ".join(f"{column} IS NULL" for column in columns)
+    ).fetchone()[0]
+    if count:
+        yield ngettext(
+            "%(count)d row of the table %(name)s has NULL in its primary key. Assign a key to the "
+            "row or delete it.",
+            "%(count)d rows of the table %(name)s have NULL in their primary key. Assign keys to "
+            "these rows or delete them.",
+            count,
+        ) % {"count": count, "name": name}
 
 
 def _adapt_triggers(
-    copy: sqlite3.Connection, worker: LockedConnection, virtual: frozenset[str]
+    copy: sqlite3.Connection, app_connection: LockedConnection, virtual: frozenset[str]
 ) -> Iterator[str]:
-    """Rewrite the project's triggers for replication, and yield why any of them is refused."""
-    refused: list[str] = []
+    """Rewrite the project's triggers for replication, and yield a message for each failure."""
+    problems: list[str] = []
 
     def rewrite(sql: str) -> str:
         try:
-            return make_replicable(worker, sql, virtual)
-        except NotReplicable as refusal:
-            refused.append(_bare_reason(refusal))
+            return make_replicable(app_connection, sql, virtual)
+        except NotReplicable as error:
+            problems.append(_without_prefix(error))
             return sql
 
     rewrite_triggers(copy, rewrite)
-    yield from refused
+    yield from problems
 
 
-def _bare_reason(refusal: NotReplicable) -> str:
-    return str(refusal).removeprefix("Not replicable: ").removesuffix(".")
+def _without_prefix(error: NotReplicable) -> str:
+    """Return the error message without its standard prefix, for use as a list item."""
+    return capfirst(str(error).removeprefix("Not replicable: "))

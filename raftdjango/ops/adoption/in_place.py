@@ -1,13 +1,15 @@
-"""`raftctl adopt` without a file: makes the ordinary database in `NAME` that of a cluster of one.
+"""Converts the ordinary database in `NAME` into the database of a single-node cluster.
 
-No raftnode takes part. Until the last step the database is the ordinary one, which every write and
-every raftnode refuses, so a command that was killed can simply be run again.
+This implements `raftctl adopt` without a file argument. No raftnode is involved.
 
-1. A copy in `DATA_DIR` becomes a cluster's database, by the entries that a restore would apply.
-2. With all other programs locked out, the original is copied to `NAME.before`.
-3. The group gets a new folder, whose log begins where the new database ends.
-4. One transaction of SQLite replaces the content of the file. `applier/restoring.py` says why the
-   file itself stays.
+1. A cluster database is built from a copy in `DATA_DIR`, by applying the same entries as a restore.
+2. All other programs are locked out, and the original file is copied to `NAME.before`.
+3. A new directory is created for the group. Its log starts after the last entry applied in step 1.
+4. The contents of the file are replaced in a single SQLite transaction. See `applier/restoring.py`
+   for why the file itself is not replaced.
+
+Until the last step, the file remains an ordinary database, so the backend rejects writes to it and
+a raftnode refuses to start with it. If the command is killed, it can simply be run again.
 """
 
 from __future__ import annotations
@@ -61,7 +63,7 @@ BUSY_TIMEOUT_S = 2.0
 
 
 class Adopted(NamedTuple):
-    """A database that was adopted, and where the earlier files are now."""
+    """The paths of an adopted database, the backup of its original file, and any previous log."""
 
     database: Path
     original: Path
@@ -69,62 +71,72 @@ class Adopted(NamedTuple):
 
 
 def needs_adopting(alias: str) -> bool:
-    """Return whether the alias' file is an ordinary database with tables."""
+    """Return whether the file for this alias is an ordinary SQLite database that has tables."""
     database = database_path(alias)
     if is_lost(database):
         return False
-    with _refusing(database), closing(_connect(database)) as connection:
-        # Only a connection that may write can roll back what a killed command has left.
+    with _abort_on_error(database), closing(_connect(database)) as connection:
+        # Reading through a writable connection rolls back any transaction that a killed command
+        # left unfinished. A read-only connection cannot do that.
         _data_version(connection)
         return bool(adoption_instructions(database))
 
 
 def is_unadopted_own_file(alias: str, path: Path) -> bool:
-    """Return whether `path` is the alias' own file, and that needs adopting."""
+    """Return whether `path` is the database file for this alias and has yet to be adopted."""
     return path.resolve() == database_path(alias).resolve() and needs_adopting(alias)
 
 
 def adopt_in_place(alias: str, progress: Progress) -> Adopted:
-    """Adopt the alias' own file, or raise `OperationAborted` and leave its content as it is."""
-    settings, group, database = get_settings(), group_of(alias), database_path(alias)
+    """Adopt the database file for this alias.
+
+    On failure, raise `OperationAborted` and leave the data in the file unchanged.
+    """
+    settings = get_settings()
+    group = group_of(alias)
+    database = database_path(alias)
     if not IS_UNIX:
-        raise OperationAborted(f"This system is not supported. {UNIX_REQUIRED}")
+        raise OperationAborted(f"This operating system is not supported. {UNIX_REQUIRED}")
     if len(settings.nodes) > 1:
-        raise OperationAborted(adoption_instructions(database))  # All machines need the data.
-    with _refusing(database), ExitStack() as stack:
+        # Adopting in place would not send the data to the other machines.
+        raise OperationAborted(adoption_instructions(database))
+    with _abort_on_error(database), ExitStack() as stack:
         lock = DataDirLock(settings.data_dir)
         lock.acquire()
         stack.callback(lock.release)
         lock.add_databases(settings.node_id, [database])
         if not needs_adopting(alias):
-            raise OperationAborted(gettext("Another command has just adopted the database."))
+            raise OperationAborted(
+                gettext("The database has already been adopted by another command.")
+            )
         check_logs(settings, [group])
-        work = settings.data_dir / layout.ADOPT_WORK_FILE.format(group)
-        shutil.rmtree(work, ignore_errors=True)
-        work.mkdir(mode=0o700)
-        stack.callback(shutil.rmtree, work, ignore_errors=True)
-        # Closing any descriptor of a file releases SQLite's locks on it, so this one closes last.
+        work_dir = settings.data_dir / layout.ADOPT_WORK_FILE.format(group)
+        shutil.rmtree(work_dir, ignore_errors=True)
+        work_dir.mkdir(mode=0o700)
+        stack.callback(shutil.rmtree, work_dir, ignore_errors=True)
+        # Closing any descriptor for a file releases SQLite's locks on it. Open the file before the
+        # connection so that it is closed after the connection.
         file = stack.enter_context(database.open("rb"))
         live = stack.enter_context(closing(_connect(database)))
         version = _data_version(live)
-        prepare_file(database, work / "prepared", alias, progress, is_open=True)
+        prepare_file(database, work_dir / "prepared", alias, progress, is_open=True)
         connections[alias].close()
-        make_cluster_database(work / "new", work / "prepared", live, group)
-        _lock_others_out(live, database, version)
-        original = _keep_original(file, database)
-        old_log = start_new_cluster(settings, group, work / "new")
-        _replace_content(live, work / "new")
+        make_cluster_database(work_dir / "new", work_dir / "prepared", live, group)
+        _lock_exclusively(live, database, version)
+        original = _back_up_original(file, database)
+        old_log = start_new_cluster(settings, group, work_dir / "new")
+        _replace_content(live, work_dir / "new")
     return Adopted(database, original, old_log)
 
 
 @contextmanager
-def _refusing(database: Path) -> Iterator[None]:
+def _abort_on_error(database: Path) -> Iterator[None]:
     try:
         yield
     except (StartupError, sqlite3.Error, EnvironmentFault, StorageError, OSError) as error:
         raise OperationAborted(
-            gettext("%(path)s was not adopted, and keeps its data: %(error)s.")
-            % {"path": database, "error": f"{error}".rstrip(".")}
+            gettext("Could not adopt %(path)s: %(error)s. The data in the file is unchanged.")
+            % {"path": database, "error": str(error).rstrip(".")}
         ) from error
 
 
@@ -138,11 +150,11 @@ def _data_version(live: sqlite3.Connection) -> int:
 
 
 def make_cluster_database(path: Path, prepared: Path, live: sqlite3.Connection, group: str) -> None:
-    """Make the database that a new cluster has after it has restored the prepared file."""
+    """Create the database that a new cluster would have after restoring the prepared file."""
     create_private(path)
     with closing(_connect(path)) as empty:
         match_page_size(live, empty)
-    # `start_new_cluster` will put in the cluster's id and its member.
+    # The cluster id and the member list are placeholders, which `start_new_cluster()` replaces.
     bodies: list[Body] = [
         FormCluster(os.urandom(16), group, ()),
         RaiseFormatVersion(FORMAT_VERSION),
@@ -158,12 +170,15 @@ def make_cluster_database(path: Path, prepared: Path, live: sqlite3.Connection, 
         applier.finish_checkpoint()
 
 
-def _lock_others_out(live: sqlite3.Connection, database: Path, version: int) -> None:
-    """Lock the file until `live` is closed. Refuse if it is in use, or was written to meanwhile."""
-    in_use = OperationAborted(
+def _lock_exclusively(live: sqlite3.Connection, database: Path, version: int) -> None:
+    """Hold an exclusive lock on the file until `live` is closed.
+
+    Raise `OperationAborted` if the file is in use or has been modified since `version` was read.
+    """
+    in_use_error = OperationAborted(
         gettext(
-            "Nothing was changed, since another program uses %(path)s. Stop it, and run the "
-            "command again."
+            "Another program is using %(path)s. Nothing was changed. Stop that program and run "
+            "the command again."
         )
         % {"path": database}
     )
@@ -173,34 +188,37 @@ def _lock_others_out(live: sqlite3.Connection, database: Path, version: int) -> 
     except sqlite3.OperationalError as error:
         if error.sqlite_errorcode & 0xFF != sqlite3.SQLITE_BUSY:
             raise
-        raise in_use from error
+        raise in_use_error from error
     live.execute("COMMIT")
     if _data_version(live) != version:
-        raise in_use
-    # The copy of the file must have the latest writes, too.
+        raise in_use_error
+    # Checkpoint the WAL so that the backup of the original file includes the latest writes.
     if live.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()[0]:
-        raise in_use
+        raise in_use_error
 
 
-def _keep_original(file: BufferedReader, database: Path) -> Path:
-    """Copy the database's bytes to the first free name, unless an earlier attempt has done so."""
+def _back_up_original(file: BufferedReader, database: Path) -> Path:
+    """Copy the database file to the first unused backup name, and return the path of the copy.
+
+    If an earlier attempt left an identical copy, return its path instead.
+    """
     for number in itertools.count(1):
-        end = ".before" if number == 1 else f".before-{number}"
-        kept = database.with_name(database.name + end)
-        if any(os.path.lexists(f"{kept}{other}") for other in ("-wal", "-journal")):
+        suffix = ".before" if number == 1 else f".before-{number}"
+        backup = database.with_name(database.name + suffix)
+        if any(os.path.lexists(f"{backup}{journal}") for journal in ("-wal", "-journal")):
             continue
-        if not os.path.lexists(kept):
+        if not os.path.lexists(backup):
             break
-        if kept.is_file() and not kept.samefile(database):
-            with kept.open("rb") as earlier:
-                if _digest(earlier) == _digest(file):
-                    return kept
-    part = database.with_name(f"{database.name}.before.part")
-    part.unlink(missing_ok=True)
-    with replacing(kept, part), open(part, "xb", opener=private_opener) as copy:
+        if backup.is_file() and not backup.samefile(database):
+            with backup.open("rb") as existing:
+                if _digest(existing) == _digest(file):
+                    return backup
+    temporary = database.with_name(f"{database.name}.before.part")
+    temporary.unlink(missing_ok=True)
+    with replacing(backup, temporary), open(temporary, "xb", opener=private_opener) as copy:
         file.seek(0)
         shutil.copyfileobj(file, copy)
-    return kept
+    return backup
 
 
 def _digest(file: BufferedReader) -> bytes:
@@ -210,7 +228,8 @@ def _digest(file: BufferedReader) -> bytes:
 
 def _replace_content(live: sqlite3.Connection, path: Path) -> None:
     with closing(_connect(path)) as new:
-        # Otherwise the copy would switch the file's mode behind the back of its connection.
+        # Copying from a WAL database would change the destination file's journal mode without
+        # updating the state of the `live` connection.
         new.execute("PRAGMA journal_mode = DELETE")
         live.execute("PRAGMA synchronous = FULL")
         new.backup(live)

@@ -1,8 +1,8 @@
-"""`raftctl history`: what the transactions of some minutes have changed.
+"""Implements `raftctl history`, which reports what the transactions in a time range changed.
 
-* `window.py` finds the entries of those minutes.
-* `reading.py` replays the archive, since many entries do not say which rows they change.
-* `counting.py` has SQLite count those rows.
-* `terms.py` says what the rows of raftdjango's own tables stand for.
-* `summary.py` keeps the changes that an operator is most likely to look for.
+* `window.py` finds the log entries in the time range.
+* `reading.py` replays the archive, because many entries do not record which rows they change.
+* `counting.py` counts the changed rows during the replay.
+* `terms.py` describes the rows of raftdjango's own tables as files, tasks and shard keys.
+* `summary.py` selects the changes that an operator is most likely to be looking for.
 """

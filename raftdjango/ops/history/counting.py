@@ -1,4 +1,4 @@
-"""Counts the rows that each entry inserts, updates and deletes, by TEMP triggers."""
+"""Uses TEMP triggers to count the rows that each entry inserts, updates and deletes."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from raftdjango.sql.virtual_tables import shadow_tables, virtual_tables
 from raftdjango.system_tables.schema import is_project_name
 
 if TYPE_CHECKING:
+    import sqlite3
     from collections.abc import Sequence
 
     from raftdjango.entries import WriteSet
@@ -21,23 +22,33 @@ if TYPE_CHECKING:
     from raftdjango.ops.backups.replay import Replay
     from raftdjango.sql.schema import SchemaObject
 
-COUNTS = "raft_history_counts"
-"""The applier lets no statement touch a name that begins with `raftdjango_`, not even this way."""
-INDEX = "raft_history_index"
-_EVENTS = {"INSERT": "inserted", "UPDATE": "updated", "DELETE": "deleted"}
+COUNTS_TABLE = "raft_history_counts"
+"""Name of the TEMP table that collects the counts.
+
+The name cannot start with `raftdjango_`, because the applier does not allow statements to access
+such tables, even through a trigger.
+"""
+INDEX_FUNCTION = "raft_history_index"
+"""Name of the SQL function that returns the log index of the entry being applied."""
+_COLUMNS_BY_EVENT = {"INSERT": "inserted", "UPDATE": "updated", "DELETE": "deleted"}
 
 
 class TableCount(NamedTuple):
-    """What has happened to one table. The fields are keys of `raftctl history --json`."""
+    """The changes made to one table. The field names are keys in `raftctl history --json`."""
 
     inserted: int = 0
     updated: int = 0
     deleted: int = 0
     schema: str = ""
-    """One of "created", "altered" and "dropped", or empty."""
+    """The schema change: "created", "altered", "dropped", or an empty string if there was none."""
+
+    @property
+    def rows(self) -> int:
+        """The total number of rows inserted, updated or deleted."""
+        return self.inserted + self.updated + self.deleted
 
     def plus(self, other: TableCount) -> TableCount:
-        """Return the counts of both together."""
+        """Return the sum of the two counts. A schema change in `other` takes precedence."""
         return TableCount(
             self.inserted + other.inserted,
             self.updated + other.updated,
@@ -47,115 +58,149 @@ class TableCount(NamedTuple):
 
 
 class Counts(NamedTuple):
-    """What one entry has changed."""
+    """The changes made by one entry."""
 
     tables: dict[str, TableCount]
     named: dict[tuple[str, str], TableCount]
-    """The rows of the tables in `TERMS` once more, by table and name."""
+    """A breakdown of the counts for the tables in `TERMS`, keyed by table and row name."""
 
 
 class RowCounter:
-    """Counts on the connection of a replay. A rollback also takes its rows off the counts."""
+    """Applies entries through a `Replay` and counts the rows that they change.
+
+    The counts are stored in a table, so changes that are rolled back are not counted.
+    """
 
     def __init__(self, replay: Replay) -> None:
         self._replay = replay
         self._connection = replay.connection
         self._tables: dict[str, SchemaObject] = {}
-        self._names: list[str] = []
-        """The table that each number in `COUNTS` stands for."""
-        # Only a deterministic function lets SQLite search by the key. No statement sees it change.
-        self._connection.create_function(INDEX, 0, replay.current_index, deterministic=True)
+        self._counted_tables: list[str] = []
+        """Names of the tables that have triggers, indexed by their number in `COUNTS_TABLE`."""
+        # SQLite can use the primary key for a lookup only if the function is deterministic.
+        # Declaring it so is safe because its result never changes during a statement.
+        self._connection.create_function(
+            INDEX_FUNCTION, 0, replay.current_index, deterministic=True
+        )
         self._connection.execute(
-            f"CREATE TEMP TABLE {COUNTS} (entry, number, name, inserted, updated, deleted,"
+            f"CREATE TEMP TABLE {COUNTS_TABLE} (entry, number, name, inserted, updated, deleted,"
             " PRIMARY KEY (entry, number, name)) WITHOUT ROWID"
         )
-        self._follow_schema()
+        self._sync_triggers()
 
     def apply(self, entries: Sequence[FeedEntry]) -> dict[int, Counts]:
-        """Apply entries without statements, and return what they have changed, by their indexes."""
+        """Apply entries that contain no SQL statements, and return their counts by log index."""
         self._replay.apply(entries)
-        counts: dict[int, Counts] = defaultdict(lambda: Counts({}, {}))
-        rows = self._connection.execute(f"SELECT * FROM temp.{COUNTS}").fetchall()
-        self._connection.execute(f"DELETE FROM temp.{COUNTS}")
-        for index, number, name, *changed in rows:
-            table, count, (tables, named) = self._names[number], TableCount(*changed), counts[index]
+        counts_by_index: dict[int, Counts] = defaultdict(lambda: Counts({}, {}))
+        rows = self._connection.execute(f"SELECT * FROM temp.{COUNTS_TABLE}").fetchall()
+        self._connection.execute(f"DELETE FROM temp.{COUNTS_TABLE}")
+        for index, table_number, row_name, inserted, updated, deleted in rows:
+            table = self._counted_tables[table_number]
+            count = TableCount(inserted, updated, deleted)
+            tables, named = counts_by_index[index]
             tables[table] = tables[table].plus(count) if table in tables else count
-            if name:
-                named[table, name] = count
-        return counts
+            if row_name:
+                named[table, row_name] = count
+        return counts_by_index
 
     def apply_statements(self, entry: FeedEntry, write_set: WriteSet) -> Counts:
-        """Apply an entry that has statements, and return what it has changed."""
-        # No trigger fires for a virtual, new, rebuilt or dropped table, or for a replaced row.
-        named = _names_in(write_set)
-        old_tables, old_sizes = self._tables, self._sizes(named)
+        """Apply an entry that contains SQL statements, and return its counts."""
+        # The triggers miss rows removed by REPLACE, and changes to tables that are virtual, new,
+        # rebuilt or dropped. Comparing the table sizes before and after reveals the net effect.
+        mentioned_names = _possible_table_names(write_set)
+        old_tables = self._tables
+        old_sizes = self._count_rows(mentioned_names)
         counts = self.apply([entry])[entry.index]
-        self._follow_schema()
-        sizes = self._sizes(named)
-        for name in sorted({*old_sizes, *sizes}):
+        self._sync_triggers()
+        new_sizes = self._count_rows(mentioned_names)
+        for name in sorted({*old_sizes, *new_sizes}):
             count = counts.tables.get(name, TableCount())
-            unseen = sizes.get(name, 0) - old_sizes.get(name, 0) - count.inserted + count.deleted
+            growth = new_sizes.get(name, 0) - old_sizes.get(name, 0)
+            uncounted_growth = growth - count.inserted + count.deleted
             schema = _schema_change(old_tables.get(name), self._tables.get(name))
-            if unseen or schema:
-                counts.tables[name] = count.plus(
-                    TableCount(max(unseen, 0), 0, max(-unseen, 0), schema)
-                )
+            if uncounted_growth or schema:
+                counts.tables[name] = count.plus(count_from_growth(uncounted_growth, schema))
         return counts
 
-    def _sizes(self, folded_names: set[str]) -> dict[str, int]:
+    def _count_rows(self, folded_names: set[str]) -> dict[str, int]:
         return {
             name: self._connection.execute(f"SELECT count(*) FROM main.{quote(name)}").fetchone()[0]
             for name, table in self._tables.items()
-            if fold_case(name) in folded_names and not _has_no_content(table)
+            if fold_case(name) in folded_names and not _is_index_only(table)
         }
 
-    def _follow_schema(self) -> None:
-        execute = self._connection.execute
-        shadows = shadow_tables(virtual_tables(self._connection))
-        tables = {
-            table.name: table
-            for table in objects(self._connection, "table")
-            if is_project_name(table.name) and table.name not in shadows
-        }
+    def _sync_triggers(self) -> None:
+        """Recreate the counting triggers if the tables have changed or a trigger is missing."""
+        tables = _project_tables(self._connection)
         triggers = [
             name
             for name in names(self._connection, "trigger", database="temp")
-            if name.startswith(COUNTS)
+            if name.startswith(COUNTS_TABLE)
         ]
-        if tables == self._tables and len(triggers) == len(_EVENTS) * len(self._names):
+        expected_trigger_count = len(_COLUMNS_BY_EVENT) * len(self._counted_tables)
+        if tables == self._tables and len(triggers) == expected_trigger_count:
             return
         for name in triggers:
-            execute(f"DROP TRIGGER temp.{name}")
+            self._connection.execute(f"DROP TRIGGER temp.{name}")
         self._tables = tables
-        self._names = [name for name, table in tables.items() if not table.is_virtual_table]
-        for number, name in enumerate(self._names):
-            for event, column in _EVENTS.items():
-                called = "''"
-                if (term := TERMS.get(name)) and event in term.events:
-                    called = term.name_sql.format(row="OLD" if event == "DELETE" else "NEW")
-                row = f"entry = {INDEX}() AND number = {number} AND name = {called}"
-                # A conflict clause would be overridden by that of the statement.
-                execute(
-                    f"CREATE TEMP TRIGGER {COUNTS}_{column}_{number} AFTER {event}"
-                    f" ON main.{quote(name)} BEGIN"
-                    f" INSERT INTO {COUNTS} SELECT {INDEX}(), {number}, {called}, 0, 0, 0"
-                    f" WHERE NOT EXISTS (SELECT 1 FROM {COUNTS} WHERE {row});"
-                    f" UPDATE {COUNTS} SET {column} = {column} + 1 WHERE {row}; END"
-                )
+        self._counted_tables = [
+            name for name, table in tables.items() if not table.is_virtual_table
+        ]
+        for number, name in enumerate(self._counted_tables):
+            self._create_triggers(name, number)
+
+    def _create_triggers(self, table: str, number: int) -> None:
+        term = TERMS.get(table)
+        for event, column in _COLUMNS_BY_EVENT.items():
+            name_sql = "''"
+            if term and event in term.events:
+                name_sql = term.name_sql.format(row="OLD" if event == "DELETE" else "NEW")
+            condition = f"entry = {INDEX_FUNCTION}() AND number = {number} AND name = {name_sql}"
+            # INSERT OR IGNORE cannot be used here, because the conflict clause of the statement
+            # that fires the trigger would override it.
+            self._connection.execute(
+                f"CREATE TEMP TRIGGER {COUNTS_TABLE}_{column}_{number} AFTER {event}"
+                f" ON main.{quote(table)} BEGIN"
+                f" INSERT INTO {COUNTS_TABLE} SELECT {INDEX_FUNCTION}(), {number}, {name_sql},"
+                f" 0, 0, 0 WHERE NOT EXISTS (SELECT 1 FROM {COUNTS_TABLE} WHERE {condition});"
+                f" UPDATE {COUNTS_TABLE} SET {column} = {column} + 1 WHERE {condition}; END"
+            )
 
 
-def _names_in(write_set: WriteSet) -> set[str]:
-    """Return all that may be the name of a table in the write-set's statements."""
-    texts = {each.sql for each in write_set.operations if isinstance(each, Statement)}
-    return {fold_case(token.unquoted) for sql in texts for token in tokenize(sql)}
+def count_from_growth(growth: int, schema: str) -> TableCount:
+    """Return a count for a table of which only the net change in size is known."""
+    return TableCount(inserted=max(growth, 0), deleted=max(-growth, 0), schema=schema)
 
 
-def _has_no_content(table: SchemaObject) -> bool:
-    """Return whether a full-text table only indexes, in which case counting its rows may fail."""
+def _project_tables(connection: sqlite3.Connection) -> dict[str, SchemaObject]:
+    """Return the project's tables by name, excluding the shadow tables of virtual tables."""
+    shadows = shadow_tables(virtual_tables(connection))
+    return {
+        table.name: table
+        for table in objects(connection, "table")
+        if is_project_name(table.name) and table.name not in shadows
+    }
+
+
+def _possible_table_names(write_set: WriteSet) -> set[str]:
+    """Return all tokens in the write-set's statements, since any of them could be a table name."""
+    statements = {
+        operation.sql for operation in write_set.operations if isinstance(operation, Statement)
+    }
+    return {fold_case(token.unquoted) for sql in statements for token in tokenize(sql)}
+
+
+def _is_index_only(table: SchemaObject) -> bool:
+    """Return whether this is a contentless or external-content full-text table.
+
+    Counting the rows of such a table may fail.
+    """
     return table.is_virtual_table and table.declares("CONTENT =")
 
 
 def _schema_change(before: SchemaObject | None, after: SchemaObject | None) -> str:
-    if before is None or after is None:
-        return "created" if before is None else "dropped"
+    if before is None:
+        return "created"
+    if after is None:
+        return "dropped"
     return "" if before == after else "altered"

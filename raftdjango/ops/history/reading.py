@@ -1,4 +1,4 @@
-"""Replays a part of the archive, and yields what each transaction has changed."""
+"""Replays a range of the archive and yields the changes made by each transaction."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from raftdjango.entries import (
 )
 from raftdjango.entries.packed import has_operation
 from raftdjango.ops.backups.replay import Replay, ReplayFailed, batches, replay_to
-from raftdjango.ops.history.counting import Counts, RowCounter, TableCount
+from raftdjango.ops.history.counting import Counts, RowCounter, TableCount, count_from_growth
 from raftdjango.ops.history.terms import BOOKKEEPING
 from raftdjango.ops.restore.preview import table_changes
 from raftdjango.sql.schema import fold_case, foreign_keys, names
@@ -38,32 +38,40 @@ if TYPE_CHECKING:
     from raftdjango.entries import Command
     from raftdjango.entries.feed import FeedEntry
     from raftdjango.fileio.progress import Progress
+    from raftdjango.ops.restore.preview import TableChange
+
+    DecodedEntry = tuple[FeedEntry, Command | None]
 
 BATCH_ENTRIES = 250
-"""So few that the applier finds the commands in the cache of `decode_command()`."""
+"""Number of entries to decode at a time.
+
+The batch is small enough that its commands are still in the cache of `decode_command()` when the
+applier needs them.
+"""
 
 
 @dataclass(slots=True)
 class Change:
-    """One transaction, or several small ones that a process has made in a row."""
+    """A single transaction, or a series of small transactions from the same process."""
 
     index: int
     time_ms: int
     machine: str
-    """Empty if the worker was of a release that did not mark its proposals."""
+    """Name of the originating machine. Empty if it is unknown, for example because the application
+    process ran an older release that did not identify the machine in its proposal ids."""
     process: bytes
     kind: str
-    """One of "write", "migration" and "restore"."""
+    """One of "write", "migration" or "restore"."""
     tables: dict[str, TableCount]
     named: dict[tuple[str, str], TableCount]
-    """The files, tasks and keys among those rows, by table and name."""
+    """Counts for individual files, tasks and shard keys, keyed by table and name."""
     last_index: int
     last_time_ms: int
     transactions: int = 1
 
     @property
     def total(self) -> TableCount:
-        """The counts of all tables together, except those of bookkeeping."""
+        """The sum of the counts for all tables except the bookkeeping tables."""
         total = TableCount()
         for name in self.tables.keys() - BOOKKEEPING:
             total = total.plus(self.tables[name])
@@ -71,7 +79,7 @@ class Change:
 
 
 class HistoryReader:
-    """Reads one timeline, with scratch files in `folder`."""
+    """Reads the changes in one timeline, using `directory` for its scratch files."""
 
     def __init__(self, timeline: Timeline, directory: Path) -> None:
         self._timeline = timeline
@@ -79,77 +87,97 @@ class HistoryReader:
         self._machines = {machine_mark(name): name for name in get_settings().nodes}
         self._position = 0
         self.problems: list[str] = []
-        """Why some entries are left out."""
+        """Messages of the errors that caused entries to be skipped."""
         self.parents: dict[str, set[str]] = {}
-        """Each table that was seen, with those to which it refers, all by their folded names."""
+        """Maps each table seen so far to the tables that it references. Names are case-folded."""
 
     def changes(self, after: int, last: int, progress: Progress) -> Generator[Change]:
-        """Yield the changes after one index and up to another. Go on behind a damaged piece."""
+        """Yield the changes from log index `after` (exclusive) to `last` (inclusive).
+
+        If part of the archive cannot be replayed, record the error in `problems` and continue from
+        the next base backup.
+        """
         self._position = after
         while self._position < last:
             try:
                 remove_database(self._path)
                 replay_to(self._timeline, self._position, self._path)
                 while self._position < last:
-                    for change in self._until_restore(last):
+                    for change in self._changes_through_next_restore(last):
                         yield change
                         progress(self._position - after, last - after)
             except (ArchiveError, MalformedCommand, ReplayFailed) as error:
                 self.problems.append(str(error))
-                later = [base.last for base in self._timeline.bases if base.last > self._position]
-                self._position = min(later, default=last)
+                later_base_indexes = [
+                    base.last for base in self._timeline.bases if base.last > self._position
+                ]
+                self._position = min(later_base_indexes, default=last)
 
-    def _until_restore(self, last: int) -> Iterator[Change]:
+    def _changes_through_next_restore(self, last: int) -> Iterator[Change]:
+        """Yield the changes up to log index `last`, but stop after the first restore."""
         restore = None
         with closing(Replay(self._path)) as replay:
-            self._note_names(replay.connection)
+            self._record_members_and_tables(replay.connection)
             counter = RowCounter(replay)
-            for run in _runs(self._timeline.entries(self._position + 1, last)):
-                entry, command = run[0]
+            for group in _group_entries(self._timeline.entries(self._position + 1, last)):
+                entry, command = group[0]
                 if command and isinstance(command.body, Restore):
                     restore = entry, command
                     break
-                if command and isinstance(command.body, WriteSet) and _is_alone(command):
-                    counts = {entry.index: counter.apply_statements(entry, command.body)}
-                else:
-                    counts = counter.apply([entry for entry, _ in run])
-                if _is_alone(command):
-                    self._note_names(replay.connection)
-                for entry, command in run:
-                    if command and (changed := counts.get(entry.index)) and changed.tables:
-                        yield self._change(entry, command, changed)
-                self._position = entry.index
+                counts_by_index = _apply_group(counter, group)
+                if _must_apply_alone(command):
+                    self._record_members_and_tables(replay.connection)
+                yield from self._changes_in(group, counts_by_index)
+                last_entry, _ = group[-1]
+                self._position = last_entry.index
         if restore is not None:
-            yield self._change(*restore, Counts(self._restore(restore[0].index), {}))
+            entry, command = restore
+            tables = self._apply_restore(entry.index)
+            yield self._make_change(entry, command, Counts(tables, {}))
 
-    def _restore(self, index: int) -> dict[str, TableCount]:
-        """Go on from the base copy that the archive has of a restore, and compare the two."""
+    def _changes_in(
+        self, group: list[DecodedEntry], counts_by_index: dict[int, Counts]
+    ) -> Iterator[Change]:
+        for entry, command in group:
+            counts = counts_by_index.get(entry.index)
+            if command and counts and counts.tables:
+                yield self._make_change(entry, command, counts)
+
+    def _apply_restore(self, index: int) -> dict[str, TableCount]:
+        """Switch to the base backup of the restore at `index`, and return the differences."""
         restored = self._path.with_name("restored.sqlite3")
         remove_database(restored)
         replay_to(self._timeline, index, restored)
-        tables = {}
-        for name, before, after, added, removed, changed in table_changes(self._path, restored):
-            if added is None:
-                growth = (after or 0) - (before or 0)
-                schema = "created" if before is None else "dropped" if after is None else "altered"
-                tables[name] = TableCount(max(growth, 0), 0, max(-growth, 0), schema)
-            else:
-                tables[name] = TableCount(added, changed or 0, removed or 0)
+        tables = {
+            change.name: _count_from_restore(change)
+            for change in table_changes(self._path, restored)
+        }
         remove_database(self._path)
         restored.rename(self._path)
         self._position = index
         return tables
 
-    def _change(self, entry: FeedEntry, command: Command, counts: Counts) -> Change:
-        index, time_ms, proposal_id = entry.index, entry.time_ms, command.proposal_id
-        machine, body = self._machines.get(proposal_id[MACHINE], ""), command.body
-        kind = (
-            "restore" if not isinstance(body, WriteSet) else "migration" if body.fence else "write"
+    def _make_change(self, entry: FeedEntry, command: Command, counts: Counts) -> Change:
+        if not isinstance(command.body, WriteSet):
+            kind = "restore"
+        elif command.body.fence:
+            kind = "migration"
+        else:
+            kind = "write"
+        return Change(
+            index=entry.index,
+            time_ms=entry.time_ms,
+            machine=self._machines.get(command.proposal_id[MACHINE], ""),
+            process=command.proposal_id[PROCESS],
+            kind=kind,
+            tables=counts.tables,
+            named=counts.named,
+            last_index=entry.index,
+            last_time_ms=entry.time_ms,
         )
-        return Change(index, time_ms, machine, proposal_id[PROCESS], kind, *counts, index, time_ms)
 
-    def _note_names(self, connection: sqlite3.Connection) -> None:
-        """Learn the members and the tables that the database has now."""
+    def _record_members_and_tables(self, connection: sqlite3.Connection) -> None:
+        """Record the members, tables and foreign keys that the database currently contains."""
         for (member,) in connection.execute(f"SELECT node_id FROM main.{MEMBER}"):
             self._machines[machine_mark(member_name(member))] = member_name(member)
         for name in names(connection, "table"):
@@ -158,20 +186,52 @@ class HistoryReader:
             self.parents[fold_case(key.child)].add(fold_case(key.parent))
 
 
-def _runs(entries: Iterable[FeedEntry]) -> Iterator[list[tuple[FeedEntry, Command | None]]]:
-    """Yield the entries that can be counted together, each with its command if that was applied."""
+def _apply_group(counter: RowCounter, group: list[DecodedEntry]) -> dict[int, Counts]:
+    """Apply a group of entries, and return their counts by log index."""
+    first_entry, command = group[0]
+    if command and isinstance(command.body, WriteSet) and _must_apply_alone(command):
+        return {first_entry.index: counter.apply_statements(first_entry, command.body)}
+    return counter.apply([entry for entry, _ in group])
+
+
+def _count_from_restore(change: TableChange) -> TableCount:
+    """Convert the effect of a restore on a table to a `TableCount`."""
+    if change.added is not None:
+        return TableCount(change.added, change.changed or 0, change.removed or 0)
+    # The rows could not be matched by primary key, so only the table sizes are known.
+    if change.before is None:
+        schema = "created"
+    elif change.after is None:
+        schema = "dropped"
+    else:
+        schema = "altered"
+    return count_from_growth((change.after or 0) - (change.before or 0), schema)
+
+
+def _group_entries(entries: Iterable[FeedEntry]) -> Iterator[list[DecodedEntry]]:
+    """Yield groups of consecutive entries that can be applied and counted together."""
     for batch in batches(entries, BATCH_ENTRIES):
-        decoded = [
-            (each, decode_command(each.command) if each.is_applied and each.command else None)
-            for each in batch
-        ]
-        for _, run in groupby(decoded, lambda pair: _is_alone(pair[1]) and pair[0].index):
-            yield list(run)
+        decoded = [(entry, _applied_command(entry)) for entry in batch]
+        for _, group in groupby(decoded, _group_key):
+            yield list(group)
 
 
-def _is_alone(command: Command | None) -> bool:
-    """Return whether the command may change the schema or the members."""
-    body = command and command.body
-    if isinstance(body, WriteSet):
-        return has_operation(body, Statement)
-    return isinstance(body, Restore | FormCluster | ChangeMember)
+def _applied_command(entry: FeedEntry) -> Command | None:
+    """Return the entry's command, or None if the entry is empty or was not applied."""
+    if entry.is_applied and entry.command:
+        return decode_command(entry.command)
+    return None
+
+
+def _group_key(decoded: DecodedEntry) -> int | None:
+    entry, command = decoded
+    return entry.index if _must_apply_alone(command) else None
+
+
+def _must_apply_alone(command: Command | None) -> bool:
+    """Return whether the command may change the schema or the cluster's membership."""
+    if command is None:
+        return False
+    if isinstance(command.body, WriteSet):
+        return has_operation(command.body, Statement)
+    return isinstance(command.body, Restore | FormCluster | ChangeMember)

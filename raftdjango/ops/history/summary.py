@@ -1,4 +1,10 @@
-"""Keeps, of any number of transactions, the few that an operator is most likely to look for."""
+"""Selects the few changes that an operator is most likely to be looking for.
+
+A time range can contain any number of transactions, and the operator is usually looking for the one
+that destroyed data. Changes are therefore ranked by the number of rows that they deleted or
+overwrote. A series of small transactions from one process is merged into a single change first, so
+that a loop that deletes one row at a time ranks as high as a bulk deletion.
+"""
 
 from __future__ import annotations
 
@@ -13,125 +19,191 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping
 
     from raftdjango.ops.history.reading import Change
+    from raftdjango.ops.history.terms import Term
 
 SMALL_ROWS = 100
-"""A transaction that changes fewer rows may share a line with those that its process made next."""
+"""Only transactions that change fewer than this many rows are merged into a series."""
 PAUSE_MS = 2000
-"""A longer pause begins a new line."""
+"""Maximum interval between two transactions in the same series."""
 NAMES_MAX = 10
-"""How many files, tasks or keys of one change are named."""
+"""Maximum number of files, tasks or shard keys that are listed by name for one change."""
 
 
 class Summary(NamedTuple):
     """The result of `summarize()`."""
 
     changes: list[Change]
-    """The largest changes, in log order."""
+    """The highest-ranking changes, in log order."""
     transactions: int
-    """The number of all transactions, also of those that are left out."""
+    """Total number of transactions, including those omitted from `changes`."""
     bookkeeping: int
-    """How many of them have nothing to tell."""
-    asked: Collection[str]
-    """The tables that the operator has named."""
+    """Number of transactions that only changed bookkeeping data and are not displayed."""
+    requested_tables: Collection[str]
+    """The tables that the operator specified with `--table`."""
 
     @property
     def suspect(self) -> Change | None:
-        """The change that has deleted or overwritten the most rows, if any has."""
-        worst = max(self.changes, key=_weight, default=None)
-        return worst if worst and _harm(worst) else None
+        """The change that deleted or overwrote the most rows, or None if no change did either."""
+        worst = max(self.changes, key=_rank, default=None)
+        return worst if worst and _destroyed_rows(worst) else None
 
 
-def told(change: Change, asked: Collection[str]) -> list[tuple[str, TableCount]]:
-    """Return what a change has done, in the user's terms. Bookkeeping is told only if asked for."""
+def describe_change(
+    change: Change, requested_tables: Collection[str]
+) -> list[tuple[str, TableCount]]:
+    """Return the lines to display for a change, as (label, count) pairs.
+
+    Bookkeeping tables are included only if they are in `requested_tables`.
+    """
     lines = []
-    for table, count in sorted(change.tables.items()):
-        named = sorted((name, each) for (of, name), each in change.named.items() if of == table)
-        if table in BOOKKEEPING and table in asked:
-            lines.append((table, count))
-        elif named:
-            term, rest = TERMS[table], TableCount()
-            lines += [(f"{term.noun} {name}", each) for name, each in named[:NAMES_MAX]]
-            for _, each in named[NAMES_MAX:]:
-                rest = rest.plus(each)
-            lines += [(f"more {term.plural}", rest)] if any(rest) else []
-        elif table in BOOKKEEPING:
-            continue
-        elif table not in TERMS:
-            lines.append((table, count))
-        elif any(count[:3]):  # A restore knows no names.
-            lines.append((TERMS[table].plural, count._replace(schema="")))
-    return lines or ([("", TableCount())] if change.kind == "restore" else [])
+    for table in sorted(change.tables):
+        lines += _describe_table(change, table, requested_tables)
+    if not lines and change.kind == "restore":
+        return [("", TableCount())]
+    return lines
 
 
-def summarize(changes: Iterable[Change], limit: int, asked: Collection[str] = ()) -> Summary:
-    """Join what a loop has done, and keep the `limit` changes that have destroyed the most."""
-    transactions = bookkeeping = 0
+def _describe_table(
+    change: Change, table: str, requested_tables: Collection[str]
+) -> list[tuple[str, TableCount]]:
+    count = change.tables[table]
+    if table in BOOKKEEPING and table in requested_tables:
+        return [(table, count)]
+    named_counts = sorted(
+        (name, row_count)
+        for (row_table, name), row_count in change.named.items()
+        if row_table == table
+    )
+    if named_counts:
+        return _describe_named_rows(TERMS[table], named_counts)
+    if table in BOOKKEEPING:
+        return []
+    if table not in TERMS:
+        return [(table, count)]
+    if count.rows:
+        # For a restore, only the totals are known, not the names of the individual rows.
+        return [(TERMS[table].plural, count._replace(schema=""))]
+    return []
 
-    def counted() -> Iterator[Change]:
+
+def _describe_named_rows(
+    term: Term, named_counts: list[tuple[str, TableCount]]
+) -> list[tuple[str, TableCount]]:
+    """Return a line for each of the first `NAMES_MAX` names, and one line for the remainder."""
+    lines = [(f"{term.noun} {name}", count) for name, count in named_counts[:NAMES_MAX]]
+    remainder = TableCount()
+    for _, count in named_counts[NAMES_MAX:]:
+        remainder = remainder.plus(count)
+    if any(remainder):
+        lines.append((f"more {term.plural}", remainder))
+    return lines
+
+
+def summarize(
+    changes: Iterable[Change], limit: int, requested_tables: Collection[str] = ()
+) -> Summary:
+    """Merge series of small transactions, and keep the `limit` most destructive changes."""
+    transactions = 0
+    bookkeeping = 0
+
+    def is_displayed(change: Change) -> bool:
+        return bool(describe_change(change, requested_tables))
+
+    def merge_and_count() -> Iterator[Change]:
         nonlocal transactions, bookkeeping
-        for change in _joined(changes):
+        for change in _merge_series(changes):
             transactions += change.transactions
-            bookkeeping += 0 if told(change, asked) else change.transactions
+            if not is_displayed(change):
+                bookkeeping += change.transactions
             yield change
 
     largest = heapq.nlargest(
-        limit, counted(), key=lambda change: (bool(told(change, asked)), _weight(change))
+        limit, merge_and_count(), key=lambda change: (is_displayed(change), _rank(change))
     )
     largest.sort(key=lambda change: change.index)
-    return Summary(largest, transactions, bookkeeping, asked)
+    return Summary(largest, transactions, bookkeeping, requested_tables)
 
 
-def deleted_first(change: Change, parents: Mapping[str, set[str]]) -> list[str]:
-    """Return the tables that have lost rows, except those that may have followed a parent."""
+def tables_to_restore(change: Change, parents: Mapping[str, set[str]]) -> list[str]:
+    """Return the tables to pass to `restore --missing-rows` to undo a change's deletions.
+
+    A table is omitted if one of its parent tables also lost rows, because the deletion may have
+    cascaded from there. If that would omit every table, all of them are returned.
+    """
     tables = {
         fold_case(name): name
         for name, count in sorted(change.tables.items())
         if count.deleted and count.schema != "dropped" and name not in BOOKKEEPING
     }
-    first = [
+    roots = [
         name
-        for folded, name in tables.items()
-        if (parents.get(folded, set()) - {folded}).isdisjoint(tables)
+        for folded_name, name in tables.items()
+        if (parents.get(folded_name, set()) - {folded_name}).isdisjoint(tables)
     ]
-    return first or list(tables.values())
+    return roots or list(tables.values())
 
 
-def _harm(change: Change) -> int:
-    # Many small updates in a row are what a busy site does all day.
+def _destroyed_rows(change: Change) -> int:
+    # Updates are averaged over the series, because a busy site makes many small updates all day.
     total = change.total
     return total.deleted + total.updated // change.transactions
 
 
-def _rows(change: Change) -> int:
-    return sum(sum(count[:3]) for count in change.tables.values())
+def _changed_rows(change: Change) -> int:
+    return sum(count.rows for count in change.tables.values())
 
 
-def _weight(change: Change) -> tuple[int, bool, int, int, int]:
+def _rank(change: Change) -> tuple[int, bool, int, int, int]:
     total = change.total
-    is_rare = bool(total.schema) or change.kind == "restore"
-    return _harm(change), is_rare, total.inserted + total.updated, _rows(change), change.index
+    is_unusual = bool(total.schema) or change.kind == "restore"
+    return (
+        _destroyed_rows(change),
+        is_unusual,
+        total.inserted + total.updated,
+        _changed_rows(change),
+        change.index,
+    )
 
 
-def _joined(changes: Iterable[Change]) -> Iterator[Change]:
-    """Yield the changes in any order, with a process' run of like, small ones as one."""
-    runs: dict[Hashable, Change] = {}  # The run that has grown last comes last.
+def _merge_series(changes: Iterable[Change]) -> Iterator[Change]:
+    """Merge each series of small, similar transactions from one process into a single change.
+
+    The changes are not necessarily yielded in log order.
+    """
+    open_series: dict[Hashable, Change] = {}  # Ordered from least to most recently extended.
     for change in changes:
-        while runs and change.time_ms - runs[oldest := next(iter(runs))].last_time_ms > PAUSE_MS:
-            yield runs.pop(oldest)
+        yield from _pop_finished_series(open_series, change.time_ms)
         total = change.total
-        if change.kind != "write" or total.schema or _rows(change) >= SMALL_ROWS:
+        if change.kind != "write" or total.schema or _changed_rows(change) >= SMALL_ROWS:
             yield change
             continue
-        # Deletions in a loop reach different tables, by whether a row has children.
-        key = change.process, bool(total.deleted) or frozenset(change.tables)
-        if (run := runs.pop(key, None)) is None:
-            run = change
+        # All deletions by a process form one series, because the tables that a deletion affects
+        # depend on whether the row has children.
+        tables = None if total.deleted else frozenset(change.tables)
+        key = change.process, tables
+        series = open_series.pop(key, None)
+        if series is None:
+            series = change
         else:
-            for name, count in change.tables.items():
-                run.tables[name] = run.tables.get(name, TableCount()).plus(count)
-            for each, count in change.named.items():
-                run.named[each] = run.named.get(each, TableCount()).plus(count)
-            run.last_index, run.last_time_ms = change.index, change.time_ms
-            run.transactions += 1
-        runs[key] = run
-    yield from runs.values()
+            _extend_series(series, change)
+        open_series[key] = series
+    yield from open_series.values()
+
+
+def _pop_finished_series(open_series: dict[Hashable, Change], now_ms: int) -> Iterator[Change]:
+    """Remove and yield every series that has been idle for longer than `PAUSE_MS`."""
+    while open_series:
+        oldest_key = next(iter(open_series))
+        if now_ms - open_series[oldest_key].last_time_ms <= PAUSE_MS:
+            return
+        yield open_series.pop(oldest_key)
+
+
+def _extend_series(series: Change, change: Change) -> None:
+    for table, count in change.tables.items():
+        series.tables[table] = series.tables.get(table, TableCount()).plus(count)
+    for key, count in change.named.items():
+        series.named[key] = series.named.get(key, TableCount()).plus(count)
+    series.last_index = change.index
+    series.last_time_ms = change.time_ms
+    series.transactions += 1

@@ -1,4 +1,4 @@
-"""Tells what happened in raftdjango's own tables as a user knows it: a file, a task, a key."""
+"""Describes the rows of raftdjango's own tables in the user's terms: files, tasks and keys."""
 
 from __future__ import annotations
 
@@ -12,17 +12,21 @@ TASK_TABLES = (OUTBOX, "raft_queued_task", "raft_worker_lease", "raft_notice")
 BOOKKEEPING = frozenset(
     {CHUNK_TABLE, UNUSED_TABLE, *TASK_TABLES, "raft_named_lock", "raft_lock_place", "raft_job_run"}
 )
-"""Their rows come and go all day. Bringing them back would send a task twice, or block a lock."""
+"""Internal tables whose rows are constantly inserted and deleted in normal operation.
+
+Restoring their rows could send a task twice or leave a lock held.
+"""
 
 
 class Term(NamedTuple):
-    """What the rows of a table stand for."""
+    """The user-facing name for the rows of a table."""
 
     noun: str
     plural: str
     name_sql: str
-    """The name of the row `{row}`."""
+    """SQL expression for the name of a row. `{row}` is replaced with OLD or NEW."""
     events: tuple[str, ...] = ("INSERT", "UPDATE", "DELETE")
+    """The operations that are reported by name."""
 
 
 TERMS = {
@@ -31,7 +35,7 @@ TERMS = {
         "files",
         "{row}.name || iif({row}.bucket = 'default', '', ' (bucket ' || {row}.bucket || ')')",
     ),
-    # Deleting the row only means that the task was sent.
+    # Deletions are not reported, because an outbox row is deleted when its task has been sent.
     OUTBOX: Term("task", "tasks", "{row}.task", events=("INSERT",)),
     KEYS_TABLE: Term("shard key", "shard keys", "{row}.[key] || ' in ' || {row}.[database]"),
 }

@@ -1,4 +1,4 @@
-"""Finds the entries of the archive that lie between two times."""
+"""Finds the range of archived log entries that covers a time range."""
 
 from __future__ import annotations
 
@@ -14,23 +14,42 @@ from raftdjango.ops.restore.restore_points import other_timelines, present
 from raftdjango.ops.text.times import format_time, parse_index, parse_time
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
     from raftdjango.archive import Archive, PointInTime, Timeline
+    from raftdjango.archive.time_index import LookupResult
 
-AROUND_MS, LENGTH_MS = 5 * 60_000, 60 * 60_000
-"""How far a window reaches to both sides of a time, and how long it is without a beginning."""
+AROUND_MS = 5 * 60_000
+"""How far the window extends before and after a single requested time."""
+DEFAULT_LENGTH_MS = 60 * 60_000
+"""Length of the window if no start time is given."""
 
 
 class Window(NamedTuple):
-    """A stretch of time, and the entries after `after` and up to `last` that cover it."""
+    """A time range and the range of log entries that covers it."""
 
     since_ms: int
     until_ms: int
     timeline: Timeline
     after: int
+    """Log index of the last entry before the window."""
     last: int
+    """Log index of the last entry in the window."""
     notes: list[str]
+
+
+class _Bounds(NamedTuple):
+    """The parsed start and end of a window."""
+
+    since_ms: int
+    until_ms: int
+    points: dict[str | None, PointInTime]
+    """The entries that were specified by log index, keyed by the argument's text.
+
+    These entries belong to the window regardless of their timestamps.
+    """
+    is_open_ended: bool
+    """Whether the window extends to the last archived entry, regardless of its timestamp."""
 
 
 def find_window(
@@ -42,82 +61,137 @@ def find_window(
     since: str | None = None,
     until: str | None = None,
 ) -> Window:
-    """Return the window that the operator has named by times or log indexes."""
+    """Return the requested window. `around`, `since` and `until` can be times or log indexes."""
     resolver = TimelineResolver(Scope.DATABASE, timeline_name=timeline_name)
-    choice = resolver.timelines(alias, archive)
+    timelines = resolver.timelines(alias, archive)
     clock = present(alias)
-    now = clock.now_ms
-    named: dict[str | None, PointInTime] = {}
-    """The entries that are named by their indexes. They count, whatever their times are."""
-
-    def parse(text: str) -> int:
-        if (index := parse_index(text)) is None:
-            return parse_time(text, now)
-        named[text] = choice.at_index(index)
-        return named[text].time_ms
-
-    middle = None if around is None else parse(around)
-    until_ms = now if middle is None else min(max(now, middle), middle + AROUND_MS)
-    until_ms = until_ms if until is None else parse(until)
-    since_ms = until_ms - LENGTH_MS if middle is None else middle - AROUND_MS
-    since_ms = since_ms if since is None else parse(since)
-    is_open = around is None and until is None  # It ends with the last entry, whatever its time.
-    if since in named and (is_open or until in named):
-        is_reversed = not is_open and named[since].index > named[until].index
+    bounds = _parse_bounds(timelines.at_index, clock.now_ms, around, since, until)
+    _check_order(bounds, since, until)
+    if end_point := bounds.points.get(until or around):
+        timeline = end_point.timeline
+    elif bounds.is_open_ended:
+        timeline = timelines.newest()
     else:
-        is_reversed = since_ms > until_ms
-    if is_reversed:
-        raise OperationAborted(
-            gettext("%(since)s is after %(until)s. Name the earlier time with --since.")
-            % {"since": format_time(since_ms), "until": format_time(until_ms)}
-        )
-    if moment := named.get(until or around):
-        timeline = moment.timeline
-    else:
-        timeline = choice.newest() if is_open else choice.running_at(until_ms)
-    is_behind = (is_open or until_ms >= timeline.times()[1]) and lags(alias, timeline)
-    dating = TimeIndex(timeline, since_ms - 1, until_ms, local_clock=clock)
-    first, last = dating.look_up(since_ms - 1), dating.look_up(until_ms)
-    after = first.indexes[0] if first.last else 0
-    # Entries that are missing before `following` may be of that time too.
-    up_to = timeline.end.last if is_open else max([last.next_index - 1, *last.indexes])
-    for moment in [each for each in named.values() if each.timeline is timeline]:
-        after, up_to = min(after, moment.index - 1), max(up_to, moment.index)
-    after = max([after, *(span.first for span in timeline.spans()[:1])])
-    up_to = min(up_to, choice.last_index_of(timeline))
-    resolver.check_entries(alias, timeline, up_to)
-    window = Window(since_ms, until_ms, timeline, after, up_to, [])
-    window.notes.extend(
-        _notes(archive, window, first.ambiguity or last.ambiguity, is_behind=is_behind)
-    )
+        timeline = timelines.running_at(bounds.until_ms)
+    reaches_end = bounds.is_open_ended or bounds.until_ms >= timeline.times()[1]
+    is_behind = reaches_end and lags(alias, timeline)
+
+    time_index = TimeIndex(timeline, bounds.since_ms - 1, bounds.until_ms, local_clock=clock)
+    start = time_index.look_up(bounds.since_ms - 1)
+    end = time_index.look_up(bounds.until_ms)
+    after, last = _index_range(timeline, bounds, start, end)
+    last = min(last, timelines.last_index_of(timeline))
+    resolver.check_entries(alias, timeline, last)
+
+    window = Window(bounds.since_ms, bounds.until_ms, timeline, after, last, notes=[])
+    ambiguity = start.ambiguity or end.ambiguity
+    window.notes.extend(_notes(archive, window, ambiguity, is_behind=is_behind))
     return window
 
 
-def _notes(
-    archive: Archive, window: Window, doubt: str | None, *, is_behind: bool
-) -> Iterator[str]:
-    """Yield why the window may lack what the operator looks for, or have more."""
-    timeline, since_ms = window.timeline, window.since_ms
-    others = other_timelines(archive, timeline)
-    for each in others:
-        if each.times()[0] <= window.until_ms and each.times()[1] >= since_ms:
-            text = gettext(
-                "Another cluster wrote at that time too. To see it, add: --timeline %(name)s"
+def _parse_bounds(
+    point_at_index: Callable[[int], PointInTime],
+    now_ms: int,
+    around: str | None,
+    since: str | None,
+    until: str | None,
+) -> _Bounds:
+    points: dict[str | None, PointInTime] = {}
+
+    def parse(text: str) -> int:
+        index = parse_index(text)
+        if index is None:
+            return parse_time(text, now_ms)
+        points[text] = point_at_index(index)
+        return points[text].time_ms
+
+    middle_ms = None if around is None else parse(around)
+    if until is not None:
+        until_ms = parse(until)
+    elif middle_ms is not None:
+        until_ms = min(max(now_ms, middle_ms), middle_ms + AROUND_MS)
+    else:
+        until_ms = now_ms
+    if since is not None:
+        since_ms = parse(since)
+    elif middle_ms is not None:
+        since_ms = middle_ms - AROUND_MS
+    else:
+        since_ms = until_ms - DEFAULT_LENGTH_MS
+    return _Bounds(since_ms, until_ms, points, is_open_ended=around is None and until is None)
+
+
+def _check_order(bounds: _Bounds, since: str | None, until: str | None) -> None:
+    """Raise `OperationAborted` if the window starts after it ends."""
+    points = bounds.points
+    if since in points and bounds.is_open_ended:
+        return
+    if since in points and until in points:
+        is_reversed = points[since].index > points[until].index
+    else:
+        is_reversed = bounds.since_ms > bounds.until_ms
+    if is_reversed:
+        raise OperationAborted(
+            gettext(
+                "The start of the time range (%(since)s) is after its end (%(until)s). Pass the "
+                "earlier time to --since."
             )
-            yield text % {"name": each.name}
+            % {"since": format_time(bounds.since_ms), "until": format_time(bounds.until_ms)}
+        )
+
+
+def _index_range(
+    timeline: Timeline, bounds: _Bounds, start: LookupResult, end: LookupResult
+) -> tuple[int, int]:
+    """Return the log indexes of the last entry before the window and the last entry in it."""
+    after = start.indexes[0] if start.last else 0
+    # If the archive has a gap before `next_index`, the missing entries may be in the window.
+    last = timeline.end.last if bounds.is_open_ended else max([end.next_index - 1, *end.indexes])
+    for point in bounds.points.values():
+        if point.timeline is timeline:
+            after = min(after, point.index - 1)
+            last = max(last, point.index)
+    if spans := timeline.spans():
+        after = max(after, spans[0].first)
+    return after, last
+
+
+def _notes(
+    archive: Archive, window: Window, ambiguity: str | None, *, is_behind: bool
+) -> Iterator[str]:
+    """Yield warnings that the window may omit relevant entries or include unrelated entries."""
+    timeline = window.timeline
+    others = other_timelines(archive, timeline)
+    yield from _concurrent_timeline_notes(window, others)
     end_ms = timeline.end.latest_ms
     if is_behind:
-        text = gettext(
-            "The archive ends at %(time)s, and lacks later entries that this machine has."
+        yield gettext(
+            "The archive ends at %(time)s. This machine has later entries that are not in the "
+            "archive."
+        ) % {"time": format_time(end_ms)}
+    elif end_ms < window.since_ms:
+        yield gettext("The last entry in the archive was written at %(time)s.") % {
+            "time": format_time(end_ms)
+        }
+    if ambiguity:
+        consequence = gettext(
+            "This list therefore includes every transaction that may fall within the time range, "
+            "whichever clock was correct."
         )
-        yield text % {"time": format_time(end_ms)}
-    elif end_ms < since_ms:
-        yield gettext("The archive's last entry is of %(time)s.") % {"time": format_time(end_ms)}
-    if doubt:
-        text = gettext("%(why)s So this list has all that may be of that time, by any clock.")
-        yield text % {"why": doubt}
-    if (spans := timeline.spans()) and since_ms < spans[0].first_ms:
-        text = gettext("The archive begins at %(time)s.")
+        yield f"{ambiguity} {consequence}"
+    spans = timeline.spans()
+    if spans and window.since_ms < spans[0].first_ms:
         if others:
-            text = gettext("This cluster's timeline begins at %(time)s.")
-        yield text % {"time": format_time(spans[0].first_ms)}
+            message = gettext("This cluster's timeline begins at %(time)s.")
+        else:
+            message = gettext("The archive begins at %(time)s.")
+        yield message % {"time": format_time(spans[0].first_ms)}
+
+
+def _concurrent_timeline_notes(window: Window, others: Iterable[Timeline]) -> Iterator[str]:
+    for other in others:
+        if other.times()[0] <= window.until_ms and other.times()[1] >= window.since_ms:
+            yield gettext(
+                "Another cluster also wrote to the archive during this period. To see its "
+                "transactions, add: --timeline %(name)s"
+            ) % {"name": other.name}

@@ -1,9 +1,13 @@
-"""`raftctl restore --missing-rows`: brings back rows that are gone, and keeps all later writes.
+"""Implements `raftctl restore --missing-rows`, which restores deleted rows and keeps later writes.
 
-1. `migrating.py` gives the old database the migrations that the cluster has had since, and
-   `migration_effects.py` refuses the rows that those may have spoiled.
-2. `links.py` says which tables refer to which, and what deleting a parent does to its children.
-3. `plan.py` chooses the rows, and tries them out on a copy of the cluster's database.
-   `files.py` says what that means for uploaded files.
-4. `writing.py` inserts them in ordinary transactions.
+The rows come from the *earlier database*, which is a backup or a restore point in the archive.
+
+1. `migrating.py` applies the migrations that the cluster has run since then to the earlier
+   database. `migration_effects.py` aborts the restore if they may have produced incorrect rows.
+2. `links.py` finds the relationships between tables, and how each one handles deletions.
+3. `plan.py` selects the rows and inserts them into a copy of the cluster's database as a trial.
+   `files.py` reports the consequences for uploaded files.
+4. `writing.py` inserts the rows into the cluster's database, using ordinary transactions.
+
+`scratch.py` runs steps 1 to 3, and `deleted_rows.py` provides their scratch tables.
 """

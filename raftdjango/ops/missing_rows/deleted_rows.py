@@ -1,7 +1,13 @@
-"""Keeps the rows that are gone in tables of a scratch database, and marks them along their links.
+"""Collects the missing rows in scratch tables, and propagates marks between related rows.
 
-The connection has a copy of the cluster's database as `main`, and the earlier database as `old`.
-All work is SQL, so the memory does not grow with the number of rows.
+On the connection, `main` is a copy of the cluster's database and `old` is the earlier database.
+All the work is done in SQL, so memory use does not grow with the number of rows.
+
+The queries in this package use these table aliases:
+
+* `g` is a missing row in a scratch table.
+* `n` is a row in `main`.
+* `o` is a row in `old`.
 """
 
 from __future__ import annotations
@@ -23,133 +29,170 @@ if TYPE_CHECKING:
     from raftdjango.ops.missing_rows.links import Link
     from raftdjango.sql.schema import TableDefinition
 
-MARKS = ("raftdjango_chosen", "raftdjango_left", "raftdjango_written", "raftdjango_above")
-"""The columns that mark a row. Each holds the number of the round that set it, or NULL."""
-CHOSEN, LEFT_OUT, WRITTEN, ABOVE = MARKS
-NUMBER = "raftdjango_number"
-"""The column that numbers the rows."""
-COMING = f"{CHOSEN} IS NOT NULL AND {LEFT_OUT} IS NULL"
+CHOSEN = "raftdjango_chosen"
+"""Marks the rows that have been selected for restoring."""
+EXCLUDED = "raftdjango_left"
+"""Marks the selected rows that cannot be restored."""
+WRITTEN = "raftdjango_written"
+"""Marks the rows that have been assigned to a transaction."""
+ANCESTOR = "raftdjango_above"
+"""Marks the rows in the current transaction and their ancestors."""
+MARKS = (CHOSEN, EXCLUDED, WRITTEN, ANCESTOR)
+"""The mark columns of a scratch table. Each contains the round in which it was set, or NULL."""
+ROW_NUMBER = "raftdjango_number"
+"""The primary key column of a scratch table."""
+TO_RESTORE = f"{CHOSEN} IS NOT NULL AND {EXCLUDED} IS NULL"
+"""SQL condition that matches the rows that will be restored."""
 
 
 class Step(NamedTuple):
-    """A way on which a mark spreads: along a link, to the children or to the parents."""
+    """A link, and the direction in which marks propagate along it."""
 
     link: Link
     to_children: bool
 
 
 def ordinary_tables(connection: sqlite3.Connection, schema: str) -> dict[str, TableDefinition]:
-    """Return the project's tables, except those of full-text search, by their folded names."""
+    """Return the project's tables by case-folded name, excluding full-text search tables."""
     virtual = virtual_tables(connection, schema)
-    left_out = virtual | shadow_tables(virtual)
+    excluded = virtual | shadow_tables(virtual)
     return {
         fold_case(table.name): describe(connection, table, database=schema)
         for table in objects(connection, "table", database=schema)
-        if is_project_name(table.name) and table.name not in left_out
+        if is_project_name(table.name) and table.name not in excluded
     }
 
 
 def column_list(alias: str, names: Iterable[str]) -> str:
-    """Return the SQL that lists these columns of a table with this alias."""
+    """Return a comma-separated list of quoted column names, qualified with a table alias."""
     return ", ".join(f"{alias}.{quote(name)}" for name in names)
 
 
-class GoneRows:
-    """The rows that `old` has and `main` lacks. A table is compared when it is first needed."""
+class MissingRows:
+    """The rows that exist in `old` but not in `main`. Each table is compared on first use."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self.connection = connection
-        self.now = ordinary_tables(connection, "main")
-        self.old = ordinary_tables(connection, "old")
+        self.current_tables = ordinary_tables(connection, "main")
+        self.old_tables = ordinary_tables(connection, "old")
         self.compared: dict[str, str] = {}
-        """The scratch table of each table that has been compared."""
+        """Maps each table that has been compared to the name of its scratch table."""
         self.round = 0
+        """The value that `mark()` stores. It increases with each round of propagation."""
         self._indexed: set[tuple[str, str]] = set()
 
-    def of(self, table: str) -> str:
-        """Return the name of the scratch table that has the rows which are gone from a table."""
+    def scratch_table(self, table: str) -> str:
+        """Return the name of the scratch table that contains a table's missing rows."""
         if table not in self.compared:
             self._compare(table, f"raftdjango_gone_{len(self.compared)}")
         return self.compared[table]
 
-    def same_key(self, table: str, one: str, other: str) -> str:
-        """Return the condition that two rows have the same key, by the collation of `one`."""
-        names = self.now[table].key_names
-        return f"({column_list(one, names)}) = ({column_list(other, names)})"
+    def same_key_sql(self, table: str, left: str, right: str) -> str:
+        """Return an SQL condition that compares the primary keys of two table aliases.
 
-    def key_text(self, table: str, alias: str) -> str:
-        """Return the SQL that spells a row's key for the operator."""
-        names = self.now[table].key_names
+        The comparison uses the collation of `left`.
+        """
+        names = self.current_tables[table].key_names
+        return f"({column_list(left, names)}) = ({column_list(right, names)})"
+
+    def key_text_sql(self, table: str, alias: str) -> str:
+        """Return an SQL expression that formats a row's primary key for display."""
+        names = self.current_tables[table].key_names
         return " || ', ' || ".join(f"quote({alias}.{quote(name)})" for name in names)
 
-    def coming_tables(self) -> list[str]:
-        """Return the tables to which rows come back."""
-        return [table for table in self.compared if self.count(table, COMING)]
+    def restored_tables(self) -> list[str]:
+        """Return the tables that have at least one row to restore."""
+        return [table for table in self.compared if self.count(table, TO_RESTORE)]
 
     def common_columns(self, table: str) -> list[str]:
-        """Return the columns that can be written, and that the table had then as well."""
-        old = {fold_case(column.name) for column in self.old[table].all_columns}
-        return [name for name in self.now[table].column_names if fold_case(name) in old]
+        """Return the table's writable columns that also exist in the earlier database."""
+        old_columns = {fold_case(column.name) for column in self.old_tables[table].all_columns}
+        return [
+            name
+            for name in self.current_tables[table].column_names
+            if fold_case(name) in old_columns
+        ]
 
     def count(self, table: str, where: str) -> int:
-        """Return how many of the rows that are gone meet a condition, in which they are `g`."""
-        sql = f"SELECT count(*) FROM {self.of(table)} AS g WHERE {where}"
+        """Count the missing rows that match `where`, which can refer to a row as `g`."""
+        sql = f"SELECT count(*) FROM {self.scratch_table(table)} AS g WHERE {where}"
         return int(self.connection.execute(sql).fetchone()[0])
 
     def mark(self, table: str, mark: str, where: str) -> int:
-        """Mark the unmarked rows that meet a condition, and return how many they are."""
-        # The plus keeps SQLite from searching all unmarked rows in each round.
-        sql = f"UPDATE {self.of(table)} AS g SET {mark} = ? WHERE +{mark} IS NULL AND {where}"
+        """Set a mark on the rows that match `where`, and return the number of newly marked rows."""
+        # The unary plus stops SQLite from using this term to look up rows, which would visit every
+        # unmarked row in every round.
+        sql = (
+            f"UPDATE {self.scratch_table(table)} AS g SET {mark} = ?"
+            f" WHERE +{mark} IS NULL AND {where}"
+        )
         return self.connection.execute(sql, (self.round,)).rowcount
 
-    def spread(self, mark: str, tables: Iterable[str], steps: Sequence[Step], among: str) -> None:
-        """Pass the marks of this round on, from these tables to rows that meet `among`."""
-        marked = set(tables)
-        while marked:
+    def propagate(
+        self, mark: str, tables: Iterable[str], steps: Sequence[Step], among: str
+    ) -> None:
+        """Propagate a mark along `steps` until no more rows can be reached.
+
+        Start from the rows in `tables` that were marked in the current round. Only mark rows that
+        match the SQL condition `among`.
+        """
+        marked_tables = set(tables)
+        while marked_tables:
             self.round += 1
-            sources, marked = marked, set()
+            sources = marked_tables
+            marked_tables = set()
             for link, to_children in steps:
-                source, target = (link.parent, link.child)[:: 1 if to_children else -1]
+                source = link.parent if to_children else link.child
+                target = link.child if to_children else link.parent
                 if source not in sources:
                     continue
-                self._index(target, link.child_sql("") if to_children else link.parent_sql(""))
-                join = link.join_sql("t", "s") if to_children else link.join_sql("s", "t")
-                reached = (
-                    f"{NUMBER} IN (SELECT t.{NUMBER} FROM {self.of(source)} AS s"
-                    f" CROSS JOIN {self.of(target)} AS t ON {join}"
+                if to_children:
+                    self._ensure_index(target, link.child_sql(""))
+                    join = link.join_sql("t", "s")
+                else:
+                    self._ensure_index(target, link.parent_sql(""))
+                    join = link.join_sql("s", "t")
+                is_reached = (
+                    f"{ROW_NUMBER} IN (SELECT t.{ROW_NUMBER} FROM {self.scratch_table(source)} AS s"
+                    f" CROSS JOIN {self.scratch_table(target)} AS t ON {join}"
                     f" WHERE s.{mark} = {self.round - 1})"
                 )
-                if self.mark(target, mark, f"{reached} AND {among}"):
-                    marked.add(target)
+                if self.mark(target, mark, f"{is_reached} AND {among}"):
+                    marked_tables.add(target)
         self.round += 1
 
     def _compare(self, table: str, scratch: str) -> None:
-        now, old, execute = self.now[table], self.old[table], self.connection.execute
-        if list(map(fold_case, now.key_names)) != list(map(fold_case, old.key_names)):
+        """Create the table `scratch` and fill it with the rows that are missing from `table`."""
+        current = self.current_tables[table]
+        old = self.old_tables[table]
+        execute = self.connection.execute
+        if list(map(fold_case, current.key_names)) != list(map(fold_case, old.key_names)):
             raise OperationAborted(
                 gettext(
-                    "The table %(table)s has another primary key than it had then, so its rows "
-                    "cannot be matched. Nothing was changed."
+                    "The table %(table)s has a different primary key in the earlier database, so "
+                    "its rows cannot be matched. Nothing was changed."
                 )
-                % {"table": now.name}
+                % {"table": current.name}
             )
-        declared = [f"{quote(each.name)} {each.affinity}" for each in old.all_columns]
+        definitions = [f"{quote(column.name)} {column.affinity}" for column in old.all_columns]
         execute(
-            f"CREATE TABLE {scratch} ({NUMBER} INTEGER PRIMARY KEY, {', '.join(MARKS)},"
-            f" {', '.join(declared)})"
+            f"CREATE TABLE {scratch} ({ROW_NUMBER} INTEGER PRIMARY KEY, {', '.join(MARKS)},"
+            f" {', '.join(definitions)})"
         )
         execute(
             f"INSERT INTO {scratch} SELECT NULL{', NULL' * len(MARKS)}, o.* FROM old.{quote(table)}"
             f" AS o WHERE NOT EXISTS (SELECT 1 FROM main.{quote(table)} AS n"
-            f" WHERE {self.same_key(table, 'n', 'o')}) ORDER BY {column_list('o', old.key_names)}"
+            f" WHERE {self.same_key_sql(table, 'n', 'o')})"
+            f" ORDER BY {column_list('o', old.key_names)}"
         )
         for mark in MARKS:
             execute(f"CREATE INDEX {scratch}_{mark} ON {scratch} ({mark}) WHERE {mark} NOT NULL")
         self.compared[table] = scratch
 
-    def _index(self, table: str, columns: str) -> None:
+    def _ensure_index(self, table: str, columns: str) -> None:
         if (table, columns) not in self._indexed:
             self._indexed.add((table, columns))
             self.connection.execute(
-                f"CREATE INDEX raftdjango_link_{len(self._indexed)} ON {self.of(table)} ({columns})"
+                f"CREATE INDEX raftdjango_link_{len(self._indexed)}"
+                f" ON {self.scratch_table(table)} ({columns})"
             )

@@ -1,6 +1,7 @@
-"""Says what bringing rows back means for uploaded files.
+"""Reports how restoring rows affects uploaded files.
 
-A row has only the name of its file. Once that file is deleted, the next upload may get the name.
+A `FileField` stores only the name of its file. After the file is deleted, a later upload can reuse
+the name, so a restored row may end up pointing to someone else's file.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from django.db import Error, models
 from django.utils.translation import gettext
 
 from raftdjango.applier import open_database
-from raftdjango.ops.missing_rows.deleted_rows import COMING
+from raftdjango.ops.missing_rows.deleted_rows import TO_RESTORE
 from raftdjango.ops.text.times import format_time
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import fold_case, has_table
@@ -26,55 +27,36 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from raftdjango.ops.missing_rows.deleted_rows import GoneRows
+    from raftdjango.ops.missing_rows.deleted_rows import MissingRows
     from raftdjango.ops.missing_rows.plan import Plan
 
 NAMES_MAX = 20
-"""How many files are named where no data is at stake."""
+"""Maximum number of file names in a list. Warnings about reused names are never truncated."""
 
 
-def file_notes(plan: Plan, alias: str, moment_ms: int) -> Iterator[str]:
-    """Yield sentences about the files that come back, and about those of the rows that do."""
-    gone = plan.gone
-    if FILE_TABLE in gone.compared:
-        yield from _stored_files(gone)
-    fields = list(_file_fields(gone))
-    coming = [each for each in fields if each[0] in gone.compared and gone.count(each[0], COMING)]
-    for table, field in coming:
-        others = [each for each in fields if _place(each[1].storage) == _place(field.storage)]
-        users = _new_users(gone, table, field.column, others)
-        bucket, missing = bucket_of(field.storage), []
-        for row, name in _rows(gone, table, field.column):
-            saved_ms = _saved_ms(field.storage, name)
-            if saved_ms is None:
-                missing.append(name)
-            if user := users.get(name):
-                text = gettext("%(row)s will show the file %(name)s, which is now that of %(by)s.")
-            elif saved_ms is not None and saved_ms > moment_ms:
-                text = gettext("%(row)s will show the file %(name)s, which was saved anew %(by)s.")
-                user = gettext("at %(time)s") % {"time": format_time(saved_ms)}
-            else:
-                continue
-            advice = gettext("If that is somebody else's, change the row's %(field)s afterwards.")
-            values = {"row": row, "name": name, "by": user, "field": field.name}
-            yield f"{text} {advice}" % values
-        if missing and not (bucket and bucket.database == alias and FILE_TABLE in gone.compared):
-            text = gettext("%(table)s: these files of its rows are gone: %(names)s.")
-            if bucket:
-                text += " " + gettext(
-                    "This shows how to bring them back: manage.py raftctl history --database "
-                    "%(database)s --since %(time)s"
-                )
-            yield text % {
-                "table": gone.now[table].name,
-                "names": _some(missing),
-                "database": bucket and bucket.database,
-                "time": format_time(moment_ms).replace(" ", "T"),
-            }
+def file_notes(plan: Plan, alias: str, restore_point_ms: int) -> Iterator[str]:
+    """Yield messages about the restored files, and about the files that restored rows refer to."""
+    missing = plan.missing
+    if FILE_TABLE in missing.compared:
+        yield from _replicated_storage_notes(missing)
+    fields = list(_file_fields(missing))
+    restored_fields = [
+        (table, field)
+        for table, field in fields
+        if table in missing.compared and missing.count(table, TO_RESTORE)
+    ]
+    for table, field in restored_fields:
+        fields_in_storage = [
+            (other_table, other_field)
+            for other_table, other_field in fields
+            if _storage_location(other_field.storage) == _storage_location(field.storage)
+        ]
+        new_owners = _new_owners(missing, table, field.column, fields_in_storage)
+        yield from _field_notes(missing, alias, table, field, new_owners, restore_point_ms)
 
 
 def databases_of_files(alias: str, backup: Path) -> list[str]:
-    """Return the other databases that keep the files of a backup's `FileField`s."""
+    """Return the aliases of the other databases that store files for the backup's `FileField`s."""
     with closing(open_database(backup, for_applier=False)) as connection:
         buckets = [
             bucket_of(field.storage)
@@ -82,99 +64,178 @@ def databases_of_files(alias: str, backup: Path) -> list[str]:
             for field in model._meta.local_fields
             if isinstance(field, models.FileField) and has_table(connection, model._meta.db_table)
         ]
-    return sorted({each.database for each in buckets if each} - {alias})
+    return sorted({bucket.database for bucket in buckets if bucket} - {alias})
 
 
-def _stored_files(gone: GoneRows) -> Iterator[str]:
-    """Name the files of `ReplicatedStorage` that come back, and those that cannot."""
-    coming = f"{gone.of(FILE_TABLE)} AS o WHERE {COMING}"
-    taken = f"old.{FILE_TABLE} AS o JOIN main.{FILE_TABLE} AS n USING (bucket, name) WHERE n.sha256 != o.sha256"
-    for rows, text in (
-        (coming, gettext("These files come back: %(names)s.")),
-        (
-            taken,
-            gettext(
-                "Other files have these names now, and stay: %(names)s. To get an earlier one "
-                "back, move the present one away, and run the command again."
-            ),
-        ),
-    ):
-        found = gone.connection.execute(f"SELECT o.bucket, o.name FROM {rows} ORDER BY 1, 2")
-        if names := [display_name(*each) for each in found]:
-            yield text % {"names": _some(names)}
+def _field_notes(
+    missing: MissingRows,
+    alias: str,
+    table: str,
+    field: Any,
+    new_owners: dict[str, str],
+    restore_point_ms: int,
+) -> Iterator[str]:
+    """Yield warnings about the restored rows whose file has been replaced or deleted."""
+    bucket = bucket_of(field.storage)
+    deleted_files = []
+    for row, name in _restored_file_names(missing, table, field.column):
+        saved_ms = _saved_ms(field.storage, name)
+        if saved_ms is None:
+            deleted_files.append(name)
+        values = {"row": row, "name": name, "field": field.name}
+        if owner := new_owners.get(name):
+            yield gettext(
+                "The restored row %(row)s will refer to the file %(name)s, which now belongs to "
+                "%(owner)s. If this is the wrong file, update the row's %(field)s field after the "
+                "restore."
+            ) % {**values, "owner": owner}
+        elif saved_ms is not None and saved_ms > restore_point_ms:
+            yield gettext(
+                "The restored row %(row)s will refer to the file %(name)s, which was replaced at "
+                "%(time)s. If this is the wrong file, update the row's %(field)s field after the "
+                "restore."
+            ) % {**values, "time": format_time(saved_ms)}
+    database = bucket.database if bucket else None
+    restores_files = database == alias and FILE_TABLE in missing.compared
+    if deleted_files and not restores_files:
+        table_name = missing.current_tables[table].name
+        yield _deleted_files_note(table_name, deleted_files, database, restore_point_ms)
 
 
-def _some(names: list[str]) -> str:
-    more = len(names) - NAMES_MAX
-    rest = [gettext("and %(count)s more") % {"count": f"{more:,}"}] if more > 0 else []
-    return ", ".join(names[:NAMES_MAX] + rest)
+def _deleted_files_note(
+    table_name: str, names: list[str], database: str | None, restore_point_ms: int
+) -> str:
+    """Return a warning about deleted files. `database` is set if `ReplicatedStorage` held them."""
+    message = gettext(
+        "The rows restored to %(table)s refer to files that no longer exist: %(names)s."
+    ) % {"table": table_name, "names": _format_names(names)}
+    if database is None:
+        return message
+    advice = gettext(
+        "To find out how to restore these files, run: manage.py raftctl history --database "
+        "%(database)s --since %(time)s"
+    ) % {"database": database, "time": format_time(restore_point_ms).replace(" ", "T")}
+    return f"{message} {advice}"
 
 
-def _file_fields(gone: GoneRows) -> Iterator[tuple[str, Any]]:
-    """Yield each `FileField` that the database has, with its table."""
+def _replicated_storage_notes(missing: MissingRows) -> Iterator[str]:
+    """Yield messages that list which files in `ReplicatedStorage` can and cannot be restored."""
+
+    def file_names(source: str) -> list[str]:
+        rows = missing.connection.execute(f"SELECT o.bucket, o.name FROM {source} ORDER BY 1, 2")
+        return [display_name(bucket, name) for bucket, name in rows]
+
+    restored = file_names(f"{missing.scratch_table(FILE_TABLE)} AS o WHERE {TO_RESTORE}")
+    if restored:
+        yield gettext("The following files will be restored: %(names)s.") % {
+            "names": _format_names(restored)
+        }
+    replaced = file_names(
+        f"old.{FILE_TABLE} AS o JOIN main.{FILE_TABLE} AS n USING (bucket, name)"
+        " WHERE n.sha256 != o.sha256"
+    )
+    if replaced:
+        yield gettext(
+            "The following files will not be restored, because their names are now used by other "
+            "files: %(names)s. To restore one of them, move the current file and run the command "
+            "again."
+        ) % {"names": _format_names(replaced)}
+
+
+def _format_names(names: list[str]) -> str:
+    items = names[:NAMES_MAX]
+    if len(names) > NAMES_MAX:
+        items.append(gettext("and %(count)s more") % {"count": f"{len(names) - NAMES_MAX:,}"})
+    return ", ".join(items)
+
+
+def _file_fields(missing: MissingRows) -> Iterator[tuple[str, Any]]:
+    """Yield a (table, field) pair for each `FileField` that has a column in this database."""
     for model in apps.get_models():
         table = fold_case(model._meta.db_table)
-        for field in model._meta.local_fields if table in gone.now else ():
-            if isinstance(field, models.FileField) and field.column in gone.now[table].column_names:
+        if table not in missing.current_tables:
+            continue
+        columns = missing.current_tables[table].column_names
+        for field in model._meta.local_fields:
+            if isinstance(field, models.FileField) and field.column in columns:
                 yield table, field
 
 
-def _place(storage: Any) -> object:
-    """Return what is equal for two storages in which a name may mean the same file."""
+def _storage_location(storage: Any) -> object:
+    """Return a value that is equal for any two storages that may share the same files."""
     if bucket := bucket_of(storage):
         return bucket.database, bucket.name
     return getattr(storage, "bucket_name", None), getattr(storage, "location", None)
 
 
-def _coming_sql(gone: GoneRows, table: str) -> str:
+def _restored_rows_sql(missing: MissingRows, table: str) -> str:
     return (
-        f"FROM {gone.of(table)} AS g JOIN main.{quote(table)} AS n"
-        f" ON {gone.same_key(table, 'n', 'g')} WHERE {COMING}"
+        f"FROM {missing.scratch_table(table)} AS g JOIN main.{quote(table)} AS n"
+        f" ON {missing.same_key_sql(table, 'n', 'g')} WHERE {TO_RESTORE}"
     )
 
 
-def _rows(gone: GoneRows, table: str, column: str) -> Iterator[tuple[str, str]]:
-    """Yield the rows that come back with a file, each with the name of that."""
-    name = f"n.{quote(column)}"
-    sql = f"SELECT {gone.key_text(table, 'n')}, {name} {_coming_sql(gone, table)} AND {name} != ''"
-    for key, value in gone.connection.execute(sql):
-        yield f"{gone.now[table].name} {key}", str(value)
+def _restored_file_names(
+    missing: MissingRows, table: str, column: str
+) -> Iterator[tuple[str, str]]:
+    """Yield the display label and the file name of each restored row that has a file."""
+    column_sql = f"n.{quote(column)}"
+    sql = (
+        f"SELECT {missing.key_text_sql(table, 'n')}, {column_sql}"
+        f" {_restored_rows_sql(missing, table)} AND {column_sql} != ''"
+    )
+    for key, name in missing.connection.execute(sql):
+        yield f"{missing.current_tables[table].name} {key}", str(name)
 
 
-def _new_users(
-    gone: GoneRows, table: str, column: str, fields: list[tuple[str, Any]]
+def _new_owners(
+    missing: MissingRows, table: str, column: str, fields: list[tuple[str, Any]]
 ) -> dict[str, str]:
-    """Return the rows that have taken over the files of the rows that come back, by file.
+    """Map the file names in the restored rows to the existing rows that have since reused them.
 
-    A name that some row has kept all along, such as that of a default picture, is shared.
+    Shared files, such as a default picture, are omitted. A file is considered shared if it is a
+    field's default, or if an existing row already referred to it in the earlier database.
     """
-    wanted = f"SELECT n.{quote(column)} {_coming_sql(gone, table)}"
-    users, shared = {}, set()
-    for other, field in fields:
-        if not gone.now[other].key:
+    names_sql = f"SELECT n.{quote(column)} {_restored_rows_sql(missing, table)}"
+    owners = {}
+    shared_names = set()
+    for other_table, field in fields:
+        definition = missing.current_tables[other_table]
+        if not definition.key:
             continue
-        name, has_kept = quote(field.column), "0"
-        if other in gone.old and field.column in gone.common_columns(other):
-            same = f"{gone.same_key(other, 'n', 'o')} AND o.{name} = n.{name}"
-            has_kept = f"EXISTS (SELECT 1 FROM old.{quote(other)} AS o WHERE {same})"
-        stayed = "1"
-        if other in gone.compared:
-            key = ", ".join(map(quote, gone.now[other].key_names))
-            stayed = f"({key}) NOT IN (SELECT {key} FROM {gone.of(other)})"
-        for key, file, is_shared in gone.connection.execute(
-            f"SELECT {gone.key_text(other, 'n')}, {name}, {has_kept} FROM main.{quote(other)} AS n"
-            f" WHERE {name} IN ({wanted}) AND {stayed}"
-        ):
-            users[file] = f"{gone.now[other].name} {key}"
-            if is_shared or file == field.default:
-                shared.add(file)
-    return {file: user for file, user in users.items() if file not in shared}
+        sql = _file_references_sql(missing, other_table, field.column, names_sql)
+        for key, name, is_unchanged in missing.connection.execute(sql):
+            owners[name] = f"{definition.name} {key}"
+            if is_unchanged or name == field.default:
+                shared_names.add(name)
+    return {name: owner for name, owner in owners.items() if name not in shared_names}
+
+
+def _file_references_sql(missing: MissingRows, table: str, column: str, names_sql: str) -> str:
+    """Return a query for the existing rows that refer to any file selected by `names_sql`.
+
+    The result columns are the row's key, the file name, and whether the row referred to the same
+    file in the earlier database.
+    """
+    name = quote(column)
+    is_unchanged = "0"
+    if table in missing.old_tables and column in missing.common_columns(table):
+        same_file = f"{missing.same_key_sql(table, 'n', 'o')} AND o.{name} = n.{name}"
+        is_unchanged = f"EXISTS (SELECT 1 FROM old.{quote(table)} AS o WHERE {same_file})"
+    was_not_deleted = "1"
+    if table in missing.compared:
+        key = ", ".join(map(quote, missing.current_tables[table].key_names))
+        was_not_deleted = f"({key}) NOT IN (SELECT {key} FROM {missing.scratch_table(table)})"
+    return (
+        f"SELECT {missing.key_text_sql(table, 'n')}, {name}, {is_unchanged}"
+        f" FROM main.{quote(table)} AS n WHERE {name} IN ({names_sql}) AND {was_not_deleted}"
+    )
 
 
 def _saved_ms(storage: Any, name: str) -> int | None:
-    """Return when a file was saved, None if it is gone, and 0 if that is not known."""
+    """Return a file's modification time, None if it does not exist, or 0 if that is unknown."""
     if not (bucket_of(storage) or isinstance(storage, FileSystemStorage)):
-        return 0  # It would take a request for each row.
+        return 0  # A remote storage would need a network request for every row.
     try:
         return int(storage.get_modified_time(name).timestamp() * 1000)
     except FileNotFoundError:

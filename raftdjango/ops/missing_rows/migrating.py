@@ -1,6 +1,7 @@
-"""Gives an earlier database the migrations that the cluster has had since.
+"""Applies the migrations that the cluster has run since a backup to a copy of that backup.
 
-Only the migrations know that a column was renamed, or that euros have become cents.
+Comparing the two schemas is not enough. Only the migrations can tell that a column was renamed, for
+example, or that amounts were converted from euros to cents.
 """
 
 from __future__ import annotations
@@ -17,91 +18,135 @@ from django.utils.translation import gettext
 
 from raftdjango.conf import is_shard
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.missing_rows.migration_effects import Effect, ObservedDatabase, by_hand
+from raftdjango.ops.missing_rows.migration_effects import (
+    Effect,
+    ObservedDatabase,
+    manual_migration_advice,
+)
 from raftdjango.shards.current import using_shard
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Sequence
     from pathlib import Path
 
     from django.db.backends.base.base import BaseDatabaseWrapper
 
+    MigrationTimes = dict[tuple[str, str], int]
+    """Maps the app label and name of each applied migration to the time when it was applied."""
+
 
 def migrate_file(alias: str, path: Path, confirm: Callable[[list[str]], None]) -> list[Effect]:
-    """Migrate the ordinary database at `path`, and return what each migration has done to it.
+    """Migrate the ordinary SQLite database at `path`, and return the effect of each migration.
 
-    `confirm` gets the names of the migrations before any of them runs, and may raise.
+    `confirm` is called with the names of the migrations before any of them runs. It can raise an
+    exception to cancel.
     """
-    now = _applied_ms(connections[alias])
-    with _standing_in(alias, path) as connection:
-        then = _applied_ms(connection)
-        # One that the cluster had at a later time than the file was unapplied, and applied again.
-        unclear = {key for key in then if key not in now or now[key] > then[key]}
-        if not unclear and then.keys() == now.keys():
+    on_cluster = _applied_times_ms(connections[alias])
+    with _redirect_alias(alias, path) as connection:
+        in_file = _applied_times_ms(connection)
+        unapplied = _unapplied_migrations(in_file, on_cluster)
+        if not unapplied and in_file.keys() == on_cluster.keys():
             return []
         executor = MigrationExecutor(connection)
-        graph, replacements = executor.loader.graph, executor.loader.replacements
-        known = {*graph.nodes, *replacements}
-        known.update(key for squashed in replacements.values() for key in squashed.replaces)
-        if unclear := unclear | (now.keys() - then.keys() - known):
-            raise _refusal(
-                gettext("These migrations were unapplied since, or are not in the code: %(names)s")
-                % {"names": ", ".join(map(".".join, sorted(unclear)))}
+        pending = on_cluster.keys() - in_file.keys()
+        unusable = unapplied | (pending - _known_migrations(executor))
+        if unusable:
+            raise _migration_error(
+                gettext(
+                    "The following migrations have been unapplied since the backup or restore "
+                    "point, or are missing from the project's code: %(names)s."
+                )
+                % {"names": ", ".join(map(".".join, sorted(unusable)))}
             )
-        targets = sorted(key for key in now.keys() - then.keys() if key in graph.nodes)
-        plan = [(each, back) for each, back in executor.migration_plan(targets) if not back]
+        targets = sorted(key for key in pending if key in executor.loader.graph.nodes)
+        plan = [
+            (migration, backwards)
+            for migration, backwards in executor.migration_plan(targets)
+            if not backwards
+        ]
         if not plan:
             return []
-        confirm([str(migration) for migration, _ in plan])
-        for migration, _ in plan:
-            # Squashing drops the operations that are marked as elidable.
-            is_opaque = bool(migration.replaces) or type(migration).apply is not Migration.apply
-            applied_ms = now.get((migration.app_label, migration.name), max(now.values()))
-            connection.observe(migration, Effect(str(migration), applied_ms, is_opaque))
+        _confirm_and_observe(connection, plan, on_cluster, confirm)
         try:
             executor.migrate(targets, plan)
         except Exception as error:
-            raise _refusal(
-                gettext("A migration has failed on the earlier database: %(error)s")
+            raise _migration_error(
+                gettext("A migration failed on the copy of the earlier database: %(error)s.")
                 % {"error": f"{type(error).__name__}: {error}".rstrip(".")}
             ) from error
         return connection.effects
 
 
-def _applied_ms(connection: BaseDatabaseWrapper) -> dict[tuple[str, str], int]:
-    """Return the time at which a database had each of its migrations."""
+def _applied_times_ms(connection: BaseDatabaseWrapper) -> MigrationTimes:
+    """Return the time at which each migration was applied to a database."""
     rows: Any = MigrationRecorder(connection).applied_migrations()
     return {key: int(row.applied.timestamp() * 1000) for key, row in rows.items()}
 
 
-def _refusal(reason: str) -> OperationAborted:
+def _unapplied_migrations(
+    in_file: MigrationTimes, on_cluster: MigrationTimes
+) -> set[tuple[str, str]]:
+    """Return the file's migrations that have since been unapplied on the cluster.
+
+    If a migration has a later timestamp on the cluster, it was unapplied and then applied again.
+    """
+    return {key for key in in_file if key not in on_cluster or on_cluster[key] > in_file[key]}
+
+
+def _known_migrations(executor: MigrationExecutor) -> set[tuple[str, str]]:
+    """Return the project's migrations, including those replaced by squashed migrations."""
+    replacements = executor.loader.replacements
+    known = {*executor.loader.graph.nodes, *replacements}
+    for squashed in replacements.values():
+        known.update(squashed.replaces)
+    return known
+
+
+def _confirm_and_observe(
+    connection: ObservedDatabase,
+    plan: Sequence[tuple[Migration, bool]],
+    on_cluster: MigrationTimes,
+    confirm: Callable[[list[str]], None],
+) -> None:
+    """Ask for confirmation, and then instrument the migrations to record their effects."""
+    confirm([str(migration) for migration, _ in plan])
+    for migration, _ in plan:
+        # Squashing removes elidable operations, and a custom `apply()` can run arbitrary code.
+        is_opaque = bool(migration.replaces) or type(migration).apply is not Migration.apply
+        key = migration.app_label, migration.name
+        applied_ms = on_cluster.get(key, max(on_cluster.values()))
+        connection.observe(migration, Effect(str(migration), applied_ms, is_opaque))
+
+
+def _migration_error(reason: str) -> OperationAborted:
     return OperationAborted(
-        gettext("%(why)s. Nothing was changed. %(advice)s") % {"why": reason, "advice": by_hand()}
+        gettext("%(reason)s Nothing was changed. %(advice)s")
+        % {"reason": reason, "advice": manual_migration_advice()}
     )
 
 
 @contextmanager
-def _standing_in(alias: str, path: Path) -> Iterator[ObservedDatabase]:
-    """Let the alias mean the file in this thread, and keep it away from all other databases.
+def _redirect_alias(alias: str, path: Path) -> Iterator[ObservedDatabase]:
+    """Point the alias at the file in the current thread, and block queries to all other databases.
 
-    Under an alias of its own, the file would be passed over by routers, and a data migration that
-    ignores `schema_editor.connection.alias` would run on the cluster a second time.
+    The file cannot be given a separate alias. Database routers would skip it, and a data migration
+    that ignores `schema_editor.connection.alias` would run against the cluster a second time.
     """
 
-    def refuse(*_: Any) -> None:
-        raise RuntimeError(gettext("it uses another database"))
+    def block_query(*_: Any) -> None:
+        raise RuntimeError(gettext("The migration tried to access another database."))
 
     live = connections[alias]
-    engine = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(path), "OPTIONS": {}}
-    stand_in = ObservedDatabase({**live.settings_dict, **engine}, alias)
+    overrides = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(path), "OPTIONS": {}}
+    replacement = ObservedDatabase({**live.settings_dict, **overrides}, alias)
     with using_shard(alias if is_shard(alias) else None), ExitStack() as stack:
         for other in connections.all():
-            stack.enter_context(other.execute_wrapper(refuse))
+            stack.enter_context(other.execute_wrapper(block_query))
         if apps.is_installed("django.contrib.contenttypes"):
-            types: Any = apps.get_model("contenttypes.ContentType")
-            types.objects.clear_cache()
-            stack.callback(types.objects.clear_cache)
+            content_type_model: Any = apps.get_model("contenttypes.ContentType")
+            content_type_model.objects.clear_cache()
+            stack.callback(content_type_model.objects.clear_cache)
         stack.callback(connections.__setitem__, alias, live)
-        stack.callback(stand_in.close)
-        connections[alias] = stand_in
-        yield stand_in
+        stack.callback(replacement.close)
+        connections[alias] = replacement
+        yield replacement

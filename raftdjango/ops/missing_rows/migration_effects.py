@@ -1,9 +1,13 @@
-"""Finds out which tables a migration's own code uses, and refuses rows that it may have spoiled.
+"""Records which tables a migration's custom code uses, and decides whether a restore is safe.
 
-Django's operations on the schema do the same to each row of any database. Other code does not: on
-the earlier database it meets other rows than it did on the cluster, and may choose other keys and
-values. Only its author knows whether that matters. But SQLite can tell where it changes keys, and
-keys are all by which rows are matched.
+Django's schema operations transform every row in the same way on any database. Custom code, such as
+`RunPython` and `RunSQL`, may not. The earlier database contains different rows than the cluster did
+when the migration ran, so the code may generate different keys and values. There are two cases:
+
+* Rows are matched only by primary key. If the code inserts rows, deletes rows or changes keys in
+  a relevant table, which SQLite's authorizer reveals, the restore is always aborted.
+* Otherwise, only the migration's author can judge whether the result is correct, so the operator
+  must pass `--trust-migrations`.
 """
 
 from __future__ import annotations
@@ -32,168 +36,187 @@ if TYPE_CHECKING:
 
     from raftdjango.ops.missing_rows.plan import Plan
 
-_WRITES = {sqlite3.SQLITE_INSERT, sqlite3.SQLITE_UPDATE, sqlite3.SQLITE_DELETE}
+_WRITE_ACTIONS = {sqlite3.SQLITE_INSERT, sqlite3.SQLITE_UPDATE, sqlite3.SQLITE_DELETE}
+_SCHEMA_OPERATION_MODULES = {fields.__name__, models.__name__}
 
 
 @dataclass
 class Effect:
-    """What one migration has done to the earlier database. Tables have their folded, last names."""
+    """The effect of one migration on the earlier database.
+
+    Table names are case-folded. If a table was renamed afterwards, its new name is included.
+    """
 
     migration: str
     applied_ms: int
-    """When the cluster had it."""
+    """The time at which the migration was applied on the cluster."""
     is_opaque: bool
-    """Whether the cluster may have run code that is not among its operations."""
-    used: set[str] = field(default_factory=set)
-    """The tables that its code has read or written, or would have if they had matching rows."""
-    rekeyed: set[str] = field(default_factory=set)
-    """The tables in which it adds or deletes rows, or changes their keys."""
+    """Whether the cluster may have run code that is not among the migration's operations."""
+    used_tables: set[str] = field(default_factory=set)
+    """Tables that the migration's custom code reads or writes, even if no rows match."""
+    rekeyed_tables: set[str] = field(default_factory=set)
+    """Tables in which the migration inserts rows, deletes rows or changes primary keys."""
 
 
-class _Editor(DatabaseSchemaEditor):
+class _ObservedSchemaEditor(DatabaseSchemaEditor):
     connection: ObservedDatabase
 
     def execute(self, *args: Any, **kwargs: Any) -> None:
-        """Leave out the SQL of Django's operations, but not that of a callable default."""
+        """Execute a statement, and discard its table accesses if a schema operation issued it.
+
+        Queries made by a callable field default bypass this method, so they remain recorded.
+        """
         accesses = self.connection.accesses
-        count = len(accesses)
+        previous_count = len(accesses)
         super().execute(*args, **kwargs)
-        while self.connection.is_in_schema_operation and len(accesses) > count:
+        while self.connection.is_in_schema_operation and len(accesses) > previous_count:
             accesses.popitem()
 
 
 class ObservedDatabase(DatabaseWrapper):
-    """An ordinary SQLite database that notes what migrations do to it."""
+    """A connection to an ordinary SQLite database that records the effects of migrations."""
 
-    SchemaEditorClass = _Editor
+    SchemaEditorClass = _ObservedSchemaEditor
 
     def __init__(self, settings_dict: dict[str, Any], alias: str) -> None:
         super().__init__(settings_dict, alias)
         self.effects: list[Effect] = []
         self.accesses: dict[tuple[int, str, str], None] = {}
-        """What the present operation has done, in order: SQLite's action, a table and a column."""
+        """An ordered set of the current operation's accesses, as (action, table, column)."""
         self.is_in_schema_operation = False
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
-        """Open the file. The authorizer does not see a statement that comes from the cache."""
+        """Open a connection with an authorizer that records table accesses."""
+        # Disable the statement cache, because the authorizer is not called for cached statements.
         connection = super().get_new_connection({**conn_params, "cached_statements": 0})
         connection.set_authorizer(self._authorize)
         return connection
 
     def observe(self, migration: Migration, effect: Effect) -> None:
-        """Have a migration fill in `effect` when it is applied."""
+        """Wrap the migration's operations so that they update `effect` when they run."""
         self.effects.append(effect)
-        observed: list[Any] = list(map(copy, migration.operations))
-        for stand_in, operation in zip(observed, migration.operations, strict=True):
-            stand_in.database_forwards = partial(self._run, operation, effect)
-        migration.operations = observed
+        wrappers: list[Any] = list(map(copy, migration.operations))
+        for wrapper, operation in zip(wrappers, migration.operations, strict=True):
+            wrapper.database_forwards = partial(self._run_operation, operation, effect)
+        migration.operations = wrappers
 
     def _authorize(self, action: int, first: str | None, second: str | None, *_: object) -> int:
         if action == sqlite3.SQLITE_ALTER_TABLE:
             self.accesses[action, fold_case(second or ""), ""] = None
-        elif action == sqlite3.SQLITE_READ or action in _WRITES:
+        elif action == sqlite3.SQLITE_READ or action in _WRITE_ACTIONS:
             self.accesses[action, fold_case(first or ""), fold_case(second or "")] = None
         return sqlite3.SQLITE_OK
 
-    def _tables(self) -> dict[str, set[str]]:
-        """Return the columns of each table's key."""
+    def _key_columns(self) -> dict[str, set[str]]:
+        """Return the primary key columns of each table, including "rowid"."""
         self.ensure_connection()
         tables = ordinary_tables(self.connection, "main")
-        return {name: {"rowid", *map(fold_case, each.key_names)} for name, each in tables.items()}
+        return {name: {"rowid", *map(fold_case, table.key_names)} for name, table in tables.items()}
 
-    def _run(
+    def _run_operation(
         self,
         operation: Any,
         effect: Effect,
         app_label: str,
-        editor: _Editor,
-        old: ProjectState,
-        new: ProjectState,
+        editor: _ObservedSchemaEditor,
+        from_state: ProjectState,
+        to_state: ProjectState,
     ) -> None:
-        before = self._tables()
-        self.is_in_schema_operation = type(operation).__module__ in {
-            fields.__name__,
-            models.__name__,
-        }
+        before = self._key_columns()
+        self.is_in_schema_operation = type(operation).__module__ in _SCHEMA_OPERATION_MODULES
         self.accesses.clear()
-        operation.database_forwards(app_label, editor, old, new)
-        after = self._tables()
-        keys = after | before
-        for action, table, column in self.accesses:
-            if table in keys:
-                effect.used.add(table)
-                if action in _WRITES and (action != sqlite3.SQLITE_UPDATE or column in keys[table]):
-                    effect.rekeyed.add(table)
+        operation.database_forwards(app_label, editor, from_state, to_state)
+        after = self._key_columns()
+        self._record_accesses(effect, after | before)
         if not isinstance(operation, fields.RenameField):
-            effect.rekeyed.update(after.keys() & _with_another_key(old, new))
-        for each in self.effects:
-            for tables in (each.used, each.rekeyed):
-                if tables & (before.keys() - after.keys()):  # They may have been renamed.
-                    tables.update(after.keys() - before.keys())
-
-
-def _with_another_key(old: ProjectState, new: ProjectState) -> Iterator[str]:
-    """Yield the tables of the models whose primary key is another field now."""
-    for label in old.models.keys() & new.models.keys():
-        before, after = (
-            {name for name, each in state.models[label].fields.items() if each.primary_key}
-            for state in (old, new)
+            effect.rekeyed_tables.update(after.keys() & _tables_with_new_key(from_state, to_state))
+        self._follow_renames(
+            removed=before.keys() - after.keys(), added=after.keys() - before.keys()
         )
-        if before != after:
-            yield fold_case(new.apps.get_model(*label)._meta.db_table)
+
+    def _record_accesses(self, effect: Effect, key_columns: dict[str, set[str]]) -> None:
+        for action, table, column in self.accesses:
+            if table not in key_columns:
+                continue
+            effect.used_tables.add(table)
+            is_non_key_update = action == sqlite3.SQLITE_UPDATE and column not in key_columns[table]
+            if action in _WRITE_ACTIONS and not is_non_key_update:
+                effect.rekeyed_tables.add(table)
+
+    def _follow_renames(self, *, removed: set[str], added: set[str]) -> None:
+        """Carry the effects on removed tables over to the added tables, in case of a rename."""
+        for effect in self.effects:
+            for tables in (effect.used_tables, effect.rekeyed_tables):
+                if tables & removed:
+                    tables.update(added)
+
+
+def _tables_with_new_key(from_state: ProjectState, to_state: ProjectState) -> Iterator[str]:
+    """Yield the tables of the models whose primary key has moved to a different field."""
+    for label in from_state.models.keys() & to_state.models.keys():
+        if _key_fields(from_state, label) != _key_fields(to_state, label):
+            yield fold_case(to_state.apps.get_model(*label)._meta.db_table)
+
+
+def _key_fields(state: ProjectState, label: tuple[str, str]) -> set[str]:
+    model_fields = state.models[label].fields
+    return {name for name, model_field in model_fields.items() if model_field.primary_key}
 
 
 def check_effects(effects: Sequence[Effect], plan: Plan, *, is_trusted: bool) -> None:
-    """Raise `OperationAborted` unless the plan's rows are what the migrations would have made."""
-    sources, parents = plan.sources(), plan.parents()
+    """Raise `OperationAborted` if the migrations may have produced incorrect rows for the plan."""
+    source_tables = plan.source_tables()
+    parent_tables = plan.parent_tables()
     for effect in reversed(effects):
-        # Code that reads these rows and adds others elsewhere may have moved them there.
-        moved = effect.rekeyed if effect.used & sources else set()
-        if tables := effect.rekeyed & (sources | parents) or moved:
-            reason = gettext(
-                "The migration %(name)s adds or deletes rows in %(tables)s, or changes their keys. "
-                "So the earlier rows cannot be matched with today's, and some might come back "
-                "twice or not at all."
-            )
-            names = {"name": effect.migration, "tables": ", ".join(sorted(tables))}
-            raise _refusal(reason % names, effect, by_hand())
-    unknown = [each for each in effects if each.used or each.is_opaque]
-    if unknown and not is_trusted:
+        _check_keys_unchanged(effect, source_tables, parent_tables)
+    custom_effects = [effect for effect in effects if effect.used_tables or effect.is_opaque]
+    if custom_effects and not is_trusted:
         reason = gettext(
-            "These migrations have code of their own, which may do something else to the earlier "
-            "database than it did on the cluster: %(names)s."
-        )
-        otherwise = gettext(
-            "Read them. If they leave %(tables)s alone, or convert each row there without regard "
-            "to other rows, add --trust-migrations."
-        )
-        raise _refusal(
-            reason % {"names": ", ".join(each.migration for each in unknown)},
-            unknown[-1],
-            otherwise % {"tables": ", ".join(sorted(sources))},
-        )
+            "The following migrations contain custom code, which may behave differently on the "
+            "earlier database than it did on the cluster: %(names)s."
+        ) % {"names": ", ".join(effect.migration for effect in custom_effects)}
+        advice = gettext(
+            "Review these migrations. If they do not modify %(tables)s, or if they convert each "
+            "row independently of all other rows, add --trust-migrations."
+        ) % {"tables": ", ".join(sorted(source_tables))}
+        raise _unsafe_migration_error(reason, custom_effects[-1], advice)
 
 
-def by_hand() -> str:
-    """Return the advice for rows that cannot be taken through the migrations."""
+def _check_keys_unchanged(effect: Effect, source_tables: set[str], parent_tables: set[str]) -> None:
+    tables = effect.rekeyed_tables & (source_tables | parent_tables)
+    if not tables and effect.used_tables & source_tables:
+        # Code that reads the source tables and inserts into other tables may have moved the rows.
+        tables = effect.rekeyed_tables
+    if tables:
+        reason = gettext(
+            "The migration %(name)s adds or deletes rows in %(tables)s, or changes their primary "
+            "keys. The earlier rows therefore cannot be matched with the current rows, and some "
+            "might be restored twice or not at all."
+        ) % {"name": effect.migration, "tables": ", ".join(sorted(tables))}
+        raise _unsafe_migration_error(reason, effect, manual_migration_advice())
+
+
+def manual_migration_advice() -> str:
+    """Return instructions for restoring rows that cannot be migrated automatically."""
     return gettext(
-        "Write the earlier database to a file (manage.py raftctl backup FILE --as-of TIME), give "
-        "it today's tables, keys and django_migrations, and name that file in place of --as-of."
+        "Write the earlier database to a file with manage.py raftctl backup FILE --as-of TIME. "
+        "Update the tables, primary keys and django_migrations in that file to match the current "
+        "database, and then restore from the file instead of using --as-of."
     )
 
 
-def _refusal(reason: str, last: Effect, otherwise: str) -> OperationAborted:
+def _unsafe_migration_error(reason: str, last_effect: Effect, advice: str) -> OperationAborted:
     return OperationAborted(
         gettext(
-            "%(why)s Nothing was changed.\n"
-            "  * If the rows were deleted after %(name)s, which ran at %(time)s: Choose a moment "
-            "between that and the deletion.\n"
-            "  * Otherwise: %(otherwise)s"
+            "%(reason)s Nothing was changed.\n"
+            "  * If the rows were deleted after %(name)s, which ran at %(time)s, choose a restore "
+            "point between that migration and the deletion.\n"
+            "  * Otherwise: %(advice)s"
         )
         % {
-            "why": reason,
-            "name": last.migration,
-            "time": format_time(last.applied_ms),
-            "otherwise": otherwise,
+            "reason": reason,
+            "name": last_effect.migration,
+            "time": format_time(last_effect.applied_ms),
+            "advice": advice,
         }
     )

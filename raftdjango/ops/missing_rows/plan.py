@@ -1,7 +1,14 @@
-"""Chooses the rows that come back, and tries them out on a copy of the cluster's database.
+"""Selects the rows to restore, and test-inserts them into a copy of the cluster's database.
 
-A row that is gone from a named table comes back. So do the children that depend on a row that comes
-back, and the parents that it needs. SQLite itself then says which of them no longer fit.
+Every row that is missing from a requested table is selected. The selection then extends along the
+links between tables, to the children that depend on a selected row and to the parents that a
+selected row requires.
+
+Some selected rows may conflict with data that was written later. To find them, the plan inserts the
+rows into the copy and lets SQLite check the constraints. Conflicting rows and their dependents are
+excluded, and the trial is repeated until it succeeds.
+
+See `deleted_rows.py` for the table aliases used in the queries.
 """
 
 from __future__ import annotations
@@ -11,7 +18,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, NamedTuple
 
 from django.apps import apps
-from django.utils.translation import gettext
+from django.utils.translation import gettext, ngettext
 
 from raftdjango.applier.key_leases import highest_key, next_key
 from raftdjango.applier.schema_cache import SchemaCache
@@ -19,38 +26,40 @@ from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.missing_rows.deleted_rows import (
     CHOSEN,
-    COMING,
-    LEFT_OUT,
-    NUMBER,
-    GoneRows,
+    EXCLUDED,
+    ROW_NUMBER,
+    TO_RESTORE,
+    MissingRows,
     Step,
     column_list,
 )
-from raftdjango.ops.missing_rows.links import Kind, Link, find_links
+from raftdjango.ops.missing_rows.links import Link, LinkKind, find_links
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import fold_case, objects
 from raftdjango.storage.tables import CHUNK_TABLE, FILE_TABLE, UNUSED_TABLE
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Sequence
+    from collections.abc import Collection, Iterable, Iterator, Sequence
+
+    from raftdjango.sql.schema import SchemaObject, TableDefinition
 
 EXAMPLES_MAX = 5
-"""How many rows of one table are named for one kind of conflict."""
+"""Maximum number of rows that are listed individually for each table and type of conflict."""
 
 
 class TablePlan(NamedTuple):
-    """What happens to one table. The fields are keys of `raftctl restore --json`."""
+    """The planned changes to one table. The field names are keys in `raftctl restore --json`."""
 
     name: str
     restored: int
     relinked: int
-    """The rows that stayed, lost their link by `SET_NULL`, and get it back."""
+    """Number of existing rows whose foreign key was cleared by `SET_NULL` and will be restored."""
     conflicts: int
-    """The rows that cannot come back."""
+    """Number of rows that cannot be restored."""
 
 
 def table_name(name: str) -> str:
-    """Return the table of a model's label, such as "shop.Order", or else the name itself."""
+    """Return the table name for a model label such as "shop.Order". Return other names as is."""
     try:
         return str(apps.get_model(name)._meta.db_table)
     except (LookupError, ValueError):
@@ -58,387 +67,531 @@ def table_name(name: str) -> str:
 
 
 class Plan:
-    """The rows that come back. Afterwards `main` of the connection has them as they will be."""
+    """The rows to restore, along with any conflicts and warnings.
+
+    Creating a plan modifies the connection's `main` database, which afterwards contains the rows
+    exactly as they will be restored.
+    """
 
     def __init__(self, connection: sqlite3.Connection, names: Sequence[str]) -> None:
-        self.gone = gone = GoneRows(connection)
+        self.missing = MissingRows(connection)
         self._execute = connection.execute
-        self._named = list(dict.fromkeys(map(self._find_table, names)))
-        if (
-            FILE_TABLE in self._named
-        ):  # Pieces follow their file. Without one, nothing would clear them.
-            self._named = [name for name in self._named if name not in {CHUNK_TABLE, UNUSED_TABLE}]
-        both = {
-            name: gone.old[name] for name in gone.now if name in gone.old and gone.old[name].key
-        }
-        self._is_renumbered = any(map(self._has_begun_anew, both))
-        """Whether automatic keys may mean other rows now. Small tables soon hide a `flush`."""
-        self.links = find_links(connection, both)
+        self._requested_tables = self._resolve_tables(names)
+        matchable_tables = self._matchable_tables()
+        self._keys_were_reset = any(map(self._has_reset_keys, matchable_tables))
+        """Whether auto-increment primary keys may have been reused for different rows.
+
+        Evidence from any one table applies to all tables, because a small table soon reaches its
+        previous highest key again after a `flush`.
+        """
+        self.links = find_links(connection, matchable_tables)
         self.conflicts: list[str] = []
-        """Sentences about the rows that cannot come back."""
-        self._unlinked: dict[Link, int] = {}
-        self._relinked: dict[Link, str] = {}
-        """For each link, the scratch table with the keys of the children that get it back."""
-        self._links_refused: dict[Link, int] = {}
-        self._pairs_left: Counter[str] = Counter()
+        """Messages about the rows that cannot be restored."""
+        self._unlinked_counts: dict[Link, int] = {}
+        self._relink_tables: dict[Link, str] = {}
+        """Maps each link to a scratch table that contains the keys of the children to relink."""
+        self._failed_relink_counts: dict[Link, int] = {}
+        self._skipped_many_to_many: Counter[str] = Counter()
         triggers = objects(connection, "trigger")
         for trigger in triggers:
             self._execute(f"DROP TRIGGER main.{quote(trigger.name)}")
-        self._choose()
-        while not self._try_out():
+        self._choose_rows()
+        while not self._try_insert():
             pass
-        for link in self.relinking():
+        for link in self.links_to_restore():
             self._relink(link)
         self.tables = list(self._table_plans())
-        written = {fold_case(each.name) for each in self.tables if each.restored or each.relinked}
-        self.triggers = [
-            each.name
-            for each in triggers
-            if CONDITION in each.sql and fold_case(each.table) in written
-        ]
-        """The triggers that write rows, and that the rows which come back may fire."""
+        self.triggers = self._affected_triggers(triggers)
+        """Names of the triggers that write rows and may fire during the restore."""
         self.notes = list(self._notes())
-        """Sentences about all else that the operator might expect to be different."""
+        """Messages about other effects of the restore that the operator might not expect."""
 
     def relinks_sql(self, link: Link, where: str = "1") -> str:
-        """Return the FROM clause for children `n` (`o` then) that get back their parent `g`."""
-        same = self.gone.same_key(link.child, "r", "n")
+        """Return FROM and WHERE clauses that select the children to relink.
+
+        In these clauses, `n` is the child, `o` is its earlier version, and `g` is its parent.
+        """
+        same_key = self.missing.same_key_sql(link.child, "r", "n")
         return (
             f"{self._children_sql(link)} AND {where}"
-            f" AND EXISTS (SELECT 1 FROM {self._relinked[link]} AS r WHERE {same})"
+            f" AND EXISTS (SELECT 1 FROM {self._relink_tables[link]} AS r WHERE {same_key})"
         )
 
-    def relinking(self) -> list[Link]:
-        """Return the links that `SET_NULL` may have cut."""
-        reached = self.gone.compared
+    def links_to_restore(self) -> list[Link]:
+        """Return the `SET_NULL` links that may have been cleared when the rows were deleted."""
         return [
-            each for each in self.links if each.kind is Kind.SET_NULL and each.parent in reached
+            link
+            for link in self.links
+            if link.kind is LinkKind.SET_NULL and link.parent in self.missing.compared
         ]
 
-    def sources(self) -> set[str]:
-        """Return the tables whose earlier rows decide what comes back, and what is linked again."""
+    def source_tables(self) -> set[str]:
+        """Return the tables whose earlier contents determine the rows to restore or relink."""
         chosen = self._chosen_tables()
         return chosen | {link.child for link in self.links if link.parent in chosen}
 
-    def parents(self) -> set[str]:
-        """Return the tables to which the rows that come back may refer."""
+    def parent_tables(self) -> set[str]:
+        """Return the tables that the restored rows may reference."""
         chosen = self._chosen_tables()
         return {link.parent for link in self.links if link.child in chosen}
 
     def _chosen_tables(self) -> set[str]:
-        gone = self.gone
-        chosen = {table for table in gone.compared if gone.count(table, f"{CHOSEN} IS NOT NULL")}
-        return chosen.union(self._named)
+        chosen = {
+            table
+            for table in self.missing.compared
+            if self.missing.count(table, f"{CHOSEN} IS NOT NULL")
+        }
+        return chosen.union(self._requested_tables)
 
-    def _find_table(self, name: str) -> str:
+    def _display_name(self, table: str) -> str:
+        """Return the declared spelling of a case-folded table name."""
+        return self.missing.current_tables[table].name
+
+    # Selecting the rows
+
+    def _resolve_tables(self, names: Sequence[str]) -> list[str]:
+        tables = list(dict.fromkeys(map(self._resolve_table, names)))
+        if FILE_TABLE in tables:
+            # Chunks are restored along with their file. A chunk that was restored without its file
+            # would never be purged.
+            return [table for table in tables if table not in {CHUNK_TABLE, UNUSED_TABLE}]
+        return tables
+
+    def _resolve_table(self, name: str) -> str:
+        """Return the case-folded table name for a model or table, if its rows can be restored."""
         table = fold_case(table_name(name))
-        if table not in self.gone.now:
+        if table not in self.missing.current_tables:
             raise OperationAborted(
                 gettext(
-                    "%(name)s is neither a model nor an ordinary table of the cluster's database. "
-                    "Write it like auth.User or auth_user, and add --database if it is in another "
-                    "one. A table that was dropped comes back only by a migration, or by a restore "
+                    "%(name)s is neither a model nor an ordinary table in the cluster's database. "
+                    "Use a name such as auth.User or auth_user, and add --database if the table is "
+                    "in another database. To recreate a dropped table, run a migration or restore "
                     "without --missing-rows."
                 )
                 % {"name": name}
             )
-        if table not in self.gone.old:
+        if table not in self.missing.old_tables:
             raise OperationAborted(
-                gettext("The table %(name)s did not exist then. Choose a later moment.")
-                % {"name": self.gone.now[table].name}
+                gettext(
+                    "The table %(name)s does not exist in the earlier database. Choose a later "
+                    "backup or restore point."
+                )
+                % {"name": self._display_name(table)}
             )
-        if not self.gone.now[table].key:
+        if not self.missing.current_tables[table].key:
             raise OperationAborted(
                 gettext("The table %(name)s has no primary key, so its rows cannot be matched.")
-                % {"name": self.gone.now[table].name}
+                % {"name": self._display_name(table)}
             )
         return table
 
-    def _has_begun_anew(self, table: str) -> bool:
-        """Return whether the table's automatic keys are lower than then, as after `flush`."""
-        now, old = self.gone.now[table], self.gone.old[table]
-        if not (now.has_rowid_key and old.integer_key):
+    def _matchable_tables(self) -> dict[str, TableDefinition]:
+        """Return the old definitions of the tables that had a primary key and still exist."""
+        old_tables = self.missing.old_tables
+        return {
+            name: old_tables[name]
+            for name in self.missing.current_tables
+            if name in old_tables and old_tables[name].key
+        }
+
+    def _has_reset_keys(self, table: str) -> bool:
+        """Return whether the table's auto-increment counter has gone backward, as after `flush`."""
+        current = self.missing.current_tables[table]
+        old = self.missing.old_tables[table]
+        if not (current.has_rowid_key and old.integer_key):
             return False
-        connection = self.gone.connection
+        connection = self.missing.connection
         highest = max(
-            highest_key(SchemaCache(connection), now), next_key(connection.cursor(), now.name) - 1
+            highest_key(SchemaCache(connection), current),
+            next_key(connection.cursor(), current.name) - 1,
         )
-        above = f"SELECT 1 FROM old.{quote(table)} WHERE {quote(old.integer_key)} > ? LIMIT 1"
-        return bool(self._execute(above, (highest,)).fetchall())
+        sql = f"SELECT 1 FROM old.{quote(table)} WHERE {quote(old.integer_key)} > ? LIMIT 1"
+        return bool(self._execute(sql, (highest,)).fetchall())
 
-    def _steps(self, down: Collection[Kind], up: Collection[Kind]) -> list[Step]:
-        return [
-            Step(link, to_children)
-            for link in self.links
-            for to_children, kinds in ((True, down), (False, up))
-            if link.kind in kinds
-        ]
+    def _steps(
+        self, *, to_children: Collection[LinkKind], to_parents: Collection[LinkKind]
+    ) -> list[Step]:
+        """Return the steps that follow the given kinds of link in each direction."""
+        steps = []
+        for link in self.links:
+            if link.kind in to_children:
+                steps.append(Step(link, to_children=True))
+            if link.kind in to_parents:
+                steps.append(Step(link, to_children=False))
+        return steps
 
-    def _choose(self) -> None:
-        # A tag or a coupon that was deleted since does not return because an order once had it.
+    def _choose_rows(self) -> None:
+        # MANY_TO_MANY and SET_NULL links are not followed to the parent. For example, a deleted tag
+        # or coupon should not be restored just because a restored order used to reference it.
         steps = self._steps(
-            down={Kind.DEPENDENT, Kind.SUBCLASS, Kind.PAIR},
-            up={Kind.DEPENDENT, Kind.SUBCLASS, Kind.SET_OTHER},
+            to_children={LinkKind.DEPENDENT, LinkKind.SUBCLASS, LinkKind.MANY_TO_MANY},
+            to_parents={LinkKind.DEPENDENT, LinkKind.SUBCLASS, LinkKind.SET_OTHER},
         )
-        for table in self._named:
-            self.gone.mark(table, CHOSEN, "1")
-        self.gone.spread(CHOSEN, self._named, steps, among="1")
-        for table in self.gone.coming_tables():
-            self._refuse_renamed_columns(table)
+        for table in self._requested_tables:
+            self.missing.mark(table, CHOSEN, "1")
+        self.missing.propagate(CHOSEN, self._requested_tables, steps, among="1")
+        for table in self.missing.restored_tables():
+            self._check_no_renamed_columns(table)
 
     def _changed_columns(self, table: str) -> tuple[list[str], list[str]]:
-        """Return the columns that the table has gained, and those that it has lost."""
-        now, old = self.gone.now[table], self.gone.old[table]
-        common = self.gone.common_columns(table)
-        known = {fold_case(column.name) for column in now.all_columns}
-        return (
-            [name for name in now.column_names if name not in common],
-            [name for name in old.column_names if fold_case(name) not in known],
-        )
+        """Return the columns added to the table and the columns removed from it."""
+        current = self.missing.current_tables[table]
+        old = self.missing.old_tables[table]
+        common_columns = self.missing.common_columns(table)
+        current_columns = {fold_case(column.name) for column in current.all_columns}
+        added = [name for name in current.column_names if name not in common_columns]
+        removed = [name for name in old.column_names if fold_case(name) not in current_columns]
+        return added, removed
 
-    def _refuse_renamed_columns(self, table: str) -> None:
+    def _check_no_renamed_columns(self, table: str) -> None:
+        """Raise `OperationAborted` if a column may have been renamed outside of a migration."""
         added, removed = self._changed_columns(table)
         if added and removed:
             raise OperationAborted(
                 gettext(
-                    "The table %(table)s has lost the columns %(removed)s and gained %(added)s, "
-                    "and no migration says how. Nothing was changed. Write the earlier database to "
-                    "a file (manage.py raftctl backup FILE --as-of TIME), give the table today's "
-                    "columns there, and name that file in place of --as-of."
+                    "The columns of the table %(table)s were changed without a migration (removed: "
+                    "%(removed)s; added: %(added)s). Nothing was changed. Write the earlier "
+                    "database to a file with manage.py raftctl backup FILE --as-of TIME, update "
+                    "the table in that file to have the current columns, and then restore from the "
+                    "file instead of using --as-of."
                 )
                 % {
-                    "table": self.gone.now[table].name,
+                    "table": self._display_name(table),
                     "removed": ", ".join(removed),
                     "added": ", ".join(added),
                 }
             )
 
-    # Trying the rows out --------------------------------------------------------------------------
+    # Trial insertion
 
-    def _try_out(self) -> bool:
-        """Insert the rows into the copy. If some do not fit, leave them out and return False."""
-        tables = self.gone.coming_tables()
-        self._unlinked.clear()
+    def _try_insert(self) -> bool:
+        """Insert the selected rows into the copy, and return whether there were no conflicts.
+
+        If there were conflicts, exclude the affected rows and undo the insertion.
+        """
+        tables = self.missing.restored_tables()
+        self._unlinked_counts.clear()
         for table in tables:
-            self._execute(self._insert_sql(table, "IGNORE", COMING))
+            self._execute(self._insert_sql(table, "IGNORE", TO_RESTORE))
         links = [link for link in self.links if link.child in tables]
         for link in links:
-            if link.kind is Kind.SET_NULL:
+            if link.kind is LinkKind.SET_NULL:
                 self._unlink(link)
-        failed = {table for table in tables if self._leave_out_refused(table)}
-        if not failed:
-            failed = {link.child for link in links if self._leave_out_orphans(link)}
-        if not failed:
+        failed_tables = self._exclude_conflicts(tables, links)
+        if not failed_tables:
             return True
         for table in tables:
             self._execute(
                 f"DELETE FROM main.{quote(table)} AS n WHERE {self._is_chosen_sql(table)}"
             )
-        steps = self._steps(down=set(Kind) - {Kind.SET_NULL}, up={Kind.SUBCLASS})
-        self.gone.spread(LEFT_OUT, failed, steps, among=f"{CHOSEN} IS NOT NULL")
+        steps = self._steps(
+            to_children=set(LinkKind) - {LinkKind.SET_NULL}, to_parents={LinkKind.SUBCLASS}
+        )
+        self.missing.propagate(EXCLUDED, failed_tables, steps, among=f"{CHOSEN} IS NOT NULL")
         return False
 
-    def _insert_sql(self, table: str, action: str, where: str) -> str:
-        columns = ", ".join(map(quote, self.gone.common_columns(table)))
+    def _insert_sql(self, table: str, on_conflict: str, where: str) -> str:
+        columns = ", ".join(map(quote, self.missing.common_columns(table)))
         return (
-            f"INSERT OR {action} INTO main.{quote(table)} ({columns})"
-            f" SELECT {columns} FROM {self.gone.of(table)} WHERE {where} ORDER BY {NUMBER}"
+            f"INSERT OR {on_conflict} INTO main.{quote(table)} ({columns})"
+            f" SELECT {columns} FROM {self.missing.scratch_table(table)}"
+            f" WHERE {where} ORDER BY {ROW_NUMBER}"
         )
 
     def _is_chosen_sql(self, table: str) -> str:
-        key = self.gone.now[table].key_names
+        key = self.missing.current_tables[table].key_names
         return (
             f"({column_list('n', key)}) IN (SELECT {column_list('g', key)}"
-            f" FROM {self.gone.of(table)} AS g WHERE {CHOSEN} IS NOT NULL)"
+            f" FROM {self.missing.scratch_table(table)} AS g WHERE {CHOSEN} IS NOT NULL)"
         )
 
-    def _lacks_parent_sql(self, link: Link) -> str:
+    def _is_orphan_sql(self, link: Link) -> str:
         return (
             f"{link.is_set_sql('n')} AND NOT EXISTS"
             f" (SELECT 1 FROM main.{quote(link.parent)} AS p WHERE {link.join_sql('n', 'p')})"
         )
 
     def _in_copy_sql(self, table: str, where: str = "1") -> str:
-        """Return the condition that the copy has the row `g`, as a row `n` that meets `where`."""
-        same = self.gone.same_key(table, "n", "g")
-        return f"EXISTS (SELECT 1 FROM main.{quote(table)} AS n WHERE {same} AND {where})"
+        """Return an SQL condition that is true if the copy has a row with the same key as `g`.
+
+        The row in the copy must also match `where`, which can refer to it as `n`.
+        """
+        same_key = self.missing.same_key_sql(table, "n", "g")
+        return f"EXISTS (SELECT 1 FROM main.{quote(table)} AS n WHERE {same_key} AND {where})"
 
     def _unlink(self, link: Link) -> None:
-        """Do to the rows that come back what deleting their parent would have done to them."""
-        nulls = ", ".join(f"{quote(name)} = NULL" for name in link.columns)
-        self._unlinked[link] = self._execute(
-            f"UPDATE OR IGNORE main.{quote(link.child)} AS n SET {nulls}"
-            f" WHERE {self._is_chosen_sql(link.child)} AND {self._lacks_parent_sql(link)}"
+        """Apply `SET_NULL` to the restored rows whose parent remains deleted."""
+        assignments = ", ".join(f"{quote(name)} = NULL" for name in link.columns)
+        self._unlinked_counts[link] = self._execute(
+            f"UPDATE OR IGNORE main.{quote(link.child)} AS n SET {assignments}"
+            f" WHERE {self._is_chosen_sql(link.child)} AND {self._is_orphan_sql(link)}"
         ).rowcount
 
     def _relink(self, link: Link) -> None:
-        """Give the children that `SET_NULL` has cut off their link, unless a constraint refuses."""
-        gone, child = self.gone, quote(link.child)
-        self._relinked[link] = scratch = f"raftdjango_relinked_{len(self._relinked)}"
-        key = gone.now[link.child].key_names
-        names = ", ".join(map(quote, key))
-        unset = " AND ".join(f"n.{quote(name)} IS NULL" for name in link.columns)
+        """Restore the foreign keys that `SET_NULL` cleared, unless that violates a constraint."""
+        child = quote(link.child)
+        scratch = f"raftdjango_relinked_{len(self._relink_tables)}"
+        self._relink_tables[link] = scratch
+        key = self.missing.current_tables[link.child].key_names
+        key_columns = ", ".join(map(quote, key))
+        is_null = " AND ".join(f"n.{quote(name)} IS NULL" for name in link.columns)
         self._execute(
             f"CREATE TABLE {scratch} AS SELECT {column_list('n', key)}"
-            f" {self._children_sql(link)} AND {unset}"
+            f" {self._children_sql(link)} AND {is_null}"
         )
-        self._execute(f"CREATE INDEX {scratch}_key ON {scratch} ({names})")
+        self._execute(f"CREATE INDEX {scratch}_key ON {scratch} ({key_columns})")
         self._execute(
             f"UPDATE OR IGNORE main.{child} AS n SET ({', '.join(map(quote, link.columns))}) ="
             f" (SELECT {column_list('o', link.columns)} FROM old.{child} AS o"
-            f" WHERE {gone.same_key(link.child, 'o', 'n')})"
-            f" WHERE ({names}) IN (SELECT * FROM {scratch})"
+            f" WHERE {self.missing.same_key_sql(link.child, 'o', 'n')})"
+            f" WHERE ({key_columns}) IN (SELECT * FROM {scratch})"
         )
-        self._links_refused[link] = self._execute(
-            f"DELETE FROM {scratch} AS g WHERE {self._in_copy_sql(link.child, unset)}"
+        self._failed_relink_counts[link] = self._execute(
+            f"DELETE FROM {scratch} AS g WHERE {self._in_copy_sql(link.child, is_null)}"
         ).rowcount
 
-    def _leave_out_refused(self, table: str) -> bool:
-        """Leave out the rows that violate a constraint, and return whether there are any."""
-        where = f"NOT {self._in_copy_sql(table)}"
-        if any(link.child == table and link.kind is Kind.PAIR for link in self.links):
-            return self._leave_out_pairs(table, where)
-        examples = []
-        for number, row in self._examples(table, where):
-            try:
-                self._execute(self._insert_sql(table, "ABORT", f"{NUMBER} = {number}"))
-            except sqlite3.IntegrityError as error:
-                examples.append(f"{row}: {error}")
-        return self._leave_out(table, where, examples)
+    def _exclude_conflicts(self, tables: list[str], links: list[Link]) -> set[str]:
+        """Exclude the rows that conflict with the copy's data, and return the affected tables."""
+        failed_tables = {table for table in tables if self._exclude_violations(table)}
+        if failed_tables:
+            return failed_tables
+        return {link.child for link in links if self._exclude_orphans(link)}
 
-    def _leave_out_orphans(self, link: Link) -> bool:
-        """Leave out the rows whose parent is not there, and return whether there are any."""
-        table, parent = link.child, self.gone.now[link.parent].name
+    def _exclude_violations(self, table: str) -> bool:
+        """Exclude the rows that violate a constraint, and return whether there were any."""
+        where = f"NOT {self._in_copy_sql(table)}"
+        if any(link.child == table and link.kind is LinkKind.MANY_TO_MANY for link in self.links):
+            return self._exclude_many_to_many(table, where)
+        messages = []
+        for number, row in self._example_rows(table, where):
+            # Repeat the insert without IGNORE to find out which constraint failed.
+            try:
+                self._execute(self._insert_sql(table, "ABORT", f"{ROW_NUMBER} = {number}"))
+            except sqlite3.IntegrityError as error:
+                messages.append(f"{row}: {error}")
+        return self._exclude(table, where, messages)
+
+    def _exclude_orphans(self, link: Link) -> bool:
+        """Exclude the rows whose parent no longer exists, and return whether there were any."""
         if link.is_enforced:
-            where = self._in_copy_sql(table, self._lacks_parent_sql(link))
-            if link.kind is Kind.PAIR:
-                return self._leave_out_pairs(table, where)
-            reason = gettext("%(row)s: its row in %(parent)s is missing")
-            if self._leave_out_because(table, where, reason, parent):
+            where = self._in_copy_sql(link.child, self._is_orphan_sql(link))
+            if link.kind is LinkKind.MANY_TO_MANY:
+                return self._exclude_many_to_many(link.child, where)
+            message = gettext("%(row)s: The row that it references in %(parent)s does not exist.")
+            if self._exclude_children(link, where, message):
                 return True
-        if not (self._is_renumbered and self.gone.now[link.parent].has_rowid_key):
+        if not (self._keys_were_reset and self.missing.current_tables[link.parent].has_rowid_key):
             return False
-        columns = self.gone.common_columns(link.parent)
+        # After a key reset, a parent with the same key but different values may be unrelated.
+        columns = self.missing.common_columns(link.parent)
+        same_key = self.missing.same_key_sql(link.parent, "n", "o")
         where = (
             f"EXISTS (SELECT 1 FROM old.{quote(link.parent)} AS o"
-            f" JOIN main.{quote(link.parent)} AS n ON {self.gone.same_key(link.parent, 'n', 'o')}"
+            f" JOIN main.{quote(link.parent)} AS n ON {same_key}"
             f" WHERE {link.join_sql('g', 'o')} AND {_differ_sql(columns)})"
         )
-        reason = gettext(
-            "%(row)s: its key in %(parent)s may belong to another row now, since the database's "
-            "keys have begun anew"
+        message = gettext(
+            "%(row)s: The key that it references in %(parent)s may now belong to a different row, "
+            "because the database's auto-increment counters have been reset."
         )
-        return self._leave_out_because(table, where, reason, parent)
+        return self._exclude_children(link, where, message)
 
-    def _examples(self, table: str, where: str) -> list[tuple[int, str]]:
-        """Return the number and the name of the first rows that meet a condition."""
-        definition, key = self.gone.now[table], self.gone.key_text(table, "g")
+    def _example_rows(self, table: str, where: str) -> list[tuple[int, str]]:
+        """Return the row number and a display label for the first few rows that match `where`."""
+        name = self._display_name(table)
         rows = self._execute(
-            f"SELECT {NUMBER}, {key} FROM {self.gone.of(table)} AS g WHERE {COMING} AND {where}"
-            f" ORDER BY {NUMBER} LIMIT {EXAMPLES_MAX}"
+            f"SELECT {ROW_NUMBER}, {self.missing.key_text_sql(table, 'g')}"
+            f" FROM {self.missing.scratch_table(table)} AS g WHERE {TO_RESTORE} AND {where}"
+            f" ORDER BY {ROW_NUMBER} LIMIT {EXAMPLES_MAX}"
         )
-        return [(number, f"{definition.name} {key}") for number, key in rows]
+        return [(number, f"{name} {key}") for number, key in rows]
 
-    def _leave_out_because(self, table: str, where: str, reason: str, parent: str) -> bool:
-        rows = self._examples(table, where)
-        return self._leave_out(
-            table, where, [reason % {"row": row, "parent": parent} for _, row in rows]
-        )
+    def _exclude_children(self, link: Link, where: str, message: str) -> bool:
+        parent = self._display_name(link.parent)
+        messages = [
+            message % {"row": row, "parent": parent}
+            for _, row in self._example_rows(link.child, where)
+        ]
+        return self._exclude(link.child, where, messages)
 
-    def _leave_out(self, table: str, where: str, examples: list[str]) -> bool:
-        count = self.gone.mark(table, LEFT_OUT, f"{COMING} AND {where}")
-        self.conflicts += examples
-        if count > len(examples):
-            self.conflicts.append(
-                gettext("and %(count)s more rows of %(table)s")
-                % {"count": f"{count - len(examples):,}", "table": self.gone.now[table].name}
+    def _exclude(self, table: str, where: str, messages: list[str]) -> bool:
+        """Exclude the matching rows, report them as conflicts, and return whether any matched."""
+        count = self.missing.mark(table, EXCLUDED, f"{TO_RESTORE} AND {where}")
+        self.conflicts += messages
+        unlisted_count = count - len(messages)
+        if unlisted_count > 0:
+            message = ngettext(
+                "%(count)s more row in %(table)s cannot be restored.",
+                "%(count)s more rows in %(table)s cannot be restored.",
+                unlisted_count,
             )
+            self.conflicts.append(self._format_count(message, table, unlisted_count))
         return count > 0
 
-    def _leave_out_pairs(self, table: str, where: str) -> bool:
-        count = self.gone.mark(table, LEFT_OUT, f"{COMING} AND {where}")
-        self._pairs_left[table] += count
+    def _exclude_many_to_many(self, table: str, where: str) -> bool:
+        """Exclude rows of a through table. They are reported in a note instead of as conflicts."""
+        count = self.missing.mark(table, EXCLUDED, f"{TO_RESTORE} AND {where}")
+        self._skipped_many_to_many[table] += count
         return count > 0
 
-    # Saying what will happen ----------------------------------------------------------------------
+    # Reporting
 
-    def _count(self, clause: str) -> int:
-        return int(self._execute(f"SELECT count(*) {clause}").fetchone()[0])
+    def _count(self, from_clause: str) -> int:
+        return int(self._execute(f"SELECT count(*) {from_clause}").fetchone()[0])
 
     def _children_sql(self, link: Link) -> str:
+        """Return FROM and WHERE clauses for existing rows that used to reference a restored row."""
+        same_key = self.missing.same_key_sql(link.child, "n", "o")
         return (
-            f"FROM {self.gone.of(link.parent)} AS g"
+            f"FROM {self.missing.scratch_table(link.parent)} AS g"
             f" JOIN old.{quote(link.child)} AS o ON {link.join_sql('o', 'g')}"
-            f" JOIN main.{quote(link.child)} AS n ON {self.gone.same_key(link.child, 'n', 'o')}"
-            f" WHERE {COMING}"
+            f" JOIN main.{quote(link.child)} AS n ON {same_key}"
+            f" WHERE {TO_RESTORE}"
         )
 
     def _table_plans(self) -> Iterator[TablePlan]:
-        gone = self.gone
         relinked: Counter[str] = Counter()
-        for link in self.relinking():
+        for link in self.links_to_restore():
             relinked[link.child] += self._count(self.relinks_sql(link))
-        for table in dict.fromkeys([*gone.compared, *relinked]):
-            restored = left_out = 0
-            if table in gone.compared:
-                restored = gone.count(table, COMING)
-                left_out = gone.count(table, f"{LEFT_OUT} IS NOT NULL") - self._pairs_left[table]
-            if restored or left_out or relinked[table] or table in self._named:
-                yield TablePlan(gone.now[table].name, restored, relinked[table], left_out)
+        for table in dict.fromkeys([*self.missing.compared, *relinked]):
+            restored = 0
+            conflicts = 0
+            if table in self.missing.compared:
+                restored = self.missing.count(table, TO_RESTORE)
+                excluded = self.missing.count(table, f"{EXCLUDED} IS NOT NULL")
+                conflicts = excluded - self._skipped_many_to_many[table]
+            if restored or conflicts or relinked[table] or table in self._requested_tables:
+                yield TablePlan(self._display_name(table), restored, relinked[table], conflicts)
+
+    def _affected_triggers(self, triggers: Iterable[SchemaObject]) -> list[str]:
+        written_tables = {
+            fold_case(table.name) for table in self.tables if table.restored or table.relinked
+        }
+        return [
+            trigger.name
+            for trigger in triggers
+            if CONDITION in trigger.sql and fold_case(trigger.table) in written_tables
+        ]
+
+    def _format_count(self, message: str, table: str, count: int, **values: str) -> str:
+        return message % {"table": self._display_name(table), "count": f"{count:,}", **values}
 
     def _notes(self) -> Iterator[str]:
-        for count, table, text in self._counted_notes():
-            if count:
-                yield f"{self.gone.now[table].name}: {text} ({count:,})."
-        for table in self.gone.coming_tables():
-            added, removed = self._changed_columns(table)
-            text = (
-                gettext("%(table)s: the new columns %(names)s get their default, or NULL.")
-                if added
-                else gettext("%(table)s: the columns %(names)s no longer exist.")
-            )
-            if names := ", ".join(added or removed):
-                yield text % {"table": self.gone.now[table].name, "names": names}
-        if self.triggers:
-            yield gettext("These triggers fire as for any other write: %(names)s.") % {
-                "names": ", ".join(self.triggers)
-            }
-
-    def _counted_notes(self) -> Iterator[tuple[int, str, str]]:
-        gone, coming = self.gone, self.gone.coming_tables()
-        # `file_notes()` speaks of files, and not of their rows.
-        for table in [each for each in gone.compared if each != CHUNK_TABLE]:
-            text = gettext("other rows are gone too, and come back only if you name this table")
-            yield gone.count(table, f"{CHOSEN} IS NULL"), table, text
-            text = gettext("pairs are left out, since their other side is gone or they exist again")
-            yield self._pairs_left[table], table, text
-        for table in [each for each in self._named if each != FILE_TABLE]:
-            changed = (
-                f"FROM old.{quote(table)} AS o JOIN main.{quote(table)} AS n"
-                f" ON {gone.same_key(table, 'n', 'o')} WHERE NOT {self._is_chosen_sql(table)}"
-                f" AND {_differ_sql(gone.common_columns(table))}"
-            )
-            text = gettext(
-                "rows were changed since, or their keys used again, and stay as they are"
-            )
-            yield self._count(changed), table, text
+        restored_tables = self.missing.restored_tables()
+        # `file_notes()` reports on uploaded files by name, so row counts are omitted for them.
+        for table in list(self.missing.compared):
+            if table != CHUNK_TABLE:
+                yield from self._unrestored_row_notes(table)
+        for table in self._requested_tables:
+            if table != FILE_TABLE:
+                yield from self._modified_row_notes(table)
         for link in self.links:
-            names = {"columns": ", ".join(link.columns), "parent": gone.now[link.parent].name}
-            text = gettext("rows get NULL in %(columns)s, since their row in %(parent)s stays gone")
-            yield self._unlinked.get(link, 0), link.child, text % names
-            text = gettext("rows keep NULL in %(columns)s, since a constraint refuses their link")
-            yield self._links_refused.get(link, 0), link.child, text % names
-            if link.parent in coming:
-                moved = f"{self._children_sql(link)} AND {_differ_sql(link.columns)}"
-                if link.kind is Kind.SET_NULL:
-                    moved += f" AND {link.is_set_sql('n')}"
-                text = gettext(
-                    "rows that referred to these rows of %(parent)s keep their present %(columns)s"
-                )
-                yield self._count(moved), link.child, text % names
+            yield from self._null_link_notes(link)
+            if link.parent in restored_tables:
+                yield from self._reassigned_child_notes(link)
+        for table in restored_tables:
+            yield from self._column_notes(table)
+        if self.triggers:
+            yield gettext(
+                "The following triggers will fire, as they do for any other write: %(names)s."
+            ) % {"names": ", ".join(self.triggers)}
+
+    def _unrestored_row_notes(self, table: str) -> Iterator[str]:
+        if count := self.missing.count(table, f"{CHOSEN} IS NULL"):
+            message = ngettext(
+                "%(count)s other row is also missing from %(table)s. To restore it, add this table "
+                "to --missing-rows.",
+                "%(count)s other rows are also missing from %(table)s. To restore them, add this "
+                "table to --missing-rows.",
+                count,
+            )
+            yield self._format_count(message, table, count)
+        if count := self._skipped_many_to_many[table]:
+            message = ngettext(
+                "%(count)s many-to-many link in %(table)s will be skipped, because the related "
+                "object has been deleted or the link already exists.",
+                "%(count)s many-to-many links in %(table)s will be skipped, because the related "
+                "objects have been deleted or the links already exist.",
+                count,
+            )
+            yield self._format_count(message, table, count)
+
+    def _modified_row_notes(self, table: str) -> Iterator[str]:
+        count = self._count(
+            f"FROM old.{quote(table)} AS o JOIN main.{quote(table)} AS n"
+            f" ON {self.missing.same_key_sql(table, 'n', 'o')}"
+            f" WHERE NOT {self._is_chosen_sql(table)}"
+            f" AND {_differ_sql(self.missing.common_columns(table))}"
+        )
+        if count:
+            message = ngettext(
+                "%(count)s row in %(table)s has been modified, or its primary key has been reused. "
+                "It will keep its current values.",
+                "%(count)s rows in %(table)s have been modified, or their primary keys have been "
+                "reused. They will keep their current values.",
+                count,
+            )
+            yield self._format_count(message, table, count)
+
+    def _null_link_notes(self, link: Link) -> Iterator[str]:
+        columns = ", ".join(link.columns)
+        if count := self._unlinked_counts.get(link, 0):
+            message = ngettext(
+                "%(count)s row in %(table)s will be restored with NULL in %(columns)s, because the "
+                "row that it referenced in %(parent)s is not being restored.",
+                "%(count)s rows in %(table)s will be restored with NULL in %(columns)s, because "
+                "the rows that they referenced in %(parent)s are not being restored.",
+                count,
+            )
+            parent = self._display_name(link.parent)
+            yield self._format_count(message, link.child, count, columns=columns, parent=parent)
+        if count := self._failed_relink_counts.get(link, 0):
+            message = ngettext(
+                "%(count)s row in %(table)s will keep NULL in %(columns)s, because restoring the "
+                "reference would violate a constraint.",
+                "%(count)s rows in %(table)s will keep NULL in %(columns)s, because restoring the "
+                "references would violate a constraint.",
+                count,
+            )
+            yield self._format_count(message, link.child, count, columns=columns)
+
+    def _reassigned_child_notes(self, link: Link) -> Iterator[str]:
+        from_clause = f"{self._children_sql(link)} AND {_differ_sql(link.columns)}"
+        if link.kind is LinkKind.SET_NULL:
+            from_clause += f" AND {link.is_set_sql('n')}"
+        if count := self._count(from_clause):
+            message = ngettext(
+                "%(count)s row in %(table)s used to reference a row that is being restored to "
+                "%(parent)s. It will keep its current value for %(columns)s.",
+                "%(count)s rows in %(table)s used to reference rows that are being restored to "
+                "%(parent)s. They will keep their current values for %(columns)s.",
+                count,
+            )
+            yield self._format_count(
+                message,
+                link.child,
+                count,
+                columns=", ".join(link.columns),
+                parent=self._display_name(link.parent),
+            )
+
+    def _column_notes(self, table: str) -> Iterator[str]:
+        added, removed = self._changed_columns(table)
+        if added:
+            message = gettext(
+                "In the rows restored to %(table)s, the following new columns will be set to their "
+                "default value or NULL: %(names)s."
+            )
+        else:
+            message = gettext(
+                "The following columns no longer exist in %(table)s and will not be restored: "
+                "%(names)s."
+            )
+        if names := ", ".join(added or removed):
+            yield message % {"table": self._display_name(table), "names": names}
 
 
 def _differ_sql(columns: Sequence[str]) -> str:
-    """Return the condition that the rows `n` and `o` differ in these columns."""
+    """Return an SQL condition that is true if rows `n` and `o` differ in any of these columns."""
     terms = [f"n.{quote(name)} IS NOT o.{quote(name)} COLLATE BINARY" for name in columns]
     return f"({' OR '.join(terms)})"

@@ -1,4 +1,4 @@
-"""Sets up the two scratch databases on which a plan is made."""
+"""Builds a restore plan from scratch copies of the earlier and the current database."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 
 @contextmanager
-def planned(
+def plan_missing_rows(
     live: BaseDatabaseWrapper,
     source: Path,
     tables: Sequence[str],
@@ -39,32 +39,35 @@ def planned(
     confirm_migrations: Callable[[list[str]], None],
     trust_migrations: bool,
     progress: Progress,
-    moment_ms: int | None = None,
+    restore_point_ms: int | None = None,
 ) -> Iterator[Plan]:
-    """Yield the plan for the rows that the backup `source` has. Files are made in `folder`.
+    """Yield a plan for restoring the rows that are missing from `tables` from the backup `source`.
 
-    `moment_ms` is the time of those rows, by default that at which `source` was written.
+    The scratch databases are created in `directory`. `restore_point_ms` is the time of the data in
+    the backup, and defaults to the modification time of `source`.
     """
-    old, now = directory / "old.sqlite3", directory / "now.sqlite3"
-    copy_file(source, old, progress)
-    check_is_of(live.alias, old)
-    check_is_of_shard(live.alias, old)
-    replication_of(live).refresh()  # A row that another machine has just deleted is gone too.
+    old_path = directory / "old.sqlite3"
+    current_path = directory / "now.sqlite3"
+    copy_file(source, old_path, progress)
+    check_is_of(live.alias, old_path)
+    check_is_of_shard(live.alias, old_path)
+    # Catch up with the cluster, so that rows just deleted on another machine count as missing.
+    replication_of(live).refresh()
     try:
-        effects = migrate_file(live.alias, old, confirm_migrations)
-        with closing(open_snapshot(database_path(live.connection))) as cluster:
-            copy_database(cluster, now, progress=progress)
-        with open_for_editing(now) as scratch:
+        effects = migrate_file(live.alias, old_path, confirm_migrations)
+        with closing(open_snapshot(database_path(live.connection))) as snapshot:
+            copy_database(snapshot, current_path, progress=progress)
+        with open_for_editing(current_path) as scratch:
             scratch.execute("PRAGMA synchronous = OFF")
-            scratch.execute("ATTACH ? AS old", (str(old),))
+            scratch.execute("ATTACH ? AS old", (str(old_path),))
             plan = Plan(scratch, tables)
             check_effects(effects, plan, is_trusted=trust_migrations)
             plan.notes += file_notes(
-                plan, live.alias, moment_ms or int(source.stat().st_mtime * 1000)
+                plan, live.alias, restore_point_ms or int(source.stat().st_mtime * 1000)
             )
             yield plan
     except (sqlite3.Error, OSError) as error:
         raise OperationAborted(
-            gettext("The work on the copies in %(folder)s has failed: %(error)s.")
-            % {"folder": directory, "error": error}
+            gettext("Could not process the temporary databases in %(directory)s: %(error)s.")
+            % {"directory": directory, "error": error}
         ) from error

@@ -1,7 +1,8 @@
-"""Writes the rows of a plan to the cluster, in one transaction if they fit into one.
+"""Writes the rows of a plan to the cluster, in a single transaction if they fit.
 
-The transactions only insert, and link rows whose link is still NULL. So a write that came after the
-plan is never overwritten: if it is in the way, a constraint fails.
+The transactions only insert rows and set foreign keys that are still NULL, so they never overwrite
+data that was written after the plan was made. If such data conflicts with the plan, a constraint
+fails instead.
 """
 
 from __future__ import annotations
@@ -16,14 +17,14 @@ from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.exceptions import CommitUncertain
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.missing_rows.deleted_rows import (
-    ABOVE,
-    COMING,
-    NUMBER,
+    ANCESTOR,
+    ROW_NUMBER,
+    TO_RESTORE,
     WRITTEN,
     Step,
     column_list,
 )
-from raftdjango.ops.missing_rows.links import FILE_LINK, Kind
+from raftdjango.ops.missing_rows.links import FILE_LINK, LinkKind
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.raw_text import RawText, read_any_text
 from raftdjango.sql.schema import has_table
@@ -38,283 +39,352 @@ if TYPE_CHECKING:
     from raftdjango.sql.schema import TableDefinition
 
     Rows = Sequence[tuple[Any, ...]]
+    TableRows = tuple[TableDefinition, Rows]
 
-VALUE_BYTES, ROW_BYTES = 9, 48
-"""What an entry needs for a value besides its content, and for a row besides its values."""
+VALUE_BYTES = 9
+"""Estimated overhead for each value in a log entry."""
+ROW_BYTES = 48
+"""Estimated overhead for each row in a log entry."""
 BATCH_BYTES_MAX = 32 * 1024 * 1024
-"""The size of one transaction at most. Its rows are in memory, and other writers wait for it."""
-_SCHEMA = (
+"""Maximum size of a transaction, which holds its rows in memory and blocks other writers."""
+_SCHEMA_SQL = (
     "SELECT name, sql FROM main.sqlite_master WHERE type = 'table' AND name NOT LIKE 'raftdjango%'"
     " ORDER BY name"
 )
-_MIGRATIONS = "SELECT app, name FROM main.django_migrations ORDER BY app, name"
+_MIGRATIONS_SQL = "SELECT app, name FROM main.django_migrations ORDER BY app, name"
 
 
-class Written(NamedTuple):
-    """What `write_rows()` has done."""
+class WriteResult(NamedTuple):
+    """The result of `RowWriter.write()`. The field names are keys in `raftctl restore --json`."""
 
     indexes: list[int]
     """The log index of each transaction."""
     rows: int
     relinked: int
     altered: int
-    """How many rows the project's triggers have left different from what they were."""
+    """Number of restored rows that differ from their original values because of triggers."""
 
 
 class RowWriter:
-    """Cuts a plan into transactions, and commits them."""
+    """Splits a plan into transactions and commits them.
+
+    The rows of each transaction form a batch, which is represented by an SQL condition on the
+    scratch tables.
+    """
 
     def __init__(self, alias: str, plan: Plan) -> None:
         self._alias = alias
         self._plan = plan
-        self._gone = plan.gone
-        self._scratch: sqlite3.Connection = plan.gone.connection
-        tables = plan.gone.coming_tables()
-        # A file appears whole or not at all, so it comes after its pieces, however many they are.
+        self._missing = plan.missing
+        self._scratch: sqlite3.Connection = plan.missing.connection
+        tables = plan.missing.restored_tables()
+        # A file must never be visible while it is incomplete. Its chunks may need several
+        # transactions, so the file table is written last.
         self._tables = sorted(tables, key=lambda name: name == FILE_TABLE)
         self._links = [
-            each
-            for each in plan.links
-            if {each.child, each.parent} <= set(tables) and each is not FILE_LINK
+            link
+            for link in plan.links
+            if {link.child, link.parent} <= set(tables) and link is not FILE_LINK
         ]
         self._to_parents = [Step(link, to_children=False) for link in self._links]
-        self._total = sum(each.restored for each in plan.tables)
-        has_migrations = has_table(self._scratch, "django_migrations")
-        queries = [_SCHEMA, _MIGRATIONS] if has_migrations else [_SCHEMA]
-        self._schema = {sql: self._scratch.execute(sql).fetchall() for sql in queries}
-        self.done = Written([], 0, 0, 0)
-        """What is committed so far."""
+        self._total_rows = sum(table.restored for table in plan.tables)
+        queries = [_SCHEMA_SQL]
+        if has_table(self._scratch, "django_migrations"):
+            queries.append(_MIGRATIONS_SQL)
+        self._expected_schema = {sql: self._scratch.execute(sql).fetchall() for sql in queries}
+        self.committed = WriteResult(indexes=[], rows=0, relinked=0, altered=0)
+        """Totals for the transactions that have been committed so far."""
 
-    def write(self, progress: Callable[[int, int], None]) -> Written:
-        """Commit all rows, or raise `OperationAborted` with what has been committed."""
+    def write(self, progress: Callable[[int, int], None]) -> WriteResult:
+        """Commit all rows. On failure, raise `OperationAborted` and report how many were saved."""
         bytes_max = replication_of(connections[self._alias]).client.transaction_bytes_max
         try:
             for batch in self._batches(min(bytes_max // 2, BATCH_BYTES_MAX)):
                 self._commit(batch)
-                progress(self.done.rows, self._total)
+                progress(self.committed.rows, self._total_rows)
         except (DatabaseError, KeyboardInterrupt) as error:
-            if isinstance(error, CommitUncertain | KeyboardInterrupt):
-                text = gettext("%(done)s of %(total)s rows are known to be back: %(error)s.")
-            elif self.done.rows:
-                text = gettext("Only %(done)s of %(total)s rows are back: %(error)s.")
-            else:
-                text = gettext("Nothing was changed, since the rows were refused: %(error)s.")
-            reason = str(error).rstrip(".") or gettext("the command was interrupted")
-            raise OperationAborted(
-                text % {"done": f"{self.done.rows:,}", "total": f"{self._total:,}", "error": reason}
-                + " "
-                + gettext(
-                    "Run the command again. If it says that other rows are gone too, and they are "
-                    "children of these, name their tables as well."
-                )
-            ) from error
-        return self.done
+            raise OperationAborted(self._describe_failure(error)) from error
+        return self.committed
+
+    def _describe_failure(self, error: BaseException) -> str:
+        if isinstance(error, CommitUncertain | KeyboardInterrupt):
+            message = gettext(
+                "The restore stopped after at least %(done)s of %(total)s rows had been written: "
+                "%(error)s."
+            )
+        elif self.committed.rows:
+            message = gettext("Only %(done)s of %(total)s rows were restored: %(error)s.")
+        else:
+            message = gettext("The rows could not be restored: %(error)s. Nothing was changed.")
+        values = {
+            "done": f"{self.committed.rows:,}",
+            "total": f"{self._total_rows:,}",
+            "error": str(error).rstrip(".") or gettext("The command was interrupted"),
+        }
+        advice = gettext(
+            "Run the command again. If it then reports other missing rows that are children of "
+            "the restored rows, add their tables to --missing-rows."
+        )
+        return f"{message % values} {advice}"
 
     def _batches(self, bytes_max: int) -> Iterator[str]:
-        """Yield, for each transaction, the condition that selects its rows.
+        """Yield the SQL condition that selects the rows of each transaction.
 
-        A row comes with its parents, so that foreign keys hold. They all come with their children
-        if these fit: after an interruption, a child would look as if it was deleted on purpose.
+        A batch always includes the unwritten parents of its rows, so that foreign keys are valid.
+        It also includes their children if they fit. Otherwise, if the restore were interrupted, a
+        second run would assume that the remaining children had been deleted on purpose.
         """
-        if self._size("1") <= bytes_max:
+        if self._estimate_size("1") <= bytes_max:
             yield "1"
             return
-        parents = self._to_parents
-        family = parents + [
+        to_relatives = self._to_parents + [
             Step(link, to_children=True)
             for link in self._links
-            if link.kind not in {Kind.SET_NULL, Kind.SET_OTHER}
+            if link.kind not in {LinkKind.SET_NULL, LinkKind.SET_OTHER}
         ]
         for table in self._tables:
-            length, steps = self._total, family
-            while left := self._gone.count(table, f"{COMING} AND {WRITTEN} IS NULL"):
-                length = min(2 * length, left)
-                while (size := self._size(batch := self._mark(table, length, steps))) > bytes_max:
-                    if length == 1 and steps is parents:
-                        break  # The backend says whether this fits after all.
-                    self._unmark(WRITTEN, batch)
-                    if length == 1:
-                        steps = parents
-                    length = max(1, length * bytes_max * 9 // (size * 10))
-                yield batch
+            yield from self._table_batches(table, to_relatives, bytes_max)
 
-    def _mark(self, table: str, length: int, steps: list[Step]) -> str:
-        """Mark the next rows of a table with their relatives, and return their condition."""
-        gone = self._gone
-        batch = f"{WRITTEN} >= {gone.round}"
-        gone.mark(
+    def _table_batches(self, table: str, steps: list[Step], bytes_max: int) -> Iterator[str]:
+        """Yield batches for the unwritten rows of a table, adjusting the row count to fit."""
+        row_count = self._total_rows
+        while remaining := self._missing.count(table, f"{TO_RESTORE} AND {WRITTEN} IS NULL"):
+            row_count = min(2 * row_count, remaining)
+            while True:
+                batch = self._mark_batch(table, row_count, steps)
+                size = self._estimate_size(batch)
+                if size <= bytes_max:
+                    break
+                if row_count == 1 and steps is self._to_parents:
+                    # The batch cannot be made smaller. Let the backend decide whether it fits.
+                    break
+                self._unmark(WRITTEN, batch)
+                if row_count == 1:
+                    steps = self._to_parents
+                # Aim for 90% of the limit.
+                row_count = max(1, row_count * bytes_max * 9 // (size * 10))
+            yield batch
+
+    def _mark_batch(self, table: str, row_count: int, steps: list[Step]) -> str:
+        """Mark the next rows of a table and their related rows, and return the SQL condition."""
+        missing = self._missing
+        batch = f"{WRITTEN} >= {missing.round}"
+        missing.mark(
             table,
             WRITTEN,
-            f"{NUMBER} IN (SELECT {NUMBER} FROM {gone.of(table)} WHERE +{COMING}"
-            f" AND {WRITTEN} IS NULL ORDER BY {NUMBER} LIMIT {length})",
+            f"{ROW_NUMBER} IN (SELECT {ROW_NUMBER} FROM {missing.scratch_table(table)}"
+            f" WHERE +{TO_RESTORE} AND {WRITTEN} IS NULL ORDER BY {ROW_NUMBER} LIMIT {row_count})",
         )
-        gone.spread(WRITTEN, [table], steps, among=f"+{COMING}")
+        missing.propagate(WRITTEN, [table], steps, among=f"+{TO_RESTORE}")
         return batch
 
     def _unmark(self, mark: str, where: str) -> None:
         for table in self._tables:
-            self._scratch.execute(f"UPDATE {self._gone.of(table)} SET {mark} = NULL WHERE {where}")
+            self._scratch.execute(
+                f"UPDATE {self._missing.scratch_table(table)} SET {mark} = NULL WHERE {where}"
+            )
 
     def _rows_sql(self, table: str, batch: str) -> str:
         return (
-            f"FROM {self._gone.of(table)} AS g JOIN main.{quote(table)} AS n"
-            f" ON {self._gone.same_key(table, 'n', 'g')} WHERE +{COMING} AND {batch}"
+            f"FROM {self._missing.scratch_table(table)} AS g JOIN main.{quote(table)} AS n"
+            f" ON {self._missing.same_key_sql(table, 'n', 'g')} WHERE +{TO_RESTORE} AND {batch}"
         )
 
-    def _size(self, batch: str) -> int:
-        """Return about how many bytes an entry needs for these rows."""
-        parts = [
-            (self._rows_sql(table, batch), "n", self._gone.now[table].column_names)
-            for table in self._tables
-        ] + [
-            (
-                self._plan.relinks_sql(link, batch),
-                "o",
-                (*link.columns, *self._gone.now[link.child].key_names),
-            )
-            for link in self._plan.relinking()
-        ]
+    def _estimate_size(self, batch: str) -> int:
+        """Return the approximate size in bytes of the log entry for a batch."""
+        definitions = self._missing.current_tables
         size = 0
-        for clause, alias, columns in parts:
-            lengths = [f"total(length(CAST({alias}.{quote(name)} AS BLOB)))" for name in columns]
-            sql = f"SELECT count(*), {', '.join(lengths)} {clause}"
-            count, *content = self._scratch.execute(sql).fetchone()
-            size += int(sum(content)) + count * (ROW_BYTES + VALUE_BYTES * len(columns))
+        for table in self._tables:
+            columns = definitions[table].column_names
+            size += self._estimate_rows_size(self._rows_sql(table, batch), "n", columns)
+        for link in self._plan.links_to_restore():
+            columns = (*link.columns, *definitions[link.child].key_names)
+            size += self._estimate_rows_size(self._plan.relinks_sql(link, batch), "o", columns)
         return size
+
+    def _estimate_rows_size(self, from_clause: str, alias: str, columns: Sequence[str]) -> int:
+        lengths = [f"total(length(CAST({alias}.{quote(name)} AS BLOB)))" for name in columns]
+        sql = f"SELECT count(*), {', '.join(lengths)} {from_clause}"
+        count, *column_sizes = self._scratch.execute(sql).fetchone()
+        overhead: int = count * (ROW_BYTES + VALUE_BYTES * len(columns))
+        return int(sum(column_sizes)) + overhead
 
     def _fetch(self, sql: str) -> Rows:
         return read_any_text(self._scratch, lambda: self._scratch.execute(sql).fetchall())[0]
 
-    def _rows(self, where: str) -> list[tuple[TableDefinition, Rows]]:
-        """Return each table with those of its rows to come back that meet a condition."""
-        now = self._gone.now
-        return [
-            (
-                now[table],
-                self._fetch(
-                    f"SELECT {column_list('n', now[table].column_names)}"
-                    f" {self._rows_sql(table, where)} ORDER BY {NUMBER}"
-                ),
-            )
-            for table in self._tables
-        ]
-
-    def _earlier_ancestors(self, batch: str) -> list[tuple[TableDefinition, Rows]]:
-        """Return the ancestors of a transaction's rows that earlier transactions have inserted."""
-        self._unmark(ABOVE, f"{ABOVE} IS NOT NULL")
+    def _fetch_rows(self, where: str) -> list[TableRows]:
+        """Return the rows to restore that match `where`, grouped by table."""
+        table_rows = []
         for table in self._tables:
-            self._gone.mark(table, ABOVE, batch)
-        self._gone.spread(ABOVE, self._tables, self._to_parents, among=f"+{COMING}")
-        return self._rows(f"{ABOVE} IS NOT NULL AND NOT {batch}")
-
-    def _commit(self, batch: str) -> None:
-        gone, connection = self._gone, connections[self._alias]
-        inserts = self._rows(batch)
-        ancestors = self._earlier_ancestors(batch) if self._plan.triggers and self.done.rows else []
-        relinks = []
-        for link in self._plan.relinking():
-            key = gone.now[link.child].key_names
+            definition = self._missing.current_tables[table]
             rows = self._fetch(
-                f"SELECT {column_list('o', link.columns)}, {column_list('n', key)}"
+                f"SELECT {column_list('n', definition.column_names)}"
+                f" {self._rows_sql(table, where)} ORDER BY {ROW_NUMBER}"
+            )
+            table_rows.append((definition, rows))
+        return table_rows
+
+    def _fetch_committed_ancestors(self, batch: str) -> list[TableRows]:
+        """Return the ancestors of a batch's rows that were inserted by earlier transactions."""
+        self._unmark(ANCESTOR, f"{ANCESTOR} IS NOT NULL")
+        for table in self._tables:
+            self._missing.mark(table, ANCESTOR, batch)
+        self._missing.propagate(ANCESTOR, self._tables, self._to_parents, among=f"+{TO_RESTORE}")
+        return self._fetch_rows(f"{ANCESTOR} IS NOT NULL AND NOT {batch}")
+
+    def _relink_statements(self, batch: str) -> list[tuple[str, Rows]]:
+        """Return the UPDATE statements that restore cleared foreign keys, with their parameters."""
+        statements = []
+        for link in self._plan.links_to_restore():
+            child = self._missing.current_tables[link.child]
+            rows = self._fetch(
+                f"SELECT {column_list('o', link.columns)}, {column_list('n', child.key_names)}"
                 f" {self._plan.relinks_sql(link, batch)}"
             )
-            unset = " AND ".join(f"{_name(name)} IS NULL" for name in link.columns)
-            sql = (
-                f"UPDATE {_name(gone.now[link.child].name)} SET {_each(link.columns, '=', ', ')}"
-                f" WHERE {_each(key, '=', ' AND ')} AND {unset}"
-            )
-            relinks.append((sql, rows))
+            is_null = " AND ".join(f"{_escape_name(name)} IS NULL" for name in link.columns)
+            sql = f"{_update_template(child, link.columns)} AND {is_null}"
+            statements.append((sql, rows))
+        return statements
+
+    def _commit(self, batch: str) -> None:
+        connection = connections[self._alias]
+        inserts = self._fetch_rows(batch)
+        ancestors = []
+        if self._plan.triggers and self.committed.rows:
+            ancestors = self._fetch_committed_ancestors(batch)
+        relinks = self._relink_statements(batch)
+        altered = 0
         with (
             transaction_mode("IMMEDIATE", self._alias),
             transaction.atomic(self._alias),
             connection.cursor() as cursor,
         ):
-            if any(cursor.execute(sql).fetchall() != then for sql, then in self._schema.items()):
-                raise DatabaseError(gettext("a migration has run in the meantime"))
-            # Foreign keys that Django has not made may be immediate. This ends with the transaction.
+            self._check_schema_unchanged(cursor)
+            # Foreign keys that were not created by Django may be checked immediately. SQLite resets
+            # this pragma at the end of the transaction.
             cursor.execute("PRAGMA defer_foreign_keys = ON")
-            # What the site has written to an ancestor in the meantime must stay.
-            untouched = [(table, _unaltered(cursor, table, rows)) for table, rows in ancestors]
-            count = sum(_insert(cursor, table, rows) for table, rows in inserts)
+            # If the application has modified an ancestor since it was restored, undoing the effects
+            # of triggers must not revert that change.
+            unmodified_ancestors = [
+                (table, _unmodified_rows(cursor, table, rows)) for table, rows in ancestors
+            ]
+            inserted = sum(_insert(cursor, table, rows) for table, rows in inserts)
             for table, rows in inserts:
                 if table.name == FILE_TABLE:
-                    _check_whole(cursor, table, rows)
-            relinked = sum(_execute(cursor, sql, rows) for sql, rows in relinks)
-            altered = _undo_triggers(cursor, inserts + untouched) if self._plan.triggers else 0
-        done = self.done
-        self.done = Written(
-            [*done.indexes, replication_of(connection).last_index],
-            done.rows + count,
-            done.relinked + relinked,
-            done.altered + altered,
+                    _check_files_complete(cursor, table, rows)
+            relinked = sum(_execute_many(cursor, sql, rows) for sql, rows in relinks)
+            if self._plan.triggers:
+                altered = _undo_triggers(cursor, inserts + unmodified_ancestors)
+        self.committed = WriteResult(
+            indexes=[*self.committed.indexes, replication_of(connection).last_index],
+            rows=self.committed.rows + inserted,
+            relinked=self.committed.relinked + relinked,
+            altered=self.committed.altered + altered,
         )
 
+    def _check_schema_unchanged(self, cursor: Any) -> None:
+        for sql, expected_rows in self._expected_schema.items():
+            if cursor.execute(sql).fetchall() != expected_rows:
+                raise DatabaseError(
+                    gettext("A migration was run while the restore was in progress.")
+                )
 
-def _name(name: str) -> str:
-    """Return a quoted name for SQL that goes through `_with_values()` and Django's cursor."""
+
+def _escape_name(name: str) -> str:
+    """Quote an identifier, and escape it for both `str.format()` and Django's `%s` parameters."""
     return quote(name).replace("%", "%%").replace("{", "{{").replace("}", "}}")
 
 
-def _each(names: Sequence[str], operator: str, between: str) -> str:
-    return between.join(f"{_name(name)} {operator} {{}}" for name in names)
+def _column_terms(names: Sequence[str], operator: str, separator: str) -> str:
+    """Return an SQL template such as `"a" = {} AND "b" = {}`."""
+    return separator.join(f"{_escape_name(name)} {operator} {{}}" for name in names)
 
 
-def _with_values(sql: str, rows: Rows) -> Iterator[tuple[str, Rows]]:
-    """Put a placeholder for each `{}`. Text that is not valid UTF-8 can only be bound as a blob."""
-    for are_raw, alike in groupby(rows, lambda row: [type(value) is RawText for value in row]):
-        marks = ["CAST(%s AS TEXT)" if is_raw else "%s" for is_raw in are_raw]
-        yield sql.format(*marks), list(alike)
+def _update_template(table: TableDefinition, columns: Sequence[str]) -> str:
+    """Return an SQL template that updates these columns of the row with a given primary key."""
+    assignments = _column_terms(columns, "=", ", ")
+    same_key = _column_terms(table.key_names, "=", " AND ")
+    return f"UPDATE {_escape_name(table.name)} SET {assignments} WHERE {same_key}"
 
 
-def _execute(cursor: Any, sql: str, rows: Rows) -> int:
-    """Execute a statement for each row, and return how many rows it has changed."""
-    return sum(cursor.executemany(*some).rowcount for some in _with_values(sql, rows))
+def _fill_placeholders(template: str, rows: Rows) -> Iterator[tuple[str, Rows]]:
+    """Replace each `{}` with a parameter placeholder, and yield (SQL, rows) pairs.
+
+    Text that is not valid UTF-8 must be bound as a blob and cast back to text, so different rows
+    may need different SQL.
+    """
+    for raw_flags, group in groupby(rows, lambda row: [type(value) is RawText for value in row]):
+        placeholders = ["CAST(%s AS TEXT)" if is_raw else "%s" for is_raw in raw_flags]
+        yield template.format(*placeholders), list(group)
+
+
+def _execute_many(cursor: Any, template: str, rows: Rows) -> int:
+    """Execute a statement once for each row, and return the total number of rows changed."""
+    return sum(
+        cursor.executemany(sql, group).rowcount for sql, group in _fill_placeholders(template, rows)
+    )
 
 
 def _insert(cursor: Any, table: TableDefinition, rows: Rows) -> int:
-    # A table's own ON CONFLICT REPLACE would delete a row that was written after the plan.
-    verb = "INSERT OR ABORT" if table.has_conflict_clause else "INSERT"
-    names, marks = map(_name, table.column_names), ["{}"] * len(table.columns)
-    sql = f"{verb} INTO {_name(table.name)} ({', '.join(names)}) VALUES ({', '.join(marks)})"
-    if _execute(cursor, sql, rows) != len(rows):
-        raise DatabaseError(gettext("a trigger ignores rows of %(table)s") % {"table": table.name})
+    # Override the table's conflict clause, because ON CONFLICT REPLACE could delete a row that was
+    # written after the plan was made.
+    command = "INSERT OR ABORT" if table.has_conflict_clause else "INSERT"
+    columns = ", ".join(map(_escape_name, table.column_names))
+    placeholders = ", ".join(["{}"] * len(table.columns))
+    template = f"{command} INTO {_escape_name(table.name)} ({columns}) VALUES ({placeholders})"
+    if _execute_many(cursor, template, rows) != len(rows):
+        raise DatabaseError(
+            gettext("A trigger prevented some rows from being inserted into %(table)s.")
+            % {"table": table.name}
+        )
     return len(rows)
 
 
-def _check_whole(cursor: Any, files: TableDefinition, rows: Rows) -> None:
-    """Refuse files that lack a piece. Those of a deleted file may be cleared after the plan."""
+def _check_files_complete(cursor: Any, file_table: TableDefinition, rows: Rows) -> None:
+    """Raise `DatabaseError` if any chunk of a restored file is missing.
+
+    The chunks of a deleted file may have been purged after the plan was made.
+    """
     sql = f"SELECT total(length(data)) FROM {CHUNK_TABLE} WHERE content = %s"
-    for file in (dict(zip(files.column_names, row, strict=True)) for row in rows):
+    for row in rows:
+        file = dict(zip(file_table.column_names, row, strict=True))
         if cursor.execute(sql, [file["content"]]).fetchall() != [(file["size"],)]:
             raise DatabaseError(
-                gettext("pieces of the file %(name)s were cleared in the meantime") % file
+                gettext(
+                    "Some chunks of the file %(name)s were purged while the restore was in "
+                    "progress."
+                )
+                % file
             )
 
 
-def _undo_triggers(cursor: Any, inserts: Sequence[tuple[TableDefinition, Rows]]) -> int:
-    """Give the inserted rows their own values again, and return how many still differ.
+def _undo_triggers(cursor: Any, table_rows: Sequence[TableRows]) -> int:
+    """Revert any changes that triggers made to the restored rows. Return how many still differ.
 
-    A trigger that adds each line to the total of its order would otherwise double that total.
+    For example, a trigger that adds each order line to the order's total would otherwise double
+    the restored total.
     """
-    for table, rows in inserts:
-        changed = [(*row, *(row[at] for at in table.key)) for row in _altered(cursor, table, rows)]
-        assignments = _each(table.column_names, "=", ", ")
-        sql = f"UPDATE {_name(table.name)} SET {assignments} WHERE "
-        _execute(cursor, sql + _each(table.key_names, "=", " AND "), changed)
-    return sum(len(_altered(cursor, table, rows)) for table, rows in inserts)
+    for table, rows in table_rows:
+        parameters = [
+            (*row, *(row[position] for position in table.key))
+            for row in _modified_rows(cursor, table, rows)
+        ]
+        _execute_many(cursor, _update_template(table, table.column_names), parameters)
+    return sum(len(_modified_rows(cursor, table, rows)) for table, rows in table_rows)
 
 
-def _altered(cursor: Any, table: TableDefinition, rows: Rows) -> Rows:
-    """Return those of the rows that the table does not have exactly like this."""
-    sql = f"SELECT 1 FROM {_name(table.name)} WHERE {_each(table.column_names, 'IS', ' AND ')}"
+def _modified_rows(cursor: Any, table: TableDefinition, rows: Rows) -> Rows:
+    """Return the rows that have no exact match in the table."""
+    same_values = _column_terms(table.column_names, "IS", " AND ")
+    template = f"SELECT 1 FROM {_escape_name(table.name)} WHERE {same_values}"
     return [
         row
-        for query, alike in _with_values(sql, rows)
-        for row in alike
-        if not cursor.execute(query, row).fetchall()
+        for sql, group in _fill_placeholders(template, rows)
+        for row in group
+        if not cursor.execute(sql, row).fetchall()
     ]
 
 
-def _unaltered(cursor: Any, table: TableDefinition, rows: Rows) -> Rows:
-    altered = set(_altered(cursor, table, rows))
-    return [row for row in rows if row not in altered]
+def _unmodified_rows(cursor: Any, table: TableDefinition, rows: Rows) -> Rows:
+    modified = set(_modified_rows(cursor, table, rows))
+    return [row for row in rows if row not in modified]

@@ -20,7 +20,7 @@ from raftdjango.ops.restore.plan import (
     naming_database,
 )
 from raftdjango.ops.restore.undo import UndoPoint, create_undo_point, find_archive_undo
-from raftdjango.ops.text.escaping import plain
+from raftdjango.ops.text.escaping import escape_unprintable
 from raftdjango.shards.databases import KEYS_ALIAS
 
 if TYPE_CHECKING:
@@ -89,7 +89,9 @@ def _write_missing_rows(plan: MissingRowsPlan, listener: RestoreListener) -> Non
     with plan.scratch_copies:
         undo_point = _create_undo_point(alias, plan.pending, listener)
         written = RowWriter(alias, plan.rows).write(listener.step("Writing"))
-    names = ", ".join(plain(table.name) for table in plan.rows.tables if table.restored)
+    names = ", ".join(
+        escape_unprintable(table.name) for table in plan.rows.tables if table.restored
+    )
     note(alias, "restore", f"Missing rows of {names} were brought back: {written.rows:,}.")
     listener.rows_written(alias, written)
     _report_undo(alias, undo_point, written.indexes[0], listener)

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from raftdjango.fileio.progress import Progress
     from raftdjango.ops.errors import OperationAborted
     from raftdjango.ops.missing_rows.plan import Plan as RowPlan
-    from raftdjango.ops.missing_rows.writing import Written
+    from raftdjango.ops.missing_rows.writing import WriteResult
     from raftdjango.ops.restore.preview import DatabasePreview
     from raftdjango.ops.restore.restore_points import RestorePoint
     from raftdjango.ops.restore.undo import ArchiveUndo
@@ -70,7 +70,7 @@ class RestoreListener(SourceListener, Protocol):
     def database_created(self, alias: str, index: int) -> None:
         """Report that a database of the new cluster is in place, with its applied index."""
 
-    def rows_written(self, alias: str, written: Written) -> None:
+    def rows_written(self, alias: str, written: WriteResult) -> None:
         """Report that the missing rows are committed."""
 
     def undo_is_in_archive(self, alias: str, undo: ArchiveUndo) -> None:

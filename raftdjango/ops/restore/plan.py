@@ -29,7 +29,7 @@ from raftdjango.ops import clone
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.status import Unreachable, get_status, wait_for_leader
 from raftdjango.ops.missing_rows.files import databases_of_files
-from raftdjango.ops.missing_rows.scratch import planned
+from raftdjango.ops.missing_rows.scratch import plan_missing_rows
 from raftdjango.ops.repair.recover import node_stopped
 from raftdjango.ops.restore import empty_machine
 from raftdjango.ops.restore.pending import begin_restore
@@ -245,7 +245,7 @@ def _plan_missing_rows(
     file = copies.enter_context(SourceReader(request.source, Scope.DATABASE).open(alias, listener))
     directory = copies.enter_context(scratch_directory())
     rows = copies.enter_context(
-        planned(
+        plan_missing_rows(
             connections[alias],
             file.path,
             request.missing_rows,
@@ -253,7 +253,7 @@ def _plan_missing_rows(
             confirm_migrations=partial(listener.confirm_migrations, alias),
             trust_migrations=request.trust_migrations,
             progress=listener.step("Comparing"),
-            moment_ms=file.time_ms,
+            restore_point_ms=file.time_ms,
         )
     )
     listener.rows_previewed(alias, rows)

@@ -12,7 +12,7 @@ from raftdjango.applier import open_database
 from raftdjango.applier.digests import user_tables
 from raftdjango.conf import raftctl
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.text.escaping import plain
+from raftdjango.ops.text.escaping import escape_unprintable
 from raftdjango.sql.integrity import describe_corruption
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import read_table
@@ -56,7 +56,7 @@ class DatabasePreview(NamedTuple):
 
 def describe_conflicts(rows: RowPlan) -> str:
     """Return a list of the rows that `--missing-rows` cannot bring back."""
-    lines = [f"  * {plain(conflict)}" for conflict in rows.conflicts]
+    lines = [f"  * {escape_unprintable(conflict)}" for conflict in rows.conflicts]
     return "\n".join(["These rows cannot come back, and neither can their children:", *lines])
 
 

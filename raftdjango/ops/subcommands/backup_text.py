@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.archive.reader import describe_timelines
-from raftdjango.ops.history.summary import deleted_first, told
+from raftdjango.ops.history.summary import describe_change, tables_to_restore
 from raftdjango.ops.subcommands.formatting import format_number, format_table, shell_word
-from raftdjango.ops.text.escaping import plain
+from raftdjango.ops.text.escaping import escape_unprintable
 from raftdjango.ops.text.times import format_time, local_time
 
 if TYPE_CHECKING:
@@ -112,7 +112,7 @@ def format_tasks(tasks: RestoredTasks) -> list[str]:
 
 def _format_task_names(counts: Counter[str]) -> str:
     shown = counts.most_common(TASK_NAMES_SHOWN_MAX)
-    lines = [f"  * {plain(name) or '(no name)'}: {count:,}" for name, count in shown]
+    lines = [f"  * {escape_unprintable(name) or '(no name)'}: {count:,}" for name, count in shown]
     if others := counts.total() - sum(count for _, count in shown):
         lines.append(f"  * tasks with other names: {others:,}")
     return "\n".join(lines)
@@ -123,7 +123,10 @@ def format_plan(plan: Plan) -> str:
     headings = ["table", "rows to bring back", "to link again", "in conflict"]
     rows = [[table.name, *map(format_number, table[1:])] for table in plan.tables]
     return "\n".join(
-        [format_table(headings, rows, right=set(headings[1:])), *map(plain, plan.notes)]
+        [
+            format_table(headings, rows, right=set(headings[1:])),
+            *map(escape_unprintable, plan.notes),
+        ]
     )
 
 
@@ -160,7 +163,7 @@ def format_history(window: Window, summary: Summary, problems: Sequence[str]) ->
         if change.transactions > 1:
             what = f"{change.transactions:,} transactions, up to {change.last_index}"
         first = [str(change.index), time if has_days else time[11:], change.machine or "?"]
-        items = told(change, summary.asked)
+        items = describe_change(change, summary.requested_tables)
         left_out -= change.transactions if items else 0
         for name, count in items:
             rows.append([*first, name, *_counts(count, what)])
@@ -179,7 +182,7 @@ def format_history(window: Window, summary: Summary, problems: Sequence[str]) ->
             "--table, or raise --limit."
         )
     lines += window.notes
-    lines += [f"Some entries are left out. {plain(problem)}" for problem in problems]
+    lines += [f"Some entries are left out. {escape_unprintable(problem)}" for problem in problems]
     return "\n".join(lines) + "\n"
 
 
@@ -194,7 +197,7 @@ def format_advice(change: Change, parents: Mapping[str, set[str]], **options: ob
     """Return the commands that go back to just before a change."""
     before = ("--as-of", change.index - 1)
     lines = [f"The most rows were deleted or overwritten at index {change.index}."]
-    if tables := deleted_first(change, parents):
+    if tables := tables_to_restore(change, parents):
         lines += [
             "To bring back the deleted rows, and keep all later writes:",
             f"    {restore_command(*before, '--missing-rows', *tables, **options)}",

@@ -54,7 +54,7 @@ from raftdjango.ops.subcommands.operation import (
     Outcome,
 )
 from raftdjango.ops.subcommands.restore_text import SourcePrinter
-from raftdjango.ops.text.escaping import plain
+from raftdjango.ops.text.escaping import escape_unprintable
 from raftdjango.ops.text.times import local_time, parse_index
 from raftdjango.sql.schema import fold_case
 
@@ -435,7 +435,7 @@ class History(Operation):
                 )
         unknown = [name for table, name in tables.items() if table not in reader.parents]
         if unknown and options.all:
-            dialog.say(f"It had no table or model {plain(unknown[0])} then.")
+            dialog.say(f"It had no table or model {escape_unprintable(unknown[0])} then.")
         elif unknown and reader.parents:
             raise OperationAborted(
                 f"The database had no table or model {unknown[0]} then. Write it like auth.User "

@@ -8,7 +8,7 @@ from raftdjango.ops.restore.plan import MissingRowsPlan, NewClusterPlan, Replace
 from raftdjango.ops.restore.preview import describe_conflicts
 from raftdjango.ops.restore.undo import FILES_KEPT
 from raftdjango.ops.subcommands import backup_text as text
-from raftdjango.ops.text.escaping import plain
+from raftdjango.ops.text.escaping import escape_unprintable
 from raftdjango.shards.databases import KEYS_ALIAS
 
 if TYPE_CHECKING:
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from raftdjango.fileio.progress import Progress
     from raftdjango.ops.errors import OperationAborted
     from raftdjango.ops.missing_rows.plan import Plan as RowPlan
-    from raftdjango.ops.missing_rows.writing import Written
+    from raftdjango.ops.missing_rows.writing import WriteResult
     from raftdjango.ops.restore.plan import Plan
     from raftdjango.ops.restore.preview import DatabasePreview
     from raftdjango.ops.restore.restore_points import RestorePoint
@@ -94,7 +94,9 @@ class RestorePrinter(SourcePrinter):
 
     def confirm_migrations(self, alias: str, names: list[str]) -> None:
         self._results[alias]["migrations"] = names
-        self._dialog.say(f"The cluster has had these migrations since: {plain(', '.join(names))}.")
+        self._dialog.say(
+            f"The cluster has had these migrations since: {escape_unprintable(', '.join(names))}."
+        )
         self._dialog.confirm("Run them on a copy of the earlier database, so that its rows fit?")
 
     def rows_previewed(self, alias: str, rows: RowPlan) -> None:
@@ -171,7 +173,7 @@ class RestorePrinter(SourcePrinter):
     def database_created(self, alias: str, index: int) -> None:
         self._results[alias]["index"] = index
 
-    def rows_written(self, alias: str, written: Written) -> None:
+    def rows_written(self, alias: str, written: WriteResult) -> None:
         index = written.indexes[0]
         self._results[alias].update(written._asdict(), index=index, undo=None)
         relinked = f", and {written.relinked:,} linked again" if written.relinked else ""

@@ -1,1 +1,1 @@
-"""Parses the times that operators type, and escapes the values that they are shown."""
+"""Parses the times that operators enter, and escapes values for display in a terminal."""

@@ -1,12 +1,12 @@
-"""Makes names and values from the database safe to show in a terminal."""
+"""Makes names and values from the database safe to display in a terminal."""
 
 from __future__ import annotations
 
 from unicodedata import category
 
 
-def plain(text: str) -> str:
-    """Return `text` as one line, with its control characters escaped."""
+def escape_unprintable(text: str) -> str:
+    """Return `text` with line breaks and other unprintable characters escaped."""
     return "".join(
         char if char.isprintable() or category(char) == "Zs" else ascii(char)[1:-1] for char in text
     )

@@ -1,4 +1,4 @@
-"""Reads times as people type or paste them, and writes them so that they can be typed again."""
+"""Parses times that are typed or pasted, and formats times so that they can be parsed again."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from django.conf import settings
 from django.utils.translation import gettext
 
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.text.time_formats import Written, read_as_admin, read_time
+from raftdjango.ops.text.time_formats import ParsedTime, parse_admin_format, parse_common_formats
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -29,15 +29,19 @@ _UNITS_S = {
 }
 _AMOUNT = r"(\d+(?:\.\d+)?|an?\b) ?([a-z]+) ?"
 _AGO = re.compile(rf"(?:{_AMOUNT})+ ago", re.ASCII)
-_UNIX = re.compile(r"@\d{1,12}(?:\.\d{1,9})?", re.ASCII)
+_UNIX_TIME = re.compile(r"@\d{1,12}(?:\.\d{1,9})?", re.ASCII)
 _OFFSET = re.compile(r"(?:utc|gmt)?([+-])(\d\d|\d(?!\d))(?::?([0-5]\d))?", re.ASCII | re.IGNORECASE)
-_MACHINE_LOG = re.compile(
+_SYSTEM_LOG_TIME = re.compile(
     r"\[?(?:\w+\.? \d\d?|\d{4}/\d\d/\d\d|\w+ \w+ \d\d?) \d\d:\d\d:\d\d(?:\.\d+)?(?: \d{4})?]?"
 )
-"""The times of journalctl, and of the error logs of nginx and Apache. They do not say that they are
-in the machine's zone."""
-_NO_HALF = re.compile(r" \d{4} (?:0\d|1[0-2]):\d\d:\d\d  \S")
-"""In a few locales, such as id_ID, `date` has twelve hours and nothing for a.m. and p.m."""
+"""Matches timestamps from journalctl and from the nginx and Apache error logs.
+
+These timestamps do not include a time zone. They use the system time zone, which may differ from
+`TIME_ZONE`.
+"""
+_MISSING_AM_PM = re.compile(r" \d{4} (?:0\d|1[0-2]):\d\d:\d\d  \S")
+"""Matches the output of `date` in locales such as id_ID, which use a 12-hour clock but have no
+a.m. or p.m. marker. Such a time is ambiguous."""
 MACHINE_ZONE = Path("/etc/localtime")
 _INDEX = re.compile(r"\d{1,18}|\d{1,3}(,\d{3}){1,5}", re.ASCII)
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -45,55 +49,64 @@ _MILLISECOND = timedelta(milliseconds=1)
 
 
 def parse_index(text: str) -> int | None:
-    """Return the log index that the text is, or None if it is no whole number."""
+    """Parse a log index. Return None if the text is not a whole number."""
     return int(text.replace(",", "")) if _INDEX.fullmatch(text.strip()) else None
 
 
 def parse_time(text: str, now_ms: int) -> int:
-    """Return the time in milliseconds since 1970. Refuse one that is unclear or yet to come."""
-    lacks_half, text = _NO_HALF.search(text), " ".join(text.split())
+    """Parse a time and return it in milliseconds since the Unix epoch.
+
+    Raise `OperationAborted` if the time is invalid, ambiguous or in the future.
+    """
+    # This pattern relies on a double space, so it must be checked before whitespace is collapsed.
+    is_missing_am_pm = _MISSING_AM_PM.search(text)
+    text = " ".join(text.split())
     try:
-        if lacks_half:
+        if is_missing_am_pm:
             raise ValueError(text)
         time_ms = _parse(text, now_ms)
-        shown = format_time(time_ms)
+        formatted = format_time(time_ms)
     except (ValueError, OverflowError, OSError, ZoneInfoNotFoundError) as error:
         raise OperationAborted(
             gettext(
-                '"%(text)s" is not understood as a time. Write it like 14:02, 14:02:59, "yesterday '
-                '23:50", "2026-12-26 14:02", 2026-12-26T14:02+01:00 or "10 minutes ago", '
-                "or paste only the time from the admin or a log."
+                '"%(text)s" is not a recognized time. Use a format such as 14:02, 14:02:59, '
+                '"yesterday 23:50", "2026-12-26 14:02", 2026-12-26T14:02+01:00 or '
+                '"10 minutes ago". You can also paste a timestamp from the admin or from a log, '
+                "without the surrounding text."
             )
             % {"text": text}
         ) from error
     if time_ms > now_ms:
         raise OperationAborted(
             gettext(
-                '"%(text)s" is %(time)s, which is yet to come: it is %(now)s now. Add the day or '
-                'the time zone that you mean, as in "yesterday 23:50" or "14:02 Europe/Berlin".'
+                '"%(text)s" means %(time)s, which is in the future. The current time is %(now)s. '
+                'Add a day or a time zone, for example "yesterday 23:50" or "14:02 Europe/Berlin".'
             )
-            % {"text": text, "time": shown, "now": format_time(now_ms - now_ms % 1000)}
+            % {"text": text, "time": formatted, "now": format_time(now_ms - now_ms % 1000)}
         )
     return time_ms
 
 
 def local_time(time_ms: int) -> datetime:
-    """Return a time in the project's time zone."""
+    """Convert a Unix time in milliseconds to a datetime in the project's time zone."""
     return (_EPOCH + time_ms * _MILLISECOND).astimezone(_project_zone())
 
 
 def format_time(time_ms: int) -> str:
-    """Return a time in the project's time zone, such as "2026-12-26 14:02:00+01:00"."""
+    """Format a time in the project's time zone, for example "2026-12-26 14:02:00+01:00"."""
     return local_time(time_ms).isoformat(" ", "milliseconds" if time_ms % 1000 else "seconds")
 
 
 def _project_zone() -> tzinfo | None:
-    """Return the zone of `TIME_ZONE`. To `datetime`, None means that of the operating system."""
+    """Return the zone set by `TIME_ZONE`, or None, which `datetime` treats as the system zone."""
     return ZoneInfo(settings.TIME_ZONE) if settings.TIME_ZONE else None
 
 
 def _machine_zone() -> tzinfo:
-    """Return the zone of this machine's other programs. Django sets `TZ` for its own process."""
+    """Return the time zone that other programs on this machine use.
+
+    The zone is read from a file because Django overrides `TZ` in its own process.
+    """
     try:
         with MACHINE_ZONE.open("rb") as file:
             return ZoneInfo.from_file(file)
@@ -101,117 +114,173 @@ def _machine_zone() -> tzinfo:
         return UTC
 
 
-def _ms(moment: datetime) -> int:
-    return (moment.astimezone(UTC) - _EPOCH) // _MILLISECOND
+def _to_unix_ms(value: datetime) -> int:
+    return (value.astimezone(UTC) - _EPOCH) // _MILLISECOND
 
 
 def _parse(text: str, now_ms: int) -> int:
-    lower = text.lower()
-    if lower == "now":
+    if text.lower() == "now":
         return now_ms
-    if _UNIX.fullmatch(text):
+    if _UNIX_TIME.fullmatch(text):
         return int(Decimal(text[1:]) * 1000)
-    if _AGO.fullmatch(lower):
-        amounts = re.findall(_AMOUNT, lower.removesuffix(" ago"))
-        if all(unit in _UNITS_S for _, unit in amounts):
-            seconds = sum(float(n if n[0] != "a" else 1) * _UNITS_S[unit] for n, unit in amounts)
-            return now_ms - round(1000 * seconds)
-    zones = [_project_zone(), *([_machine_zone()] if _MACHINE_LOG.fullmatch(text) else [])]
+    seconds_ago = _parse_seconds_ago(text.lower())
+    if seconds_ago is not None:
+        return now_ms - round(1000 * seconds_ago)
+    zones = [_project_zone()]
+    if _SYSTEM_LOG_TIME.fullmatch(text):
+        zones.append(_machine_zone())
     try:
-        found = _moments(read_time(text, local_time(now_ms).date()), zones, now_ms)
+        parsed = parse_common_formats(text, local_time(now_ms).date())
+        interpretations = _apply_zones(parsed, zones, now_ms)
     except ValueError:
-        found = _moments(read_as_admin(text), zones, now_ms)
-    return _only_one(text, found, now_ms)
+        interpretations = _apply_zones(parse_admin_format(text), zones, now_ms)
+    return _unique_time_ms(text, interpretations, now_ms)
 
 
-def _only_one(text: str, found: list[list[datetime]], now_ms: int) -> int:
-    """Return the moment on which all readings agree, or else refuse the text."""
-    if not all(found):
-        raise OperationAborted(
-            gettext(
-                'There was no "%(text)s": the clocks were put forward then. Name an earlier or a '
-                "later time."
-            )
-            % {"text": text}
-        )
-    # A repeated hour is clear until it is repeated. Other readings count even if they are yet to
-    # come: who mistypes today's time must not get a day of another month.
-    moments = {
-        _ms(each): each
-        for times in reversed(found)
-        for each in times
-        if each is times[0] or _ms(each) <= now_ms
-    }
-    if len(moments) == 1 or min(moments) > now_ms:
-        return min(moments)
-    shown = [f'"{moments[ms].isoformat(" ")}"' for ms in sorted(moments)]
-    if len(found) == 1:
-        message = gettext(
-            '"%(text)s" happened twice, since the clocks were put back. Write %(first)s for the '
-            "first time, or %(others)s for the second."
-        )
-    elif _MACHINE_LOG.fullmatch(text):
-        message = gettext(
-            '"%(text)s" may be %(first)s or %(others)s, since the logs of this machine have another '
-            "time zone than TIME_ZONE. Write the one that you mean."
-        )
-    else:
-        message = gettext('"%(text)s" may be %(first)s or %(others)s. Write the one that you mean.')
-    raise OperationAborted(
-        message % {"text": text, "first": shown[0], "others": gettext(" or ").join(shown[1:])}
+def _parse_seconds_ago(text: str) -> float | None:
+    """Convert a text such as "1h 30m ago" to seconds. Return None for any other kind of text."""
+    if not _AGO.fullmatch(text):
+        return None
+    amounts = re.findall(_AMOUNT, text.removesuffix(" ago"))
+    if not all(unit in _UNITS_S for _, unit in amounts):
+        return None
+    return sum(
+        (1.0 if amount.startswith("a") else float(amount)) * _UNITS_S[unit]
+        for amount, unit in amounts
     )
 
 
-def _moments(written: Written, zones: list[tzinfo | None], now_ms: int) -> list[list[datetime]]:
-    """Return the times of each reading in each zone. Raise `ValueError` if there is no reading."""
-    found: list[list[datetime]] = []
-    name = written.zone
-    for day, clock in written.readings:
-        times = partial(_times, day, clock, now_ms=now_ms)
-        if not name:
-            found += map(times, zones)
-        elif own := [each for each in times(zones[0]) if each.tzname() == name.upper()]:
-            found.append(own)
-        elif zone := _zone(name):
-            found.append(times(zone))
+def _unique_time_ms(text: str, interpretations: list[list[datetime]], now_ms: int) -> int:
+    """Return the time on which all interpretations agree, or raise `OperationAborted`.
+
+    If every possible time is in the future, return the earliest, which the caller then rejects.
+    """
+    if not all(interpretations):
+        raise OperationAborted(
+            gettext(
+                'The time "%(text)s" does not exist, because it was skipped when the clocks were '
+                "set forward. Specify an earlier or later time."
+            )
+            % {"text": text}
+        )
+    # When the clocks are set back, a repeated time is unambiguous until its second occurrence. All
+    # other interpretations count even if they are in the future. Otherwise, a typo in a time from
+    # today could silently select a day in another month.
+    times_by_ms = {
+        _to_unix_ms(occurrence): occurrence
+        for occurrences in reversed(interpretations)
+        for occurrence in occurrences
+        if occurrence is occurrences[0] or _to_unix_ms(occurrence) <= now_ms
+    }
+    if len(times_by_ms) == 1 or min(times_by_ms) > now_ms:
+        return min(times_by_ms)
+    times = [times_by_ms[time_ms] for time_ms in sorted(times_by_ms)]
+    raise _ambiguity_error(text, times, is_repeated_hour=len(interpretations) == 1)
+
+
+def _ambiguity_error(
+    text: str, times: list[datetime], *, is_repeated_hour: bool
+) -> OperationAborted:
+    if is_repeated_hour:
+        message = gettext(
+            'The time "%(text)s" occurred twice because the clocks were set back. Use %(first)s '
+            "for the first occurrence or %(others)s for the second."
+        )
+    elif _SYSTEM_LOG_TIME.fullmatch(text):
+        message = gettext(
+            '"%(text)s" could mean %(first)s or %(others)s, because the logs on this machine use a '
+            "different time zone from TIME_ZONE. Specify which time you mean."
+        )
+    else:
+        message = gettext(
+            '"%(text)s" could mean %(first)s or %(others)s. Specify which time you mean.'
+        )
+    first, *others = [f'"{value.isoformat(" ")}"' for value in times]
+    return OperationAborted(
+        message % {"text": text, "first": first, "others": gettext(" or ").join(others)}
+    )
+
+
+def _apply_zones(
+    parsed: ParsedTime, default_zones: list[tzinfo | None], now_ms: int
+) -> list[list[datetime]]:
+    """Return a list of occurrences for each combination of a candidate and a possible time zone.
+
+    The first of `default_zones` must be the project's zone. Raise `ValueError` if there are no
+    such combinations.
+    """
+    interpretations: list[list[datetime]] = []
+    for day, time_of_day in parsed.candidates:
+        occurrences_in = partial(_occurrences, day, time_of_day, now_ms=now_ms)
+        if parsed.zone:
+            interpretations += _apply_named_zone(parsed.zone, default_zones[0], occurrences_in)
         else:
-            found += _abbreviated(name.upper(), times)
-    if not found:
-        raise ValueError(written)
-    return found
+            interpretations += map(occurrences_in, default_zones)
+    if not interpretations:
+        raise ValueError(parsed)
+    return interpretations
 
 
-def _zone(name: str) -> tzinfo | None:
-    """Return the zone of an offset or a full name, and None for an abbreviation."""
+def _apply_named_zone(
+    name: str,
+    project_zone: tzinfo | None,
+    occurrences_in: Callable[[tzinfo | None], list[datetime]],
+) -> list[list[datetime]]:
+    """Return the occurrences in each zone that `name` could mean. Prefer the project's zone."""
+    abbreviation = name.upper()
+    in_project_zone = [
+        value for value in occurrences_in(project_zone) if value.tzname() == abbreviation
+    ]
+    if in_project_zone:
+        return [in_project_zone]
+    if zone := _parse_zone(name):
+        return [occurrences_in(zone)]
+    return _apply_abbreviation(abbreviation, occurrences_in)
+
+
+def _parse_zone(name: str) -> tzinfo | None:
+    """Return the time zone for a UTC offset or a full zone name, or None for an abbreviation."""
     if name.upper() in {"Z", "UT", "UTC", "GMT"}:
         return UTC
-    if offset := _OFFSET.fullmatch(name):
-        length = timedelta(hours=int(offset[2]), minutes=int(offset[3] or 0))
-        if offset[1] == "-" and (
-            length > timedelta(hours=12) or offset[3] not in {None, "00", "30"}
-        ):
-            raise ValueError(name)  # No place has such an offset: 14:02-14:05 is a span of time.
-        return timezone(-length if offset[1] == "-" else length)
-    # The zone "CET" has summer time, which the abbreviation has not.
+    if match := _OFFSET.fullmatch(name):
+        sign, hours, minutes = match.groups()
+        offset = timedelta(hours=int(hours), minutes=int(minutes or 0))
+        if sign == "+":
+            return timezone(offset)
+        if offset > timedelta(hours=12) or minutes not in {None, "00", "30"}:
+            # No time zone has such an offset. The text is probably a range, like "14:02-14:05".
+            raise ValueError(name)
+        return timezone(-offset)
+    # Don't pass abbreviations to ZoneInfo. The zone named "CET" observes daylight saving time,
+    # whereas the abbreviation denotes a fixed offset.
     return ZoneInfo(name) if "/" in name else None
 
 
-def _abbreviated(name: str, times: Callable[[tzinfo], list[datetime]]) -> list[list[datetime]]:
-    """Return the times in all zones that have an abbreviation, if any has it on that day."""
-    exact, loose = [], []
+def _apply_abbreviation(
+    abbreviation: str, occurrences_in: Callable[[tzinfo], list[datetime]]
+) -> list[list[datetime]]:
+    """Return the occurrences in every time zone that an abbreviation could refer to.
+
+    Return an empty list if no zone uses the abbreviation on that day.
+    """
+    exact_matches = []
+    loose_matches = []
     for zone in _all_zones():
-        found = times(zone)
-        if named := [each for each in found if each.tzname() == name]:
-            exact.append(named)
-        elif found and name == _winter_name(found[0]):
-            loose.append(found)  # People also write EST in summer, and mean New York's clocks.
-    return exact and exact + loose
+        occurrences = occurrences_in(zone)
+        if matching := [value for value in occurrences if value.tzname() == abbreviation]:
+            exact_matches.append(matching)
+        elif occurrences and abbreviation == _standard_time_name(occurrences[0]):
+            # For example, people often write "EST" in summer when they mean New York time.
+            loose_matches.append(occurrences)
+    if not exact_matches:
+        return []
+    return exact_matches + loose_matches
 
 
-def _winter_name(moment: datetime) -> str | None:
-    """Return what the moment's zone is called while it has no summer time."""
-    seasons = [moment.replace(month=month, day=1) for month in (1, 7)]
-    return min(seasons, key=lambda each: each.utcoffset() or timedelta()).tzname()
+def _standard_time_name(value: datetime) -> str | None:
+    """Return the abbreviation that a datetime's zone uses outside daylight saving time."""
+    seasons = [value.replace(month=month, day=1) for month in (1, 7)]
+    return min(seasons, key=lambda season: season.utcoffset() or timedelta()).tzname()
 
 
 @cache
@@ -219,11 +288,16 @@ def _all_zones() -> list[ZoneInfo]:
     return [ZoneInfo(name) for name in sorted(available_timezones())]
 
 
-def _times(day: date | int, clock: time, zone: tzinfo | None, now_ms: int) -> list[datetime]:
-    """Return the times at which the zone's clocks show this: one, or none or two at a change."""
+def _occurrences(
+    day: date | int, time_of_day: time, zone: tzinfo | None, now_ms: int
+) -> list[datetime]:
+    """Return the instants at which this wall-clock time occurs in a time zone.
+
+    There is normally one, but a daylight saving time transition can skip or repeat a time.
+    """
     if isinstance(day, int):
         day = local_time(now_ms).astimezone(zone).date() - timedelta(days=day)
-    shown = datetime.combine(day, clock)
-    instants = {shown.replace(tzinfo=zone, fold=fold).astimezone(UTC) for fold in (0, 1)}
-    times = [each.astimezone(zone) for each in sorted(instants)]
-    return [each for each in times if each.replace(tzinfo=None) == shown]
+    wall_time = datetime.combine(day, time_of_day)
+    instants = {wall_time.replace(tzinfo=zone, fold=fold).astimezone(UTC) for fold in (0, 1)}
+    local_times = [instant.astimezone(zone) for instant in sorted(instants)]
+    return [value for value in local_times if value.replace(tzinfo=None) == wall_time]

@@ -258,7 +258,7 @@ def test_a_damaged_copy_and_wrong_usage_change_nothing(cluster):
     machine = copy_disk(cluster, "n1", "s1")
     damage.overwrite_page(machine.databases["ledger"], 3)
     before = files_of(machine)
-    with pytest.raises(OperationAborted, match="damaged"):
+    with pytest.raises(OperationAborted, match="is corrupt"):
         run_clone(cluster, "s1")
     for options in (
         {"database": GROUP},

@@ -317,9 +317,11 @@ def test_a_database_is_adopted_in_place(project: Project) -> None:
 
     with closing(sqlite3.connect(project.database, isolation_level=None)) as other:
         other.execute("CREATE TABLE keyless (a)")
-        assert "holds what cannot be replicated" in user.call("manage('raftctl', 'adopt')")
+        assert "cannot be replicated. Nothing was changed" in user.call(
+            "manage('raftctl', 'adopt')"
+        )
         other.execute("DROP TABLE keyless")
-        assert "another program uses" in user.call("manage('raftctl', 'adopt')")
+        assert "Another program is using" in user.call("manage('raftctl', 'adopt')")
     user.call("leave_in_wal()")
     assert f"kept as {earlier}-2." in user.call(f"manage('raftctl', 'adopt', '{project.database}')")
     assert "nothing to adopt" in user.call("manage('raftctl', 'adopt')")
@@ -337,7 +339,7 @@ def test_adopting_notices_a_site_that_still_runs(project: Project) -> None:
     project.make_ordinary()
     with closing(sqlite3.connect(project.database)) as connection:
         connection.execute("PRAGMA journal_mode = WAL")
-    assert "another program uses" in project.user().call("adopt_beside_requests()")
+    assert "Another program is using" in project.user().call("adopt_beside_requests()")
     assert project.rows() == 2
 
 

@@ -123,7 +123,7 @@ def test_a_project_without_nodes(tmp_path: Path) -> None:
         cluster.database("n2").unlink()
         with_a_changed_index(cluster.database("n2"))
         refused = cluster.manage("n2", "raftctl", "adopt")
-        assert "is damaged: row 1 missing from index by_name" in refused.stderr
+        assert "is corrupt: row 1 missing from index by_name" in refused.stderr
         _, *rebuild = shlex.split(refused.stderr.splitlines()[-1].replace("FILE", "db.sqlite3"))
         subprocess.run([sys.executable, *rebuild], cwd=tmp_path / "n2", check=True)
         with no_leaks_in(cluster.data_dir("n2")):

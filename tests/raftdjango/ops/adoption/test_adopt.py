@@ -181,14 +181,14 @@ def test_a_damaged_file(tmp_path: Path) -> None:
     content = bytearray(source.read_bytes())
     content[4096:4196] = bytes(100)
     source.write_bytes(content)
-    assert "is damaged" in refusal(source)
+    assert "is corrupt" in refusal(source)
 
 
 @pytest.mark.parametrize("index", ["by_name", """it's "$odd" index x"""])
 def test_a_changed_index_is_refused_and_the_advice_works(tmp_path: Path, index: str) -> None:
     source = with_a_changed_index(tmp_path / "db", index)
     message = refusal(source)
-    assert f"is damaged: row 1 missing from index {index}. " in message
+    assert f"is corrupt: row 1 missing from index {index}. " in message
     command = message.splitlines()[-1].replace("python", sys.executable).replace("FILE", "db")
     subprocess.run(["sh", "-c", command], cwd=tmp_path, check=True)
     prepare_file(source, tmp_path / "new", "default", quiet)

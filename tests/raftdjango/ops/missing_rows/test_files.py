@@ -71,11 +71,13 @@ def test_the_preview_names_each_row_whose_file_is_another_now(m, then) -> None: 
 
     taken, anew, gone = earlier.notes.splitlines()
     assert taken.startswith(
-        f"store_scan {rows[0].pk} will show the file taken, which is now that of store_scan "
-        f"{other.pk}."
+        f"The restored row store_scan {rows[0].pk} will refer to the file taken, which now belongs "
+        f"to store_scan {other.pk}."
     )
-    assert anew.startswith(f"store_scan {rows[1].pk} will show the file anew, which was saved anew")
-    assert "are gone: gone. " in gone
+    assert anew.startswith(
+        f"The restored row store_scan {rows[1].pk} will refer to the file anew, which was replaced"
+    )
+    assert "no longer exist: gone. " in gone
     assert "raftctl history --database default --since 2023-11-14T" in gone
 
 
@@ -88,7 +90,7 @@ def test_a_taken_name_is_noticed_in_any_storage(m, then, settings) -> None:  # n
     first.delete()
     scan(m, "cv.pdf")
     earlier.restore("store.Scan")
-    assert "will show the file cv.pdf, which is now that of" in earlier.notes
+    assert "will refer to the file cv.pdf, which now belongs to" in earlier.notes
 
 
 @pytest.mark.parametrize("is_cleared", [False, True])
@@ -114,8 +116,8 @@ def test_files_come_back_with_their_pieces_and_no_others(then, clock, named, is_
     ]
     assert sql("SELECT total(length(data)) FROM raft_file_piece") == [(len(LARGE) + 3,)]
     back, taken = earlier.notes.splitlines()
-    assert back == "These files come back: a/large, empty."
-    assert taken.startswith("Other files have these names now, and stay: taken. ")
+    assert back == "The following files will be restored: a/large, empty."
+    assert "names are now used by other files: taken. " in taken
     storage.save("moved", storage.open("taken"))
     storage.delete("taken")
     earlier.restore(*named)
@@ -143,7 +145,7 @@ def test_a_file_whose_pieces_are_cleared_after_the_preview_needs_a_second_run(th
     with earlier.plan("raft_file", "raft_file_piece") as plan:
         clear(clock)
         with pytest.raises(
-            OperationAborted, match=r"file large were cleared.*Run the command again"
+            OperationAborted, match=r"file large were purged.*Run the command again"
         ):
             RowWriter("default", plan).write(no_progress)
     assert not storage.exists("large")

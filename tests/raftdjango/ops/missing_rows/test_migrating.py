@@ -37,7 +37,7 @@ pytestmark = pytest.mark.django_db(
     transaction=True, available_apps=["raftdjango", "tests.raftdjango.ops.ledger"]
 )
 CHANGE = import_module("tests.raftdjango.ops.ledger.migrations.0002_change").Migration
-KEYS, CODE = "adds or deletes rows in", "have code of their own"
+KEYS, CODE = "adds or deletes rows in", "contain custom code"
 
 
 @pytest.fixture(scope="module", autouse=True)

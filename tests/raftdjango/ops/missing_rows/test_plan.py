@@ -18,8 +18,8 @@ from raftdjango.ops.backups.backup import back_up
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.missing_rows import writing
 from raftdjango.ops.missing_rows.plan import Plan
-from raftdjango.ops.missing_rows.scratch import planned
-from raftdjango.ops.missing_rows.writing import RowWriter, Written
+from raftdjango.ops.missing_rows.scratch import plan_missing_rows
+from raftdjango.ops.missing_rows.writing import RowWriter, WriteResult
 from raftdjango.sql.schema import database_path
 
 APPS = ["tests.raftdjango.ops.store"]
@@ -63,7 +63,7 @@ class Backup:
     @contextmanager
     def plan(self, *tables: str, trust_migrations: bool = False) -> Iterator[Plan]:
         (self.directory / "now.sqlite3").unlink(missing_ok=True)
-        with planned(
+        with plan_missing_rows(
             connection,
             self.directory / "backup",
             tables,
@@ -76,7 +76,7 @@ class Backup:
             self.notes, self.conflicts = "\n".join(plan.notes), plan.conflicts
             yield plan
 
-    def restore(self, *tables: str, **options: bool) -> Written:
+    def restore(self, *tables: str, **options: bool) -> WriteResult:
         with self.plan(*tables, **options) as plan:
             return RowWriter("default", plan).write(no_progress)
 
@@ -139,12 +139,12 @@ def test_what_was_deleted_or_changed_on_purpose_stays_so_and_is_named(m, backup)
     assert not m.Coupon.objects.exists()
     assert not then.conflicts
     for note in [
-        "store_line: other rows are gone too",
-        "store_order_labels: pairs are left out",
-        "store_order: rows were changed since",
-        "store_order: rows get NULL in coupon_id",
-        "store_ticket: rows that referred to these rows of store_order keep",
-        "store_visit: rows that referred to these rows of store_order keep",
+        "1 other row is also missing from store_line.",
+        "link in store_order_labels will be skipped",
+        "row in store_order has been modified",
+        "store_order will be restored with NULL in coupon_id",
+        "store_ticket used to reference a row that is being restored to store_order.",
+        "store_visit used to reference a row that is being restored to store_order.",
     ]:
         assert note in then.notes
     assert then.restore("store.Line").rows == 1
@@ -207,7 +207,7 @@ def test_a_row_is_not_given_to_a_stranger_who_has_its_parent_s_key(m, backup) ->
     m.Order.objects.create(number="stranger")
     then.restore("store.Line")
     assert [line.order.number for line in m.Line.objects.all()] == ["b"]
-    assert "its key in store_order may belong to another row" in then.conflicts[0]
+    assert "in store_order may now belong to a different row" in then.conflicts[0]
 
 
 def test_keys_that_have_caught_up_after_a_flush_are_not_trusted_either(m, backup) -> None:
@@ -221,7 +221,7 @@ def test_keys_that_have_caught_up_after_a_flush_are_not_trusted_either(m, backup
     flush()
     m.Order.objects.create(number="stranger")
     assert then.restore("store.Line").rows == 0
-    assert "its key in store_order may belong to another row" in then.conflicts[0]
+    assert "in store_order may now belong to a different row" in then.conflicts[0]
 
 
 def test_a_link_that_is_set_after_the_preview_stays(m, backup) -> None:
@@ -268,7 +268,7 @@ def test_triggers_fire_but_do_not_count_a_line_twice(m, backup) -> None:
         assert then.restore("store.Order").altered == 0
     finally:
         sql("DROP TRIGGER adds")
-    assert "These triggers fire as for any other write: adds." in then.notes
+    assert "triggers will fire, as they do for any other write: adds." in then.notes
     assert m.Order.objects.get().total == 7
 
 
@@ -289,11 +289,12 @@ def test_tables_without_models_get_their_exact_values_back(backup) -> None:
         then.restore("odd %s {x}")
         assert sql(query) == rows
         assert sql("SELECT * FROM child") == [(1, "K", 1, 3)]
-        assert "child: the new columns fresh get their default" in then.notes
+        assert (
+            "child, the following new columns will be set to their default value or NULL: fresh."
+            in then.notes
+        )
         sql("DELETE FROM child", 'ALTER TABLE child RENAME COLUMN b TO "other"')
-        with pytest.raises(
-            OperationAborted, match="has lost the columns b and gained other, fresh"
-        ):
+        with pytest.raises(OperationAborted, match="removed: b; added: other, fresh"):
             then.restore("child")
         for name in ("store.Nothing", "raftdjango_state", ""):
             with pytest.raises(OperationAborted, match="neither a model nor an ordinary table"):
@@ -331,7 +332,7 @@ def test_a_link_that_no_longer_fits_stays_null_and_is_named(m, backup) -> None:
         sql("DROP INDEX one_each")
     assert (written.rows, written.relinked) == (1, 1)
     assert then.counts["store_ticket"] == (0, 1, 0)
-    assert "store_ticket: rows keep NULL in order_id, since a constraint" in then.notes
+    assert "store_ticket will keep NULL in order_id, because restoring" in then.notes
     assert m.Ticket.objects.filter(order=None).count() == 1
 
 

@@ -176,7 +176,11 @@ def test_a_backup_says_how_it_understood_the_time(shop: Shop, tmp_path: Path, se
         assert "The archive ends there." in raftctl(*backup, text)
         assert contents_of(target) == shop.states[last]
     assert json.loads(raftctl(*backup, before, "--json"))["as_of"]["index"] == before
-    for text, why in [("2025-06-01", "begins after"), (99, "ends before"), ("soon", "not underst")]:
+    for text, why in [
+        ("2025-06-01", "begins after"),
+        (99, "ends before"),
+        ("soon", "not a recognized time"),
+    ]:
         with pytest.raises(CommandError, match=why):
             raftctl(*backup, text)
     with pytest.raises(CommandError, match="has no archive"):
@@ -237,7 +241,7 @@ def test_an_archive_that_lags_is_not_taken_for_a_quiet_site(shop: Shop, tmp_path
     with pytest.raises(CommandError, match=f"ends with entry {archived} .* has later entries"):
         raftctl(*backup, "2025-06-02 12:00")
     assert f"as of index {archived}," in raftctl(*backup, "latest")
-    assert "lacks later entries" in history()["notes"][0]
+    assert "later entries that are not in the archive" in history()["notes"][0]
 
     (tmp_path / "raft" / "default").mkdir(parents=True)
     for _ in range(4):

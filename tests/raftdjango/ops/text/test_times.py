@@ -89,14 +89,17 @@ def test_a_time_is_understood_and_can_be_typed_again_as_it_is_shown(
 @pytest.mark.parametrize(
     ("typed", "why"),
     [
-        ("15:01", r"15:01:00\+01:00, which is yet to come: it is 2026-12-26 15:00:00"),
+        (
+            "15:01",
+            r"15:01:00\+01:00, which is in the future\. The current time is 2026-12-26 15:00:00",
+        ),
         ("2026-10-25 02:30", r'twice.*02:30:00\+02:00" for the first.*02:30:00\+01:00'),
-        ("2026-03-29 02:30", "clocks were put forward"),
-        ("Dec 27 09:05:07", "yet to come"),
+        ("2026-03-29 02:30", "clocks were set forward"),
+        ("Dec 27 09:05:07", "in the future"),
         ("2:30 am, 25 October 2026", "twice"),
-        ("March 29, 2026, 2:30 a.m.", "clocks were put forward"),
+        ("March 29, 2026, 2:30 a.m.", "clocks were set forward"),
         *[
-            (each, "is not understood")
+            (each, "is not a recognized time")
             for each in [
                 *["", "at", "25:00", "14:60", "13:00 pm", "2026-02-30 10:00", "13/13/2026"],
                 *["14.02", "Sat 14.02", "9.05pm", "12:30 a", "Dec 2026", "Dec 24 14", "Monday 9am"],
@@ -124,7 +127,7 @@ def test_only_a_whole_number_is_a_log_index() -> None:
 
 def readings(typed: str, now_ms: int = NOW) -> list[str]:
     """Return the times that a refusal offers."""
-    with pytest.raises(OperationAborted, match="Write the one that you mean") as refusal:
+    with pytest.raises(OperationAborted, match="Specify which time you mean") as refusal:
         parse_time(typed, now_ms)
     return re.findall(r'"([^"]+)"', str(refusal.value))[1:]
 

@@ -51,7 +51,7 @@ from raftdjango.ops.repair.recover import (
     apply_whole_log,
     start_new_cluster,
 )
-from raftdjango.ops.restore.shard_files import check_has_shards, check_is_of_shard
+from raftdjango.ops.restore.shard_files import check_has_shards, check_source_shard
 from raftdjango.shards.databases import KEYS_ALIAS
 from raftdjango.sql.schema import has_table
 from raftdjango.wire.peer_pb2 import ClusterInfo
@@ -178,7 +178,7 @@ def make_database(
     prepared, new = directory / "prepared", directory / f"{group_of(alias)}.sqlite3"
     prepare_file(source, prepared, alias, progress)
     connections[alias].close()
-    check_is_of_shard(alias, prepared)
+    check_source_shard(alias, prepared)
     if alias == KEYS_ALIAS:
         check_has_shards(prepared)
     if not is_same_site:

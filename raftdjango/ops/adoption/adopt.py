@@ -28,14 +28,14 @@ from raftdjango.fileio.modes import PRIVATE_MODE
 from raftdjango.fileio.progress import copying_and_checking
 from raftdjango.fileio.space import describe_shortage
 from raftdjango.node.database.uploads import describe_restore_shortage
-from raftdjango.ops.backups.file_kinds import check_kind, unpack
+from raftdjango.ops.backups.file_kinds import check_file_type, unpack
 from raftdjango.ops.backups.plain_sqlite import (
     CorruptCopy,
     check_and_make_ordinary,
     rewrite_triggers,
 )
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.restore.database_mark import check_is_of, unmark
+from raftdjango.ops.restore.database_mark import check_source_database, unmark
 from raftdjango.sql.integrity import describe_corruption, index_named_in, may_be_corruption
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import objects
@@ -70,7 +70,7 @@ def prepare_file(
     find_shortage = partial(describe_restore_shortage, path.parent, database_path(alias))
     with _abort_on_file_error(source):
         _copy(source, path, find_shortage, progress, is_open=is_open)
-        check_is_of(alias, path)
+        check_source_database(alias, path)
         with open_for_editing(path) as copy:
             unmark(copy)
             _make_replicable(source, copy, alias)
@@ -107,7 +107,7 @@ def _copy(
 
     # Don't inspect a file that this process already has open, because closing any descriptor for
     # the file would release SQLite's locks on it.
-    is_compressed = not is_open and check_kind(source)
+    is_compressed = not is_open and check_file_type(source)
     remove_database(path)
     path.touch(PRIVATE_MODE)
     copy_progress, check_progress = copying_and_checking(progress)

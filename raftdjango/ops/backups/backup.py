@@ -36,44 +36,47 @@ SPARE_BYTES = 16 * 1024 * 1024
 
 
 def back_up(database: Path, target: Path, progress: Progress) -> int:
-    """Do what `write_backup()` does, and have the raftnode heal a database that is damaged."""
+    """Write a backup like `write_backup()`, and report any corruption to the raftnode."""
     try:
         return write_backup(database, target, progress)
-    except CorruptCopy as damage:
-        raise _refuse_damaged(database, str(damage)) from damage
+    except CorruptCopy as error:
+        raise _report_corrupt_database(database, str(error)) from error
 
 
 def write_backup(
     database: Path, target: Path, progress: Progress, *, is_checked: bool = False
 ) -> int:
-    """Copy this machine's database to `target`, and return the log index that the copy shows.
+    """Back up the local database to `target`, and return the last log index in the backup.
 
-    The copy is checked and synced to disk before it replaces an earlier file at `target`.
-    `is_checked` says that the caller has had the database checked instead.
+    The backup is checked for corruption and synced to disk before it replaces any existing file at
+    `target`. Pass `is_checked=True` to skip the check if the database itself has just been checked.
     """
     if not database.exists():
         raise OperationAborted(
             gettext(
-                "There is no database yet: %(path)s. Start the raftnode of this machine first: "
-                "manage.py raftnode."
+                "The database %(path)s does not exist yet. Start this machine's raftnode first: "
+                "manage.py raftnode"
             )
             % {"path": database}
         )
-    copying, checking = (progress, None) if is_checked else copying_and_checking(progress)
+    copying = progress
+    checking: Progress | None = None
+    if not is_checked:
+        copying, checking = copying_and_checking(progress)
     with (
-        writing_backup(target, database.stat().st_size, checking) as part,
+        writing_backup(target, database.stat().st_size, checking) as partial_path,
         closing(open_snapshot(database)) as source,
     ):
         state = read_state(source)
         if state is None or not state.applied_index:
             raise OperationAborted(
                 gettext(
-                    "%(path)s has no data of a cluster yet. See whether this machine's "
-                    "raftnode is ready: manage.py raftctl status."
+                    "%(path)s does not contain any cluster data yet. To see whether this machine's "
+                    "raftnode is ready, run: manage.py raftctl status"
                 )
                 % {"path": database}
             )
-        copy_database(source, part, progress=copying)
+        copy_database(source, partial_path, progress=copying)
     return state.applied_index
 
 
@@ -81,109 +84,120 @@ def write_backup(
 def writing_backup(
     target: Path, size: int, checking: Progress | None = no_progress
 ) -> Iterator[Path]:
-    """Yield the path for a copy of a node's database, of about `size` bytes, and make it `target`.
+    """Yield a temporary path to copy a node's database to, and then turn the copy into a backup.
 
-    Raise `CorruptCopy` if the copy fails SQLite's check, and `OperationAborted` for all else.
-    With `checking=None` there is no check.
+    On exit, the copy is checked, converted to an ordinary SQLite file and renamed to `target`.
+    `size` is the expected size in bytes. Pass `checking=None` to skip the integrity check.
+
+    Raise `CorruptCopy` if the copy is corrupt, or `OperationAborted` if it cannot be written.
     """
     _check_target(target)
     if reason := describe_shortage([target.parent], size + SPARE_BYTES, 1):
         raise OperationAborted(
-            gettext("There is not enough free space for a backup: %(why)s. Choose another folder.")
-            % {"why": reason}
+            gettext(
+                "There is not enough free space for a backup: %(reason)s. Choose another directory."
+            )
+            % {"reason": reason}
         )
-    # Other machines may write the same backup to a shared folder just now.
-    part = target.with_name(f"{target.name}.{get_settings().node_id}.part")
-    remove_database(part)
+    # Include the node id, because other machines may be writing the same backup to a shared
+    # directory at the same time.
+    partial_path = target.with_name(f"{target.name}.{get_settings().node_id}.part")
+    remove_database(partial_path)
     try:
-        with replacing(target, part):
-            part.touch(PRIVATE_MODE, exist_ok=False)
-            yield part
+        with replacing(target, partial_path):
+            partial_path.touch(PRIVATE_MODE, exist_ok=False)
+            yield partial_path
             if checking is not None:
-                check_and_make_ordinary(part, checking)
+                check_and_make_ordinary(partial_path, checking)
             else:
-                with open_for_editing(part) as copy:
+                with open_for_editing(partial_path) as copy:
                     make_ordinary(copy)
-            copy_permissions(target, part)
+            copy_permissions(target, partial_path)
     except (sqlite3.Error, OSError, UnicodeDecodeError) as error:
         if may_be_corruption(error):
             raise CorruptCopy(describe_corruption(error)) from error
         raise OperationAborted(
-            gettext("The backup could not be written: %(error)s. %(path)s is as it was.")
+            gettext("The backup could not be written: %(error)s. %(path)s was not changed.")
             % {"error": error, "path": target}
         ) from error
     finally:
-        remove_database(part)
+        remove_database(partial_path)
 
 
 def check_not_diverged(alias: str, *, timeout_s: float) -> None:
-    """Refuse a backup if the raftnode knows that its database is damaged or differs."""
-    with suppress(Unreachable):  # A backup needs no running raftnode.
+    """Raise `OperationAborted` if the raftnode reports that its database is corrupt or diverged."""
+    with suppress(Unreachable):  # A backup does not require a running raftnode.
         status = get_status(alias, timeout_s=timeout_s)
         if reason := status.get("differs") or status.get("damage"):
             raise OperationAborted(
                 gettext(
-                    "Make the backup on another machine, since this one's database may be wrong: "
-                    "%(why)s."
+                    "This machine's database may be corrupt or may have diverged, so make the "
+                    "backup on another machine. The raftnode reports: %(reason)s"
                 )
-                % {"why": reason}
+                % {"reason": reason}
             )
 
 
 def _check_target(target: Path) -> None:
-    """Refuse a path at which a backup cannot be written, or would do harm."""
+    """Raise `OperationAborted` if writing a backup to `target` is impossible or unsafe."""
     if target.is_dir():
         raise OperationAborted(
-            gettext("%(path)s is a folder. Name a file in it.") % {"path": target.absolute()}
+            gettext("%(path)s is a directory. Specify a file name for the backup.")
+            % {"path": target.absolute()}
         )
     if local_state(target) is not None:
         raise OperationAborted(
             gettext(
-                "%(path)s is the database of a node, and a backup would take its place. Choose "
+                "%(path)s is the database of a node, and the backup would overwrite it. Choose "
                 "another name."
             )
             % {"path": target}
         )
-    for end in ("-wal", "-journal"):
-        # SQLite would apply the earlier database's pages to the backup.
-        if (log := target.with_name(target.name + end)).exists() and log.stat().st_size:
+    for suffix in ("-wal", "-journal"):
+        # SQLite would apply the pages in a leftover log or journal to the new backup.
+        log = target.with_name(target.name + suffix)
+        if log.exists() and log.stat().st_size:
             raise OperationAborted(
                 gettext(
-                    "%(log)s belongs to a database that is in use or was not closed, and would "
-                    "damage a backup at %(path)s. Choose another name."
+                    "%(log)s belongs to a database that is in use or was not closed cleanly, and "
+                    "it would corrupt a backup written to %(path)s. Choose another name."
                 )
                 % {"log": log, "path": target}
             )
     if not target.parent.is_dir():
         raise OperationAborted(
-            gettext("The folder %(path)s does not exist. Make it first.") % {"path": target.parent}
+            gettext("The directory %(path)s does not exist. Create it first.")
+            % {"path": target.parent}
         )
 
 
 def backup_order() -> Iterator[str]:
-    """Yield the replicated databases, each when its backup may begin.
+    """Yield the alias of each replicated database when it is ready to be backed up.
 
-    The shards' keys come last, so that their backup has every key that has rows in a shard's.
+    The database of shard keys comes last, so that its backup contains the key of every row in the
+    backups of the shards.
     """
     aliases = replicated_aliases()
     yield from (alias for alias in aliases if alias != KEYS_ALIAS)
     if KEYS_ALIAS in aliases:
-        # This machine may show a row before its key. Without a majority, a backup is still wanted.
+        # This machine may have applied a row before its shard key, so catch up with a consistent
+        # read. Ignore errors, because a backup is still useful when no majority is available.
         with suppress(Error), linearizable(KEYS_ALIAS), connections[KEYS_ALIAS].cursor() as cursor:
             cursor.execute(f"SELECT 1 FROM {KEYS_TABLE} LIMIT 1")
         yield KEYS_ALIAS
 
 
-def _refuse_damaged(database: Path, damage: str) -> OperationAborted:
-    """Have the raftnode check the database, and return the error for the operator."""
+def _report_corrupt_database(database: Path, corruption: str) -> OperationAborted:
+    """Ask the raftnode to check the database, and return the error to show to the operator."""
     for alias in replicated_aliases():
         if database_path(alias) == database:
             report_corruption(get_settings().group_dir(group_of(alias)))
     return OperationAborted(
         gettext(
-            "This machine's database is damaged: %(wrong)s. Its raftnode has been told, and takes "
-            "another member's copy if there is one. Make the backup on another machine, or when "
-            "this one is ready again: manage.py raftctl status."
+            "This machine's database is corrupt: %(error)s. The raftnode has been notified and "
+            "will resync from another member if one is available. Make the backup on another "
+            "machine, or wait until manage.py raftctl status shows that this machine is ready "
+            "again."
         )
-        % {"wrong": damage}
+        % {"error": corruption}
     )

@@ -1,4 +1,4 @@
-"""Tells what kind of file `raftctl restore` was given, and unpacks a compressed database."""
+"""Detects the type of the file passed to `raftctl restore`, and decompresses it if necessary."""
 
 from __future__ import annotations
 
@@ -23,60 +23,62 @@ if TYPE_CHECKING:
 
 HEADER = b"SQLite format 3\0"
 SAMPLE_BYTES = 4096
-COMPRESSIONS: dict[bytes, Callable[[IO[bytes]], Any]] = {
+DECOMPRESSORS: dict[bytes, Callable[[IO[bytes]], Any]] = {
     b"\x1f\x8b": gzip.open,
     b"BZh": bz2.open,
     b"\xfd7zXZ\0": lzma.open,
 }
-OTHER_KINDS = {
-    rb"\Z": gettext_lazy("it is empty. Name another file."),
+UNSUPPORTED_TYPE_MESSAGES = {
+    rb"\Z": gettext_lazy("%(path)s is empty. Specify a file that contains a SQLite database."),
     rb"PK\x03\x04|7z\xbc\xaf|.{257}ustar": gettext_lazy(
-        "it is an archive. Unpack it, and name the database that is in it."
+        "%(path)s is a zip, 7z or tar archive, not a SQLite database. Extract it and specify the "
+        "database file that it contains."
     ),
     rb"\x28\xb5\x2f\xfd|\x04\x22\x4d\x18": gettext_lazy(
-        "it is compressed with zstd or lz4. Unpack it first."
+        "%(path)s is compressed with zstd or lz4, which is not supported. Decompress it first."
     ),
     rb"\x37\x7f\x06[\x82\x83]": gettext_lazy(
-        "it is a write-ahead log. Name the database beside it, whose name lacks -wal."
+        "%(path)s is a write-ahead log, not a SQLite database. Specify the database file, which "
+        "has the same name without the -wal suffix."
     ),
     rb"PGDMP|.*?-- (PostgreSQL database( cluster)?|MySQL|MariaDB) dump": gettext_lazy(
-        "it is a dump of PostgreSQL or MySQL. Move such data with manage.py dumpdata and loaddata."
+        "%(path)s is a PostgreSQL or MySQL dump, not a SQLite database. Use manage.py dumpdata and "
+        "loaddata to transfer the data."
     ),
     rb"(\xef\xbb\xbf)?\s*(--|/\*|(?i:PRAGMA|BEGIN|CREATE|INSERT|DROP)\b)": gettext_lazy(
-        "it is an SQL dump. Let SQLite execute it in a new database, and name that: python -c "
+        "%(path)s is an SQL dump, not a SQLite database. Load it into a new database with the "
+        "following command, and then specify new.sqlite3 instead: python -c "
         "\"import os, sqlite3, sys; os.umask(0o077); sqlite3.connect('new.sqlite3')"
         '.executescript(sys.stdin.buffer.read().decode())" < UNCOMPRESSED_DUMP'
     ),
     rb'\s*\[?\s*\{\s*"model"|- model:|.*?<django-objects': gettext_lazy(
-        "it is a fixture of dumpdata. Load it with manage.py loaddata."
+        "%(path)s is a Django fixture, not a SQLite database. Load it with manage.py loaddata."
     ),
 }
-"""What to say about a file that is no database, by a pattern of its first bytes."""
+"""Error messages for unsupported file types, keyed by a pattern that matches the file's start."""
 
 
-def check_kind(source: Path) -> bool:
-    """Refuse a file that holds no SQLite database, and return whether it is compressed."""
-    with _content(source) as (content, file):
+def check_file_type(source: Path) -> bool:
+    """Check that `source` contains a SQLite database, and return whether it is compressed."""
+    with _open_content(source) as (content, file):
         sample = content.read(SAMPLE_BYTES)
     if sample.startswith(HEADER):
         return content is not file
-    for pattern, reason in OTHER_KINDS.items():
+    for pattern, message in UNSUPPORTED_TYPE_MESSAGES.items():
         if re.match(pattern, sample, re.DOTALL):
-            raise OperationAborted(
-                gettext("%(path)s is no SQLite database: %(why)s") % {"path": source, "why": reason}
-            )
+            raise OperationAborted(message % {"path": source})
     raise OperationAborted(
         gettext(
-            "%(path)s is no SQLite database, or it is encrypted. Name a file that manage.py "
-            "raftctl backup has written, or the database file of a Django project."
+            "%(path)s is not a SQLite database, or it is encrypted. Specify a backup created by "
+            "manage.py raftctl backup, or the database file of a Django project."
         )
         % {"path": source}
     )
 
 
 def unpack(source: Path, progress: Progress) -> Iterator[bytes]:
-    """Yield the content of a compressed file in chunks."""
-    with _content(source) as (content, file):
+    """Yield the decompressed content of a file in chunks."""
+    with _open_content(source) as (content, file):
         size = source.stat().st_size
         while data := content.read(CHUNK_BYTES):
             progress(file.tell(), size)
@@ -84,14 +86,11 @@ def unpack(source: Path, progress: Progress) -> Iterator[bytes]:
 
 
 @contextmanager
-def _content(source: Path) -> Iterator[tuple[IO[bytes], IO[bytes]]]:
-    """Open a file, and return its uncompressed content and the file itself."""
+def _open_content(source: Path) -> Iterator[tuple[IO[bytes], IO[bytes]]]:
+    """Open a file, and yield a stream of its decompressed content together with the raw file."""
     try:
         with source.open("rb") as file:
-            first = file.peek()
-            opener = next(
-                (how for mark, how in COMPRESSIONS.items() if first.startswith(mark)), None
-            )
+            opener = _find_decompressor(file.peek())
             with opener(file) if opener else file as content:
                 yield content, file
     except (OSError, EOFError, zlib.error, lzma.LZMAError) as error:
@@ -99,3 +98,11 @@ def _content(source: Path) -> Iterator[tuple[IO[bytes], IO[bytes]]]:
             gettext("%(path)s cannot be read: %(error)s.")
             % {"path": source, "error": getattr(error, "strerror", None) or error}
         ) from error
+
+
+def _find_decompressor(header: bytes) -> Callable[[IO[bytes]], Any] | None:
+    """Return the function that opens a file with this header, or None if it is not compressed."""
+    for magic_number, opener in DECOMPRESSORS.items():
+        if header.startswith(magic_number):
+            return opener
+    return None

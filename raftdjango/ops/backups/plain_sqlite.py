@@ -1,8 +1,8 @@
 """Converts a copy of a cluster's database into an ordinary SQLite database.
 
-An ordinary database has no system tables, and has its triggers as the project declared them. Django
-needs one fact of the system tables, namely which automatic keys are used up, so that fact moves to
-`sqlite_sequence`.
+An ordinary database has no system tables, and its triggers are exactly as the project declared
+them. The only information in the system tables that Django still needs is which auto-increment
+primary keys have been reserved, so the conversion records that in `sqlite_sequence`.
 """
 
 from __future__ import annotations
@@ -28,29 +28,33 @@ if TYPE_CHECKING:
 
 
 class CorruptCopy(Exception):
-    """A copy of a database is damaged. The message is SQLite's finding."""
+    """Raised when a copy of a database is corrupt. The message is SQLite's description."""
 
 
 def check_and_make_ordinary(path: Path, progress: Progress) -> None:
-    """Make a copy ordinary and rebuild its stale indexes, or raise `CorruptCopy`."""
-    stale: set[str] = set()
+    """Check a copy's integrity, rebuild its stale indexes and convert it to an ordinary database.
+
+    Raise `CorruptCopy` if the integrity check fails.
+    """
+    stale_indexes: set[str] = set()
     with open_for_editing(path) as copy:
         with ProgressEstimator(copy, progress).counting():
-            if damage := find_corruption(copy, on_stale=stale.add):
-                raise CorruptCopy(damage)
-        # An index that cannot be rebuilt must not prevent a backup. Nodes warn about it.
-        reindex(copy, stale)
+            if corruption := find_corruption(copy, on_stale=stale_indexes.add):
+                raise CorruptCopy(corruption)
+        # An index that cannot be rebuilt must not prevent a backup. The nodes already warn about
+        # such indexes.
+        reindex(copy, stale_indexes)
         make_ordinary(copy)
 
 
 def make_ordinary(connection: sqlite3.Connection) -> None:
-    """Turn a copy of a cluster's database into the database that stock Django would have made."""
+    """Convert a copy of a cluster's database to the form that Django's SQLite backend creates."""
     if not has_system_tables(connection):
         return
     connection.execute("BEGIN IMMEDIATE")
     if group := _group_name(connection):
         mark(connection, group)
-    _raise_sequences(connection)
+    _advance_sequences(connection)
     rewrite_triggers(connection, restore_original_trigger)
     for name in TABLES:
         connection.execute(f"DROP TABLE IF EXISTS main.{name}")
@@ -58,38 +62,40 @@ def make_ordinary(connection: sqlite3.Connection) -> None:
 
 
 def _group_name(connection: sqlite3.Connection) -> str | None:
-    return connection.execute(f"SELECT max(group_name) FROM main.{STATE}").fetchone()[0]  # type: ignore[no-any-return]
+    row = connection.execute(f"SELECT max(group_name) FROM main.{STATE}").fetchone()
+    group_name: str | None = row[0]
+    return group_name
 
 
 def rewrite_triggers(connection: sqlite3.Connection, rewrite: Callable[[str], str]) -> None:
-    """Pass the SQL of each trigger through `rewrite`, and recreate a trigger if it changes."""
+    """Pass the SQL of each trigger through `rewrite`, and recreate the triggers that changed."""
     for trigger in objects(connection, "trigger"):
         if (rewritten := rewrite(trigger.sql)) != trigger.sql:
             connection.execute(f"DROP TRIGGER main.{quote(trigger.name)}")
             connection.execute(rewritten)
 
 
-def _raise_sequences(connection: sqlite3.Connection) -> None:
-    """Raise the AUTOINCREMENT counters past all keys that workers have reserved.
+def _advance_sequences(connection: sqlite3.Connection) -> None:
+    """Advance the AUTOINCREMENT counters past all keys that application processes have reserved.
 
-    A reserved key must not be used again even if it has no row: code may know it, or a page show
-    it.
+    A reserved key must not be reused even if no row has it, because application code may already
+    have stored the key or displayed it on a page.
     """
     if not has_table(connection, "sqlite_sequence"):
         return
-    counted = {
+    autoincrement_tables = {
         table.name for table in objects(connection, "table") if table.declares("AUTOINCREMENT")
     }
     for name, next_key in connection.execute(
         f"SELECT table_name, next_key FROM main.{KEY}"
     ).fetchall():
-        if name not in counted:
+        if name not in autoincrement_tables:
             continue
-        changed = connection.execute(
+        updated_rows = connection.execute(
             "UPDATE main.sqlite_sequence SET seq = max(CAST(seq AS INTEGER), ?) WHERE name = ?",
             (next_key - 1, name),
         ).rowcount
-        if not changed:
+        if not updated_rows:
             connection.execute(
                 "INSERT INTO main.sqlite_sequence (name, seq) VALUES (?, ?)", (name, next_key - 1)
             )

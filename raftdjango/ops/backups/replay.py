@@ -1,6 +1,7 @@
-"""Makes the database of an earlier moment from the archive, with the applier's own code.
+"""Rebuilds a database at a restore point from the archive, using the same applier as a raftnode.
 
-It unpacks a base copy, applies the entries since, and compares each verdict with the recorded one.
+A replay unpacks a base backup, applies the entries that follow it, and compares each apply result
+with the result recorded in the archive.
 """
 
 from __future__ import annotations
@@ -27,12 +28,14 @@ if TYPE_CHECKING:
     from raftdjango.entries.feed import FeedEntry
     from raftdjango.fileio.progress import Progress
 
-BATCH_ENTRIES, BATCH_BYTES = 2000, 2 * 1024 * 1024
-"""A batch ends with the entry that reaches one of these. All its entries are decoded at once."""
+BATCH_ENTRIES = 2000
+"""Maximum number of entries in a batch."""
+BATCH_BYTES = 2 * 1024 * 1024
+"""A batch ends once it reaches this size. This limits memory use, as a batch is decoded at once."""
 
 
 class ReplayFailed(OperationAborted):
-    """An entry cannot be applied here, or has another effect than it had on the cluster."""
+    """Raised when the archive cannot be replayed, or the result differs from the cluster's."""
 
 
 class Replay:
@@ -48,21 +51,21 @@ class Replay:
         except EnvironmentFault as fault:
             self.connection.close()
             raise ReplayFailed(
-                gettext("The archive's copy of the database cannot be used here: %(error)s")
+                gettext("The archive's base backup cannot be used on this machine: %(error)s")
                 % {"error": fault}
             ) from fault
 
     def close(self) -> None:
-        """Close the database."""
+        """Finish any checkpoint in progress and close the database."""
         self._applier.finish_checkpoint()
         self.connection.close()
 
     def current_index(self) -> int:
-        """Return the index of the entry that is being applied."""
+        """Return the index of the entry that is being applied, or 0 if there is none."""
         return self._applier.current[0] if self._applier.current else 0
 
     def advance(self, timeline: Timeline, index: int, progress: Progress = no_progress) -> None:
-        """Apply the entries up to `index`."""
+        """Apply the timeline's entries up to and including `index`."""
         start = self._applier.state.applied_index
         if start < index:
             for batch in batches(timeline.entries(start + 1, index), BATCH_ENTRIES):
@@ -70,28 +73,40 @@ class Replay:
                 progress(batch[-1].index - start, index - start)
 
     def apply(self, entries: Sequence[FeedEntry]) -> None:
-        """Apply the next entries, or raise `ReplayFailed`."""
+        """Apply a batch. Raise `ReplayFailed` if an entry fails or produces a different result."""
         applier = self._applier
-        applier.gate = Gate({each.index: each.rejection for each in entries if each.rejection})
+        applier.gate = Gate({entry.index: entry.rejection for entry in entries if entry.rejection})
         try:
             results = applier.apply_batch(
-                [LogEntry(each.index, each.term, each.cluster_ms, each.command) for each in entries]
+                [
+                    LogEntry(entry.index, entry.term, entry.cluster_ms, entry.command)
+                    for entry in entries
+                ]
             )
         except EnvironmentFault as fault:
-            self._compare(entries, [each.recorded for each in fault.applied])
-            failed = entries[min(len(fault.applied), len(entries) - 1)]
-            reason = gettext("cannot be applied on this machine: %(error)s") % {"error": fault}
-            raise _failure(failed, reason) from fault
-        self._compare(entries, [each.recorded for each in results])
+            self._compare(entries, [result.recorded for result in fault.applied])
+            failed_entry = entries[min(len(fault.applied), len(entries) - 1)]
+            message = gettext(
+                "Archive entry %(index)s (%(time)s) cannot be applied on this machine: %(error)s"
+            )
+            raise _replay_error(failed_entry, message, error=fault) from fault
+        self._compare(entries, [result.recorded for result in results])
 
-    def _compare(self, entries: Sequence[FeedEntry], verdicts: Sequence[bytes]) -> None:
-        for entry, verdict in zip(entries, verdicts, strict=False):
-            if not entry.has_same_effect(verdict):
-                reason = gettext(
-                    "ends differently than it did on the cluster (here: %(here)s; there: "
-                    "%(there)s). Another program than Django may have written to a node's database."
-                ) % {"here": _describe(verdict), "there": _describe(entry.apply_result)}
-                raise _failure(entry, reason)
+    def _compare(self, entries: Sequence[FeedEntry], results: Sequence[bytes]) -> None:
+        """Raise `ReplayFailed` if an apply result differs from the result in the archive."""
+        for entry, result in zip(entries, results, strict=False):
+            if not entry.has_same_effect(result):
+                message = gettext(
+                    "Archive entry %(index)s (%(time)s) produced a different result than it "
+                    "did on the cluster (replay: %(actual)s; cluster: %(expected)s). A program "
+                    "other than Django may have written to a node's database."
+                )
+                raise _replay_error(
+                    entry,
+                    message,
+                    actual=_describe_result(result),
+                    expected=_describe_result(entry.apply_result),
+                )
 
 
 def replay_to(
@@ -101,7 +116,7 @@ def replay_to(
     on_fetched: Progress = no_progress,
     on_applied: Progress = no_progress,
 ) -> int:
-    """Write a node's database as of `index` to `path`. Return the index of the base copy."""
+    """Write a node's database as of `index` to `path`, and return the base backup's log index."""
     base = timeline.fetch_base(index, path, on_fetched)
     with closing(Replay(path)) as replay:
         replay.advance(timeline, index, on_applied)
@@ -115,29 +130,32 @@ def back_up_as_of(
     on_fetched: Progress = no_progress,
     on_applied: Progress = no_progress,
 ) -> int:
-    """Do what `replay_to()` does, but leave an ordinary SQLite file that is checked and synced."""
+    """Replay like `replay_to()`, but produce an ordinary SQLite file that is checked and synced."""
     try:
-        with writing_backup(target, 0) as part:
-            return replay_to(timeline, index, part, on_fetched, on_applied)
-    except CorruptCopy as damage:
+        with writing_backup(target, 0) as partial_path:
+            return replay_to(timeline, index, partial_path, on_fetched, on_applied)
+    except CorruptCopy as error:
         raise ReplayFailed(
             gettext(
-                "The database that the archive gives for log index %(index)s is damaged: "
-                "%(wrong)s. Choose a moment that has another base copy before it."
+                "The database rebuilt from the archive at log index %(index)s is corrupt: "
+                "%(error)s. Choose a restore point that uses a different base backup."
             )
-            % {"index": index, "wrong": damage}
-        ) from damage
+            % {"index": index, "error": error}
+        ) from error
 
 
-def damage_met(timeline: Timeline) -> list[str]:
-    """Return what is wrong with the pieces that the reader has found a way around."""
-    # A piece that has gone since it was listed was merged into a larger one, or was too old.
+def describe_skipped_files(timeline: Timeline) -> list[str]:
+    """Return an error message for each unusable archive file that the reader worked around."""
+    # A file that no longer exists is not corrupt. It was merged or pruned after it was listed.
     unusable = timeline.unusable.items()
-    return [str(error) for piece, error in unusable if timeline.location.exists(piece.name)]
+    return [str(error) for file, error in unusable if timeline.location.exists(file.name)]
 
 
 def batches(entries: Iterable[FeedEntry], length: int) -> Iterator[list[FeedEntry]]:
-    """Yield the entries in batches, also those that come before a damaged piece."""
+    """Yield the entries in batches of at most `length`.
+
+    If reading the archive fails, yield the entries read so far before re-raising the error.
+    """
     batch: list[FeedEntry] = []
     size = 0
     try:
@@ -146,7 +164,8 @@ def batches(entries: Iterable[FeedEntry], length: int) -> Iterator[list[FeedEntr
             size += len(entry.command or b"")
             if len(batch) == length or size >= BATCH_BYTES:
                 yield batch
-                batch, size = [], 0
+                batch = []
+                size = 0
     except ArchiveError:
         if batch:
             yield batch
@@ -155,23 +174,18 @@ def batches(entries: Iterable[FeedEntry], length: int) -> Iterator[list[FeedEntr
         yield batch
 
 
-def _describe(data: bytes) -> str:
+def _describe_result(data: bytes) -> str:
     if not data:
         return gettext("not executed")
-    verdict = decode_apply_result(data)
-    return f"{verdict.kind.name}, {verdict.message or f'row count {verdict.row_count}'}"
+    result = decode_apply_result(data)
+    detail = result.message or f"row count {result.row_count}"
+    return f"{result.kind.name}, {detail}"
 
 
-def _failure(entry: FeedEntry, reason: str) -> ReplayFailed:
-    return ReplayFailed(
-        gettext(
-            "Entry %(index)s of the archive, of %(time)s, %(why)s The latest moment before it is: "
-            "--as-of %(before)s."
-        )
-        % {
-            "index": entry.index,
-            "time": format_time(entry.time_ms),
-            "why": reason,
-            "before": entry.index - 1,
-        }
-    )
+def _replay_error(entry: FeedEntry, message: str, **params: object) -> ReplayFailed:
+    """Format `message` for the failed entry, and append the last usable restore point."""
+    problem = message % {"index": entry.index, "time": format_time(entry.time_ms), **params}
+    advice = gettext("To stop just before this entry, use --as-of %(index)s.") % {
+        "index": entry.index - 1
+    }
+    return ReplayFailed(f"{problem} {advice}")

@@ -1,8 +1,9 @@
 """`--storage`: uploads backups to one of the project's `STORAGES`, and downloads them.
 
-Several machines may send a backup under one name at once, and most buckets let the last one
-replace the others. So each file has a seal, by which a machine tells its own damaged file, which
-it deletes, from the whole file of another, which serves as well as its own.
+Several machines may upload a backup under the same name at the same time, and in most buckets the
+last upload overwrites the others. Each file therefore has a *seal*, a checksum in its header. The
+seal lets a machine distinguish a corrupt copy of its own upload, which it deletes, from an intact
+upload by another machine, which is an equally good backup.
 """
 
 from __future__ import annotations
@@ -32,34 +33,42 @@ if TYPE_CHECKING:
     from raftdjango.fileio.progress import Progress
 
 SEAL = slice(24, 28)
-"""SQLite's change counter. Its value means nothing, as long as `SEAL_COPY` has the same."""
+"""The header bytes that hold the seal. SQLite uses them for its file change counter.
+
+The counter may have any value, provided that the bytes at `SEAL_COPY` have the same value.
+"""
 SEAL_COPY = slice(92, 96)
 READS_MAX = 3
-"""A download fails, or is a mix of two files, if another machine replaces the file meanwhile."""
+"""Maximum number of attempts to read a stored backup.
+
+If another machine replaces the file during a download, the download can fail or return a mixture
+of both files.
+"""
 
 
 class NameTaken(OperationAborted):
-    """The storage has another file of this name."""
+    """Raised when the storage already contains a different file with the requested name."""
 
     def __init__(self, name: str) -> None:
         super().__init__(
             gettext(
-                "%(name)s is there already. Unless it is the backup that another machine has just "
-                "made, choose another name, or delete it first."
+                "%(name)s already exists in the storage. Unless it is a backup that another "
+                "machine has just made, choose another name or delete the existing file first."
             )
             % {"name": name}
         )
 
 
 def find_storage(alias: str) -> StorageLocation:
-    """Return the storage of this alias. Refuse an unknown one, or one that visitors can see."""
-    usable = ", ".join(sorted(set(settings.STORAGES) - set(PUBLIC_STORAGES))) or gettext("none yet")
+    """Return the storage for `alias`. Raise `OperationAborted` if it is unknown or public."""
+    usable_aliases = sorted(set(settings.STORAGES) - set(PUBLIC_STORAGES))
+    usable = ", ".join(usable_aliases) if usable_aliases else gettext("none")
     if alias in PUBLIC_STORAGES:
         raise OperationAborted(
             gettext(
-                "The storage %(alias)s holds what visitors of the site can see, and a backup has "
-                "passwords and sessions. Give backups an alias of their own in STORAGES. There "
-                "are: %(usable)s."
+                "The storage %(alias)s holds files that are visible to the site's visitors, and a "
+                "backup contains passwords and sessions. Add a separate alias for backups to "
+                "STORAGES. Aliases available for backups: %(usable)s."
             )
             % {"alias": alias, "usable": usable}
         )
@@ -67,62 +76,80 @@ def find_storage(alias: str) -> StorageLocation:
         return open_storage(alias)
     except LocationError as error:
         raise OperationAborted(
-            gettext("%(error)s Aliases in STORAGES for backups: %(usable)s.")
+            gettext(
+                "%(error)s The following aliases in STORAGES are available for backups: %(usable)s."
+            )
             % {"error": f"{error.__cause__}".rstrip(".") + ".", "usable": usable}
         ) from error
 
 
 def find_private_storage(alias: str, name: str = "") -> StorageLocation:
-    """Return the storage for a new backup. Also refuse one that would show or spoil it."""
-    place, storage = find_storage(alias), get_storage(alias)
+    """Return the storage for a new backup called `name`.
+
+    Raise `OperationAborted` if the backup would be publicly accessible or could not be read back.
+    """
+    location = find_storage(alias)
+    storage = get_storage(alias)
     if reason := exposure_reason(storage, name):
         raise OperationAborted(
             gettext(
-                "The storage %(alias)s cannot be used, because a backup has passwords and "
-                "sessions. %(why)s Give the storage a private location of its own in its OPTIONS "
-                "in STORAGES. %(advice)s"
+                "The storage %(alias)s cannot be used for backups, which contain passwords and "
+                "sessions. %(reason)s Configure a separate, private location in the storage's "
+                "OPTIONS in STORAGES. %(advice)s"
             )
-            % {"alias": alias, "why": reason, "advice": privacy_advice(storage)}
+            % {"alias": alias, "reason": reason, "advice": privacy_advice(storage)}
         )
-    # Google's and Azure's clients unpack such a file as they read it, and S3's if it may pack.
-    unpacks = any(hasattr(storage, each) for each in ("blob_chunk_size", "azure_container"))
-    if mimetypes.guess_type(name)[1] == "gzip" and (unpacks or getattr(storage, "gzip", False)):
+    # The Google Cloud and Azure clients decompress files with a gzip extension when reading them.
+    # The S3 storage does the same if its `gzip` option is enabled.
+    is_google_or_azure = hasattr(storage, "blob_chunk_size") or hasattr(storage, "azure_container")
+    has_gzip_extension = mimetypes.guess_type(name)[1] == "gzip"
+    if has_gzip_extension and (is_google_or_azure or getattr(storage, "gzip", False)):
         raise OperationAborted(
             gettext(
-                "A backup is not compressed, and under the name %(name)s the storage could not "
-                "read it. Choose a name that ends with .sqlite3."
+                "Backups are not compressed, but the storage would treat %(name)s as a gzip file "
+                "and fail to read it. Choose a name that ends with .sqlite3."
             )
             % {"name": name}
         )
-    return place
+    return location
 
 
 def check_private_path(path: Path) -> None:
-    """Refuse a file of this machine that visitors can see."""
-    if reason := exposure_reason(directory := FileSystemStorage(path.absolute())):
+    """Raise `OperationAborted` if a local file at `path` may be publicly accessible."""
+    directory = FileSystemStorage(path.absolute())
+    if reason := exposure_reason(directory):
         raise OperationAborted(
-            gettext("A backup has passwords and sessions. %(why)s %(advice)s")
-            % {"why": reason, "advice": privacy_advice(directory)}
+            gettext(
+                "A backup contains passwords and sessions, so it must be kept private. %(reason)s "
+                "%(advice)s"
+            )
+            % {"reason": reason, "advice": privacy_advice(directory)}
         )
 
 
-def check_name_unused(place: StorageLocation, name: str) -> None:
-    """Refuse a name that exists: some storages would choose another, and some would overwrite."""
-    with _storage_errors_as_refusals(name):
-        if place.exists(name):
+def check_name_unused(location: StorageLocation, name: str) -> None:
+    """Raise `NameTaken` if the storage already contains a file called `name`.
+
+    Depending on the storage, saving would otherwise overwrite that file or pick a different name.
+    """
+    with _translate_storage_errors(name):
+        if location.exists(name):
             raise NameTaken(name)
 
 
 def seal(path: Path, subject: str) -> None:
-    """Give a backup a checksum of its content and of `subject`, which says what it is a copy of."""
-    mark = _seal_of(path, subject)
+    """Store a checksum of the backup's content and of `subject` in the backup's header.
+
+    `subject` identifies the data that was backed up.
+    """
+    checksum = _compute_seal(path, subject)
     with path.open("r+b") as file:
         for field in (SEAL, SEAL_COPY):
             file.seek(field.start)
-            file.write(mark)
+            file.write(checksum)
 
 
-def _seal_of(path: Path, subject: str) -> bytes:
+def _compute_seal(path: Path, subject: str) -> bytes:
     with path.open("rb") as file:
         header = bytearray(file.read(SEAL_COPY.stop))
         del header[SEAL_COPY], header[SEAL]
@@ -132,118 +159,137 @@ def _seal_of(path: Path, subject: str) -> bytes:
     return digest.digest()[: SEAL.stop - SEAL.start]
 
 
-def _header_of(path: Path) -> bytes:
+def _read_header(path: Path) -> bytes:
     with path.open("rb") as file:
         return file.read(SEAL.stop)
 
 
 def upload(
-    place: StorageLocation, name: str, path: Path, on_sent: Progress, on_checked: Progress
+    location: StorageLocation, name: str, path: Path, on_sent: Progress, on_checked: Progress
 ) -> str:
-    """Upload a file, read it back to check it, and return the name that the storage gave it.
+    """Upload a file, verify it by reading it back, and return its name in the storage.
 
-    Raise `NameTaken` if another file has the name. An upload that is not whole is deleted.
+    Raise `NameTaken` if a different file has that name. Delete an incomplete or corrupt upload.
     """
-    check_name_unused(place, name)
-    with _storage_errors_as_refusals(name):
+    check_name_unused(location, name)
+    with _translate_storage_errors(name):
         try:
-            with place.temporary_name(name) as draft:
-                saved = _send(place, draft, path, on_sent)
-                if not _read_back(place, saved, path, on_checked, is_shared=saved == name):
+            with location.temporary_name(name) as upload_name:
+                saved_name = _send(location, upload_name, path, on_sent)
+                if not _read_back(
+                    location, saved_name, path, on_checked, is_shared=saved_name == name
+                ):
                     raise NameTaken(name)
         except (LocationError, FileExistsError):
             with suppress(LocationError):
-                if place.exists(name):  # Some storages refuse to overwrite.
+                # Some storages raise an error instead of overwriting an existing file.
+                if location.exists(name):
                     raise NameTaken(name) from None
             raise
-    return saved if draft == name else name
+    return saved_name if upload_name == name else name
 
 
-def _send(place: StorageLocation, name: str, path: Path, progress: Progress) -> str:
+def _send(location: StorageLocation, name: str, path: Path, progress: Progress) -> str:
+    """Save a file and return its name in the storage. Try to delete a partial upload on failure."""
     try:
         with path.open("rb") as file:
-            saved = place.save(name, file, progress)
+            saved_name = location.save(name, file, progress)
     except BaseException:
         with suppress(Exception):
-            if place.size(name) < path.stat().st_size:
-                _read_back(place, name, path, no_progress, is_shared=True)
+            if location.size(name) < path.stat().st_size:
+                _read_back(location, name, path, no_progress, is_shared=True)
         raise
-    if saved != name and place.exists(name):  # The storage has avoided another machine's file.
+    if saved_name != name and location.exists(name):
+        # The storage picked a different name because another machine uploaded its file first.
         with suppress(LocationError):
-            place.delete(saved)
+            location.delete(saved_name)
         raise NameTaken(name)
-    return saved
+    return saved_name
 
 
 def _read_back(
-    place: StorageLocation, name: str, path: Path, progress: Progress, *, is_shared: bool
+    location: StorageLocation, name: str, path: Path, progress: Progress, *, is_shared: bool
 ) -> bool:
-    """Return whether a stored file is that at `path`. If it is a damaged copy of that, delete it.
+    """Return whether the stored file is identical to the local file at `path`.
 
-    `is_shared` says that other machines may write to this name too.
+    If the stored file is a corrupt copy of the local file, delete it and raise `OperationAborted`.
+    Pass `is_shared=True` if other machines may also write to `name`.
     """
-    wanted, size = digest_of(path, no_progress), path.stat().st_size
-    for reads in range(1, READS_MAX + 1):
+    expected_digest = digest_of(path, no_progress)
+    size = path.stat().st_size
+    for attempt in range(1, READS_MAX + 1):
+        header = _HeaderBuffer()
         try:
-            if place.read(name, header := _Header(), progress, size) == wanted:
+            if location.read(name, header, progress, size) == expected_digest:
                 return True
         except LocationError as error:
-            if reads == READS_MAX:  # It may be whole, and another machine may rely on it.
+            if attempt == READS_MAX:
+                # Keep the file. It may be intact, and another machine may be relying on it.
                 raise OperationAborted(
                     gettext(
-                        "The backup was sent, but is not checked. %(error)s When the storage can "
-                        "be read, run the command again with another name."
+                        "The backup was uploaded but could not be verified. %(error)s Once the "
+                        "storage is readable, run the command again with a different name."
                     )
                     % {"error": error}
                 ) from error
         else:
-            if is_shared and not _header_of(path).startswith(header.getvalue()):
+            if is_shared and not _read_header(path).startswith(header.getvalue()):
                 return False
     try:
-        place.delete(name)
+        location.delete(name)
     except LocationError as error:
         raise OperationAborted(
-            gettext("The backup was damaged on its way. %(error)s Delete it, and try again.")
+            gettext(
+                "The backup was corrupted during the upload and could not be deleted. %(error)s "
+                "Delete the file from the storage and run the command again."
+            )
             % {"error": error}
         ) from error
     raise OperationAborted(
-        gettext("The backup was damaged on its way, and is deleted. Run the command again.")
+        gettext(
+            "The backup was corrupted during the upload and has been deleted. Run the command "
+            "again."
+        )
     )
 
 
-class _Header(io.BytesIO):
-    """Keeps what is written to it as far as the seal."""
+class _HeaderBuffer(io.BytesIO):
+    """A buffer that keeps a file's header up to the end of the seal and discards the rest."""
 
     def write(self, data: bytes) -> int:  # type: ignore[override]
         return super().write(data[: SEAL.stop - self.tell()])
 
 
-def check_sealed(place: StorageLocation, name: str, subject: str, progress: Progress) -> int:
-    """Return the size of a stored file. Raise `NameTaken` if it is no whole backup of `subject`."""
+def check_sealed(location: StorageLocation, name: str, subject: str, progress: Progress) -> int:
+    """Verify the seal of a stored file, and return the file's size.
+
+    Raise `NameTaken` if the file is not an intact backup of `subject`.
+    """
     for _ in range(READS_MAX):
-        with suppress(OperationAborted), downloaded(place, name, progress) as path:
-            if _header_of(path)[SEAL] == _seal_of(path, subject):
+        with suppress(OperationAborted), downloaded(location, name, progress) as path:
+            if _read_header(path)[SEAL] == _compute_seal(path, subject):
                 return path.stat().st_size
     raise NameTaken(name)
 
 
 @contextmanager
-def downloaded(place: StorageLocation, name: str, progress: Progress) -> Iterator[Path]:
-    """Download a file into the temporary folder (`TMPDIR`), and delete it when the context ends."""
+def downloaded(location: StorageLocation, name: str, progress: Progress) -> Iterator[Path]:
+    """Download a file to a temporary directory (in `TMPDIR`) and delete it on exit."""
     size = 0
-    with suppress(LocationError):  # S3's storage finds no size if the project has the file's key.
-        size = place.size(name)
+    # The S3 storage cannot report the size of a file encrypted with a customer-provided key.
+    with suppress(LocationError):
+        size = location.size(name)
     with TemporaryDirectory(prefix="raftctl-") as directory:
         path = Path(directory) / "file"
         path.touch(0o600)
-        with _storage_errors_as_refusals(name), path.open("wb") as file:
-            place.read(name, file, progress, size)
+        with _translate_storage_errors(name), path.open("wb") as file:
+            location.read(name, file, progress, size)
         yield path
 
 
 @contextmanager
-def _storage_errors_as_refusals(name: str) -> Iterator[None]:
-    """Turn any exception into `OperationAborted`, because storages have no common class of errors."""
+def _translate_storage_errors(name: str) -> Iterator[None]:
+    """Convert any exception to `OperationAborted`. Storages have no common exception class."""
     try:
         yield
     except OperationAborted:
@@ -251,6 +297,6 @@ def _storage_errors_as_refusals(name: str) -> Iterator[None]:
     except Exception as error:
         cause = error.__cause__ if isinstance(error, LocationError) else error
         raise OperationAborted(
-            gettext("The storage failed with %(name)s: %(error)s. Nothing was changed.")
+            gettext("The storage reported an error for %(name)s: %(error)s. Nothing was changed.")
             % {"name": name, "error": f"{cause}".rstrip(".") or type(cause).__name__}
         ) from error

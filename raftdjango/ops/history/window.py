@@ -8,9 +8,9 @@ from django.utils.translation import gettext
 
 from raftdjango.archive.time_index import TimeIndex
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.restore.local_cluster import lags
+from raftdjango.ops.restore.local_cluster import is_archive_behind
 from raftdjango.ops.restore.resolver import Scope, TimelineResolver
-from raftdjango.ops.restore.restore_points import other_timelines, present
+from raftdjango.ops.restore.restore_points import local_clock, other_timelines
 from raftdjango.ops.text.times import format_time, parse_index, parse_time
 
 if TYPE_CHECKING:
@@ -64,7 +64,7 @@ def find_window(
     """Return the requested window. `around`, `since` and `until` can be times or log indexes."""
     resolver = TimelineResolver(Scope.DATABASE, timeline_name=timeline_name)
     timelines = resolver.timelines(alias, archive)
-    clock = present(alias)
+    clock = local_clock(alias)
     bounds = _parse_bounds(timelines.at_index, clock.now_ms, around, since, until)
     _check_order(bounds, since, until)
     if end_point := bounds.points.get(until or around):
@@ -74,7 +74,7 @@ def find_window(
     else:
         timeline = timelines.running_at(bounds.until_ms)
     reaches_end = bounds.is_open_ended or bounds.until_ms >= timeline.times()[1]
-    is_behind = reaches_end and lags(alias, timeline)
+    is_behind = reaches_end and is_archive_behind(alias, timeline)
 
     time_index = TimeIndex(timeline, bounds.since_ms - 1, bounds.until_ms, local_clock=clock)
     start = time_index.look_up(bounds.since_ms - 1)

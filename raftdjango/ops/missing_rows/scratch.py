@@ -16,8 +16,8 @@ from raftdjango.ops.missing_rows.files import file_notes
 from raftdjango.ops.missing_rows.migrating import migrate_file
 from raftdjango.ops.missing_rows.migration_effects import check_effects
 from raftdjango.ops.missing_rows.plan import Plan
-from raftdjango.ops.restore.database_mark import check_is_of
-from raftdjango.ops.restore.shard_files import check_is_of_shard
+from raftdjango.ops.restore.database_mark import check_source_database
+from raftdjango.ops.restore.shard_files import check_source_shard
 from raftdjango.sql.schema import database_path
 
 if TYPE_CHECKING:
@@ -49,8 +49,8 @@ def plan_missing_rows(
     old_path = directory / "old.sqlite3"
     current_path = directory / "now.sqlite3"
     copy_file(source, old_path, progress)
-    check_is_of(live.alias, old_path)
-    check_is_of_shard(live.alias, old_path)
+    check_source_database(live.alias, old_path)
+    check_source_shard(live.alias, old_path)
     # Catch up with the cluster, so that rows just deleted on another machine count as missing.
     replication_of(live).refresh()
     try:

@@ -1,35 +1,35 @@
-"""`raftctl restore`: replaces the cluster's data, or brings deleted rows back.
+"""`raftctl restore`: replace the cluster's data, or restore deleted rows.
 
-A restore has three stages. The subcommand in `ops/subcommands/restoring.py` runs them in this order,
-and asks for confirmation between the second and the third:
+A restore has three stages. The subcommand in `ops/subcommands/restoring.py` runs them in this
+order, and asks for confirmation between the second and the third:
 
-    request.py          what the operator asked for
+    request.py          holds the operator's options
     plan.py             runs the checks and prepares the new files, without changing any data
     execution.py        carries out the plan
 
 The stages print nothing. They report their progress to a listener, which `listener.py` defines.
 
-Where the data comes from (`backup --as-of`, `clone` and `history` use these modules too):
+These modules provide the data (`backup --as-of`, `clone` and `history` use them too):
 
     source.py           provides one SQLite file per database: local, downloaded or replayed
-    resolver.py         decides which timeline of the archive is read; it has the decision tables
+    resolver.py         decides which timeline of the archive to read
     sites.py            groups the archive's timelines into sites
     local_cluster.py    finds the timeline that this machine's cluster writes
-    moments.py          finds the log entry that `--as-of` means within the chosen timelines
-    nightly_files.py    chooses among the files of the nightly backup
+    restore_points.py   resolves `--as-of` to a log entry in the chosen timelines
+    nightly_files.py    selects one of the nightly backups
 
-What the plan checks and shows:
+These modules check and preview the restore during planning:
 
     database_mark.py    rejects the backup of another database
     shard_files.py      keeps shard keys consistent with the shards
     empty_machine.py    decides whether this machine may start a new cluster
-    preview.py          counts the rows that change
-    tasks.py            works out what happens to Celery's tasks
+    preview.py          counts the rows that would change
+    tasks.py            determines the effect on Celery tasks
 
-What the execution uses:
+These modules are used during execution:
 
     pending.py          uploads a file to the members and commits the entry that installs it
-    undo.py             makes sure that the restore can be undone
+    undo.py             creates the undo point
 
 `rehearsal.py` is the nightly test of a restore. `ops/missing_rows/` finds and writes the rows for
 `--missing-rows`.

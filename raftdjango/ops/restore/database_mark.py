@@ -1,8 +1,8 @@
-"""Marks a backup with the database it came from, so that it never replaces another database.
+"""Marks each backup with its source database, to prevent restoring it into the wrong database.
 
-The mark is a checksum of the group's name, stored as SQLite's `application_id`. It is not a table,
-because a backup must contain only the project's tables, and earlier releases would restore an
-extra table along with them. A file without a mark is identified by its tables.
+The mark is a checksum of the group's name, stored as SQLite's `application_id`. It is not stored in
+a table, because a backup must contain only the project's tables, and earlier releases would restore
+the extra table too. The source of an unmarked file is inferred from the tables that it contains.
 """
 
 from __future__ import annotations
@@ -27,48 +27,50 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 PREFIX = 0x7AF
-"""No id in SQLite's list of applications, `magic.txt`, starts with these bits."""
+"""The high bits of a mark. No id in SQLite's registry (`magic.txt`) starts with these bits."""
 CHECKSUM_BITS = 20
 
 
 def mark(backup: sqlite3.Connection, group: str) -> None:
-    """Record the group in a backup, unless the project sets `application_id` itself."""
+    """Mark a backup with its group, unless the project sets its own `application_id`."""
     unmark(backup)  # Earlier releases leave the mark in place when they restore a backup.
     if not _application_id(backup):
-        backup.execute(f"PRAGMA application_id = {_mark_of(group)}")
+        backup.execute(f"PRAGMA application_id = {_group_mark(group)}")
 
 
 def unmark(backup: sqlite3.Connection) -> None:
-    """Remove the mark from a backup that is about to become a database."""
+    """Remove the mark from a backup that is being turned into a live database."""
     if _application_id(backup) >> CHECKSUM_BITS == PREFIX:
         backup.execute("PRAGMA application_id = 0")
 
 
-def check_is_of(alias: str, path: Path) -> None:
-    """Raise `OperationAborted` if the file certainly came from another database of the project."""
+def check_source_database(alias: str, path: Path) -> None:
+    """Raise `OperationAborted` if the file is known to be a backup of a different database."""
     aliases = replicated_aliases()
     with closing(connect_read_only(path)) as backup:
         application_id = _application_id(backup)
         tables = set(project_tables_and_views(backup))
-    origins = [name for name in aliases if _mark_of(group_of(name)) == application_id]
+    origins = [name for name in aliases if _group_mark(group_of(name)) == application_id]
     if not origins and len(aliases) > 1:
-        tables.discard("django_migrations")  # Every database may have it.
+        # Any database may contain this table, so it does not identify the source.
+        tables.discard("django_migrations")
         origins = [name for name in aliases if tables & _possible_tables(name)]
     if origins and alias not in origins:
         raise OperationAborted(
             gettext(
-                "Nothing was changed, since the file is no backup of %(alias)s, but of %(homes)s. "
-                "Add: --database %(home)s (with --all, name the file %(home)s.sqlite3 instead)"
+                "Nothing was changed, because the file is not a backup of %(alias)s. It belongs to "
+                "the database %(origins)s. Add --database %(origin)s to the command. If you are "
+                "using --all, rename the file to %(origin)s.sqlite3 instead."
             )
             % {
-                "homes": " or ".join(origins),
+                "origins": " or ".join(origins),
                 "alias": alias,
-                "home": "ALIAS" if len(origins) > 1 else origins[0],
+                "origin": "ALIAS" if len(origins) > 1 else origins[0],
             }
         )
 
 
-def _mark_of(group: str) -> int:
+def _group_mark(group: str) -> int:
     return PREFIX << CHECKSUM_BITS | zlib.crc32(group.encode()) % (1 << CHECKSUM_BITS)
 
 
@@ -77,17 +79,17 @@ def _application_id(backup: sqlite3.Connection) -> int:
 
 
 def _possible_tables(alias: str) -> set[str]:
-    """Return the tables that a database has, or that the routers and storages may give it."""
+    """Return the tables that a database contains, or may contain given the routers and storages."""
 
-    def allowed(db: str) -> set[str]:
+    def allowed_tables(db: str) -> set[str]:
         models = apps.get_models(include_auto_created=True)
         return {model._meta.db_table for model in models if router.allow_migrate_model(db, model)}
 
-    tables = allowed(alias)
+    tables = allowed_tables(alias)
     if alias in storage_databases().values():
-        # A database for uploads needs no router, so Django would allow every model in it.
+        # A database for uploaded files needs no router, so Django may allow every model in it.
         if alias != DEFAULT_DB_ALIAS:
-            tables -= allowed(DEFAULT_DB_ALIAS)
+            tables -= allowed_tables(DEFAULT_DB_ALIAS)
         tables.add("raft_file")
     with suppress(Error), closing(connect_read_only(database_path(alias))) as live:
         tables.update(project_tables_and_views(live))

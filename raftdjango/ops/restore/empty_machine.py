@@ -1,4 +1,4 @@
-"""The preconditions of `restore --all` on a machine that has never been in a cluster."""
+"""Preconditions for `restore --all` on a machine that has never been part of a cluster."""
 
 from __future__ import annotations
 
@@ -14,14 +14,26 @@ from raftdjango.ops.health.status import Unreachable
 
 
 def is_empty_machine() -> bool:
-    """Return whether this machine is in `NODES`, and has no data or an interrupted restore."""
+    """Return whether this machine may be used to restore the site as a new cluster.
+
+    The machine must be listed in `NODES`. It must also have no data, unless an earlier restore or
+    clone was interrupted while it was installing its files.
+    """
     settings = get_settings()
     has_data = any(cluster_ids(settings.data_dir).values()) or any(
-        has_project_tables(path) or ((state := local_state(path)) and state.cluster_id)
-        for path in map(database_path, replicated_aliases())
+        _database_has_data(alias) for alias in replicated_aliases()
     )
     is_interrupted = bool(clone_reason(settings.data_dir, BEING_CLONED))
     return settings.node_id in settings.nodes and (is_interrupted or not has_data)
+
+
+def _database_has_data(alias: str) -> bool:
+    """Return whether the local database contains project tables or belongs to a cluster."""
+    path = database_path(alias)
+    if has_project_tables(path):
+        return True
+    state = local_state(path)
+    return state is not None and bool(state.cluster_id)
 
 
 def check_no_cluster_runs() -> None:
@@ -31,8 +43,9 @@ def check_no_cluster_runs() -> None:
     except OperationAborted as error:
         raise Unreachable(
             gettext(
-                "Nothing was changed, since other machines of NODES have a cluster already. Start "
-                "this machine's raftnode, which joins them: manage.py raftnode. If they lack the "
-                "data, run this command again then."
+                "Nothing was changed, because other machines in NODES have already formed a "
+                "cluster. Run manage.py raftnode on this machine to join that cluster. If the "
+                "cluster does not have the data, run this command again after this machine has "
+                "joined."
             )
         ) from error

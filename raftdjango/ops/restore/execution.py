@@ -17,7 +17,7 @@ from raftdjango.ops.restore.plan import (
     MissingRowsPlan,
     NewClusterPlan,
     ReplacementPlan,
-    naming_database,
+    annotate_errors,
 )
 from raftdjango.ops.restore.undo import UndoPoint, create_undo_point, find_archive_undo
 from raftdjango.ops.text.escaping import escape_unprintable
@@ -50,25 +50,26 @@ def _replace_databases(plan: ReplacementPlan, listener: RestoreListener) -> None
     """Upload all files first, and then replace the databases one at a time.
 
     Each database has its own log, so the replacements cannot be one atomic step. Uploading first
-    means that the most likely failure, a member that cannot take a file, changes nothing.
+    ensures that nothing is changed by the most likely failure: members cannot accept a file.
     """
     restored: list[str] = []
 
-    def explaining_errors(alias: str) -> AbstractContextManager[None]:
-        return naming_database(alias, restored) if plan.all_databases else nullcontext()
+    def error_context(alias: str) -> AbstractContextManager[None]:
+        return annotate_errors(alias, restored) if plan.all_databases else nullcontext()
 
-    # Sending checks the shard keys again. They go last, which is just before they are replaced.
+    # Upload in reverse order so that the shard keys are sent last. `send()` checks the keys again,
+    # and that check should happen as shortly as possible before they are replaced.
     uploads = {}
     for replacement in reversed(plan.replacements):
-        with explaining_errors(replacement.alias):
+        with error_context(replacement.alias):
             uploads[replacement.alias] = replacement.pending.send(
-                listener.step("Reading the file"), listener.step("Sending it to the members")
+                listener.step("Reading the file"), listener.step("Sending the file to the members")
             )
 
     for replacement in plan.replacements:
         alias = replacement.alias
         digest, failures = uploads[alias]
-        with explaining_errors(alias):
+        with error_context(alias):
             listener.database_started(alias)
             # Shard keys are never removed, so a command to undo their restore would be rejected.
             undo_point = UndoPoint()
@@ -85,41 +86,45 @@ def _write_missing_rows(plan: MissingRowsPlan, listener: RestoreListener) -> Non
     if not plan.has_rows:
         return
     alias = plan.alias
-    # The copies can be large, so they are deleted as soon as the rows are written.
+    # The scratch databases can be large, so delete them as soon as the rows have been written.
     with plan.scratch_copies:
         undo_point = _create_undo_point(alias, plan.pending, listener)
-        written = RowWriter(alias, plan.rows).write(listener.step("Writing"))
+        written = RowWriter(alias, plan.rows).write(listener.step("Writing the rows"))
     names = ", ".join(
         escape_unprintable(table.name) for table in plan.rows.tables if table.restored
     )
-    note(alias, "restore", f"Missing rows of {names} were brought back: {written.rows:,}.")
+    note(alias, "restore", f"Missing rows were restored in {names} ({written.rows:,} in total).")
     listener.rows_written(alias, written)
     _report_undo(alias, undo_point, written.indexes[0], listener)
 
 
 def _start_new_cluster(plan: NewClusterPlan, listener: RestoreListener) -> None:
-    # The other machines may have formed a cluster while the plan was made or confirmed.
+    # The other machines may have formed a cluster during planning or confirmation.
     empty_machine.check_no_cluster_runs()
     clone.replace_files(plan.databases)
     for alias, path in plan.databases.items():
         state = local_state(path)
         listener.database_created(alias, state.applied_index if state else 0)
-        note(alias, "restore", f"The site was restored on {plan.node_id}, as a new cluster.")
+        note(alias, "restore", f"The site was restored as a new cluster on {plan.node_id}.")
 
 
 def _await_cluster(plan: AwaitClusterPlan) -> None:
-    """Prepare the machine, and raise `Unreachable`: exit status 0 would mean the site is back."""
+    """Prepare this machine to join the new cluster, and then raise `Unreachable`.
+
+    The command must not exit with status 0, which would suggest that the site has been restored.
+    """
     clone.replace_files({})
     raise Unreachable(
-        f"The site is not back before this command has run on {plan.first_node_id}, which takes "
-        f"the data. {plan.node_id} will wait for them, so you can start it now: manage.py raftnode"
+        f"The site is not restored until you run this command on {plan.first_node_id}. "
+        f"This machine ({plan.node_id}) will wait to receive the data from there, "
+        "so you can start its raftnode now: manage.py raftnode"
     )
 
 
 def _create_undo_point(alias: str, pending: PendingRestore, listener: RestoreListener) -> UndoPoint:
-    """Return the undo point, or an empty one if the operator agrees to continue without it."""
-    checking = listener.step("Checking the present database")
-    copying = listener.step("Keeping a copy of it")
+    """Create the undo point. If that fails, ask the operator whether to continue without it."""
+    checking = listener.step("Checking the current database")
+    copying = listener.step("Backing up the current database")
     try:
         return create_undo_point(alias, pending.size, pending.check, checking, copying)
     except OperationAborted as error:

@@ -1,7 +1,7 @@
 """The events that a restore reports while it runs. `ops/subcommands/restore_text.py` prints them.
 
-A restore can take minutes and can fail halfway, so the operator is told about each step when it
-happens rather than at the end.
+A restore can take minutes and can fail partway through, so each step is reported to the operator as
+it happens rather than at the end.
 """
 
 from __future__ import annotations
@@ -21,20 +21,20 @@ if TYPE_CHECKING:
 
 
 class SourceListener(Protocol):
-    """Receives the events of reading a backup or the archive."""
+    """Receives the events that occur while a backup or the archive is being read."""
 
     def step(self, label: str) -> Progress:
         """Return the callback through which a long step reports its progress."""
 
     def restore_point_found(self, alias: str, point: RestorePoint) -> None:
-        """Report which log entry `--as-of` means. The replay has not started yet."""
+        """Report the log entry that `--as-of` resolved to, before the replay starts."""
 
     def archive_replayed(self, alias: str, corrupt_files: list[str]) -> None:
-        """Report the end of the replay, with a message for each corrupt file that it bypassed."""
+        """Report that the replay has finished, with a message for each corrupt file it skipped."""
 
 
 class RestoreListener(SourceListener, Protocol):
-    """Receives the events of a restore. A `confirm_` method raises to cancel the restore."""
+    """Receives the events of a restore. The confirmation methods cancel it by raising an error."""
 
     def begin(self, label: str) -> None:
         """Report the start of a long step that cannot measure its progress."""
@@ -42,7 +42,7 @@ class RestoreListener(SourceListener, Protocol):
     # Planning
 
     def database_started(self, alias: str) -> None:
-        """Report that the following events concern this database."""
+        """Report that the events that follow belong to the database `alias`."""
 
     def replacement_previewed(self, preview: DatabasePreview) -> None:
         """Report what replacing a database of the running cluster would change."""
@@ -54,27 +54,27 @@ class RestoreListener(SourceListener, Protocol):
         """Report whether `--all` replaces the database of shard keys."""
 
     def confirm_migrations(self, alias: str, names: list[str]) -> None:
-        """Ask whether these migrations may run on a copy of the backup."""
+        """Ask the operator whether the given migrations may be run on a copy of the backup."""
 
     def rows_previewed(self, alias: str, rows: RowPlan) -> None:
-        """Report which rows `--missing-rows` would bring back."""
+        """Report which rows `--missing-rows` would restore."""
 
     # Execution
 
     def confirm_without_undo(self, reason: OperationAborted) -> None:
-        """Ask whether to continue although the restore cannot be undone."""
+        """Ask the operator whether to continue even though the restore cannot be undone."""
 
     def database_replaced(self, preview: DatabasePreview, index: int, failures: list[str]) -> None:
         """Report the log index of a restore, and the members that did not receive its file."""
 
     def database_created(self, alias: str, index: int) -> None:
-        """Report that a database of the new cluster is in place, with its applied index."""
+        """Report that a database of the new cluster has been installed at the given log index."""
 
     def rows_written(self, alias: str, written: WriteResult) -> None:
-        """Report that the missing rows are committed."""
+        """Report that the missing rows have been committed."""
 
     def undo_is_in_archive(self, alias: str, undo: ArchiveUndo) -> None:
-        """Report the point in the archive that undoes the restore."""
+        """Report the restore point in the archive that can be used to undo the restore."""
 
     def undo_is_in_file(self, alias: str, file: Path, index: int) -> None:
-        """Report the backup that undoes the restore, and the log index of that backup."""
+        """Report the path and log index of the backup that can be used to undo the restore."""

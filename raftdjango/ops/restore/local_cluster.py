@@ -1,10 +1,10 @@
-"""Relates this machine's cluster to the archive: which timeline it writes, and how far it has got.
+"""Finds the archive timeline that the local cluster writes, and checks that it is up to date.
 
-This module only establishes facts. `resolver.py` decides which timeline a command reads.
+This module only gathers information. `resolver.py` decides which timeline a command reads.
 
 A timeline is named after its cluster id, but the id alone does not identify a history: a cloned
 disk, or a disk that was rolled back to an older image, has the same id. Histories are therefore
-compared by cluster time. Two entries with the same log index and the same cluster time are taken
+compared by cluster time. Two entries with the same log index and the same cluster time are assumed
 to be the same entry.
 """
 
@@ -37,53 +37,55 @@ if TYPE_CHECKING:
     from raftdjango.wire.status import ArchiveStatus
 
 STATUS_TIMEOUT_S = 3.0
-CATCH_UP_S = 15.0
-"""How long to wait for the archive to receive the entries that this machine has applied."""
+CATCH_UP_TIMEOUT_S = 15.0
+"""Maximum time to wait for the archive to receive the entries that this machine has applied."""
 POLL_S = 0.25
 COMPARE_TIMEOUT_S = 15.0
-"""How long the raftnode may take to answer, and to compare the archive with its log."""
+"""Timeout for requests to the raftnode, and for its comparison of the archive with its log."""
 
 
 def has_tables(alias: str) -> bool:
-    """Return whether this machine's database has any table of the project."""
+    """Return whether the local database contains any of the project's tables."""
     return has_project_tables(database_path(alias))
 
 
 def cluster_state(alias: str) -> AppliedState | None:
-    """Return the state of this machine's database, or None if it belongs to no cluster."""
+    """Return the state of the local database, or None if it does not belong to a cluster."""
     state = local_state(database_path(alias))
     return state if state is not None and state.cluster_id else None
 
 
 def writes_to(archive: Archive) -> bool:
-    """Return whether `archive` is the one that the `ARCHIVE` setting names."""
+    """Return whether `archive` is at the location specified by the `ARCHIVE` setting."""
     location = get_settings().archive
     return bool(location) and open_location(location).label == archive.location.label
 
 
 def archive_status(alias: str) -> ArchiveStatus | None:
-    """Return the raftnode's archive status, or None if it is not running or does not archive."""
+    """Return the archive status, or None if the raftnode is unavailable or does not archive."""
     try:
         return wait_until_open(alias, timeout_s=STATUS_TIMEOUT_S).get("archive")
     except Unreachable:
         return None
 
 
-# Which timeline the cluster writes
+# Identifying the cluster's timeline
 
 
 def own_timeline(
     alias: str, archive: Archive, timelines: list[Timeline] | None = None
 ) -> Timeline | None:
-    """Return the timeline with the cluster id of this machine's database, if there is one.
+    """Return the timeline that has the local database's cluster id, or None if there is none.
 
-    If several timelines have that id, the history has forked. The cluster's own branch is then:
+    If several timelines have that id, the history has forked. The cluster's own branch is then the
+    first of the following that exists:
 
-    1. the timeline that the raftnode says it writes, or else
-    2. the highest-numbered timeline that contains this machine's last applied entry, or else
+    1. the timeline that the raftnode reports it is writing,
+    2. the highest-numbered timeline that contains this machine's last applied entry,
     3. the only timeline that ends before that entry.
 
-    If none of these exists, raise `OperationAborted`. Pass `timelines` if they are already listed.
+    Raise `OperationAborted` if none of these exists. Pass `timelines` to avoid listing the archive
+    again.
     """
     state = local_state(database_path(alias))
     if state is None or not state.cluster_id:
@@ -91,31 +93,39 @@ def own_timeline(
     if timelines is None:
         timelines = archive.timelines(f"{state.cluster_id.hex()}-")
     branches = [timeline for timeline in timelines if timeline.cluster_id == state.cluster_id]
-    if len(branches) < 2:
-        return branches[0] if branches else None
+    if not branches:
+        return None
+    if len(branches) == 1:
+        return branches[0]
+    return _choose_branch(alias, branches, state)
 
-    branches.sort(key=lambda branch: branch.number)
+
+def _choose_branch(alias: str, branches: list[Timeline], state: AppliedState) -> Timeline:
+    """Return the local cluster's branch of a forked history, as described in `own_timeline()`."""
+    branches = sorted(branches, key=lambda branch: branch.number)
     status = archive_status(alias)
     for branch in branches:
         if status and branch.name == status["timeline"]:
             return branch
-    index, cluster_ms = state.applied_index, state.time_ms
-    if containing := [branch for branch in branches if _contains(branch, index, cluster_ms)]:
-        return containing[-1]
+    index = state.applied_index
+    cluster_ms = state.time_ms
+    if containing := _last_containing(branches, index, cluster_ms):
+        return containing
     behind = [branch for branch in branches if _ends_before(branch, index, cluster_ms)]
     if len(behind) == 1:
         return behind[0]
     raise OperationAborted(
         gettext(
-            "This cluster's history has forked, and only its raftnode knows which timeline is its "
-            "own. Start that, or name one with --timeline: %(found)s."
+            "This cluster's history has forked, and only its raftnode can identify the correct "
+            "timeline. Start the raftnode, or use --timeline to choose one of these timelines: "
+            "%(timelines)s."
         )
-        % {"found": describe_timelines(branches)}
+        % {"timelines": describe_timelines(branches)}
     )
 
 
 def with_ancestors(own: Timeline, timelines: list[Timeline]) -> list[Timeline]:
-    """Return the timelines that `raftctl recover` continued `own` from, followed by `own`."""
+    """Return `own`, preceded by the timelines that it descends from through `raftctl recover`."""
     lineage = [own]
     while (parent := _parent(lineage[0], timelines)) is not None:
         lineage.insert(0, parent)
@@ -123,14 +133,9 @@ def with_ancestors(own: Timeline, timelines: list[Timeline]) -> list[Timeline]:
 
 
 def _parent(child: Timeline, timelines: list[Timeline]) -> Timeline | None:
-    """Return the timeline that leads to the first entry of `child`, or None if that is in doubt."""
-    origin = child.cluster_id[-ORIGIN_BYTES:]
+    """Return the timeline that `child` was recovered from, or None if it cannot be determined."""
     generation = recovery_count(child.cluster_id)
-    earlier = [
-        timeline
-        for timeline in timelines
-        if timeline.cluster_id.endswith(origin) and recovery_count(timeline.cluster_id) < generation
-    ]
+    earlier = _earlier_generations(child, timelines)
     if not earlier or not child.segments:
         return None
     first_segment = child.segments[0]
@@ -138,9 +143,9 @@ def _parent(child: Timeline, timelines: list[Timeline]) -> Timeline | None:
         return None
     index = first_segment.first - 1
     _, cluster_ms = child.read_segment(first_segment)
-    if containing := [timeline for timeline in earlier if _contains(timeline, index, cluster_ms)]:
-        return containing[-1]
-    # The lost cluster may not have archived its last entries.
+    if containing := _last_containing(earlier, index, cluster_ms):
+        return containing
+    # The previous cluster may have been lost before it archived its last entries.
     behind = [
         timeline
         for timeline in earlier
@@ -148,6 +153,23 @@ def _parent(child: Timeline, timelines: list[Timeline]) -> Timeline | None:
         and recovery_count(timeline.cluster_id) == generation - 1
     ]
     return behind[0] if len(behind) == 1 else None
+
+
+def _earlier_generations(child: Timeline, timelines: list[Timeline]) -> list[Timeline]:
+    """Return the timelines that have the same origin as `child` but fewer recoveries."""
+    origin = child.cluster_id[-ORIGIN_BYTES:]
+    generation = recovery_count(child.cluster_id)
+    return [
+        timeline
+        for timeline in timelines
+        if timeline.cluster_id.endswith(origin) and recovery_count(timeline.cluster_id) < generation
+    ]
+
+
+def _last_containing(timelines: list[Timeline], index: int, cluster_ms: int) -> Timeline | None:
+    """Return the last timeline in the list that contains the given entry, or None."""
+    containing = [timeline for timeline in timelines if _contains(timeline, index, cluster_ms)]
+    return containing[-1] if containing else None
 
 
 def _contains(timeline: Timeline, index: int, cluster_ms: int) -> bool:
@@ -161,11 +183,14 @@ def _ends_before(timeline: Timeline, index: int, cluster_ms: int) -> bool:
     return timeline.end.last < index and timeline.end.cluster_ms <= cluster_ms
 
 
-# How far the archive has got
+# Waiting for the archive to catch up
 
 
-def lags(alias: str, timeline: Timeline) -> bool:
-    """Return whether `timeline` is the cluster's own and, after a wait, lacks applied entries."""
+def is_archive_behind(alias: str, timeline: Timeline) -> bool:
+    """Wait for `timeline` to catch up with the local database, and return True if it does not.
+
+    Return False without waiting if the local cluster does not write to `timeline`.
+    """
     state = cluster_state(alias)
     if state is None or state.cluster_id != timeline.cluster_id:
         return False
@@ -175,14 +200,14 @@ def lags(alias: str, timeline: Timeline) -> bool:
 
 
 def wait_for_archive(alias: str, timeline: Timeline, index: int | None = None) -> bool:
-    """Wait until the entry at `index` can be restored, and return whether it can.
+    """Wait until the archive can restore the entry at `index`, and return whether it can.
 
-    The default is the last entry that this machine has applied.
+    `index` defaults to the last entry that this machine has applied.
     """
     if index is None:
         state = local_state(database_path(alias))
         index = state.applied_index if state else 0
-    deadline = time.monotonic() + CATCH_UP_S
+    deadline = time.monotonic() + CATCH_UP_TIMEOUT_S
     while not timeline.bases_for(index):
         if time.monotonic() > deadline or not archive_status(alias):
             return False
@@ -192,15 +217,9 @@ def wait_for_archive(alias: str, timeline: Timeline, index: int | None = None) -
 
 
 def wait_for_all_archives(archives: Mapping[str, Archive], main_alias: str) -> bool:
-    """Wait until the archives have all entries applied here, and return whether they do.
-
-    Databases without tables are skipped, and so are archives that the cluster does not write to.
-    """
-    awaited = {}
-    for alias, archive in archives.items():
-        if writes_to(archive) and has_tables(alias) and (state := cluster_state(alias)):
-            awaited[alias] = state.applied_index
-    for _ in polling(CATCH_UP_S, POLL_S):
+    """Wait until all locally applied entries are archived, and return whether they are."""
+    awaited = _indexes_to_await(archives)
+    for _ in polling(CATCH_UP_TIMEOUT_S, POLL_S):
         for alias, index in list(awaited.items()):
             own = own_timeline(alias, archives[alias])
             if own is not None and own.end.last >= index:
@@ -210,15 +229,28 @@ def wait_for_all_archives(archives: Mapping[str, Archive], main_alias: str) -> b
     return not awaited
 
 
-# Whether the entries are the cluster's own
+def _indexes_to_await(archives: Mapping[str, Archive]) -> dict[str, int]:
+    """Return the applied index of each local database, by alias.
+
+    Skip databases that have no tables, and archives that the cluster does not write to.
+    """
+    indexes = {}
+    for alias, archive in archives.items():
+        if writes_to(archive) and has_tables(alias) and (state := cluster_state(alias)):
+            indexes[alias] = state.applied_index
+    return indexes
+
+
+# Detecting foreign entries
 
 
 def check_entries_are_own(alias: str, timeline: Timeline, index: int) -> None:
     """Raise `OperationAborted` if the cluster's timeline has foreign entries up to `index`.
 
-    A cloned disk can append to the timeline, and the timeline keeps writes that the cluster has
-    lost. The raftnodes then start a new timeline, but only once they have noticed. Without a
-    running raftnode the check passes, because this machine might simply be behind.
+    A foreign entry is an entry that is not in the cluster's log. It was either appended by a cloned
+    disk, or archived before the cluster lost it. The raftnodes start a new timeline in both cases,
+    but only after they detect the mismatch. The check passes if no raftnode is running, because
+    this machine might simply be behind.
     """
     state = cluster_state(alias)
     if state is None or state.cluster_id != timeline.cluster_id or not has_tables(alias):
@@ -227,17 +259,21 @@ def check_entries_are_own(alias: str, timeline: Timeline, index: int) -> None:
         if _raftnode_is_listening(alias) and _has_foreign_entries(alias, timeline, index):
             raise OperationAborted(
                 gettext(
-                    "The archive's timeline %(name)s has entries that are not this cluster's. "
-                    "Either a copy of its disks has written there, or it has lost writes, as when "
-                    "disks are put back. Its raftnodes go on in a new timeline: run this again in "
-                    "a minute. To take the other entries all the same, add: --timeline %(name)s"
+                    "The archive's timeline %(name)s contains entries that do not belong to this "
+                    "cluster. Either a clone of the cluster's disks has written to the timeline, "
+                    "or the cluster has lost writes, for example because its disks were rolled "
+                    "back. The raftnodes will switch to a new timeline, so run this command again "
+                    "in a minute. To use these entries anyway, add: --timeline %(name)s"
                 )
                 % {"name": timeline.name}
             )
 
 
 def _raftnode_is_listening(alias: str) -> bool:
-    """Probe the raftnode's socket. A status request would wait for a raftnode to start."""
+    """Return whether the raftnode's socket accepts connections.
+
+    A status request is unsuitable for this, because it would wait for the raftnode to start.
+    """
     if not IS_UNIX:
         return False
     with suppress(OSError), socket.socket(socket.AF_UNIX) as probe:
@@ -248,7 +284,7 @@ def _raftnode_is_listening(alias: str) -> bool:
 
 
 def _has_foreign_entries(alias: str, timeline: Timeline, index: int) -> bool:
-    """Return True only if the timeline provably differs from the cluster's log."""
+    """Return True only if the timeline is proven to have diverged from the cluster's log."""
     for _ in polling(COMPARE_TIMEOUT_S):
         status = get_status(alias, timeout_s=COMPARE_TIMEOUT_S)
         if (state := local_state(database_path(alias))) is None:
@@ -260,16 +296,36 @@ def _has_foreign_entries(alias: str, timeline: Timeline, index: int) -> bool:
             if index <= entry.index:
                 break
         if index > state.applied_index:
-            with suppress(ReplicationError):  # Without a majority, this machine may be behind.
-                if node_client(alias).refresh(timeout_s=COMPARE_TIMEOUT_S) < index:
-                    return True
+            if _is_beyond_cluster_log(alias, index):
+                return True
             continue
-        # The archive is behind this database, so rely on the raftnode's comparison with its log.
-        archive = status.get("archive")
-        if not archive or archive["error"]:
-            break
-        if archive["timeline"] not in {None, timeline.name}:
-            return True
-        if index <= (archive["index"] or 0):
-            break
+        result = _raftnode_comparison(status.get("archive"), timeline, index)
+        if result is not None:
+            return result
     return False
+
+
+def _is_beyond_cluster_log(alias: str, index: int) -> bool:
+    """Catch up with the cluster, and return whether its log ends before `index`."""
+    try:
+        return node_client(alias).refresh(timeout_s=COMPARE_TIMEOUT_S) < index
+    except ReplicationError:
+        return False  # Without a majority, this machine may simply be behind.
+
+
+def _raftnode_comparison(
+    status: ArchiveStatus | None, timeline: Timeline, index: int
+) -> bool | None:
+    """Return whether the raftnode has found foreign entries, or None if it is still checking.
+
+    When the archive is behind the local database, the last applied entry cannot be compared with
+    it. The raftnode compares the archive with its log instead, and switches to another timeline if
+    they have diverged.
+    """
+    if not status or status["error"]:
+        return False
+    if status["timeline"] not in {None, timeline.name}:
+        return True
+    if index <= (status["index"] or 0):
+        return False
+    return None

@@ -1,4 +1,4 @@
-"""Chooses among the backups that the nightly maintenance has written to a directory."""
+"""Selects a backup from the directory that the nightly maintenance task writes to."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ if TYPE_CHECKING:
 
 
 def nightly_files(directory: Path, group: str) -> list[Path]:
-    """Return a group's backups, oldest first. For "shop", this excludes the group "shop-2"."""
+    """Return the paths of a group's nightly backups, oldest first."""
+    # Match the timestamp too, so that the group "shop" does not get the backups of "shop-2".
     return sorted(directory.glob(f"{group}-{'[0-9]' * 8}T[0-9]*.sqlite3"))
 
 
@@ -31,36 +32,42 @@ def newest_file(directory: Path, group: str) -> Path | None:
         return None
     newest = files[-1]
     for earlier in reversed(files[:-1]):
-        with suppress(sqlite3.Error, UnicodeDecodeError):  # The chosen file is checked later.
-            if _began_after(newest, earlier):
+        # Skip unreadable files here. The selected backup gets an integrity check later.
+        with suppress(sqlite3.Error, UnicodeDecodeError):
+            if _was_created_after(newest, earlier):
                 raise OperationAborted(
                     gettext(
-                        "Nothing was changed. %(newest)s is of a site that began without the data "
-                        "of %(earlier)s. To bring those back, move the files of all later runs out "
-                        "of the folder, of every database. To take the later site, move out those "
-                        "of that run and the earlier ones."
+                        "Nothing was changed. The newest backup, %(newest)s, comes from a site "
+                        "that started without the data in %(earlier)s. To restore the earlier "
+                        "data, move all later backups out of the directory. To restore the newer "
+                        "site instead, move %(earlier)s and all earlier backups out of the "
+                        "directory. In either case, do this for every database."
                     )
                     % {"newest": newest, "earlier": earlier.name}
                 )
     return newest
 
 
-def _began_after(later: Path, earlier: Path) -> bool:
+def _was_created_after(later: Path, earlier: Path) -> bool:
     """Return whether the database in `later` was created after `earlier` was last migrated.
 
-    A backup has no cluster id, but a restore preserves the times at which migrations were applied.
+    A backup does not contain a cluster id, so the times at which migrations were applied are
+    compared instead. A restore preserves these times, whereas a new database gets later times.
     """
-    new = _migration_times(later)
-    old = _migration_times(earlier)
-    if new is None:
-        return old is not None
-    return bool(new and old and min(new) > max(old))
+    later_times = _migration_times(later)
+    earlier_times = _migration_times(earlier)
+    if later_times is None:
+        return earlier_times is not None
+    if not later_times or not earlier_times:
+        return False
+    return min(later_times) > max(earlier_times)
 
 
 def _migration_times(file: Path) -> list[str] | None:
     """Return when each migration was applied, or None if the file has no tables at all."""
     with closing(connect_read_only(file)) as backup:
-        if "django_migrations" not in (tables := project_tables_and_views(backup)):
+        tables = project_tables_and_views(backup)
+        if "django_migrations" not in tables:
             return [] if tables else None
         rows = backup.execute("SELECT applied FROM django_migrations")
         return [str(applied) for (applied,) in rows]

@@ -1,10 +1,10 @@
 """Replaces one database of a running cluster with a SQLite file.
 
-1. `begin_restore` makes sure that no other restore runs on this machine.
+1. `begin_restore` ensures that no other restore is running on this machine.
 2. `PendingRestore.prepare` copies the file and makes it replicable (see `ops/adoption/adopt.py`).
-3. `PendingRestore.send` uploads it to the members, until a majority of the voters has it on disk.
-4. `PendingRestore.commit` proposes one entry that names the file by its digest. Each node replaces
-   its database by the file when it applies that entry.
+3. `PendingRestore.send` uploads the file to the members. A majority of the voters must store it.
+4. `PendingRestore.commit` proposes an entry that identifies the file by its digest. Each node
+   replaces its database with the file when it applies that entry.
 
 Steps 1 and 2 belong to planning, and steps 3 and 4 to execution. A member that did not receive the
 file fetches a snapshot from another member instead.
@@ -37,7 +37,7 @@ from raftdjango.ops.health.audit_trail import note
 from raftdjango.ops.health.status import get_status, wait_for_leader, wait_until_open
 from raftdjango.ops.local_node import node_client
 from raftdjango.ops.parallel import map_in_threads
-from raftdjango.ops.restore.shard_files import check_is_of_shard, check_keys
+from raftdjango.ops.restore.shard_files import check_keys, check_source_shard
 from raftdjango.ops.restore.undo import DatabaseCheck
 from raftdjango.shards.databases import KEYS_ALIAS
 
@@ -48,11 +48,11 @@ if TYPE_CHECKING:
     from raftdjango.fileio.progress import Progress
 
 CHUNK_BYTES = 768 * 1024
-"""The data in one request. With its envelope it must stay below nginx's default limit, 1 MiB."""
-KEPT_MS = 24 * 3600 * 1000
-"""For how long, in cluster time, members keep an uploaded file that no entry has named yet."""
+"""Bytes of file data per request. The whole request must fit in nginx's default limit of 1 MiB."""
+UPLOAD_RETENTION_MS = 24 * 3600 * 1000
+"""How long, in cluster time, members keep an uploaded file that no entry refers to yet."""
 APPLY_TIMEOUT_S = 600.0
-"""How long to wait until the entry is committed. Replacing the database may take longer."""
+"""Timeout for committing the restore entry. Applying the entry is allowed to take longer."""
 
 
 class Recipient(NamedTuple):
@@ -64,37 +64,39 @@ class Recipient(NamedTuple):
 
 
 class PendingRestore:
-    """One restore in progress. The caller runs `prepare`, `send` and `commit`, in this order."""
+    """A restore in progress. Call `prepare()`, `send()` and `commit()`, in that order."""
 
     def __init__(self, alias: str, path: Path, timeout_s: float) -> None:
         self._alias = alias
         self._timeout_s = timeout_s
         self.path = path
-        """The prepared file, which the caller may read for a preview until `send`."""
+        """The prepared file. The caller may read it for a preview before calling `send()`."""
         self.size = 0
-        """Its size in bytes."""
+        """The size of the prepared file in bytes."""
         self._until_ms = sys.maxsize
         self.check = DatabaseCheck(alias)
-        """The integrity check of the current database, which the undo backup needs."""
+        """The integrity check that the current database must pass before its undo backup."""
 
     def prepare(self, source: Path, progress: Progress) -> None:
-        """Make a replicable copy of `source`, or raise `OperationAborted` with all obstacles."""
+        """Make a replicable copy of `source`, or raise `OperationAborted` if it is unsuitable."""
         wait_for_leader(self._alias, timeout_s=self._timeout_s, level=RESTORE_FORMAT_VERSION)
         if source.exists() and source.samefile(database_path(self._alias)):
             raise OperationAborted(
                 gettext(
-                    "%(path)s is this machine's database of the cluster already. Name another file."
+                    "%(path)s is already the cluster's database on this machine. Specify a "
+                    "different file."
                 )
                 % {"path": source}
             )
         prepare_file(source, self.path, self._alias, progress)
         self.size = self.path.stat().st_size
-        check_is_of_shard(self._alias, self.path)
+        check_source_shard(self._alias, self.path)
 
     def send(self, on_read: Progress, on_sent: Progress) -> tuple[bytes, list[str]]:
-        """Upload the file to the other members. Fail unless a majority of the voters has it.
+        """Upload the file to the other members.
 
-        Return the file's digest, and a message for each member that did not receive it.
+        Return the file's digest and an error message for each member that did not receive the file.
+        Raise `OperationAborted` unless a majority of the voters has the file.
         """
         if self._alias == KEYS_ALIAS:
             check_keys(self.path)
@@ -106,19 +108,18 @@ class PendingRestore:
             for row in status["members"]
             if row["wanted"] != "leaving"
         ]
-        until_ms = self._until_ms = node_client(self._alias).cluster_time_ms() + KEPT_MS
+        until_ms = node_client(self._alias).cluster_time_ms() + UPLOAD_RETENTION_MS
+        self._until_ms = until_ms
         others = [member for member in members if member.name != status["node"]]
         errors = FileUpload(self._alias, self.path, digest, until_ms).send(others, on_sent)
-        voters_without_file = sum(member.voter and member.name in errors for member in others)
-        voters = sum(member.voter for member in members)
         failures = [f"{name}: {error}" for name, error in errors.items()]
-        if 2 * (voters - voters_without_file) <= voters:
+        if not _majority_has_file(members, errors):
             raise OperationAborted(
                 gettext(
-                    "Nothing was changed, since too few members have received the file. Mend "
-                    "this, and run the command again:\n%(troubles)s"
+                    "Nothing was changed, because too few members received the file. Fix the "
+                    "following problems and run the command again:\n%(failures)s"
                 )
-                % {"troubles": "\n".join(f"  * {failure}" for failure in failures)}
+                % {"failures": "\n".join(f"  * {failure}" for failure in failures)}
             )
         finalize_upload(self.path, digest, until_ms)
         return digest, failures
@@ -126,16 +127,17 @@ class PendingRestore:
     def commit(self, digest: bytes) -> int:
         """Propose the entry that replaces the database, and return its log index.
 
-        This returns once this machine has applied the entry.
+        Block until this machine has applied the entry.
         """
         client = node_client(self._alias)
         proposal_id = proposal_ids.next()
-        # The operator may have taken a day to answer, and no node could apply it without the file.
+        # The uploaded file may have expired while a confirmation prompt was waiting for input.
+        # No node could apply the entry without the file.
         if (now_ms := client.cluster_time_ms()) >= self._until_ms:
             raise OperationAborted(
                 gettext(
-                    "Nothing was changed, since the members keep the file only for a day. Run the "
-                    "command again."
+                    "Nothing was changed, because the uploaded file has expired. Members keep an "
+                    "uploaded file for only one day. Run the command again."
                 )
             )
         expires_at_ms = min(now_ms + int(2000 * APPLY_TIMEOUT_S), self._until_ms)
@@ -147,8 +149,9 @@ class PendingRestore:
         except CommitUncertain as uncertain:
             raise OperationAborted(
                 gettext(
-                    "It is not known yet whether the file replaces the database: %(error)s See "
-                    "whether this machine still applies it: manage.py raftctl status."
+                    "It is not known yet whether the database will be replaced. %(error)s To see "
+                    "whether this machine is still applying the restore, run: manage.py raftctl "
+                    "status"
                 )
                 % {"error": uncertain}
             ) from uncertain
@@ -157,13 +160,21 @@ class PendingRestore:
         return int(outcome.log_index)
 
 
+def _majority_has_file(members: list[Recipient], errors: dict[str, str]) -> bool:
+    """Return whether a majority of the voters has the file, given the upload errors by member."""
+    voters = [member for member in members if member.voter]
+    voters_with_file = [voter for voter in voters if voter.name not in errors]
+    return 2 * len(voters_with_file) > len(voters)
+
+
 @contextmanager
 def begin_restore(alias: str, *, timeout_s: float) -> Iterator[PendingRestore]:
-    """Take this machine's lock for restores, and delete the prepared file when the context ends."""
+    """Hold this machine's restore lock and yield a new restore. Delete its file on exit."""
     directory = get_settings().group_dir(group_of(alias)) / layout.UPLOADS_DIR
-    # Raises `Unreachable` before any work is done if no raftnode is running.
+    # If no raftnode is running, fail with `Unreachable` before doing any work.
     get_status(alias, timeout_s=timeout_s, may_start=True)
-    import fcntl  # Windows has no fcntl, but imports this module for raftctl and Celery's tasks.
+    # Imported here because raftctl and the Celery tasks also load this module on Windows.
+    import fcntl
 
     directory.mkdir(mode=0o700, exist_ok=True)
     path = directory / layout.PREPARED_RESTORE
@@ -176,7 +187,8 @@ def begin_restore(alias: str, *, timeout_s: float) -> Iterator[PendingRestore]:
         except OSError as error:
             raise OperationAborted(
                 gettext(
-                    "Another raftctl restore or adopt runs on this machine. Wait for it to end."
+                    "Another raftctl restore or raftctl adopt command is running on this machine. "
+                    "Wait for it to finish."
                 )
             ) from error
         try:
@@ -190,28 +202,28 @@ def begin_restore(alias: str, *, timeout_s: float) -> Iterator[PendingRestore]:
 
 
 class FileUpload:
-    """The upload of one file to several members at the same time."""
+    """Uploads one file to several members concurrently."""
 
     def __init__(self, alias: str, path: Path, digest: bytes, until_ms: int) -> None:
         self._caller = Caller.of_machine(get_settings(), group_of(alias))
-        self._name = get_settings().node_id.encode()
+        self._sender_name = get_settings().node_id.encode()
         self._path = path
         self._digest = digest
         self._until_ms = until_ms
         self._size = path.stat().st_size
-        self._sent: dict[str, int] = {}
+        self._bytes_by_member: dict[str, int] = {}
 
     def send(self, members: list[Recipient], progress: Progress) -> dict[str, str]:
-        """Upload the file, and return the errors of the members that lack it, by name."""
+        """Upload the file, and return the error message of each failed upload by member name."""
 
-        def try_to_send(member: Recipient) -> str:
+        def try_to_send(member: Recipient) -> str | None:
             try:
                 self._send(member, progress)
             except OSError as error:
                 return str(error)
             finally:
-                self._sent.pop(member.name, None)
-            return ""
+                self._bytes_by_member.pop(member.name, None)
+            return None
 
         errors = map_in_threads(try_to_send, members)
         return {member.name: error for member, error in zip(members, errors, strict=True) if error}
@@ -219,19 +231,22 @@ class FileUpload:
     def _send(self, member: Recipient, progress: Progress) -> None:
         def send_chunk(offset: int) -> int:
             data = os.pread(file.fileno(), CHUNK_BYTES, offset)
-            upload = Upload(self._until_ms, self._name, self._digest, self._size, offset, data)
+            upload = Upload(
+                self._until_ms, self._sender_name, self._digest, self._size, offset, data
+            )
             return node.call_blocking(upload).offset
 
-        arrived = 0
+        received_bytes = 0
         window = CHUNKS_IN_FLIGHT_MAX
         with (
             self._caller.member(member.name, member.address) as node,
             self._path.open("rb") as file,
         ):
-            while offsets := range(arrived, self._size, CHUNK_BYTES)[:window]:
-                # The member replies with the number of bytes it has. After a restart, that is
-                # fewer than were sent.
-                arrived = self._sent[member.name] = max(map_in_threads(send_chunk, offsets))
-                if arrived <= offsets[-1]:
+            while offsets := range(received_bytes, self._size, CHUNK_BYTES)[:window]:
+                # Each response contains the number of bytes that the member has received. If the
+                # member has restarted, this can be less than the number of bytes sent.
+                received_bytes = max(map_in_threads(send_chunk, offsets))
+                self._bytes_by_member[member.name] = received_bytes
+                if received_bytes <= offsets[-1]:
                     window = 1
-                progress(min(self._sent.values()), self._size)
+                progress(min(self._bytes_by_member.values()), self._size)

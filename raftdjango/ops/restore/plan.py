@@ -33,7 +33,12 @@ from raftdjango.ops.missing_rows.scratch import plan_missing_rows
 from raftdjango.ops.repair.recover import node_stopped
 from raftdjango.ops.restore import empty_machine
 from raftdjango.ops.restore.pending import begin_restore
-from raftdjango.ops.restore.preview import DatabasePreview, describe_conflicts, preview, reading
+from raftdjango.ops.restore.preview import (
+    DatabasePreview,
+    describe_conflicts,
+    preview,
+    translate_read_errors,
+)
 from raftdjango.ops.restore.resolver import Scope, scope_for_one_database
 from raftdjango.ops.restore.shard_files import check_keys, has_all_keys_of
 from raftdjango.ops.restore.source import SourceReader, scratch_directory
@@ -49,12 +54,12 @@ if TYPE_CHECKING:
     from raftdjango.ops.restore.request import RestoreRequest
 
 CLUSTER_FORMATION_TIMEOUT_S = 30.0
-"""How long a machine without tables waits for its cluster, which may have just been started."""
+"""Minimum time that a machine without tables waits for its cluster, which may still be forming."""
 RAFTNODE_IS_STARTING = (
-    "Nothing was changed, since this machine's raftnode is starting. Run the command again."
+    "Nothing was changed, because this machine's raftnode is starting. Run the command again."
 )
 NO_DATABASE = Path(":memory:")
-"""Stands for the current database on an empty machine."""
+"""Placeholder for the current database on an empty machine."""
 
 
 @dataclass(frozen=True)
@@ -66,26 +71,26 @@ class Replacement:
 
     @property
     def alias(self) -> str:
-        """The database that is replaced."""
+        """The alias of the database to replace."""
         return self.preview.alias
 
 
 @dataclass(frozen=True, kw_only=True)
 class ReplacementPlan:
-    """Replace one database, or all databases, on every node of the running cluster."""
+    """A plan to replace one or all databases on every node of the running cluster."""
 
     replacements: tuple[Replacement, ...]
-    """In the order in which they are committed."""
+    """The replacements, in the order in which they will be committed."""
     all_databases: bool
     overwrites_rows: bool
-    """Whether any table that changes has rows now. If so, the operator must confirm."""
+    """Whether any affected table currently contains rows. If so, the operator must confirm."""
     upload_aliases: tuple[str, ...] = ()
-    """Databases that are not restored, but hold uploaded files that the restored rows refer to."""
+    """Databases that are not being restored but contain uploads that the restored rows refer to."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class MissingRowsPlan:
-    """Insert deleted rows into one database, and keep all later writes."""
+    """A plan to reinsert deleted rows into one database while keeping all later writes."""
 
     alias: str
     rows: RowPlan
@@ -96,13 +101,13 @@ class MissingRowsPlan:
 
     @property
     def has_rows(self) -> bool:
-        """Whether there is anything to bring back."""
+        """Whether there are any rows to restore."""
         return any(table.restored for table in self.rows.tables)
 
 
 @dataclass(frozen=True, kw_only=True)
 class NewClusterPlan:
-    """Start a new cluster on this empty machine. The other machines join it later."""
+    """A plan to start a new cluster on this empty machine. The other machines join it later."""
 
     node_id: str
     databases: Mapping[str, Path]
@@ -112,7 +117,7 @@ class NewClusterPlan:
 
 @dataclass(frozen=True, kw_only=True)
 class AwaitClusterPlan:
-    """Make this empty machine wait for the first machine instead of forming an empty cluster."""
+    """A plan to make this empty machine wait for the first machine instead of forming a cluster."""
 
     node_id: str
     first_node_id: str
@@ -136,15 +141,15 @@ def plan_restore(request: RestoreRequest, listener: RestoreListener) -> Iterator
 
 
 @contextmanager
-def naming_database(alias: str, restored: Sequence[str] = ()) -> Iterator[None]:
-    """Make an error of `restore --all` name its database, and the databases restored so far."""
+def annotate_errors(alias: str, restored: Sequence[str] = ()) -> Iterator[None]:
+    """Add the current alias and the databases restored so far to errors from `restore --all`."""
     try:
         yield
     except (OperationAborted, ArchiveError, ReplicationError) as error:
         if restored:
-            progress = f"Only these are restored: {', '.join(restored)}."
+            progress = f"Only the following databases were restored: {', '.join(restored)}."
         else:
-            progress = "No other was restored."
+            progress = "No other database was restored."
         raise OperationAborted(f"Database {alias}: {error}\n{progress}") from error
 
 
@@ -169,7 +174,8 @@ def _plan_one_database(
 def _plan_all_databases(
     request: RestoreRequest, listener: RestoreListener, resources: ExitStack
 ) -> ReplacementPlan:
-    # Shard keys are restored first, so that no shard ever has rows whose key counts as new.
+    # Restore the shard keys first. Otherwise, a key that already has rows in a restored shard
+    # could be treated as a new key.
     aliases = sorted(replicated_aliases(), key=lambda alias: alias != KEYS_ALIAS)
     if not any(has_project_tables(database_path(alias)) for alias in aliases):
         request = replace(request, timeout_s=max(request.timeout_s, CLUSTER_FORMATION_TIMEOUT_S))
@@ -178,7 +184,7 @@ def _plan_all_databases(
     replacements = []
     overwrites_rows = False
     for alias in aliases:
-        with naming_database(alias):
+        with annotate_errors(alias):
             listener.database_started(alias)
             pending = resources.enter_context(begin_restore(alias, timeout_s=request.timeout_s))
             replacement = _prepare_replacement(alias, pending, reader, request, listener)
@@ -202,8 +208,9 @@ def _wait_for_cluster(request: RestoreRequest) -> None:
         if not empty_machine.is_empty_machine():
             raise
         raise OperationAborted(
-            f"{error} Start the other raftnodes, and run the command again. If it has told "
-            "them to wait for this machine, stop this one's raftnode first."
+            f"{error} Start the other raftnodes and run the command again. If you have already run "
+            "this command on the other machines and they are waiting for this machine, stop this "
+            "machine's raftnode first."
         ) from error
 
 
@@ -221,7 +228,7 @@ def _prepare_replacement(
         pending.check.begin()
     with reader.open(alias, listener) as file:
         pending.prepare(file.path, listener.step("Checking the file"))
-    listener.begin("Comparing it with the database")
+    listener.begin("Comparing the file with the database")
     changes = _compare(alias, file.name, database, pending.path, hold_tasks=request.hold_tasks)
     listener.replacement_previewed(changes)
     return Replacement(changes, pending)
@@ -230,8 +237,8 @@ def _prepare_replacement(
 def _compare(
     alias: str, source_name: str, database: Path, new: Path, *, hold_tasks: bool
 ) -> DatabasePreview:
-    """Adjust Celery's tasks in the file `new`, and compare the result with `database`."""
-    with reading(database):
+    """Adjust the Celery tasks in the file `new`, and then compare that file with `database`."""
+    with translate_read_errors(database):
         tasks = prepare_tasks(database, new, hold=hold_tasks)
     return DatabasePreview(alias, source_name, preview(database, new), tasks)
 
@@ -259,8 +266,9 @@ def _plan_missing_rows(
     listener.rows_previewed(alias, rows)
     if rows.conflicts and not request.skip_conflicts:
         raise OperationAborted(
-            f"Nothing was changed. {describe_conflicts(rows)}\nChange or delete what is in their "
-            "way, or add --skip-conflicts to bring back the others."
+            f"Nothing was changed. {describe_conflicts(rows)}\n"
+            "Change or delete the conflicting data, or add --skip-conflicts to restore only the "
+            "remaining rows."
         )
     return MissingRowsPlan(alias=alias, rows=rows, pending=pending, scratch_copies=copies)
 
@@ -268,7 +276,7 @@ def _plan_missing_rows(
 def _is_before_first_start(request: RestoreRequest) -> bool:
     """Return whether this is an empty machine whose raftnode is not running.
 
-    On a machine that has data, a raftnode that does not answer is an error.
+    Raise `Unreachable` if the raftnode does not respond and the machine is not empty.
     """
     try:
         get_status(request.alias, timeout_s=request.timeout_s, may_start=True)
@@ -295,7 +303,7 @@ def _plan_new_cluster(
     databases = {}
     for alias in aliases:
         listener.database_started(alias)
-        with naming_database(alias), reader.open(alias, listener) as file:
+        with annotate_errors(alias), reader.open(alias, listener) as file:
             progress = listener.step("Checking the file")
             new = clone.make_database(alias, file.path, directory, progress, is_same_site=True)
         contents = _compare(alias, file.name, NO_DATABASE, new, hold_tasks=request.hold_tasks)

@@ -26,14 +26,20 @@ if TYPE_CHECKING:
 
 
 class TableChange(NamedTuple):
-    """The effect of a restore on one table. The fields are keys of `raftctl restore --json`."""
+    """The effect of a restore on one table.
+
+    `added`, `removed` and `changed` are row counts. They are None if the rows cannot be matched,
+    because the columns differ or the table has no primary key.
+
+    Do not rename the fields. They are keys in the output of `raftctl restore --json`.
+    """
 
     name: str
     before: int | None
-    """The number of rows now, or None without the table. `after` is the same for the file."""
+    """The current number of rows, or None if the table does not currently exist."""
     after: int | None
+    """The number of rows after the restore, or None if the restore removes the table."""
     added: int | None = None
-    """This and the next two are None if the columns differ or the table has no primary key."""
     removed: int | None = None
     changed: int | None = None
 
@@ -45,38 +51,39 @@ class DatabasePreview(NamedTuple):
     source_name: str
     """The name of the backup, or the log index in the archive."""
     tables: list[TableChange]
-    """Only the tables that change."""
+    """The tables that the restore changes. Unchanged tables are omitted."""
     tasks: RestoredTasks
 
     @property
     def overwrites_rows(self) -> bool:
-        """Whether any table that changes has rows now."""
+        """Whether any of the affected tables currently contains rows."""
         return any(table.before for table in self.tables)
 
 
 def describe_conflicts(rows: RowPlan) -> str:
-    """Return a list of the rows that `--missing-rows` cannot bring back."""
+    """Return a message that lists the rows that `--missing-rows` cannot restore."""
     lines = [f"  * {escape_unprintable(conflict)}" for conflict in rows.conflicts]
-    return "\n".join(["These rows cannot come back, and neither can their children:", *lines])
+    heading = "The following rows, and the rows that depend on them, cannot be restored:"
+    return "\n".join([heading, *lines])
 
 
 def preview(database: Path, new: Path) -> list[TableChange]:
-    """Return `table_changes()` for this machine's database, or raise `OperationAborted`."""
-    with reading(database):
+    """Compare `new` with the local database. Raise `OperationAborted` if reading fails."""
+    with translate_read_errors(database):
         return table_changes(database, new)
 
 
 @contextmanager
-def reading(database: Path) -> Iterator[None]:
-    """Turn an error from reading this machine's database into a `OperationAborted` with advice."""
+def translate_read_errors(database: Path) -> Iterator[None]:
+    """Convert errors from reading the local database into `OperationAborted`, with advice."""
     try:
         yield
     except (sqlite3.Error, UnicodeDecodeError) as error:
         raise OperationAborted(
             gettext(
-                "Nothing was changed, since this machine's database cannot be read: %(error)s. Run "
-                "the command on another machine, or have this one check and heal its database: "
-                "%(verify)s."
+                "Nothing was changed, because this machine's database cannot be read: %(error)s. "
+                "Run the command on another machine, or check and repair this machine's database "
+                "with: %(verify)s"
             )
             % {"error": describe_corruption(error), "verify": raftctl("verify", database)}
         ) from error
@@ -86,18 +93,18 @@ def table_changes(database: Path, new: Path) -> list[TableChange]:
     """Return the tables in which the file `new` differs from `database`, matching rows by key."""
     with closing(open_database(new, for_applier=False)) as connection:
         connection.execute("ATTACH ? AS old", (str(database),))
-        connection.execute("BEGIN")  # All counts come from one snapshot.
+        connection.execute("BEGIN")  # Take all counts from the same snapshot.
         after = _columns_by_table(connection, "main")
         before = _columns_by_table(connection, "old")
-        found = [
+        changes = [
             _table_change(connection, name, before.get(name), after.get(name))
             for name in sorted({*before, *after})
         ]
-        return [change for change in found if change is not None]
+        return [change for change in changes if change is not None]
 
 
 def _columns_by_table(connection: sqlite3.Connection, schema: str) -> dict[str, dict[str, int]]:
-    """Return each table's columns, each with its rank in the primary key (0 if it is not in it)."""
+    """Map each table to its columns, and each column to its position in the primary key, or 0."""
     tables = (
         read_table(connection, name, database=schema) for name in user_tables(connection, schema)
     )
@@ -114,6 +121,11 @@ def _table_change(
     before: dict[str, int] | None,
     after: dict[str, int] | None,
 ) -> TableChange | None:
+    """Return the change to one table, or None if it is unchanged.
+
+    `before` and `after` describe the table's columns, and are None if the table does not exist.
+    """
+
     def count(schema: str) -> int:
         sql = f"SELECT count(*) FROM {schema}.{quote(name)}"
         return int(connection.execute(sql).fetchone()[0])
@@ -122,19 +134,32 @@ def _table_change(
         return TableChange(name, count("old"), None)
     if before is None:
         return TableChange(name, None, count("main"))
-    rows_before, rows_after = count("old"), count("main")
-    key = [quote(column) for column, key_rank in after.items() if key_rank]
-    if before != after or not key:
+    rows_before = count("old")
+    rows_after = count("main")
+    if before != after or not any(after.values()):
         return TableChange(name, rows_before, rows_after)
-    same = " AND ".join(f"o.{column} = n.{column}" for column in key)
-    rest = [quote(column) for column, key_rank in after.items() if not key_rank]
-    # BINARY, because a column's own collation may consider two different texts equal.
-    differ = " OR ".join(f"n.{column} IS NOT o.{column} COLLATE BINARY" for column in rest) or "0"
+    common, changed = _count_matching_rows(connection, name, after)
+    added = rows_after - common
+    removed = rows_before - common
+    if added or removed or changed:
+        return TableChange(
+            name, rows_before, rows_after, added=added, removed=removed, changed=changed
+        )
+    return None
+
+
+def _count_matching_rows(
+    connection: sqlite3.Connection, name: str, columns: dict[str, int]
+) -> tuple[int, int]:
+    """Return how many primary keys exist in both databases, and how many of those rows differ."""
+    key_columns = [quote(column) for column, key_rank in columns.items() if key_rank]
+    value_columns = [quote(column) for column, key_rank in columns.items() if not key_rank]
+    same_key = " AND ".join(f"o.{column} = n.{column}" for column in key_columns)
+    # Use BINARY because a column's own collation may treat two different strings as equal.
+    comparisons = [f"n.{column} IS NOT o.{column} COLLATE BINARY" for column in value_columns]
+    values_differ = " OR ".join(comparisons) if comparisons else "0"
     common, changed = connection.execute(
-        f"SELECT count(*), ifnull(sum({differ}), 0) FROM main.{quote(name)} n"
-        f" JOIN old.{quote(name)} o ON {same}"
+        f"SELECT count(*), ifnull(sum({values_differ}), 0) FROM main.{quote(name)} n"
+        f" JOIN old.{quote(name)} o ON {same_key}"
     ).fetchone()
-    change = TableChange(
-        name, rows_before, rows_after, rows_after - common, rows_before - common, changed
-    )
-    return change if change.added or change.removed or change.changed else None
+    return common, changed

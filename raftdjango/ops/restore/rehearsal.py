@@ -1,4 +1,4 @@
-"""Rehearses a restore from the archive, so that a fault shows before the archive is needed."""
+"""Rehearses a restore from the archive, to detect problems before the archive is needed."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.conf import group_of, replicated_aliases
 from raftdjango.fileio.progress import no_progress
 from raftdjango.ops.adoption.adopt import prepare_file
-from raftdjango.ops.backups.replay import Replay, back_up_as_of, damage_met, replay_to
+from raftdjango.ops.backups.replay import Replay, back_up_as_of, describe_skipped_files, replay_to
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore.local_cluster import own_timeline, wait_for_archive
 
@@ -24,7 +24,10 @@ if TYPE_CHECKING:
 
 
 def rehearse_all() -> dict[str, int]:
-    """Rehearse each replicated database, and then raise `OperationAborted` if any has failed."""
+    """Rehearse a restore of every replicated database, and return the log indexes reached by alias.
+
+    If any rehearsal fails, finish the others and then raise `OperationAborted`.
+    """
     indexes = {}
     failures = []
     for alias in replicated_aliases():
@@ -32,7 +35,7 @@ def rehearse_all() -> dict[str, int]:
             indexes[alias] = rehearse(alias, open_archive(group_of(alias)))
         except (ArchiveError, OperationAborted) as error:
             failures.append(
-                gettext("The rehearsal for the database %(alias)s has failed: %(error)s")
+                gettext("The restore rehearsal for the database %(alias)s failed: %(error)s")
                 % {"alias": alias, "error": error}
             )
     if failures:
@@ -44,14 +47,14 @@ def rehearse(alias: str, archive: Archive) -> int:
     """Run the local steps of `restore --as-of now`, and return the log index that was reached.
 
     Also replay the entries between the last two base backups, and compare the result with the
-    later backup. Raise `OperationAborted` or `ArchiveError` if anything is wrong.
+    later base backup. Raise `OperationAborted` or `ArchiveError` if any step fails.
     """
     timeline = own_timeline(alias, archive)
     if timeline is None or not wait_for_archive(alias, timeline):
         raise OperationAborted(
             gettext(
-                "The archive lacks entries that this machine has applied. See why: manage.py "
-                "raftctl status."
+                "The archive is missing entries that this machine has applied. To find out why, "
+                "run: manage.py raftctl status"
             )
         )
     index = timeline.spans()[-1].last
@@ -61,35 +64,37 @@ def rehearse(alias: str, archive: Archive) -> int:
         prepare_file(directory / "latest", directory / "prepared", alias, no_progress)
         remove_database(directory / "latest")
         remove_database(directory / "prepared")
-        _check_entries_lead_to(timeline, base, directory / "replayed")
-    if damage := damage_met(timeline):
-        raise OperationAborted(" ".join(damage))
+        _check_replay_matches_base(timeline, base, directory / "replayed")
+    if errors := describe_skipped_files(timeline):
+        raise OperationAborted(" ".join(errors))
     return index
 
 
-def _check_entries_lead_to(timeline: Timeline, base: int, path: Path) -> None:
+def _check_replay_matches_base(timeline: Timeline, base: int, path: Path) -> None:
+    """Check that replaying the log up to index `base` reproduces the base backup at that index."""
     if base == timeline.bases[0].last:
         return
     replay_to(timeline, base - 1, path)
     if all(usable.last == base for usable in timeline.bases_for(base)):
-        return  # A restore created this base backup, so no entries lead to it.
+        return  # This base backup was created by a restore, so a replay cannot reproduce it.
     with closing(Replay(path)) as replay:
         replay.advance(timeline, base)
-    replayed = _digests(path)
+    replayed_digests = _table_digests(path)
     remove_database(path)
     timeline.fetch_base(base, path)
-    copied = _digests(path)
-    if differing := sorted({name for name, _ in replayed.items() ^ copied.items()}):
+    base_digests = _table_digests(path)
+    if tables := sorted({name for name, _ in replayed_digests.items() ^ base_digests.items()}):
         raise OperationAborted(
             gettext(
-                "The archive's entries up to %(index)s give other rows than its base copy has, in "
-                "%(tables)s. Another program than Django may have written to a node's database. "
-                "Compare the nodes: manage.py raftctl verify --all."
+                "Replaying the archive up to entry %(index)s produced rows that differ from the "
+                "base backup in these tables: %(tables)s. A program other than Django may have "
+                "written to a node's database. To compare the nodes, run: manage.py raftctl verify "
+                "--all"
             )
-            % {"index": base, "tables": ", ".join(differing)}
+            % {"index": base, "tables": ", ".join(tables)}
         )
 
 
-def _digests(path: Path) -> dict[str, bytes]:
+def _table_digests(path: Path) -> dict[str, bytes]:
     with closing(open_database(path, for_applier=False)) as connection:
         return {name: tables_digest(connection, [name]) for name in user_tables(connection)}

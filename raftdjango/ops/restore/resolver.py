@@ -1,14 +1,14 @@
 """Decides which timeline of the archive a command reads. No other module makes this choice.
 
-Several clusters can write to one archive: the production site, the empty cluster that was started
-after production was lost, a staging copy. Restoring the wrong one destroys data, so the resolver
-raises an error and asks for `--timeline` whenever the choice is in doubt.
+Several clusters can write to one archive, for example the production site, an empty cluster that
+was started after production was lost, and a staging clone. Restoring from the wrong cluster
+destroys data, so the resolver raises an error and asks for `--timeline` if the choice is ambiguous.
 
 Terms
 -----
 
-A **site** is the timelines that one installation wrote for all its databases. Sites are ordered
-by the first entry of their main database (`default`, if it is replicated).
+A **site** is the set of timelines that one installation wrote for all its databases. Sites are
+ordered by the first entry of their main database (`default`, if it is replicated).
 
 The **local site** is the site of this machine's cluster. It is ignored with `--timeline`, and on
 an empty machine whose raftnode has not been started (where only the machine with the lowest id in
@@ -16,13 +16,13 @@ an empty machine whose raftnode has not been started (where only the machine wit
 identified, the command fails (`local_cluster.own_timeline()`).
 
 A site is **used** if anything other than `migrate` and `restore` has written to it. The local
-site also counts as used if it has tables and the archive of the `ARCHIVE` setting still lacks
-some of its entries after a wait, because those entries might be writes. For the same reason, so
-does a site with a timeline whose entries cannot all be read, or that has only base backups.
+site also counts as used if it has tables and, after a wait, some of its entries are still missing
+from the configured archive, because those entries might be writes. For the same reason, a site
+counts as used if one of its timelines has unreadable entries or consists only of base backups.
 
-A database is **seeded** if its timeline has a restore, or does not begin at the first log entry.
-That is the case after an adoption or a recovery. It is also the case once retention has pruned the
-timeline, so a site that has run for longer than the archive keeps entries counts as seeded.
+A database is **seeded** if its timeline contains a restore or does not begin at the first log
+entry. The latter is the case after an adoption or a recovery, and also after the timeline has been
+pruned. A site that has run for longer than the retention period therefore counts as seeded.
 
 A site **continues** an earlier site if it is seeded in each database in which the earlier site has
 data (`Site.continues()` has two exceptions).
@@ -30,7 +30,7 @@ data (`Site.continues()` has two exceptions).
 The **candidates** are found by going through the sites from oldest to newest. A used site is always
 a candidate. An unused site is a candidate if it continues the latest candidate so far or, if there
 is none yet, if it has a seeded database. So a new cluster that was only migrated is not a
-candidate, and neither is one whose `restore --all` stopped halfway.
+candidate, and neither is a cluster whose `restore --all` was interrupted.
 
 Step 1: the site
 ----------------
@@ -42,7 +42,7 @@ For `restore --all --as-of latest` (or `now`), the first row that matches decide
     | S1  | `--timeline` is given              | the site with a timeline of that name (or else  |
     |     |                                    | prefix) in any database, candidate or not; the  |
     |     |                                    | newest (*) if several match; error if none does |
-    | S2  | there is no candidate              | error: "has no site with data"                  |
+    | S2  | there is no candidate              | error: "contains no site with data"             |
     | S3  | the local site is a candidate, but | the local site; normally step 2 then fails in   |
     |     | its main database is not archived  | row D4                                          |
     | S4  | the local site is a candidate      | the local site (**), even if a newer one exists |
@@ -50,15 +50,15 @@ For `restore --all --as-of latest` (or `now`), the first row that matches decide
 
     (*)  Error "Several clusters wrote" if an older one of those sites was still writing after the
          chosen site's first base backup, with a tolerance of two seconds.
-    (**) Error "began without the data" if there is a candidate before the chosen site and the
-         chosen site does not continue it. This is the cluster that started empty after a disaster
-         and has been written to since: only the operator knows which data matters.
+    (**) Error "started without the data" if there is a candidate before the chosen site and the
+         chosen site does not continue it. This happens when a cluster starts empty after a disaster
+         and then receives writes. Only the operator can decide which data to keep.
 
 Other commands change the table as follows:
 
-* With any other time, "newest" means the last site that had started by then (or else the first
-  site). If the time is before the last entry of the local site, S2 and S4 choose the local site
-  without an error: a site can always go back in its own history.
+* With any other time, "newest" means the last site that had started by then, or the first site if
+  none had. If the time is before the last entry of the local site, S2 and S4 choose the local site
+  without an error, because a site can always return to an earlier point in its own history.
 * `backup --all` and `clone` replace no data of a running cluster, so S2 chooses the local site and
   (**) does not apply.
 * A log index, `--missing-rows`, `history` and the backup of one database skip step 1. For the
@@ -74,11 +74,11 @@ always leads to D1; row D2 is for the commands that skip step 1.
     | row | situation                            | result                                        |
     |-----|--------------------------------------|-----------------------------------------------|
     | D1  | step 1 chose a site other than the   | that site's timelines of the database; error  |
-    |     | local site                           | "does not tell which" if none can be matched  |
+    |     | local site                           | "Cannot determine" if none can be matched     |
     | D2  | `--timeline` is given                | the timeline of that name (or else prefix)    |
     | D3  | the local cluster has a timeline,    | that timeline, preceded by the timelines that |
     |     | and has archived writes or has data  | `raftctl recover` continued it from           |
-    | D4  | the database has data and belongs to | error: "nothing of this machine's cluster"    |
+    | D4  | the database has data and belongs to | error: "no data from this machine's cluster"  |
     |     | a cluster, and the archive is that   |                                               |
     |     | of the `ARCHIVE` setting             |                                               |
     | D5  | otherwise                            | the other clusters' timelines that ever had   |
@@ -92,8 +92,8 @@ Step 3: the entries
 -------------------
 
 A cloned disk can append to the local cluster's timeline. Unless `--timeline` is given, the command
-fails with "has entries that are not this cluster's" if it would read such entries and the running
-raftnode can prove it (`local_cluster.check_entries_are_own()`).
+fails with "entries that do not belong to this cluster" if it would read such entries and the
+running raftnode can prove that they are foreign (`local_cluster.check_entries_are_own()`).
 """
 
 from __future__ import annotations
@@ -116,16 +116,16 @@ if TYPE_CHECKING:
 
 
 class Scope(Enum):
-    """What a command does with the archive, which determines the rules that apply."""
+    """How a command uses the archive. The scope determines which selection rules apply."""
 
     DATABASE = auto()
-    """It reads each database on its own, so step 1 is skipped."""
+    """The command reads each database independently, without choosing a site first."""
     READ_SITE = auto()
-    """It reads a site without replacing a running cluster's data: `backup --all` and `clone`."""
+    """The command reads a site without replacing live data, as `backup --all` and `clone` do."""
     RESTORE_SITE = auto()
-    """It replaces data of the running cluster."""
+    """The command replaces data in the running cluster."""
     NEW_CLUSTER = auto()
-    """Like `RESTORE_SITE`, but on an empty machine, which has no local site."""
+    """The command restores a site on an empty machine, so there is no local site."""
 
 
 def scope_for_one_database(alias: str, timeline_name: str) -> Scope:
@@ -145,7 +145,7 @@ def scope_for_one_database(alias: str, timeline_name: str) -> Scope:
 
 
 class TimelineResolver:
-    """Applies this module's decision tables for one command. Creating it runs step 1."""
+    """Chooses timelines for one command, using the decision tables in the module docstring."""
 
     def __init__(
         self,
@@ -155,7 +155,10 @@ class TimelineResolver:
         archive_location: str | None = None,
         time_ms: int | None = None,
     ) -> None:
-        """`time_ms` is the time that `--as-of` names, or None for the latest entry."""
+        """Choose the site (step 1), unless the scope is `Scope.DATABASE`.
+
+        `time_ms` is the time given with `--as-of`, or None for the latest entry.
+        """
         self._timeline_name = timeline_name
         self._catalog: SiteCatalog | None = None
         self._site: Site | None = None
@@ -165,8 +168,9 @@ class TimelineResolver:
             self._site = _choose_site(self._catalog, scope, timeline_name, time_ms)
 
     def timelines(self, alias: str, archive: Archive) -> TimelineSelector:
-        """Run step 2: return the timelines to read for one database, oldest first."""
-        catalog, site = self._catalog, self._site
+        """Return the timelines to read for one database, oldest first (step 2)."""
+        catalog = self._catalog
+        site = self._site
         if catalog is None or site is None:
             return _choose_for_database(alias, archive, self._timeline_name, site_has_data=False)
         if site is catalog.local:
@@ -175,17 +179,17 @@ class TimelineResolver:
         return _timelines_of_other_site(catalog, site, alias)  # D1
 
     def check_entries(self, alias: str, timeline: Timeline, index: int) -> None:
-        """Run step 3 for the entries of the chosen timeline up to `index`."""
+        """Check the chosen timeline for foreign entries up to `index` (step 3)."""
         if not self._timeline_name:
             local_cluster.check_entries_are_own(alias, timeline, index)
 
     def is_secondary(self, alias: str) -> bool:
-        """Return whether a site was chosen, and `alias` is not its main database."""
+        """Return whether a site was chosen and `alias` is not its main database."""
         return self._catalog is not None and alias != self._catalog.main_alias
 
 
 def _choose_site(catalog: SiteCatalog, scope: Scope, name: str, time_ms: int | None) -> Site:
-    """Run step 1."""
+    """Choose the site to read, following rows S1 to S5 in the module docstring."""
     if name:  # S1
         return _newest(_named_sites(catalog.sites, name), time_ms)
 
@@ -194,7 +198,15 @@ def _choose_site(catalog: SiteCatalog, scope: Scope, name: str, time_ms: int | N
     is_in_local_past = time_ms is not None and local.has_entries_after(time_ms)
     trusts_local = only_reads or is_in_local_past
     if trusts_local and local.is_used:
-        return local  # The result of S4, without reading the other sites.
+        return local  # Row S4 would choose the local site, so skip reading the other sites.
+    return _choose_candidate(catalog, time_ms, trusts_local=trusts_local, only_reads=only_reads)
+
+
+def _choose_candidate(
+    catalog: SiteCatalog, time_ms: int | None, *, trusts_local: bool, only_reads: bool
+) -> Site:
+    """Choose among the candidate sites, following rows S2 to S5 in the module docstring."""
+    local = catalog.local
 
     candidates = _candidates(catalog)
     if not candidates:  # S2
@@ -202,10 +214,11 @@ def _choose_site(catalog: SiteCatalog, scope: Scope, name: str, time_ms: int | N
             return local
         raise OperationAborted(
             gettext(
-                "Nothing was changed, since the archive in %(place)s has no site with data. "
-                "Correct ARCHIVE, or name the right place with --archive."
+                "Nothing was changed, because the archive in %(location)s contains no site with "
+                "data. Correct the ARCHIVE setting, or specify the correct location with "
+                "--archive."
             )
-            % {"place": catalog.location_label}
+            % {"location": catalog.location_label}
         )
 
     if local in candidates:
@@ -222,7 +235,7 @@ def _choose_site(catalog: SiteCatalog, scope: Scope, name: str, time_ms: int | N
 
 
 def _candidates(catalog: SiteCatalog) -> list[Site]:
-    """Return the candidates, oldest first."""
+    """Return the sites that are candidates for a restore, oldest first."""
     sites = list(catalog.sites)
     if catalog.local.main is None:
         sites.append(catalog.local)
@@ -240,56 +253,61 @@ def _candidates(catalog: SiteCatalog) -> list[Site]:
 
 
 def _named_sites(sites: list[Site], name: str) -> list[Site]:
-    """Return the sites that have a timeline with this name, or else with this prefix."""
+    """Return the sites that have a timeline called `name`, falling back to a prefix match."""
     for matches in (str.__eq__, str.startswith):
-        found = [
+        matching_sites = [
             site
             for site in sites
             if any(matches(timeline.name, name) for timeline in site.all_timelines)
         ]
-        if found:
-            return found
+        if matching_sites:
+            return matching_sites
     available = describe_timelines(_main_timelines(sites)) or "none"
-    raise ArchiveError(f"The archive has no timeline {name}. It has: {available}.")
+    raise ArchiveError(f"The archive has no timeline {name}. Available timelines: {available}.")
 
 
 def _newest(sites: list[Site], time_ms: int | None) -> Site:
-    """Return the site that started last, or last before `time_ms`. `TimelineSelector` enforces note (*)."""
-    choice = TimelineSelector(_main_timelines(sites))
-    main = choice.newest() if time_ms is None else choice.running_at(time_ms)
+    """Return the most recently started site, as of `time_ms` if it is given.
+
+    `TimelineSelector` raises an error if an older site was still writing. See note (*) in the
+    module docstring.
+    """
+    selector = TimelineSelector(_main_timelines(sites))
+    main = selector.newest() if time_ms is None else selector.running_at(time_ms)
     return next(site for site in sites if site.main is main)
 
 
 def _check_continues_previous(chosen: Site, candidates: list[Site]) -> None:
-    """Enforce note (**)."""
+    """Raise `OperationAborted` if `chosen` started without the data of the previous candidate."""
     position = candidates.index(chosen)
     if position == 0 or chosen.continues(candidates[position - 1]):
         return
     old, new = _main_timelines([candidates[position - 1], chosen])
     raise OperationAborted(
         gettext(
-            "Nothing was changed. The site %(new)s began without the data of the site "
-            "%(old)s, and has been written to. To bring the earlier one back, in place of "
-            "those writes, add: --timeline %(name)s. Or name the later one."
+            "Nothing was changed. The site %(new)s started without the data of the earlier site "
+            "%(old)s and has received writes since then. To restore the earlier site and discard "
+            "those writes, add --timeline %(name)s to the command. To restore the newer site, pass "
+            "its name to --timeline instead."
         )
         % {"new": describe_timelines([new]), "old": describe_timelines([old]), "name": old.name}
     )
 
 
 def _timelines_of_other_site(catalog: SiteCatalog, site: Site, alias: str) -> TimelineSelector:
-    """Apply row D1."""
+    """Return a database's timelines in a site other than the local site (row D1)."""
     if timelines := site.timelines[alias]:
         return TimelineSelector(timelines)
     raise OperationAborted(
         gettext(
-            "The archive does not tell which timeline of %(alias)s is that of the site "
-            "%(site)s. It has: %(found)s. Take each database by itself, with --database and "
-            "--timeline in place of --all."
+            "Cannot determine which timeline of the database %(alias)s belongs to the site "
+            "%(site)s. Available timelines: %(timelines)s. Run the command separately for each "
+            "database, using --database and --timeline instead of --all."
         )
         % {
             "alias": alias,
             "site": describe_timelines(_main_timelines([site])),
-            "found": describe_timelines(catalog.timelines[alias]) or gettext("none"),
+            "timelines": describe_timelines(catalog.timelines[alias]) or gettext("none"),
         }
     )
 
@@ -297,7 +315,10 @@ def _timelines_of_other_site(catalog: SiteCatalog, site: Site, alias: str) -> Ti
 def _choose_for_database(
     alias: str, archive: Archive, name: str, *, site_has_data: bool
 ) -> TimelineSelector:
-    """Apply rows D2 to D5. If the archive has no timeline of the database, raise `ArchiveError`."""
+    """Choose a database's timelines, following rows D2 to D5 in the module docstring.
+
+    Raise `ArchiveError` if the archive contains no timeline for the database.
+    """
     timelines = archive.find_timelines(name)
     if name:  # D2
         return TimelineSelector(timelines)
@@ -310,15 +331,20 @@ def _choose_for_database(
     if has_data and local_cluster.cluster_state(alias) and local_cluster.writes_to(archive):  # D4
         raise OperationAborted(
             gettext(
-                "The archive has nothing of this machine's cluster. See why: manage.py raftctl "
-                "status. It has %(others)s. To take another cluster's data, name it, as in: "
-                "--timeline %(name)s"
+                "The archive contains no data from this machine's cluster. To find out why, run "
+                "manage.py raftctl status. Available timelines: %(others)s. To use another "
+                "cluster's data, specify its timeline, for example: --timeline %(name)s"
             )
             % {"others": describe_timelines(timelines), "name": timelines[-1].name}
         )
 
+    return TimelineSelector(_other_timelines_or_all(timelines, own))  # D5
+
+
+def _other_timelines_or_all(timelines: list[Timeline], own: Timeline | None) -> list[Timeline]:
+    """Return the other clusters' timelines that ever had data, or all timelines if none did."""
     others = [timeline for timeline in timelines if timeline is not own and not is_blank(timeline)]
-    return TimelineSelector(others or timelines)  # D5
+    return others or timelines
 
 
 def _main_timelines(sites: list[Site]) -> list[Timeline]:

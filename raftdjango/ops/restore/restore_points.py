@@ -1,4 +1,4 @@
-"""Finds the log entry that `--as-of` means, within the timelines that the resolver has chosen."""
+"""Resolves `--as-of` to a log entry in the timelines that the resolver has chosen."""
 
 from __future__ import annotations
 
@@ -32,15 +32,15 @@ class Target:
 
 
 class RestorePoint(NamedTuple):
-    """The entry that `--as-of` means, with what the operator should know about it."""
+    """The log entry that `--as-of` resolved to, with details to display to the operator."""
 
     as_of: str
     """The text that the operator typed."""
-    moment: PointInTime
-    asked_ms: int | None
-    """The time that was asked for, or None for a log index and for "latest"."""
+    position: PointInTime
+    requested_ms: int | None
+    """The requested time, or None if `--as-of` is a log index or "latest"."""
     is_latest: bool
-    """Whether the timeline has no later entry."""
+    """Whether this is the last entry in its timeline."""
     other_timelines: list[Timeline]
 
 
@@ -49,15 +49,15 @@ def now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-def present(alias: str) -> LocalClock:
-    """Return this machine's time, and how far ahead its raftnode believes the clock to be."""
+def local_clock(alias: str) -> LocalClock:
+    """Return this machine's time, with the raftnode's estimate of how far its clock is ahead."""
     status = local_cluster.archive_status(alias)
     ahead_s = status.get("clock_ahead_s", 0) if status else 0
     return LocalClock(now_ms(), 1000 * ahead_s)
 
 
 def parse_target(as_of: str, started_ms: int | None = None) -> Target:
-    """Parse `--as-of`. A time such as "10 minutes ago" counts from `started_ms`, or from now."""
+    """Parse `--as-of`. Times such as "10 minutes ago" are relative to `started_ms`, or to now."""
     if (index := parse_index(as_of)) is not None:
         return Target(index=index)
     if as_of.strip().lower() == LATEST:
@@ -68,38 +68,41 @@ def parse_target(as_of: str, started_ms: int | None = None) -> Target:
 def find_restore_point(
     alias: str, archive: Archive, resolver: TimelineResolver, as_of: str, started_ms: int
 ) -> RestorePoint:
-    """Return the entry that `as_of` means. Raise if the archive cannot restore that entry."""
+    """Resolve `as_of` to a log entry. Raise an error if the archive cannot restore that entry."""
     target = parse_target(as_of, started_ms)
-    choice = resolver.timelines(alias, archive)
-    newest = choice.timelines[-1]
-    # `lags()` also waits for the archive to catch up, so it must come before the search.
-    archive_lags = _needs_last_entries(target, newest) and local_cluster.lags(alias, newest)
+    selector = resolver.timelines(alias, archive)
+    newest = selector.timelines[-1]
+    # `is_archive_behind()` waits for the archive to catch up, so call it before the search.
+    archive_lags = _needs_last_entries(target, newest) and local_cluster.is_archive_behind(
+        alias, newest
+    )
     try:
-        moment = _find_moment(alias, choice, target)
-    except PointInTimeUnreachable as missing:
+        position = _find_position(alias, selector, target)
+    except PointInTimeUnreachable as error:
         if not (others := other_timelines(archive, newest)):
             raise
         raise OperationAborted(
-            gettext("%(reason)s With --timeline you can choose %(others)s.")
-            % {"reason": missing, "others": describe_timelines(others)}
-        ) from missing
-    resolver.check_entries(alias, moment.timeline, moment.index)
-    is_latest = moment.index >= moment.timeline.end.last
-    if archive_lags and is_latest and target.time_ms and moment.timeline is newest:
+            gettext("%(reason)s With --timeline you can choose another timeline: %(others)s.")
+            % {"reason": error, "others": describe_timelines(others)}
+        ) from error
+    resolver.check_entries(alias, position.timeline, position.index)
+    is_latest = position.index >= position.timeline.end.last
+    if archive_lags and is_latest and target.time_ms and position.timeline is newest:
         raise OperationAborted(
             gettext(
-                "The archive ends with entry %(index)s of %(time)s, and this machine's database "
-                "has later entries. So the archive may lack writes from before %(asked)s. Take "
-                "what it has with --as-of latest, or see why it lags: manage.py raftctl status."
+                "The archive ends with entry %(index)s (%(time)s), but this machine's database has "
+                "later entries, so the archive may be missing writes made before %(requested)s. "
+                "Use --as-of latest to accept the data that has been archived. To find out why the "
+                "archive is behind, run: manage.py raftctl status"
             )
             % {
-                "index": moment.index,
-                "time": format_time(moment.time_ms),
-                "asked": format_time(target.time_ms),
+                "index": position.index,
+                "time": format_time(position.time_ms),
+                "requested": format_time(target.time_ms),
             }
         )
-    others = other_timelines(archive, moment.timeline)
-    return RestorePoint(as_of, moment, target.time_ms, is_latest, others)
+    others = other_timelines(archive, position.timeline)
+    return RestorePoint(as_of, position, target.time_ms, is_latest, others)
 
 
 def other_timelines(archive: Archive, timeline: Timeline) -> list[Timeline]:
@@ -116,10 +119,10 @@ def _needs_last_entries(target: Target, timeline: Timeline) -> bool:
     return not target.time_ms or target.time_ms >= timeline.end.latest_ms
 
 
-def _find_moment(alias: str, choice: TimelineSelector, target: Target) -> PointInTime:
+def _find_position(alias: str, selector: TimelineSelector, target: Target) -> PointInTime:
     if target.index is not None:
-        return choice.at_index(target.index)
+        return selector.at_index(target.index)
     if target.time_ms is not None:
-        return choice.at_time(target.time_ms, present(alias))
-    newest = choice.newest()
+        return selector.at_time(target.time_ms, local_clock(alias))
+    newest = selector.newest()
     return newest.at_index(newest.end.last)

@@ -19,43 +19,54 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-def check_is_of_shard(alias: str, new: Path) -> None:
-    """Reject a shard's backup for any other database, and any other file for a shard."""
+def check_source_shard(alias: str, new: Path) -> None:
+    """Raise `OperationAborted` if the file belongs to a shard other than `alias`.
+
+    Also raise it if `alias` is a shard and the file is a backup of an unsharded database.
+    """
     if not (shards := all_shards()):
         return
     with closing(open_database(new, for_applier=False)) as connection:
         if not has_table(connection, "sqlite_sequence"):
             return
-        # Only Django writes this table, so its counter is in the range of the shard that made it.
+        # Only Django inserts into `django_migrations`, so the table's AUTOINCREMENT counter is in
+        # the primary key range of the shard that the file came from.
         ((counter,),) = connection.execute(
             "SELECT ifnull(max(CAST(seq AS INTEGER)), 0) FROM sqlite_sequence"
             " WHERE name = 'django_migrations'"
         ).fetchall()
-    home = next((shard for shard in shards if counter in auto_increment_range(shard)), None)
-    if home not in {None, alias}:
-        raise OperationAborted(
-            gettext("Nothing was changed, since the file is of %(home)s. Add: --database %(home)s")
-            % {"home": home}
-        )
-    if home is None and counter and alias in shards:
+    source_shard = next((shard for shard in shards if counter in auto_increment_range(shard)), None)
+    if source_shard not in {None, alias}:
         raise OperationAborted(
             gettext(
-                "Nothing was changed, since the file is no backup of %(alias)s. To bring other "
-                "rows into a shard, use manage.py loaddata."
+                "Nothing was changed, because the file is a backup of the shard %(shard)s. Add "
+                "--database %(shard)s to the command to restore that shard."
+            )
+            % {"shard": source_shard}
+        )
+    if source_shard is None and counter and alias in shards:
+        raise OperationAborted(
+            gettext(
+                "Nothing was changed, because the file is not a backup of %(alias)s. To import "
+                "rows from another database into a shard, use manage.py loaddata."
             )
             % {"alias": alias}
         )
 
 
 def check_has_shards(new: Path) -> None:
-    """Reject keys that map to a shard that is not configured. Added later, it would be empty."""
-    if missing := sorted({alias for _, alias in _keys(new)}.difference(all_shards())):
+    """Raise `OperationAborted` if the file assigns shard keys to a shard that is not configured.
+
+    If that shard were added later, it would not contain the rows for those keys.
+    """
+    if missing_shards := sorted({alias for _, alias in _read_keys(new)}.difference(all_shards())):
         raise OperationAborted(
             gettext(
-                "Nothing was changed, since the file has keys in %(lacking)s. Raise the count in "
-                "shard_databases(), and restart the raftnodes first."
+                "Nothing was changed, because the file assigns shard keys to shards that are not "
+                "configured: %(shards)s. Increase the count in shard_databases(), restart the "
+                "raftnodes, and run the command again."
             )
-            % {"lacking": ", ".join(missing)}
+            % {"shards": ", ".join(missing_shards)}
         )
 
 
@@ -67,21 +78,25 @@ def check_keys(new: Path) -> None:
         if change.name == KEYS_TABLE and change.before and not keeps_all:
             raise OperationAborted(
                 gettext(
-                    "Nothing was changed. This would make the cluster forget in which shards some "
-                    "keys have their rows. To take shards back, restore only them: a key without "
-                    "rows does no harm. To replace all shards by another cluster's, first stop "
-                    "the workers and run: manage.py flush --database shard_keys"
+                    "Nothing was changed, because this restore would remove or reassign shard "
+                    "keys, and the cluster could no longer find their rows. To roll back shards, "
+                    "restore only the shards themselves; a shard key without rows is harmless. To "
+                    "replace all shards with those of another cluster, first stop the application "
+                    "processes and run: manage.py flush --database shard_keys"
                 )
             )
 
 
 def has_all_keys_of(new: Path) -> bool:
-    """Return whether the cluster has keys, including all of the file's keys in the same shards."""
-    present = _keys(database_path(KEYS_ALIAS))
-    return bool(present) and present >= _keys(new)
+    """Return whether the cluster already maps all of the file's shard keys to the same shards.
+
+    Return False if the cluster has no shard keys at all.
+    """
+    current_keys = _read_keys(database_path(KEYS_ALIAS))
+    return bool(current_keys) and current_keys >= _read_keys(new)
 
 
-def _keys(path: Path) -> set[tuple[str, str]]:
+def _read_keys(path: Path) -> set[tuple[str, str]]:
     with closing(open_database(path, for_applier=False)) as connection:
         if not has_table(connection, KEYS_TABLE):
             return set()

@@ -9,6 +9,7 @@ database had on the machines that wrote them.
 from __future__ import annotations
 
 from functools import cache, cached_property
+from itertools import chain
 from typing import TYPE_CHECKING
 
 from raftdjango.archive import Timeline, open_archive
@@ -32,22 +33,22 @@ class Site:
         has_unarchived_entries: bool = False,
     ) -> None:
         self.main = main
-        """The timeline of the main database. Only the local site can be without one."""
+        """The timeline of the main database. It can be None only for the local site."""
         self.timelines = timelines
         """The timelines by database alias, oldest first."""
-        self.all_timelines = [timeline for found in timelines.values() for timeline in found]
+        self.all_timelines = list(chain.from_iterable(timelines.values()))
         self._has_unarchived_entries = has_unarchived_entries
 
     @cached_property
     def is_used(self) -> bool:
-        """Whether anything other than `migrate` and `restore` has written to it, or may have."""
+        """Whether anything other than `migrate` and `restore` may have written to the site."""
         if self._has_unarchived_entries:
             return True
         return any(has_writes(timeline, application_only=True) for timeline in self.all_timelines)
 
     @cached_property
     def seeded_aliases(self) -> set[str]:
-        """The databases that got data from elsewhere: by a restore, an adoption or a recovery."""
+        """The databases whose data may have come from a restore, an adoption or a recovery."""
         return {
             alias
             for alias, timelines in self.timelines.items()
@@ -57,7 +58,8 @@ class Site:
     def continues(self, earlier: Site) -> bool:
         """Return whether this site was seeded in each database in which `earlier` has data.
 
-        At least one database must be seeded. The archive does not record where the data came from.
+        At least one database must be seeded. This is a heuristic, because the archive does not
+        record where the data came from.
         """
         if not self.seeded_aliases:
             return False
@@ -67,7 +69,9 @@ class Site:
             if alias == KEYS_ALIAS:
                 continue  # `restore --all` skips this database if it already has all shard keys.
             if timelines == self.timelines.get(alias):
-                continue  # `recover --database` recovered another database and left this one alone.
+                # Both sites share this timeline, because `recover --database` was run only for
+                # a different database.
+                continue
             if any(has_data(timeline) for timeline in timelines):
                 return False
         return True
@@ -78,10 +82,10 @@ class Site:
 
 
 class SiteCatalog:
-    """The sites in an archive, and which of them is the site of this machine's cluster."""
+    """All sites in an archive, including the site of this machine's cluster."""
 
     def __init__(self, location: str | None, *, ignore_local: bool) -> None:
-        """List the archive. With `ignore_local`, the local site has no timelines."""
+        """List the archive's timelines. If `ignore_local` is true, leave the local site empty."""
         aliases = {group_of(alias): alias for alias in replicated_aliases()}
         self.main_alias = aliases[main_group(aliases)]
         self._archives = {alias: open_archive(group, location) for group, alias in aliases.items()}
@@ -138,12 +142,12 @@ class SiteCatalog:
         return _without_blank(matches) or matches
 
     def _match_by_time(self, main: Timeline, alias: str) -> list[Timeline]:
-        """Match a timeline of release 0.3, which wrote no marks. Return none if several match.
+        """Match unmarked timelines to `main` by time. Return an empty list if that is ambiguous.
 
-        A timeline belongs to the main timeline that was running when it started, or else to the
-        main timeline that is closest in time.
+        Release 0.3 did not write marks. An unmarked timeline is assigned to the main timeline that
+        was active when it started or, failing that, to the main timeline that is closest in time.
         """
-        mains = self.timelines[self.main_alias]
+        main_timelines = self.timelines[self.main_alias]
         local_timelines = self.local.timelines.get(alias, [])
         matches = [
             timeline
@@ -151,7 +155,7 @@ class SiteCatalog:
             if timeline not in local_timelines
             and not self._marks(timeline)
             and _distance_ms(timeline, main)
-            == min(_distance_ms(timeline, other) for other in mains)
+            == min(_distance_ms(timeline, other) for other in main_timelines)
         ]
         matches = _without_blank(matches) or matches[:1]
         return matches if len(matches) == 1 else []
@@ -162,7 +166,7 @@ def _without_blank(timelines: list[Timeline]) -> list[Timeline]:
 
 
 def _distance_ms(timeline: Timeline, main: Timeline) -> int:
-    """Return how long before the first or after the last entry of `main` a timeline started."""
+    """Return the gap between the start of `timeline` and the time range of `main`, or 0 if none."""
     started_ms = timeline.times()[0]
     first_ms, last_ms = main.times()
     return max(first_ms - started_ms, started_ms - last_ms, 0)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.archive import open_archive
 from raftdjango.conf import group_of
-from raftdjango.ops.backups.replay import back_up_as_of, damage_met
+from raftdjango.ops.backups.replay import back_up_as_of, describe_skipped_files
 from raftdjango.ops.backups.storage import downloaded, find_storage
 from raftdjango.ops.restore import restore_points
 from raftdjango.ops.restore.nightly_files import newest_file
@@ -28,13 +28,13 @@ class SourceFile(NamedTuple):
 
     path: Path
     name: str
-    """What messages call the source: the name of the backup, or a log index."""
+    """The name of the source in messages: the name of the backup, or a log index."""
     time_ms: int | None = None
     """The point in time, if the file was replayed from the archive."""
 
 
 class SourceReader:
-    """Reads one source for one command, so that all databases get the same site and time."""
+    """Reads the source of a command, using the same site and point in time for all databases."""
 
     def __init__(self, source: Source, scope: Scope, all_aliases: Sequence[str] = ()) -> None:
         """Choose the site in the archive, or each database's file in a directory of backups.
@@ -58,15 +58,15 @@ class SourceReader:
             with scratch_directory() as directory:
                 path = directory / "as-of.sqlite3"
                 point = self.replay(alias, path, listener)
-                time_ms = point.asked_ms or point.moment.time_ms
-                yield SourceFile(path, f"log index {point.moment.index}", time_ms)
+                time_ms = point.requested_ms or point.position.time_ms
+                yield SourceFile(path, f"log index {point.position.index}", time_ms)
             return
         name = self._files.get(alias, source.file)
         assert name is not None
         if source.storage is None:
             yield SourceFile(Path(name), name)
             return
-        progress = listener.step("Fetching the file")
+        progress = listener.step("Downloading the file")
         with downloaded(find_storage(source.storage), name, progress) as path:
             yield SourceFile(path, name)
 
@@ -80,20 +80,23 @@ class SourceReader:
             alias, archive, self._resolver, self._source.as_of, self._started_ms
         )
         if self._covers_all and self._resolver.is_secondary(alias):
-            # One name selects a whole site, so the alternatives are listed only once.
+            # `--timeline` selects a whole site, so list alternatives only for the main database.
             point = point._replace(other_timelines=[])
         listener.restore_point_found(alias, point)
-        timeline = point.moment.timeline
-        unpacking = listener.step("Unpacking the base copy")
-        back_up_as_of(timeline, point.moment.index, path, unpacking, listener.step("Replaying"))
-        listener.archive_replayed(alias, damage_met(timeline))
+        timeline = point.position.timeline
+        unpacking = listener.step("Unpacking the base backup")
+        back_up_as_of(
+            timeline, point.position.index, path, unpacking, listener.step("Replaying the log")
+        )
+        listener.archive_replayed(alias, describe_skipped_files(timeline))
         return point
 
     def _create_resolver(self, scope: Scope) -> TimelineResolver:
         source = self._source
         if source.as_of and scope is not Scope.DATABASE:
             target = restore_points.parse_target(source.as_of, self._started_ms)
-            if target.index is None:  # A log index belongs to one database, not to a site.
+            # A log index is specific to one database, so it cannot be used to choose a site.
+            if target.index is None:
                 is_now = target.time_ms == self._started_ms
                 return TimelineResolver(
                     scope,
@@ -104,15 +107,15 @@ class SourceReader:
         return TimelineResolver(Scope.DATABASE, timeline_name=source.timeline)
 
     def _find_file(self, directory: Path, alias: str) -> Path:
-        """Return the file that `backup --all` writes, or else the newest nightly backup."""
-        file = file_of_database(directory, alias)
-        # Unlike `Path.exists()`, `os.path.exists()` never raises.
+        """Return the file written by `backup --all`, falling back to the newest nightly backup."""
+        file = database_backup_path(directory, alias)
+        # Unlike `Path.exists()`, `os.path.exists()` does not raise on errors such as EACCES.
         if self._source.storage is not None or os.path.exists(file):  # noqa: PTH110
             return file
         return newest_file(directory, group_of(alias)) or file
 
 
-def file_of_database(directory: Path, alias: str) -> Path:
+def database_backup_path(directory: Path, alias: str) -> Path:
     """Return the path at which `backup --all` saves a database."""
     return directory / f"{alias}.sqlite3"
 

@@ -1,12 +1,13 @@
-"""Works out what a restore does to Celery's tasks, and holds the backup's tasks back on request.
+"""Determines how a restore affects Celery tasks, and optionally holds the tasks in the backup.
 
 The broker's queues and the outbox are tables, so a restore rolls them back with everything else.
-Compared by task id with the present database, each task is in one of three groups:
+Comparing the backup with the current database by task id puts each task in one of three groups:
 
-* **Repeated**: it waits in the backup, but no longer now. It has usually run since, and would run
-  again. If the present database is empty, as after a disaster, this applies to every task.
-* **Lost**: it waits now, but not in the backup.
-* **Kept**: it waits in both.
+* **Repeated**: the task is pending in the backup but not in the current database. It has usually
+  run since the backup, and would run again. If the current database is empty, for example after a
+  disaster, every task is in this group.
+* **Lost**: the task is pending in the current database but not in the backup.
+* **Kept**: the task is pending in both.
 
 Holding a repeated task moves it to the dead-letter queue instead of deleting it, because only the
 operator can know whether it has run. `raftctl` must work without Celery, so this module uses SQL.
@@ -30,9 +31,13 @@ QUEUE = "raft_queued_task"
 OUTBOX = "raft_outbox"
 NOTICES = "raft_notice"
 LEASES = "raft_worker_lease"
-HELD_REASON = "It was held back by restore --hold-tasks, because it may have run after the backup."
+HELD_REASON = (
+    "This task was held by restore --hold-tasks because it may already have run since the backup "
+    "was made."
+)
 
-# The numbers are those of `QueuedTask.State`. Rows that expire are results of `rpc://`.
+# The state numbers are values of `QueuedTask.State`. Rows with an expiry time are excluded because
+# they are `rpc://` results rather than tasks.
 _TASKS_SQL = {
     QUEUE: f"""
         SELECT '{QUEUE}', id, task, iif(task_id = '', tag, task_id),
@@ -72,32 +77,33 @@ class RestoredTasks:
 
 
 def prepare_tasks(database: Path, new: Path, *, hold: bool) -> RestoredTasks:
-    """Compare the tasks of `database` and of the file `new` that will replace it, and edit `new`.
+    """Compare the tasks in `database` with those in its replacement `new`, and update `new`.
 
-    Besides holding tasks on request, this removes what belongs to the workers of the backup's time:
+    If `hold` is true, move the repeated tasks to the dead-letter queue. In any case, clean up after
+    the Celery workers that were running when the backup was made:
 
-    * Tasks that such a worker had taken return to their queues, instead of waiting for its lease.
-    * Broadcasts are deleted. A running worker could otherwise take them for new ones, and obey an
-      old command such as a shutdown.
+    * Requeue the tasks of workers that no longer exist, without waiting for their leases to expire.
+    * Delete broadcasts. Otherwise, a running worker could mistake them for new messages and execute
+      an old command, such as a shutdown.
     """
     with closing(open_database(new, for_applier=False)) as connection:
-        connection.execute("PRAGMA query_only = OFF")  # It writes only temporary tables.
+        connection.execute("PRAGMA query_only = OFF")  # Only temporary tables are written.
         connection.execute("ATTACH ? AS old", (str(database),))
-        connection.execute("BEGIN")  # The queues and the outbox come from one snapshot.
+        connection.execute("BEGIN")  # Read the queues and the outbox from the same snapshot.
         _collect_tasks(connection, "main", into="backup")
         _collect_tasks(connection, "old", into="present")
         repeated = _count_by_name(connection, _REPEATED)
         lost = _count_by_name(connection, _LOST)
         kept = _count_by_name(connection, _KEPT)
-        to_hold = []
+        tasks_to_hold = []
         if hold:
-            to_hold = connection.execute(f"SELECT source, id FROM {_REPEATED}").fetchall()
-        workers = _present_workers(connection)
+            tasks_to_hold = connection.execute(f"SELECT source, id FROM {_REPEATED}").fetchall()
+        workers = _current_workers(connection)
         tables = names(connection, "table")
     if QUEUE in tables or OUTBOX in tables:
         with open_for_editing(new) as copy:
             copy.execute("BEGIN")
-            for table, key in to_hold:
+            for table, key in tasks_to_hold:
                 copy.execute(_HOLD_SQL[table], (HELD_REASON, key))
             if QUEUE in tables:
                 copy.execute(_RELEASE_SQL.format(workers=", ".join("?" * len(workers))), workers)
@@ -112,13 +118,13 @@ def prepare_tasks(database: Path, new: Path, *, hold: bool) -> RestoredTasks:
 def _collect_tasks(connection: sqlite3.Connection, schema: str, *, into: str) -> None:
     """Copy the tasks of a database's queues and outbox into a temporary table."""
     connection.execute(f"CREATE TEMP TABLE {into} (source, id, task, task_id, status)")
-    existing = names(connection, "table", database=schema)
+    existing_tables = names(connection, "table", database=schema)
     for table, select in _TASKS_SQL.items():
-        if table in existing:
+        if table in existing_tables:
             connection.execute(f"INSERT INTO temp.{into} {select.format(schema=schema)}")
 
 
-def _present_workers(connection: sqlite3.Connection) -> list[str]:
+def _current_workers(connection: sqlite3.Connection) -> list[str]:
     if LEASES not in names(connection, "table", database="old"):
         return []
     return [holder for (holder,) in connection.execute(f"SELECT holder FROM old.{LEASES}")]

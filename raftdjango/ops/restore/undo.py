@@ -1,8 +1,8 @@
-"""Creates the undo point of a restore: a position in the archive, or else a backup.
+"""Creates the undo point of a restore: a position in the archive if possible, otherwise a backup.
 
-Writes that are committed after the backup has started and before the restore are in neither
-database. To keep that window short, SQLite's integrity check runs on the live database before the
-backup, instead of on the backup afterwards.
+A write that commits between the start of the undo backup and the restore ends up in neither the
+backup nor the restored database. To keep that window short, SQLite's integrity check runs on the
+live database before the backup, instead of on the backup afterwards.
 """
 
 from __future__ import annotations
@@ -40,12 +40,12 @@ if TYPE_CHECKING:
     from raftdjango.archive import Timeline
     from raftdjango.fileio.progress import Progress
 
-FILES_KEPT = 3
-"""The number of undo backups to keep, so that repeated restores cannot fill the disk."""
+UNDO_BACKUPS_MAX = 3
+"""Maximum number of undo backups to keep, so that repeated restores cannot fill the disk."""
 
 
 class UndoPoint(NamedTuple):
-    """Where the data from before a restore is kept. If neither field is set, it is not kept."""
+    """The location of the pre-restore data. If `timeline` and `file` are None, it was not saved."""
 
     timeline: Timeline | None = None
     file: Path | None = None
@@ -69,31 +69,34 @@ class DatabaseCheck:
 
     def __init__(self, alias: str) -> None:
         self._database = database_path(alias)
-        self._finding: Future[str] | None = None
+        self._result: Future[str] | None = None
         self._progress: Progress = no_progress
         self._is_closed = False
 
     def begin(self) -> Future[str]:
         """Start the check, unless it has been started already."""
-        if self._finding is None:
-            (self._finding,) = start_threads(self._check, [self._database])
-        return self._finding
+        if self._result is None:
+            (self._result,) = start_threads(self._check, [self._database])
+        return self._result
 
     def wait(self, progress: Progress) -> None:
-        """Wait for the check, and raise `CorruptCopy` or `OperationAborted` unless it has passed."""
+        """Wait for the integrity check to finish.
+
+        Raise `CorruptCopy` if it finds corruption, or `OperationAborted` if it could not run.
+        """
         self._progress = progress
         try:
-            finding = self.begin().result()
+            corruption = self.begin().result()
         except (sqlite3.Error, OSError) as error:
             raise OperationAborted(
                 gettext("This machine's database could not be checked: %(error)s.")
                 % {"error": error}
             ) from error
-        if finding:
-            raise CorruptCopy(finding)
+        if corruption:
+            raise CorruptCopy(corruption)
 
     def close(self) -> None:
-        """Stop the check soon. Its read transaction makes SQLite's write-ahead log grow."""
+        """Ask the check to stop, because its read transaction makes the write-ahead log grow."""
         self._is_closed = True
 
     def _check(self, database: Path) -> str:
@@ -101,12 +104,12 @@ class DatabaseCheck:
 
     def _on_progress(self, done: int, total: int) -> None:
         if self._is_closed:
-            raise InterruptedError("the restore has ended")
+            raise InterruptedError("the restore is no longer running")
         self._progress(done, total)
 
 
 def _complete_timeline(alias: str) -> Timeline | None:
-    """Return the cluster's timeline, if it has all entries that this machine has applied."""
+    """Return the cluster's timeline if it contains all locally applied entries, otherwise None."""
     with suppress(ArchiveError, OperationAborted):
         timeline = own_timeline(alias, open_archive(group_of(alias)))
         if timeline is not None and wait_for_archive(alias, timeline):
@@ -118,7 +121,10 @@ def _complete_timeline(alias: str) -> Timeline | None:
 def create_undo_point(
     alias: str, restored_bytes: int, check: DatabaseCheck, checking: Progress, copying: Progress
 ) -> UndoPoint:
-    """Call this just before a restore. Raise `OperationAborted` if it could not be undone."""
+    """Create an undo point, or raise `OperationAborted` if that is not possible.
+
+    Call this immediately before the restore. An empty database needs no undo point.
+    """
     database = database_path(alias)
     directory = get_settings().group_dir(group_of(alias))
     with closing(connect_read_only(database)) as connection:
@@ -130,29 +136,34 @@ def create_undo_point(
         directory, database, restored_bytes, stored=database.stat().st_size
     ):
         raise OperationAborted(
-            gettext("There is no room for a backup: %(reason)s.") % {"reason": reason}
+            gettext("There is not enough space for a backup of the current database: %(reason)s.")
+            % {"reason": reason}
         )
     try:
         check.wait(checking)
         file = directory / layout.UNDO_BACKUP.format(f"{datetime.now(UTC):%Y%m%dT%H%M%S%f}")
         index = write_backup(database, file, copying, is_checked=True)
-    except CorruptCopy as damage:
-        # Do not tell the raftnode: it would leave service, and could then not accept the restore.
+    except CorruptCopy as error:
+        # Do not report the corruption to the raftnode. It would go out of service and would then
+        # be unable to accept the restore.
         raise OperationAborted(
-            gettext("This machine's database is damaged: %(wrong)s.") % {"wrong": damage}
-        ) from damage
-    earlier = sorted(set(directory.glob(layout.UNDO_BACKUP.format("*"))) - {file}, reverse=True)
-    for old in earlier[FILES_KEPT - 1 :]:
-        old.unlink()
+            gettext("This machine's database is corrupt: %(error)s.") % {"error": error}
+        ) from error
+    older_backups = sorted(
+        set(directory.glob(layout.UNDO_BACKUP.format("*"))) - {file}, reverse=True
+    )
+    for backup in older_backups[UNDO_BACKUPS_MAX - 1 :]:
+        backup.unlink()
     return UndoPoint(file=file, file_index=index)
 
 
 def find_archive_undo(alias: str, timeline: Timeline, restore_index: int) -> ArchiveUndo:
-    """Wait for the archive to reach the entry before a restore, and say how to return to it."""
+    """Wait until the last entry before a restore is archived, and return how to restore to it."""
     index = restore_index - 1
     is_archived = False
     has_other_timelines = True
-    with suppress(ArchiveError):  # The restore has succeeded, even if the archive fails now.
+    # The restore has already succeeded, so an archive error must not fail the command.
+    with suppress(ArchiveError):
         is_archived = wait_for_archive(alias, timeline, index)
         has_other_timelines = len(open_archive(group_of(alias)).timeline_names()) > 1
     return ArchiveUndo(index, timeline.name if has_other_timelines else "", is_archived)

@@ -36,10 +36,10 @@ def restore_command(*arguments: object, **options: object) -> str:
 
 def restore_point_json(point: RestorePoint) -> dict[str, Any]:
     """Return the value of the key `as_of`."""
-    moment = point.moment
-    asked_ms = point.asked_ms
+    moment = point.position
+    requested_ms = point.requested_ms
     return {
-        "asked": None if asked_ms is None else local_time(asked_ms).isoformat(),
+        "asked": None if requested_ms is None else local_time(requested_ms).isoformat(),
         "index": moment.index,
         "time": local_time(moment.time_ms).isoformat(),
         "timeline": moment.timeline.name,
@@ -50,14 +50,14 @@ def restore_point_json(point: RestorePoint) -> dict[str, Any]:
 
 def format_restore_point(point: RestorePoint) -> str:
     """Say how `--as-of` was understood."""
-    moment = point.moment
-    asked_ms = point.asked_ms
+    moment = point.position
+    requested_ms = point.requested_ms
     entry = f"log index {moment.index}, of {format_time(moment.time_ms)}"
-    if asked_ms is None:
+    if requested_ms is None:
         lines = [f'"{point.as_of}" is {entry}.']
     else:
         lines = [
-            f'"{point.as_of}" is {format_time(asked_ms)}. The last entry up to then is {entry}.'
+            f'"{point.as_of}" is {format_time(requested_ms)}. The last entry up to then is {entry}.'
         ]
     if point.is_latest:
         lines.append("The archive ends there.")

@@ -41,7 +41,7 @@ from raftdjango.ops.missing_rows.plan import table_name
 from raftdjango.ops.restore.request import Source
 from raftdjango.ops.restore.resolver import Scope
 from raftdjango.ops.restore.restore_points import parse_target
-from raftdjango.ops.restore.source import SourceReader, file_of_database, scratch_directory
+from raftdjango.ops.restore.source import SourceReader, database_backup_path, scratch_directory
 from raftdjango.ops.subcommands import backup_text as text
 from raftdjango.ops.subcommands.formatting import format_size, shell_word
 from raftdjango.ops.subcommands.operation import (
@@ -250,7 +250,7 @@ class Backup(FileOperation):
         # All names are tried first: a file that appears later is another machine's, and as new.
         ready = {}
         for alias in self.aliases:
-            file = str(file_of_database(directory, alias))
+            file = str(database_backup_path(directory, alias))
             part = self.part(type(self), alias, database=alias, file=file)
             with noting_failure(alias):
                 ready[alias] = part, part._find_target()
@@ -293,7 +293,7 @@ class Backup(FileOperation):
             path = Path(file) if directory is None else directory / database_path(alias).name
             if options.as_of:
                 printer = SourcePrinter(self.dialog, {alias: self.result})
-                index = reader.replay(alias, path, printer).moment.index
+                index = reader.replay(alias, path, printer).position.index
             else:
                 catch_up(alias)
                 check_not_diverged(alias, timeout_s=options.timeout)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftdjango.ops.restore.plan import MissingRowsPlan, NewClusterPlan, ReplacementPlan
 from raftdjango.ops.restore.preview import describe_conflicts
-from raftdjango.ops.restore.undo import FILES_KEPT
+from raftdjango.ops.restore.undo import UNDO_BACKUPS_MAX
 from raftdjango.ops.subcommands import backup_text as text
 from raftdjango.ops.text.escaping import escape_unprintable
 from raftdjango.shards.databases import KEYS_ALIAS
@@ -196,7 +196,7 @@ class RestorePrinter(SourcePrinter):
     def undo_is_in_file(self, alias: str, file: Path, index: int) -> None:
         self._dialog.say(
             f"The database as of index {index:,} is kept in {file}. Delete it when all is well. "
-            f"Only the last {FILES_KEPT} such files stay."
+            f"Only the last {UNDO_BACKUPS_MAX} such files stay."
         )
         self._say_undo_command(alias, file)
 

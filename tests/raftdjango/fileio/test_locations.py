@@ -206,7 +206,7 @@ def test_the_archive_is_written_merged_pruned_and_backed_up(
 
     assert back_up("--as-of", "latest")["index"] == index
     assert stored() == shop.states[index]
-    with pytest.raises(CommandError, match="there already"):
+    with pytest.raises(CommandError, match="already exists in the storage"):
         back_up()
 
 
@@ -226,7 +226,7 @@ def test_unusual_names(place: Any, shop: Shop) -> None:
     if hasattr(place, "base_location") or (hasattr(place, "endpoint_url") and not place.gzip):
         assert back_up(name="daily/a.gz")["index"]
     else:
-        with pytest.raises(CommandError, match="is not compressed"):
+        with pytest.raises(CommandError, match="are not compressed"):
             back_up(name="daily/a.gz")
         assert files() == []
 
@@ -281,7 +281,7 @@ def test_a_backup_of_something_else_stays_and_is_no_success(
     shop.flush()
     earlier = ("--archive", str(shop.directory), "--as-of", str(shop.last.index))
     once(monkeypatch, place, "_save", "after", slow_machine(place, shop, *earlier))
-    with pytest.raises(CommandError, match="there already"):
+    with pytest.raises(CommandError, match="already exists in the storage"):
         back_up()
     assert stored() == stored("other")
 
@@ -298,7 +298,7 @@ def test_its_own_damaged_file_is_deleted(
         place.save(NAME, ContentFile(data[:-1] + b"?" if kept is None else data[:kept]))
 
     once(monkeypatch, place, "_save", "after", damage)
-    with pytest.raises(CommandError, match="damaged on its way, and is deleted"):
+    with pytest.raises(CommandError, match="corrupted during the upload and has been deleted"):
         back_up()
     assert files() == []
     assert back_up()["index"]
@@ -316,7 +316,7 @@ def test_a_file_that_cannot_be_checked_stays(
 
     with monkeypatch.context() as patch:
         patch.setattr(place, "_open", fail)
-        with pytest.raises(CommandError, match=r"not checked|stays there"):
+        with pytest.raises(CommandError, match=r"could not be verified|stays there"):
             back_up()
     assert stored() == shop.states[shop.last.index]
 
@@ -367,6 +367,8 @@ def test_cron_on_three_machines(s3: S3Server, tmp_path: Path, monkeypatch: Any) 
                 runs = [pool.submit(cluster.manage, each, *command) for each in cluster.running]
             done = [each.result() for each in runs]
             assert any(each.returncode == 0 for each in done), done
-            assert all("there already" in each.stderr for each in done if each.returncode), done
+            assert all(
+                "already exists in the storage" in each.stderr for each in done if each.returncode
+            ), done
         assert s3.storage(location="cron").listdir("") == ([], names)
         cluster.raftctl("n1", "restore", "--storage", "archive", names[-1], "--yes")

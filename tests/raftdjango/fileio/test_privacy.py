@@ -196,6 +196,6 @@ def test_other_backends_get_a_warning(
     assert not verdict(settings, ftp("backups"))
     assert [each.id for each in check_archive()] == ["raftdjango.W006"]
     monkeypatch.setattr("storages.backends.ftp.FTPStorage.exists", lambda self, name: True)
-    with pytest.raises(CommandError, match="there already"):
+    with pytest.raises(CommandError, match="already exists in the storage"):
         raftctl("backup", "--storage", "new", "a")
     assert "not safe. FTPStorage" in capsys.readouterr().err

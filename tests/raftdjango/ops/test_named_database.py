@@ -39,6 +39,6 @@ def test_the_migrations_of_an_adopted_file() -> None:
 def test_a_database_that_cannot_be_read() -> None:
     with (
         mock.patch.object(preview, "table_changes", side_effect=sqlite3.DatabaseError),
-        pytest.raises(OperationAborted, match=r"raftctl verify --database other\.$"),
+        pytest.raises(OperationAborted, match=r"raftctl verify --database other$"),
     ):
         preview.preview(database_path("other"), Path("a.sqlite3"))

@@ -134,7 +134,7 @@ def test_a_backup_is_put_back_under_running_workers(cluster: Cluster) -> None:
     made = raftctl(cluster, here, *there)
     assert made.returncode == 0, made.stderr
     assert f"{backup}: the database as of index" in made.stdout
-    assert "there already" in raftctl(cluster, here, *there).stderr
+    assert "already exists in the storage" in raftctl(cluster, here, *there).stderr
     worker.call("delete_item", "put-removed")
     late = worker.call("create_item", "put-later")
     cluster.stop(away)

@@ -167,7 +167,7 @@ def test_an_interrupted_restore_from_a_folder_is_finished_by_the_next(tmp_path: 
         assert "manage.py raftnode" in manage(cluster, "n1", *restore, code=2)
         cluster.start("n1")
         cluster.await_ready("n1")
-        assert "have a cluster already" in manage(cluster, "n2", *restore, code=2)
+        assert "have already formed a cluster" in manage(cluster, "n2", *restore, code=2)
         cluster.start("n2")
         cluster.await_ready("n2")
         assert rows(cluster.database("n2"), "SELECT id FROM shop_item") == [(1,), (2,)]

@@ -140,11 +140,11 @@ def test_status_and_backup_of_all(cluster: Cluster, tmp_path: Path) -> None:
     back = cluster.manage(
         "n1", "raftctl", "restore", PATIENT, keys, "--database=shard_keys", "--yes"
     )
-    assert (back.returncode, "forget in which shards" in back.stderr) == (1, True)
+    assert (back.returncode, "remove or reassign shard keys" in back.stderr) == (1, True)
     for file, target, why in (
-        ("shard_1", "shard_0", "Add: --database shard_1"),
-        ("shard_1", "default", "Add: --database shard_1"),
-        ("default", "shard_0", "no backup of shard_0"),
+        ("shard_1", "shard_0", "Add --database shard_1"),
+        ("shard_1", "default", "Add --database shard_1"),
+        ("default", "shard_0", "not a backup of shard_0"),
     ):
         path = str(tmp_path / "all" / f"{file}.sqlite3")
         back = cluster.manage(
@@ -155,7 +155,7 @@ def test_status_and_backup_of_all(cluster: Cluster, tmp_path: Path) -> None:
     back = cluster.manage(
         "n1", "raftctl", "restore", PATIENT, f"{tmp_path}/all/shard_1.sqlite3", *rows
     )
-    assert (back.returncode, "Add: --database shard_1" in back.stderr) == (1, True), back.stderr
+    assert (back.returncode, "Add --database shard_1" in back.stderr) == (1, True), back.stderr
     one = cluster.manage("n1", "raftctl", "backup", PATIENT, str(tmp_path / "one"))
     assert (one.returncode, "backup FOLDER --all" in one.stderr) == (0, True)
     assert cluster.manage("n1", "raftctl", "backup", PATIENT, "-", "--all").returncode == 2
@@ -182,9 +182,9 @@ def test_restore_of_all(cluster: Cluster, tmp_path: Path) -> None:
     refuses("Database files: ")
     (tmp_path / "away").rename(tmp_path / "files.sqlite3")
     record("shard_7")
-    refuses("has keys in shard_7")
+    refuses("not configured: shard_7")
     record("shard_1" if home == "shard_0" else "shard_0")
-    refuses("forget in which shards")
+    refuses("remove or reassign shard keys")
     assert worker.call("orders", "kept") == {home: 2}
     record(home)
     done = restore()

@@ -96,7 +96,7 @@ def test_the_applier_meets_a_damaged_page(cluster, notes):
 def test_a_backup_meets_the_damage(cluster, notes, tmp_path):
     database, target = cluster.database("n2"), tmp_path / "backup.sqlite3"
     damage.overwrite_root(database, "rare")
-    with pytest.raises(OperationAborted, match="database is damaged"):
+    with pytest.raises(OperationAborted, match="database is corrupt"):
         run_command(cluster["n2"], back_up, database, target, lambda done, total: None)
     assert not target.exists()
     await_healing(cluster, "n2")

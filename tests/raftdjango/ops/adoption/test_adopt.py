@@ -90,7 +90,7 @@ def test_all_reasons_are_told_at_once(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("content", "message"),
-    [(b"", "no SQLite database"), (b"\x8a\x91" * 512, "encrypted"), (None, "No such file")],
+    [(b"", "is empty"), (b"\x8a\x91" * 512, "encrypted"), (None, "No such file")],
 )
 def test_other_files(tmp_path: Path, content: bytes | None, message: str) -> None:
     source = tmp_path / "db"
@@ -104,7 +104,7 @@ def test_other_files(tmp_path: Path, content: bytes | None, message: str) -> Non
     [
         (b"PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;\n", "an SQL dump"),
         (gzip.compress(b"/* WARNING: Script requires that ... */", mtime=0), "an SQL dump"),
-        (b"--\n-- PostgreSQL database dump\n--\n", "dump of PostgreSQL"),
+        (b"--\n-- PostgreSQL database dump\n--\n", "PostgreSQL or MySQL dump"),
         (b'[\n{\n  "model": "shop.item"', "manage.py loaddata"),
         (b"\x28\xb5\x2f\xfd\x04", "zstd"),
         (b"\x37\x7f\x06\x82", "write-ahead log"),
@@ -120,14 +120,16 @@ def test_a_file_is_named_for_what_it_is(tmp_path: Path, content: bytes, message:
 def test_an_archive(tmp_path: Path, kind: str) -> None:
     stock_database(tmp_path / "db")
     archive = shutil.make_archive(str(tmp_path / "backup"), kind, tmp_path, "db")
-    assert "an archive" in refusal(Path(archive))
+    assert "tar archive" in refusal(Path(archive))
 
 
 def test_the_advice_for_a_dump_works(tmp_path: Path) -> None:
     source = stock_database(tmp_path / "db", "UPDATE shop_item SET name = char(233, 13, 10);")
     with closing(sqlite3.connect(source)) as connection:
         (tmp_path / "dump").write_text("\n".join(connection.iterdump()))
-    _, option, code, *_ = shlex.split(refusal(tmp_path / "dump").partition("name that: ")[2])
+    _, option, code, *_ = shlex.split(
+        refusal(tmp_path / "dump").partition("new.sqlite3 instead: ")[2]
+    )
     with (tmp_path / "dump").open() as dump:
         subprocess.run([sys.executable, option, code], stdin=dump, cwd=tmp_path, check=True)
     assert (tmp_path / "new.sqlite3").stat().st_mode & 0o077 == 0

@@ -74,7 +74,7 @@ def test_a_backup_never_takes_the_place_of_a_nodes_database(database: Path, tmp_
         with pytest.raises(OperationAborted, match="is the database of a node"):
             back_up(database, target, quiet)
         assert target.read_bytes() == before
-    with pytest.raises(OperationAborted, match="is a folder"):
+    with pytest.raises(OperationAborted, match="is a directory"):
         back_up(database, tmp_path, quiet)
 
 
@@ -102,7 +102,7 @@ def test_an_earlier_backup_stays_until_the_new_one_is_whole(
     copy = stock_database(tmp_path / "copy.sqlite3")
     before = copy.read_bytes()
     monkeypatch.setattr(plain_sqlite, "find_corruption", lambda copy, **_: "page 3 is never used")
-    with pytest.raises(OperationAborted, match=r"damaged: page 3.*raftnode has been told"):
+    with pytest.raises(OperationAborted, match=r"corrupt: page 3.*raftnode has been notified"):
         back_up(database, copy, quiet)
     assert copy.read_bytes() == before
     assert sorted(path.name for path in tmp_path.glob("copy*")) == ["copy.sqlite3"]
@@ -129,11 +129,11 @@ def test_the_check_shows_its_progress_and_can_be_ended(database: Path, tmp_path:
 
 
 def test_refusals_say_what_to_do(database: Path, tmp_path: Path) -> None:
-    with pytest.raises(OperationAborted, match="Make it first"):
+    with pytest.raises(OperationAborted, match="Create it first"):
         back_up(database, tmp_path / "nowhere" / "copy", quiet)
     with pytest.raises(OperationAborted, match=r"manage\.py raftnode"):
         back_up(tmp_path / "none", tmp_path / "copy", quiet)
-    with pytest.raises(OperationAborted, match="no data of a cluster yet"):
+    with pytest.raises(OperationAborted, match="any cluster data yet"):
         back_up(stock_database(tmp_path / "stock"), tmp_path / "copy", quiet)
 
 
@@ -141,7 +141,7 @@ def test_too_little_free_space_is_refused_before_copying(
     database: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(backup, "describe_shortage", lambda *asked: "9 MiB are free in /backup")
-    with pytest.raises(OperationAborted, match=r"9 MiB are free.*another folder"):
+    with pytest.raises(OperationAborted, match=r"9 MiB are free.*another directory"):
         back_up(database, tmp_path / "copy", quiet)
 
 
@@ -149,7 +149,7 @@ def test_an_earlier_file_stays_until_the_new_one_is_checked(database: Path, tmp_
     target = stock_database(tmp_path / "copy", "DELETE FROM shop_item;")
     target.chmod(0o640)
     before = target.read_bytes()
-    with pytest.MonkeyPatch.context() as patch, pytest.raises(OperationAborted, match="damaged"):
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(OperationAborted, match="is corrupt"):
         patch.setattr(plain_sqlite, "find_corruption", lambda copy, **_: "page 3")
         back_up(database, target, quiet)
     assert target.read_bytes() == before

@@ -107,7 +107,7 @@ def test_an_entry_that_ends_differently_is_refused(shop: Shop, tmp_path: Path) -
     shop.timeline.refresh()
     target = tmp_path / "then"
     target.write_text("an earlier backup")
-    why = rf"Entry {wrong} .* \(here: APPLIED, row count 2; there: APPLIED, row count 3\)"
+    why = rf"entry {wrong} .* \(replay: APPLIED, row count 2; cluster: APPLIED, row count 3\)"
     with pytest.raises(OperationAborted, match=rf"{why}.*--as-of {sound}\."):
         back_up_as_of(shop.timeline, wrong, target)
     assert [path.read_text() for path in tmp_path.glob("then*")] == ["an earlier backup"]

@@ -74,7 +74,7 @@ def test_there_and_back(directory: Path) -> None:
     with downloaded(storage, "weekly/a", quiet) as path:
         assert path.read_bytes() == CONTENT
     assert not path.exists()
-    with pytest.raises(OperationAborted, match="there already"):
+    with pytest.raises(OperationAborted, match="already exists in the storage"):
         check_name_unused(storage, "weekly/a")
 
 
@@ -86,7 +86,7 @@ def test_a_projects_own_storage_class_gets_to_see_the_backup(directory: Path) ->
 
 
 def test_what_was_damaged_does_not_stay(directory: Path) -> None:
-    with pytest.raises(OperationAborted, match="damaged on its way"):
+    with pytest.raises(OperationAborted, match="corrupted during the upload"):
         upload(find_storage("damaging"), "a", directory / "file", quiet, quiet)
     assert not list((directory / "there").iterdir())
 
@@ -103,7 +103,7 @@ def test_other_storages(alias: str, told: str) -> None:
 @pytest.mark.parametrize(("name", "why"), [("../a", "The joined path"), ("none", r"\[Errno 2")])
 def test_errors_of_a_storage(name: str, why: str) -> None:
     with (
-        pytest.raises(OperationAborted, match=f"^The storage failed with {name}: {why}"),
+        pytest.raises(OperationAborted, match=f"^The storage reported an error for {name}: {why}"),
         downloaded(find_storage("backups"), name, quiet),
     ):
         pass
@@ -212,7 +212,7 @@ def test_a_folder_keeps_the_first_of_two_backups(
         link(path, target)
 
     monkeypatch.setattr(Path, "hardlink_to", another_is_first)
-    with pytest.raises(OperationAborted, match="there already"):
+    with pytest.raises(OperationAborted, match="already exists in the storage"):
         upload(find_storage("backups"), "a", directory / "file", quiet, quiet)
     upload(find_storage("backups"), "b", directory / "file", quiet, quiet)
     found = {path.name: path.read_bytes() for path in (directory / "there").iterdir()}

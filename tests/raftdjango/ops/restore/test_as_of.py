@@ -272,7 +272,7 @@ def test_a_cluster_that_was_never_archived_is_not_taken_for_the_one_before_it(
     Shop(tmp_path / "new", cluster_id=b"\xee" * 16, time_ms=at("15:00")).close()
     use_database(tmp_path / "new" / "source", monkeypatch)
     backup = ["backup", tmp_path / "then", "--as-of", "10 minutes ago"]
-    with pytest.raises(CommandError, match=f"nothing of this .*--timeline {shop.timeline.name}"):
+    with pytest.raises(CommandError, match=f"no data from this .*--timeline {shop.timeline.name}"):
         raftctl(*backup)
     assert f"as of index {last}," in raftctl(*backup, "--timeline", shop.timeline.name)
 

@@ -22,7 +22,7 @@ def test_a_backup_knows_its_database(tmp_path):
     database = cluster_database(tmp_path / "db", "UPDATE raftdjango_state SET group_name = 'other'")
     back_up(database, backup := tmp_path / "backup", no_progress)
     for file in (backup, database):
-        with pytest.raises(OperationAborted, match=r"Add: --database other .* other.sqlite3"):
+        with pytest.raises(OperationAborted, match=r"Add --database other .* other.sqlite3"):
             prepare_file(file, tmp_path / "new", "default", no_progress)
         prepare_file(file, tmp_path / "new", "other", no_progress)
         assert rows(tmp_path / "new", "PRAGMA application_id") == [(0,)]
@@ -63,7 +63,7 @@ def test_a_file_of_an_earlier_release_is_judged_by_its_tables(
         old.executescript("".join(f"CREATE TABLE {name} (id);" for name in tables.split()))
     for alias in ALIASES:
         if alias in homes:
-            database_mark.check_is_of(alias, tmp_path / "old")
+            database_mark.check_source_database(alias, tmp_path / "old")
         else:
-            with pytest.raises(OperationAborted, match=f"Add: --database {homes[0]} "):
-                database_mark.check_is_of(alias, tmp_path / "old")
+            with pytest.raises(OperationAborted, match=f"Add --database {homes[0]} "):
+                database_mark.check_source_database(alias, tmp_path / "old")

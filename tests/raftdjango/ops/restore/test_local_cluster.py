@@ -48,7 +48,7 @@ def test_a_copys_entry_is_refused_however_far_the_site_has_come(shop, node, writ
         node.check(shared)
         node.archive["timeline"] = "a new one"
     with pytest.raises(
-        OperationAborted, match=f"not this cluster's.*--timeline {shop.timeline.name}"
+        OperationAborted, match=f"do not belong to this cluster.*--timeline {shop.timeline.name}"
     ):
         node.check(shared + 1)
 

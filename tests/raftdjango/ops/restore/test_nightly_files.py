@@ -55,7 +55,7 @@ def test_the_nightly_files_of_an_empty_cluster_are_not_taken(tmp_path, lost, emp
         return file_taken(tmp_path, "default")
 
     last, *later = night(1, lost), night(2, empty), night(3, empty)
-    with pytest.raises(OperationAborted, match="without the data of default-20250601T"):
+    with pytest.raises(OperationAborted, match="without the data in default-20250601T"):
         taken()
     for file in later:
         shutil.move(file, f"{file}.away")

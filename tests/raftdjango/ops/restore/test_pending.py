@@ -61,7 +61,7 @@ def test_a_majority_of_the_voters_has_it_first(
         digest, failures = pending.send(quiet, quiet)
         assert failures == [f"{name}: does not answer" for name in away]
         (kept,) = pending.path.parent.glob("*.sqlite3")
-        assert kept.name == f"{digest.hex()}.{1000 + restore.KEPT_MS}.sqlite3"
+        assert kept.name == f"{digest.hex()}.{1000 + restore.UPLOAD_RETENTION_MS}.sqlite3"
     else:
         with pytest.raises(OperationAborted, match=r"Nothing was changed.*\n.*n2: does not answer"):
             pending.send(quiet, quiet)
@@ -112,11 +112,14 @@ def test_the_entry_expires_no_later_than_the_members_delete_the_file(
     monkeypatch.setattr(restore, "FileUpload", lambda *_: SimpleNamespace(send=lambda *_: {}))
     digest, _ = pending.send(quiet, quiet)
     propose = mock.Mock(side_effect=CommitUncertain("No leader."))
-    client = SimpleNamespace(cluster_time_ms=lambda: restore.KEPT_MS, propose=propose)
+    client = SimpleNamespace(cluster_time_ms=lambda: restore.UPLOAD_RETENTION_MS, propose=propose)
     monkeypatch.setattr(restore, "node_client", lambda alias: client)
     with pytest.raises(OperationAborted):
         pending.commit(digest)
-    assert decode_command(propose.call_args.args[1]).expires_at_ms == 1000 + restore.KEPT_MS
+    assert (
+        decode_command(propose.call_args.args[1]).expires_at_ms
+        == 1000 + restore.UPLOAD_RETENTION_MS
+    )
 
 
 def test_no_entry_is_proposed_once_the_file_has_expired(
@@ -125,7 +128,9 @@ def test_no_entry_is_proposed_once_the_file_has_expired(
     monkeypatch.setattr(restore, "FileUpload", lambda *_: SimpleNamespace(send=lambda *_: {}))
     digest, _ = pending.send(quiet, quiet)
     propose = mock.Mock(side_effect=CommitUncertain("It is no longer remembered."))
-    client = SimpleNamespace(cluster_time_ms=lambda: 2 * restore.KEPT_MS, propose=propose)
+    client = SimpleNamespace(
+        cluster_time_ms=lambda: 2 * restore.UPLOAD_RETENTION_MS, propose=propose
+    )
     monkeypatch.setattr(restore, "node_client", lambda alias: client)
     with pytest.raises(OperationAborted, match=r"Nothing was changed.* Run the command again"):
         pending.commit(digest)

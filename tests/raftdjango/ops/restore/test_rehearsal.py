@@ -19,9 +19,9 @@ from tests.raftdjango.ops.restore.test_as_of import damage, on_a_node, shop  # n
     ("fault", "why"),
     [
         ("", ""),
-        ("lag", "lacks entries"),
+        ("lag", "is missing entries"),
         ("base", "is corrupt"),
-        ("rows", "has, in shop_line"),
+        ("rows", "these tables: shop_line"),
         ("gap", "Entries 3 to 3 are missing"),
     ],
 )
@@ -47,7 +47,5 @@ def test_the_rehearsal_finds_what_would_spoil_a_restore(shop: Shop, fault: str, 
 
 @pytest.mark.usefixtures("shop")
 def test_the_rehearsal_goes_on_after_a_database_that_fails_and_names_each() -> None:
-    with pytest.raises(
-        OperationAborted, match=r"(?s)database default has.*database \w+ has failed"
-    ):
+    with pytest.raises(OperationAborted, match=r"(?s)database default failed.*database \w+ failed"):
         rehearsal.rehearse_all()

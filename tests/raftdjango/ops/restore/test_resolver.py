@@ -32,10 +32,10 @@ class Case(NamedTuple):
     scope: Scope = Scope.RESTORE_SITE
 
 
-NO_SITE = Fails("has no site with data")
+NO_SITE = Fails("contains no site with data")
 CONCURRENT = Fails("Several clusters wrote")
-STARTED_EMPTY = Fails("began without the data")
-NOT_ARCHIVED = Fails("nothing of this machine's cluster")
+STARTED_EMPTY = Fails("started without the data")
+NOT_ARCHIVED = Fails("no data from this machine's cluster")
 
 CASES = [
     Case("S1", ["used", "local used"], "a", timeline="a0"),
@@ -68,7 +68,7 @@ CASES = [
     Case(
         "D1",
         ["unmarked used still-writing", "unmarked used"],
-        Fails("does not tell which timeline of other"),
+        Fails("Cannot determine which timeline of the database other"),
         timeline="a0",
     ),
     Case("D2", ["used", "local used"], "a", timeline="a", scope=Scope.DATABASE),
@@ -133,7 +133,7 @@ def test_foreign_entries_are_read_only_if_the_timeline_is_named(site, monkeypatc
     local = site("a", "09:00", is_here=True).use("09:10")
     monkeypatch.setattr(local_cluster, "_raftnode_is_listening", lambda alias: True)
     monkeypatch.setattr(local_cluster, "_has_foreign_entries", lambda *arguments: True)
-    with pytest.raises(OperationAborted, match="entries that are not this cluster's"):
+    with pytest.raises(OperationAborted, match="entries that do not belong to this cluster"):
         restored()
     assert restored(local.names["default"]) == local.names
 

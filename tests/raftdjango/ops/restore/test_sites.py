@@ -145,7 +145,7 @@ def test_timelines_without_marks_are_matched_by_time_where_that_is_certain(site,
     assert saved("--as-of", "latest") == new.names
     assert saved("--as-of", "2025-06-02 09:30") == old.names
     old.use("11:00")
-    with pytest.raises(CommandError, match="does not tell which timeline of other"):
+    with pytest.raises(CommandError, match="Cannot determine which timeline of the database other"):
         saved("--as-of", "latest", "--timeline", "a0")
 
 
@@ -176,7 +176,7 @@ def test_a_restored_cluster_that_had_all_keys_already_is_the_site(site, monkeypa
 def test_an_empty_cluster_that_was_used_is_neither_replaced_nor_taken_unnamed(site, saved, is_here):
     lost = site("a", "09:00").use("09:10")
     new = site("b", "10:00", is_here=is_here).use("10:10", ["default"])
-    with pytest.raises(OperationAborted, match="began without the data") as refusal:
+    with pytest.raises(OperationAborted, match="started without the data") as refusal:
         restored()
     assert restored(re.search(r"--timeline ([\w-]+)", str(refusal.value))[1]) == lost.names
     assert restored(new.names["default"]) == saved("--as-of", "latest") == new.names
@@ -189,7 +189,7 @@ def test_a_time_that_means_the_latest_moment_takes_no_empty_cluster(site, is_her
     new = site("b", "10:00", is_here=is_here)
     assert restored(as_of=as_of) == lost.names
     new.use("10:10", ["default"])
-    with pytest.raises(OperationAborted, match="began without the data"):
+    with pytest.raises(OperationAborted, match="started without the data"):
         restored(as_of=as_of)
     assert restored(lost.names["default"], as_of) == lost.names
 
@@ -203,7 +203,7 @@ def test_a_site_that_began_empty_goes_back_in_its_own_history_unasked(site):
 @pytest.mark.parametrize("as_of", ["latest", "now"])
 def test_an_archive_without_a_site_restores_nothing(site, as_of):
     site("a", "09:00", is_here=True)
-    with pytest.raises(OperationAborted, match="has no site with data"):
+    with pytest.raises(OperationAborted, match="contains no site with data"):
         restored(as_of=as_of)
 
 

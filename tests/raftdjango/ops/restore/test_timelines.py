@@ -81,7 +81,9 @@ def test_a_second_site_is_taken_only_by_name(shop, other, taken):
     for text in ("latest", last, "12:00"):
         assert taken(text) == (shop.timeline.name, last)
     assert history()["timeline"] == shop.timeline.name
-    with pytest.raises(CommandError, match=f"ends before entry 5.*choose {staging.timeline.name}"):
+    with pytest.raises(
+        CommandError, match=f"ends before entry 5.*choose another timeline: {staging.timeline.name}"
+    ):
         taken(5)
     assert taken(5, "--timeline", "ee") == (staging.timeline.name, 5)
 
@@ -119,9 +121,9 @@ def test_a_cluster_with_tables_takes_no_other_unless_another_archive_is_named(
     shutil.rmtree(shop.directory / other("ee", "11:00").timeline.path)
     use_database(tmp_path / "ee" / "source", monkeypatch)
     for arguments in (["latest"], [3], ["09:00"], [3, "--archive", shop.directory]):
-        with pytest.raises(CommandError, match="nothing of this machine's cluster"):
+        with pytest.raises(CommandError, match="no data from this machine's cluster"):
             taken(*arguments)
-    with pytest.raises(CommandError, match="nothing of this machine's cluster"):
+    with pytest.raises(CommandError, match="no data from this machine's cluster"):
         history()
     copied = shutil.copytree(shop.directory, tmp_path / "copied")
     assert taken("latest", "--archive", copied) == (shop.timeline.name, 3)
@@ -187,7 +189,9 @@ def test_of_two_timelines_of_one_cluster_id_the_one_with_this_database_is_taken(
         taken("latest")
     status = {"timeline": shop.timeline.name}
     monkeypatch.setattr(local_cluster, "archive_status", lambda alias: status)
-    monkeypatch.setattr(local_cluster, "CATCH_UP_S", 0)  # This raftnode never archives the entry.
+    monkeypatch.setattr(
+        local_cluster, "CATCH_UP_TIMEOUT_S", 0
+    )  # This raftnode never archives the entry.
     assert taken("latest") == (shop.timeline.name, last)
 
 

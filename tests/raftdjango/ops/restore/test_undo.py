@@ -36,7 +36,7 @@ def test_damage_that_a_restore_meets_is_named_and_leaves_the_raftnode_in_service
     sound = create_undo_point().file
     assert sound is not None
     overwrite_page(database, root_page(database, "shop_line"))
-    with pytest.raises(OperationAborted, match="database is damaged"):
+    with pytest.raises(OperationAborted, match="database is corrupt"):
         create_undo_point()
     assert list(directory.iterdir()) == [sound]
     with pytest.raises(OperationAborted, match="cannot be read: database disk image is malformed"):
@@ -48,7 +48,7 @@ def test_no_backup_takes_the_space_that_the_restore_needs(tmp_path: Path, monkey
     (directory := tmp_path / "raft" / "default").mkdir(parents=True)
     disk = SimpleNamespace(free=2_000_000 - 1 + LOG_KEPT_BYTES, total=1 << 40)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
-    with pytest.raises(OperationAborted, match="no room for a backup"):
+    with pytest.raises(OperationAborted, match="not enough space for a backup"):
         create_undo_point(1_000_000)
     assert not list(directory.iterdir())
 
@@ -77,7 +77,9 @@ def test_a_check_that_fails_or_is_given_up_does_not_count_as_passed(
 ) -> None:
     monkeypatch.setattr(undo, "check_file", lambda path, progress: progress(1, 2))
     (check := undo.DatabaseCheck("default")).close()
-    with pytest.raises(OperationAborted, match="could not be checked: the restore has ended"):
+    with pytest.raises(
+        OperationAborted, match="could not be checked: the restore is no longer running"
+    ):
         check.wait(no_progress)
 
 

@@ -1,4 +1,4 @@
-"""Which membership comes of which changes, and which changes are refused."""
+"""Tests of applying membership changes, and of rejecting invalid changes."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def test_at_most_one_voter_changes_at_a_time_without_a_joint_configuration(befor
     ],
 )
 @pytest.mark.parametrize("mode", JointMode)
-def test_several_voters_change_by_way_of_a_joint_configuration(before, changes, joint, after, mode):
+def test_changing_several_voters_uses_a_joint_configuration(before, changes, joint, after, mode):
     # "The cluster first switches to a transitional configuration we call joint consensus" (§6).
     made = make(before, *changes, mode=mode)
     assert made == Membership(
@@ -94,7 +94,7 @@ def test_several_voters_change_by_way_of_a_joint_configuration(before, changes, 
     assert after_joint(made) == after
 
 
-def test_one_voter_may_change_by_way_of_a_joint_configuration_too():
+def test_joint_mode_forces_joint_configuration_for_a_single_voter():
     assert make(of("abc"), Remove("c"), mode=ALWAYS) == of("ab", outgoing="abc", auto_leave=True)
     assert make(of("abc"), Remove("c"), mode=EXPLICIT) == of("ab", outgoing="abc")
 
@@ -127,7 +127,7 @@ def test_one_voter_may_change_by_way_of_a_joint_configuration_too():
         (of("aw", witnesses="w"), [Remove("a")], "witnesses"),
     ],
 )
-def test_what_cannot_be_done_is_refused_with_the_reason(before, changes, reason):
+def test_invalid_change_is_rejected_with_reason(before, changes, reason):
     with pytest.raises(ChangeRefused) as caught:
         make(before, *changes)
     assert caught.value.reason == reason
@@ -139,7 +139,7 @@ voters = st.sets(st.sampled_from(NAMES), min_size=1)
 
 
 @given(*[st.sets(st.sampled_from(NAMES))] * 4, voters, st.booleans())
-def test_memberships_come_back_as_they_went_in(learners, outgoing, witnesses, gone, names, auto):
+def test_membership_round_trips(learners, outgoing, witnesses, gone, names, auto):
     ever_voted = names | outgoing
     membership = Membership(
         voters=frozenset(names),

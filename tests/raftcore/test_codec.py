@@ -1,4 +1,4 @@
-"""Encoding and decoding, also of bytes that no node has sent."""
+"""Tests of encoding and decoding messages, including malformed input."""
 
 from __future__ import annotations
 
@@ -95,17 +95,17 @@ messages = st.one_of(appends(), snapshots(), *map(any_of, plain))
 
 
 @given(messages)
-def test_messages_come_back_as_they_went_in(message):
+def test_message_round_trips(message):
     assert decode_message(encode_message(message)) == message
 
 
 @given(memberships())
-def test_memberships_come_back_as_they_went_in(membership):
+def test_membership_round_trips(membership):
     assert decode_membership(encode_membership(membership)) == membership
 
 
 @given(snapshot_metas())
-def test_what_snapshots_stand_for_comes_back_as_it_went_in(meta):
+def test_snapshot_metadata_round_trips(meta):
     assert decode_snapshot_meta(encode_snapshot_meta(meta)) == meta
 
 
@@ -126,12 +126,12 @@ ABC = pb.Membership(voters=["a", "b", "c"])
         (pb.SnapshotMeta(index=1, term=1, membership=ABC, size=2**63), "out of range"),
     ],
 )
-def test_what_no_snapshot_can_stand_for_is_malformed(meta, says):
+def test_invalid_snapshot_metadata_is_malformed(meta, says):
     with pytest.raises(Malformed, match=says):
         decode_snapshot_meta(meta.SerializeToString())
 
 
-def test_a_snapshot_of_a_later_term_than_its_leaders_is_malformed():
+def test_snapshot_with_later_term_than_its_message_is_malformed():
     meta = pb.SnapshotMeta(index=1, term=2, membership=ABC)
     message = pb.Message(snapshot=pb.Snapshot(term=1, leader="a", session=1, meta=meta))
     with pytest.raises(Malformed, match="greater than the leader"):
@@ -144,7 +144,7 @@ def test_a_membership_has_one_encoding():
 
 
 @given(st.binary())
-def test_any_bytes_are_a_message_or_malformed(data):
+def test_arbitrary_bytes_decode_or_raise_malformed(data):
     try:
         message = decode_message(data)
     except Malformed:
@@ -153,11 +153,11 @@ def test_any_bytes_are_a_message_or_malformed(data):
 
 
 @given(messages, st.data())
-def test_damaged_messages_are_messages_or_malformed(message, data):
+def test_corrupt_message_decodes_or_raises_malformed(message, data):
     encoded = bytearray(encode_message(message))
     for _ in range(data.draw(st.integers(1, 3))):
         encoded[data.draw(st.integers(0, len(encoded) - 1))] = data.draw(st.integers(0, 255))
-    test_any_bytes_are_a_message_or_malformed.hypothesis.inner_test(bytes(encoded))
+    test_arbitrary_bytes_decode_or_raise_malformed.hypothesis.inner_test(bytes(encoded))
 
 
 @given(st.binary())
@@ -186,7 +186,7 @@ def test_any_bytes_are_a_membership_or_malformed(data):
         (pb.Membership(voters=["a"], voters_outgoing=["b"], witnesses=["b"]), "witnesses"),
     ],
 )
-def test_what_no_leader_appends_is_no_membership(membership, says):
+def test_invalid_membership_is_malformed(membership, says):
     data = membership.SerializeToString()
     with pytest.raises(Malformed, match=says):
         decode_membership(data)
@@ -208,7 +208,7 @@ def append(**changes: object) -> pb.Message:
     return pb.Message(append_entries=pb.AppendEntries(**{**fields, **changes}))
 
 
-def test_an_append_that_is_well_formed_is_taken():
+def test_well_formed_append_entries_is_decoded():
     assert len(decode_message(append().SerializeToString()).entries) == 2
 
 
@@ -244,7 +244,7 @@ def test_an_append_that_no_leader_would_send_is_malformed(wrong):
 @pytest.mark.parametrize(
     "body", [pb.Message(), pb.Message(heartbeat=pb.Heartbeat(term=1))], ids=["nothing", "no leader"]
 )
-def test_a_message_without_what_it_needs_is_malformed(body):
+def test_message_without_body_or_leader_is_malformed(body):
     with pytest.raises(Malformed):
         decode_message(body.SerializeToString())
 

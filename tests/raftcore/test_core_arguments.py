@@ -1,4 +1,4 @@
-"""What is no command, time, name, setting or message is refused at the door, and changes nothing."""
+"""Tests that the core rejects invalid arguments without changing its state."""
 
 from __future__ import annotations
 
@@ -54,14 +54,14 @@ def unchanged(core):
 
 
 @pytest.mark.parametrize("command", ["text", bytearray(b"bytes"), memoryview(b"bytes"), None])
-def test_a_command_is_bytes(leader, command):
+def test_command_must_be_bytes(leader, command):
     with pytest.raises(TypeError, match="A command is bytes"):
         leader.propose(command, 1)
     assert unchanged(leader)
 
 
 @pytest.mark.parametrize("now_ms", [0.5, "1", None])
-def test_a_time_is_an_integer(leader, now_ms):
+def test_time_must_be_an_integer(leader, now_ms):
     with pytest.raises(TypeError, match="integer of milliseconds"):
         leader.propose(b"command", now_ms)
     with pytest.raises(TypeError, match="integer of milliseconds"):
@@ -69,14 +69,14 @@ def test_a_time_is_an_integer(leader, now_ms):
     assert unchanged(leader)
 
 
-def test_bytes_are_no_message(leader):
+def test_receive_rejects_undecoded_bytes(leader):
     with pytest.raises(TypeError, match="decode_message"):
         leader.receive(b"packet", 1)
     assert unchanged(leader)
 
 
 @pytest.mark.parametrize("name", ["", LONGEST + "x", "\ud800", 4, None, ["n2"]])
-def test_a_node_id_is_a_text_of_1_to_255_characters(leader, name):
+def test_node_id_must_be_a_string_of_1_to_255_characters(leader, name):
     with pytest.raises(ChangeRefused, match="255 characters") as refusal:
         leader.change_membership([AddLearner(name)], 1)
     assert refusal.value.reason == "bad id"
@@ -86,27 +86,27 @@ def test_a_node_id_is_a_text_of_1_to_255_characters(leader, name):
 
 
 @pytest.mark.parametrize("name", [LONGEST, "\u00e9\u4e16\U0001f600"])
-def test_any_text_of_that_length_will_do(leader, name):
+def test_longest_and_non_ascii_node_ids_are_accepted(leader, name):
     assert Config(name).node_id == name
     assert leader.change_membership([AddLearner(name)], 1) == (2, 1)
 
 
 @pytest.mark.parametrize("changes", [["n2"], [("n2",)], [None], AddLearner("n2")])
-def test_a_change_is_one(leader, changes):
+def test_change_membership_rejects_wrong_types(leader, changes):
     with pytest.raises(TypeError):
         leader.change_membership(changes, 1)
     assert unchanged(leader)
 
 
 @pytest.mark.parametrize("ids", [["n1"], "n1", {"n1"}])
-def test_a_membership_is_made_of_frozensets(ids):
+def test_membership_requires_frozensets(ids):
     with pytest.raises(TypeError, match="frozensets"):
         Membership(ids)
     with pytest.raises(TypeError, match="frozensets"):
         Membership(frozenset({"n1"}), witnesses=ids)
 
 
-def test_a_membership_names_nodes():
+def test_membership_rejects_empty_node_id():
     with pytest.raises(ValueError, match="'' is not a valid node id"):
         Membership(frozenset({"n1", ""}))
 
@@ -121,12 +121,12 @@ def test_a_membership_names_nodes():
         (Membership(frozenset({"n1", "n2"}), witnesses=frozenset({"n3"})), "not members: n3"),
     ],
 )
-def test_a_cluster_begins_with_each_node_as_one_thing(membership, text):
+def test_bootstrap_membership_rejects_inconsistent_roles(membership, text):
     with pytest.raises(ValueError, match=text):
         core_of(bootstrap=membership)
 
 
-def test_a_node_that_knows_no_member_waits():
+def test_node_with_empty_membership_has_no_timer():
     core = core_of(bootstrap=Membership(frozenset()))
     assert core.next_timer() is None
 
@@ -142,21 +142,21 @@ def test_a_node_that_knows_no_member_waits():
         {"clock_drift": "0.1"},
     ],
 )
-def test_a_setting_is_of_its_type(settings):
+def test_config_rejects_setting_of_wrong_type(settings):
     with pytest.raises(TypeError, match=rf"{next(iter(settings))} \(.*\) must be of type"):
         Config("n1", **settings)
 
 
-def test_a_fraction_may_be_a_whole_number():
+def test_clock_drift_accepts_an_integer():
     assert Config("n1", clock_drift=0).clock_drift == 0
 
 
-def test_a_snapshot_needs_the_setting(leader):
+def test_snapshot_taken_raises_when_snapshots_are_disabled(leader):
     with pytest.raises(ValueError, match="Switch it on"):
         leader.snapshot_taken(SnapshotMeta(1, 1, 0, ALONE), 1)
 
 
-def test_all_refusals_are_of_one_kind(leader):
+def test_rejected_requests_raise_subclasses_of_refused(leader):
     with pytest.raises(Refused):
         leader.change_membership([Promote("n2")], 1)
     with pytest.raises(Refused):
@@ -167,7 +167,7 @@ def test_all_refusals_are_of_one_kind(leader):
     assert isinstance(refusal.value, NotLeader)
 
 
-def test_a_folder_may_be_a_text(tmp_path):
+def test_storage_accepts_directory_as_string(tmp_path):
     WriteAheadLog.open(str(tmp_path / "log")).close()
     snapshots = DiskSnapshots(str(tmp_path / "snapshots"))
     (tmp_path / "state").write_bytes(b"state")

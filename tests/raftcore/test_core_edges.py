@@ -1,4 +1,4 @@
-"""Inputs that hardly ever come, and what may not come of them."""
+"""Tests of how the core handles rare inputs."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from raftcore.state import HEARTBEATS_REMEMBERED_MAX
 from tests.support.core.cluster import answer_heartbeat, leader, member
 
 
-def test_an_answer_to_a_heartbeat_long_forgotten_is_no_contact():
-    # The time of its sending is unknown, so it proves no recent contact.
+def test_response_to_forgotten_heartbeat_does_not_count_as_contact():
+    # The leader no longer knows when it sent the heartbeat, so the response proves nothing.
     node = leader(voters="abc")
     for _ in range(HEARTBEATS_REMEMBERED_MAX + 5):
         node.core._node.leader_state.grace_until_ms = node.now_ms + 10_000
@@ -24,7 +24,7 @@ def test_an_answer_to_a_heartbeat_long_forgotten_is_no_contact():
     assert progress.contact_ms == before
 
 
-def test_an_answer_to_a_heartbeat_never_sent_is_no_contact():
+def test_response_to_unsent_heartbeat_does_not_count_as_contact():
     node = leader(voters="abc")
     progress = node.core._node.leader_state.progress["c"]
     before = progress.contact_ms
@@ -32,7 +32,7 @@ def test_an_answer_to_a_heartbeat_never_sent_is_no_contact():
     assert progress.contact_ms == before
 
 
-def test_asking_twice_for_one_transfer_does_not_prolong_it():
+def test_repeated_transfer_request_does_not_extend_deadline():
     node = leader(voters="abc")
     node.core.transfer_leadership("b", node.now_ms)
     deadline_ms = node.core._node.leader_state.transfer.deadline_ms
@@ -49,7 +49,7 @@ def test_only_a_candidate_can_win_an_election():
     assert node.role is Role.FOLLOWER
 
 
-def test_a_term_never_falls():
+def test_term_cannot_decrease():
     node = member(term=5)
     with pytest.raises(InvariantViolation, match="cannot fall"):
         node.core._node.become_follower(4, None)

@@ -1,4 +1,4 @@
-"""What the guide to `raftcore` says is so: its programs run, and nothing that it should name is left out."""
+"""Tests that the `raftcore` guide is accurate and that its example programs run."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ PROGRAMS = ROOT / "docs/examples"
 GUIDE = (ROOT / "docs/raftcore.md").read_text()
 SMALLEST = re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)
 SECONDS_MAX = 120
-"""A program that has not ended by then does not end."""
+"""A program that runs longer than this is assumed to hang."""
 
 
-def run(*arguments: str, folder: Path | None = None) -> subprocess.CompletedProcess[str]:
-    """A fresh interpreter that knows of `raftcore` what is in this tree."""
+def run(*arguments: str, directory: Path | None = None) -> subprocess.CompletedProcess[str]:
+    """Run a new interpreter that imports `raftcore` from this checkout."""
     return subprocess.run(
         [sys.executable, "-W", "error", *arguments],
-        cwd=folder,
+        cwd=directory,
         env={**os.environ, "PYTHONPATH": str(ROOT)},
         capture_output=True,
         text=True,
@@ -44,7 +44,7 @@ def run(*arguments: str, folder: Path | None = None) -> subprocess.CompletedProc
     )
 
 
-def test_the_program_on_the_page_runs():
+def test_inline_example_in_guide_runs():
     (program,) = SMALLEST
     result = run("-c", program)
     assert (result.returncode, result.stderr) == (0, "")
@@ -67,7 +67,7 @@ def test_every_program_is_linked():
     ],
 )
 def test_a_program_of_the_guide_runs(name, says):
-    result = run(name, folder=PROGRAMS)
+    result = run(name, directory=PROGRAMS)
     assert result.returncode == 0, result.stderr
     assert says in result.stdout
     assert result.stderr == ""
@@ -78,10 +78,10 @@ FOUNDERS = SERVERS[:3]
 
 
 class Servers:
-    """The guide's servers as processes, and its client."""
+    """Runs the guide's example servers as processes, and queries them with the example client."""
 
-    def __init__(self, folder, stack):
-        self.folder, self.stack = folder, stack
+    def __init__(self, directory, stack):
+        self.directory, self.stack = directory, stack
         self.ports = free_pairs_of_ports(len(SERVERS))
         self.addresses = {
             name: f"127.0.0.1:{port}" for name, port in zip(SERVERS, self.ports, strict=True)
@@ -92,7 +92,7 @@ class Servers:
         founders = [f"{founder}={self.addresses[founder]}" for founder in names]
         own = f"{name}={self.addresses[name]}"
         process = subprocess.Popen(
-            [sys.executable, "-W", "error", "server.py", own, str(self.folder), *founders],
+            [sys.executable, "-W", "error", "server.py", own, str(self.directory), *founders],
             cwd=PROGRAMS,
             env={**os.environ, "PYTHONPATH": str(ROOT)},
             stderr=subprocess.PIPE,
@@ -103,7 +103,7 @@ class Servers:
 
     def ask(self, *words, at=FOUNDERS):
         result = run(
-            "client.py", ",".join(self.addresses[name] for name in at), *words, folder=PROGRAMS
+            "client.py", ",".join(self.addresses[name] for name in at), *words, directory=PROGRAMS
         )
         assert result.returncode == 0, result.stderr
         return result.stdout.strip()
@@ -115,9 +115,10 @@ class Servers:
 
 
 def free_pairs_of_ports(count):
-    """The first of two that follow each other: for members, and for clients.
+    """Find `count` pairs of consecutive free ports, and return the first port of each.
 
-    Below those that systems give to connections, one of which could take it meanwhile.
+    A server uses one port for members and the next for clients. The ports are below the ephemeral
+    range, so that an outgoing connection cannot take one before the server binds it.
     """
     found = []
     while len(found) < count:
@@ -137,7 +138,7 @@ def servers(tmp_path):
         yield Servers(tmp_path, stack)
 
 
-def test_the_servers_of_the_guide_serve_fail_and_grow(servers):
+def test_example_servers_add_a_member_and_survive_a_crash(servers):
     for name in FOUNDERS:
         servers.start(name)
     assert servers.ask("set", "colour", "red") == "ok None"
@@ -159,7 +160,7 @@ def test_the_servers_of_the_guide_serve_fail_and_grow(servers):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="takes another process's disk away")
-def test_a_server_ends_when_its_node_stops(servers):
+def test_example_server_exits_when_its_log_fails(servers):
     import resource
 
     servers.start("n1", ["n1"])
@@ -181,10 +182,10 @@ from machine import KeyValues
 from node import Stopped
 from tcp import TcpNode
 
-async def main(folder, ports):
+async def main(directory, ports):
     book = {f"n{number}": ("127.0.0.1", port) for number, port in enumerate(ports, 1)}
     members = Membership(frozenset(book))
-    nodes = {name: TcpNode(Config(name), folder / name, members, KeyValues(), book.get) for name in book}
+    nodes = {name: TcpNode(Config(name), directory / name, members, KeyValues(), book.get) for name in book}
     for name, node in nodes.items():
         await node.start(book[name])
 
@@ -214,7 +215,7 @@ async def main(folder, ports):
 asyncio.run(main(Path(sys.argv[1]), map(int, sys.argv[2:])))
 """
     ports = map(str, free_pairs_of_ports(3))
-    result = run("-c", code, str(tmp_path), *ports, folder=PROGRAMS)
+    result = run("-c", code, str(tmp_path), *ports, directory=PROGRAMS)
     assert result.returncode == 0, result.stderr
     assert (result.stdout, result.stderr) == ("both\n", "")
 
@@ -257,12 +258,12 @@ node.stop()
 """
 
 
-def test_the_driver_goes_on_after_what_others_did_wrong(tmp_path):
-    result = run("-c", MISTAKES, str(tmp_path), folder=PROGRAMS)
+def test_example_driver_keeps_running_after_invalid_input(tmp_path):
+    result = run("-c", MISTAKES, str(tmp_path), directory=PROGRAMS)
     assert result.returncode == 0, result.stderr
 
 
-def test_what_has_to_be_installed_is_what_the_package_asks_for():
+def test_requirements_in_guide_match_pyproject():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     needed = next(name for name in project["dependencies"] if name.startswith("protobuf"))
     assert f'`pip install "{needed}"`' in GUIDE
@@ -270,7 +271,7 @@ def test_what_has_to_be_installed_is_what_the_package_asks_for():
 
 
 def described(body: list[ast.stmt]) -> set[str]:
-    """Names in a class that have a docstring: methods, and attributes with a text below them."""
+    """Return the names of the methods and attributes in a class body that have a docstring."""
     methods = {
         each.name for each in body if isinstance(each, ast.FunctionDef) and ast.get_docstring(each)
     }
@@ -291,7 +292,7 @@ def described(body: list[ast.stmt]) -> set[str]:
     ],
 )
 def test_the_code_describes_every_setting_and_input(cls, known):
-    """The guide leaves that to the code. `known` are terms of the paper."""
+    """The guide relies on these docstrings. Names in `known` are self-explanatory and have none."""
     (definition,) = ast.parse(inspect.getsource(cls)).body
     assert isinstance(definition, ast.ClassDef)
     names = {name for name in [*vars(cls), *cls.__annotations__] if not name.startswith("_")}
@@ -305,8 +306,8 @@ def test_the_files_that_the_guide_names_exist():
 
 
 @pytest.mark.parametrize("module", [raftcore, raftcore.storage, raftcore.snapshot_stream])
-def test_every_name_in_code_is_exported(module):
-    """What the guide's programs import is public."""
+def test_examples_import_only_public_names(module):
+    """Every name that an example imports must be in the module's `__all__`."""
     pattern = rf"^from {re.escape(module.__name__)} import (\([^)]*\)|.*)$"
     code = "".join(path.read_text() for path in PROGRAMS.glob("*.py"))
     imported = re.findall(pattern, code, re.MULTILINE)

@@ -1,4 +1,6 @@
-"""What `docs/internals/raft-paper.md` names exists, and no rule's module is left out."""
+"""Tests that `docs/internals/raft-paper.md` names existing code and covers every protocol
+module.
+"""
 
 from __future__ import annotations
 
@@ -12,14 +14,14 @@ from tests import ROOT
 
 PAPER = (ROOT / "docs/internals/raft-paper.md").read_text()
 ROWS = re.findall(r"^\| (.+) \| (`.+`) \| (`.+`) \|$", PAPER, re.MULTILINE)
-"""Rule, code and tests."""
+"""The table's rows, as (rule, code, tests)."""
 
 PAPER_CODE = {name for _, code, _ in ROWS for name in re.findall(r"`([\w.]+)`", code)}
 PACKAGES = ("raftcore", "raftcore.protocol", "raftcore.state")
 
 
 @pytest.mark.parametrize("name", sorted(PAPER_CODE))
-def test_the_code_named_there_exists(name):
+def test_code_named_in_paper_map_exists(name):
     assert any(exists(f"{package}.{name}") for package in PACKAGES)
 
 
@@ -37,7 +39,7 @@ def exists(name: str) -> bool:
     return False
 
 
-def test_the_tests_named_there_exist():
+def test_tests_named_in_paper_map_exist():
     named = {name for _, _, tests in ROWS for name in re.findall(r"`([\w/]+\.py)`", tests)}
     directory = Path(__file__).parent
     paths = {directory / name for name in named}
@@ -45,6 +47,6 @@ def test_the_tests_named_there_exist():
     assert set(directory.rglob("protocol/test_paper_*.py")) <= paths
 
 
-def test_every_module_with_rules_is_there():
+def test_paper_map_covers_every_protocol_module():
     modules = {path.stem for path in (ROOT / "raftcore/protocol").glob("[a-z]*.py")}
     assert modules == modules & {name.partition(".")[0] for name in PAPER_CODE}

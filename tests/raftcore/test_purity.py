@@ -1,4 +1,4 @@
-"""The core stands alone: no sockets, files, threads, clocks, and nothing of Django."""
+"""Tests that the core is self-contained: it uses no sockets, files, threads, clocks or Django."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ import pytest
 
 import raftcore
 
-FOLDER = Path(raftcore.__file__).parent
+PACKAGE_DIR = Path(raftcore.__file__).parent
 MODULES = sorted(
-    path for part in (".", "protocol", "state") for path in (FOLDER / part).glob("*.py")
+    path for part in (".", "protocol", "state") for path in (PACKAGE_DIR / part).glob("*.py")
 )
 ALLOWED = {
     "__future__",
@@ -34,7 +34,7 @@ ALLOWED = {
 
 
 @pytest.mark.parametrize("path", MODULES, ids=lambda path: path.name)
-def test_the_protocol_imports_nothing_that_does_something(path):
+def test_protocol_imports_only_allowed_modules(path):
     for node in ast.walk(ast.parse(path.read_text())):
         if isinstance(node, ast.Import):
             names = [alias.name for alias in node.names]
@@ -46,7 +46,7 @@ def test_the_protocol_imports_nothing_that_does_something(path):
 
 
 @pytest.mark.parametrize("path", MODULES, ids=lambda path: path.name)
-def test_random_numbers_are_handed_in(path):
+def test_protocol_does_not_use_the_global_random_generator(path):
     for node in ast.walk(ast.parse(path.read_text())):
         if isinstance(node, ast.Attribute) and getattr(node.value, "id", None) == "random":
             assert node.attr == "Random"
@@ -56,7 +56,7 @@ TOP = {"core", "trace", "recording", "status", "starting", "storage", "snapshot_
 
 
 @pytest.mark.parametrize(
-    ("folder", "above"),
+    ("directory", "above"),
     [
         ("state", TOP | {"protocol", "changes"}),
         ("protocol", TOP),
@@ -64,36 +64,36 @@ TOP = {"core", "trace", "recording", "status", "starting", "storage", "snapshot_
         ("snapshot_stream", TOP - {"snapshot_stream"} | {"protocol", "state", "changes"}),
     ],
 )
-def test_a_layer_uses_those_below_it_only(folder, above):
-    assert (FOLDER / folder).is_dir()
-    for path in (FOLDER / folder).glob("*.py"):
+def test_layer_does_not_import_higher_layers(directory, above):
+    assert (PACKAGE_DIR / directory).is_dir()
+    for path in (PACKAGE_DIR / directory).glob("*.py"):
         for used in used_at_run_time(ast.parse(path.read_text())):
             assert used not in above, path
 
 
 def used_at_run_time(tree):
-    """Modules and packages of `raftcore` that are imported, but for those that only types name."""
+    """Yield the `raftcore` modules that `tree` imports from at its top level."""
     for node in tree.body:
         if isinstance(node, ast.ImportFrom) and node.module and node.module.startswith("raftcore"):
             _, _, module = node.module.partition(".")
             yield from [module.partition(".")[0]] if module else [name.name for name in node.names]
 
 
-def test_the_folders_that_these_tests_search_exist():
+def test_scanned_directories_exist():
     assert {path.parent.name for path in MODULES} == {"raftcore", "protocol", "state"}
 
 
-def test_every_module_has_its_layer():
-    """In the list at the top of the package, or of the folder."""
-    for path in FOLDER.rglob("*.py"):
+def test_every_module_is_listed_in_its_package_docstring():
+    """The docstring of `raftcore` must also list each subpackage."""
+    for path in PACKAGE_DIR.rglob("*.py"):
         about = ast.get_docstring(ast.parse((path.parent / "__init__.py").read_text())) or ""
         if path.stem != "__init__" and not path.stem.endswith("_pb2"):
             assert re.search(rf"\b{path.stem}\b", about), path
-    about = ast.get_docstring(ast.parse((FOLDER / "__init__.py").read_text())) or ""
-    assert all(f"{path.parent.name}/" in about for path in FOLDER.glob("*/__init__.py"))
+    about = ast.get_docstring(ast.parse((PACKAGE_DIR / "__init__.py").read_text())) or ""
+    assert all(f"{path.parent.name}/" in about for path in PACKAGE_DIR.glob("*/__init__.py"))
 
 
-def test_it_can_be_imported_alone():
+def test_importing_raftcore_does_not_load_django_or_io_modules():
     code = (
         "import sys, raftcore, raftcore.codec;"
         "print(sorted({name.partition('.')[0] for name in sys.modules}"
@@ -105,6 +105,6 @@ def test_it_can_be_imported_alone():
     assert result.stdout.strip() == "[]"
 
 
-def test_everything_named_is_there():
+def test_exported_names_exist_and_are_sorted():
     assert all(hasattr(raftcore, name) for name in raftcore.__all__)
     assert list(raftcore.__all__) == sorted(raftcore.__all__)

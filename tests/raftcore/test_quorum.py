@@ -1,4 +1,4 @@
-"""Majorities, against the definition; joint configurations too (paper §6)."""
+"""Tests of quorum calculations against their definition, including joint consensus (paper §6)."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ memberships = st.builds(
 
 
 def is_quorum(membership: Membership, nodes: set[str]) -> bool:
-    """The definition: more than half of each half that there is."""
+    """Return whether `nodes` includes a majority of both the new and the outgoing voters."""
     halves = [half for half in (membership.voters, membership.voters_outgoing) if half]
     return all(2 * len(half & nodes) > len(half) for half in halves)
 
 
 @given(memberships, st.dictionaries(st.sampled_from("abcdefgxyz"), st.integers(0, 9)))
-def test_what_a_quorum_has_reached(membership, values):
+def test_reached_returns_highest_value_held_by_a_quorum(membership, values):
     def value_of(node: str) -> int:
         return values.get(node, 0)
 
@@ -53,7 +53,7 @@ def test_an_election_is_won_or_lost_when_no_other_vote_can_change_it(membership,
     assert vote_result(membership, votes) is expected
 
 
-def test_one_of_two_majorities_is_not_enough():
+def test_joint_election_needs_both_majorities():
     joint = Membership(frozenset("abc"), frozenset(), frozenset("cde"))
     assert vote_result(joint, dict.fromkeys("ab", True)) is VoteResult.PENDING
     assert vote_result(joint, dict.fromkeys("de", True)) is VoteResult.PENDING
@@ -64,7 +64,7 @@ def test_one_of_two_majorities_is_not_enough():
 
 
 def test_any_two_quorums_share_a_node():
-    # What everything else rests on.
+    # Raft's safety depends on this property.
     membership = Membership(frozenset("abcd"), frozenset("x"), frozenset("cde"))
     everybody = "abcdex"
     quorums = [

@@ -1,4 +1,4 @@
-"""The simulator, on as many seeds as a test run can bear; `make soak` runs more."""
+"""Runs the simulator on a limited number of seeds. `make soak` runs more."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.simulated_core.run import run
 
 SEEDS = int(os.environ.get("RAFT_SIM_SEEDS", "160"))
 RARE_SEEDS = (228,)
-"""Under these happens what is too rare for the first 160."""
+"""Seeds that cover events which the first 160 seeds do not."""
 RECORDED_SEEDS = (1, 24, 37)
 RECORDED = (
     "conflicting suffix replaced",
@@ -26,10 +26,10 @@ RECORDED = (
     "snapshot installed by a witness",
     "snapshot taken",
 )
-"""What happens under those seeds, taken together."""
+"""Events that must occur under at least one of `RECORDED_SEEDS`."""
 
 
-def test_every_promise_holds_under_every_fault() -> None:
+def test_invariants_hold_under_every_fault() -> None:
     summary = run_batch(0, SEEDS)
     assert not summary.failure, summary.failure
     for seed in RARE_SEEDS:
@@ -39,7 +39,7 @@ def test_every_promise_holds_under_every_fault() -> None:
 
 @pytest.mark.parametrize("seed", [29, 73], ids=["in memory", "on files"])
 def test_the_same_seed_gives_the_same_run(seed: int) -> None:
-    # To the last message, whatever order sets and dictionaries of strings would have.
+    # The runs must match message for message, whatever the hash seed.
     program = f"from tests.support.simulated_core.run import run; print(run({seed}, trace_length=1 << 30))"
     told = {
         subprocess.run(
@@ -57,7 +57,7 @@ def test_the_same_seed_gives_the_same_run(seed: int) -> None:
     assert f"trace={result.trace})" in told.pop()
 
 
-def test_all_that_a_cluster_does_can_be_run_again_from_its_traces() -> None:
+def test_simulated_cluster_can_be_replayed_from_its_traces() -> None:
     names = frozenset(f"n{number}" for number in range(MACHINES_MAX))
     coverage = [run(seed, recorded=names).coverage for seed in RECORDED_SEEDS]
     assert all(each["trace run again"] >= 3 for each in coverage)

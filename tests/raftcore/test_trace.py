@@ -1,4 +1,4 @@
-"""A trace holds everything that a core needs to do it all again."""
+"""Tests of recording a core's trace and replaying it."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def traced_cluster(names: str = "abc", **config) -> tuple[Cluster, dict[str, Tap
 
 
 def busy(cluster: Cluster) -> None:
-    """Elections, entries, reads, a transfer, a partition and what heals it."""
+    """Run elections, proposals, reads, a partition that heals, and a leadership transfer."""
     first = cluster.elect()
     for _ in range(5):
         first.propose(KIB)
@@ -52,7 +52,7 @@ def busy(cluster: Cluster) -> None:
     cluster.run_for(1000)
 
 
-def test_a_replay_does_the_same():
+def test_replay_reaches_the_same_term():
     cluster, tapes = traced_cluster(cache_bytes_max=2048, append_bytes_max=2048)
     busy(cluster)
     for name, tape in tapes.items():
@@ -60,7 +60,7 @@ def test_a_replay_does_the_same():
         assert len(tape) > 50
 
 
-def test_a_traced_core_does_what_an_untraced_one_does():
+def test_tracing_does_not_change_behavior():
     traced, _ = traced_cluster()
     plain = Cluster("abc")
     for cluster in (traced, plain):
@@ -71,7 +71,7 @@ def test_a_traced_core_does_what_an_untraced_one_does():
         assert traced[name].roles == plain[name].roles
 
 
-def test_what_a_status_said_is_replayed():
+def test_status_call_is_recorded_and_replayed():
     tape = Tape("a")
     node = leader(trace=tape.trace)
     told = node.core.status(node.now_ms)
@@ -96,7 +96,7 @@ def test_a_replay_after_a_restart_needs_no_disk():
     assert replay(tape).commit_index == 3
 
 
-def test_errors_belong_to_what_a_core_does():
+def test_raised_error_is_recorded_and_replayed():
     tape = Tape("a")
     node = member(trace=tape.trace)
     with pytest.raises(NotLeader):
@@ -105,7 +105,7 @@ def test_errors_belong_to_what_a_core_does():
     replay(tape)
 
 
-def test_a_log_that_cannot_be_read_can_be_replayed():
+def test_log_read_failure_is_recorded_and_replayed():
     tape = Tape("a")
     node = leader(entries=log_of(1, 1), settled=False, trace=tape.trace)
     node.take()
@@ -121,7 +121,7 @@ def test_a_log_that_cannot_be_read_can_be_replayed():
     replay(tape)
 
 
-def test_a_core_that_does_something_else_is_found():
+def test_replay_detects_changed_state():
     tape = Tape("a")
     node = leader(trace=tape.trace)
     node.propose(b"x")
@@ -133,7 +133,7 @@ def test_a_core_that_does_something_else_is_found():
     assert json.loads(tape[caught.value.line - 1])["node"] == "a"
 
 
-def test_an_input_that_is_left_out_is_found():
+def test_replay_detects_missing_input():
     tape = Tape("a")
     leader(trace=tape.trace)
     first = next(i for i, event in enumerate(read(tape)) if isinstance(event, Called))
@@ -151,7 +151,7 @@ def test_a_process_that_died_in_the_middle_of_an_input_can_be_replayed():
         replay(tape[: made - 1])
 
 
-def test_a_last_line_that_was_not_finished_is_left_out():
+def test_incomplete_last_line_is_ignored():
     tape = Tape("a")
     leader(trace=tape.trace)
     text = "".join(tape)
@@ -165,7 +165,7 @@ def test_a_last_line_that_was_not_finished_is_left_out():
         replay(lines)
 
 
-def test_what_is_looked_at_only_has_no_trace():
+def test_read_only_accessors_are_not_traced():
     tape = Tape("a")
     node = member(trace=tape.trace)
     before = len(tape)
@@ -174,7 +174,7 @@ def test_what_is_looked_at_only_has_no_trace():
     assert len(tape) == before
 
 
-def test_an_input_that_changes_nothing_leaves_no_state():
+def test_input_that_changes_nothing_records_no_state():
     tape = Tape("a")
     node = member(trace=tape.trace)
     before = len(tape)
@@ -182,7 +182,7 @@ def test_an_input_that_changes_nothing_leaves_no_state():
     assert [type(e) for e in read(tape)][before:] == [Called]
 
 
-def test_a_state_follows_each_change():
+def test_state_is_recorded_after_a_change():
     tape = Tape("a")
     node = member(trace=tape.trace)
     node.receive(Heartbeat(4, "b", 0, 1))
@@ -190,7 +190,7 @@ def test_a_state_follows_each_change():
     assert (state.current_term, state.leader, state.role) == (4, "b", Role.FOLLOWER)
 
 
-def test_lines_tell_whose_they_are_and_what_they_are():
+def test_trace_lines_name_their_node_and_event_type():
     tape = Tape("a")
     node = member(trace=tape.trace)
     node.receive(PreVote(3, "b", 0, 0))
@@ -219,7 +219,7 @@ def test_lines_tell_whose_they_are_and_what_they_are():
         [],
     ],
 )
-def test_other_lines_are_no_trace(lines):
+def test_replay_rejects_invalid_lines(lines):
     with pytest.raises(TraceError):
         replay(lines)
 
@@ -236,7 +236,7 @@ def test_an_untraced_core_has_no_hooks():
     assert not any(callable(value) for value in vars(member().core).values())
 
 
-def test_fractions_are_fed_back_like_bits():
+def test_random_floats_and_integers_are_replayed():
     events: list[Event] = []
     _, rng = recording.begin(events.append, member().disk, random.Random(1))
     drawn = [rng.random(), rng.randrange(10)]
@@ -244,7 +244,7 @@ def test_fractions_are_fed_back_like_bits():
     assert [past.random(), past.randrange(10)] == drawn
 
 
-def test_effects_are_what_taking_them_returned():
+def test_effects_are_recorded_as_return_values():
     tape = Tape("a")
     node = leader(trace=tape.trace)
     node.propose(b"x")
@@ -257,8 +257,8 @@ def line_of(tape: Tape, kind: str, *, last: bool = False) -> int:
     return numbers[-1 if last else 0]
 
 
-def test_a_difference_in_the_middle_of_an_input_is_found():
-    # The error passes through the core, which must not make another of it.
+def test_replay_detects_divergence_within_an_input():
+    # The error propagates through the core, which must not replace it with another error.
     tape = Tape("a")
     leader(trace=tape.trace)
     number = line_of(tape, "Drawn", last=True)
@@ -268,14 +268,14 @@ def test_a_difference_in_the_middle_of_an_input_is_found():
     assert caught.value.line == number + 1
 
 
-def test_events_that_do_not_happen_again_are_missed():
+def test_replay_detects_extra_recorded_event():
     tape = Tape("a")
     leader(trace=tape.trace)
     with pytest.raises(Divergence, match="nothing"):
         replay([*tape, tape[line_of(tape, "State")]])
 
 
-def test_a_read_that_was_never_made_is_found():
+def test_replay_detects_log_read_missing_from_trace():
     tape = Tape("a")
     node = leader(entries=log_of(1, 1, 2), settled=False, trace=tape.trace)
     for name in "bc":

@@ -1,1 +1,1 @@
-"""Every decoder on arbitrary and on damaged bytes: a clean error, little memory, never a hang."""
+"""Fuzz tests: on arbitrary or corrupt bytes, each decoder fails cleanly and uses little memory."""

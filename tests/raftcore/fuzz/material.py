@@ -1,4 +1,4 @@
-"""Bytes to feed to decoders, and what none of them may do with them."""
+"""Hypothesis strategies for the fuzz tests, and a check of a decoder's memory use."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from raftcore.messages import (
 
 EXAMPLES = int(os.environ.get("RAFT_FUZZ_EXAMPLES", "400"))
 seeded = settings(max_examples=EXAMPLES, database=None)
-"""The run's seed decides the bytes; RAFT_FUZZ_EXAMPLES asks for more of them."""
+"""The test run's seed determines the examples. RAFT_FUZZ_EXAMPLES sets their number."""
 
 T = TypeVar("T")
 
@@ -58,12 +58,12 @@ def memberships(draw: st.DrawFn) -> Membership:
 
 contents = dict.fromkeys(EntryKind, st.binary(max_size=40))
 contents[EntryKind.MEMBERSHIP] = memberships().map(encode_membership)
-"""What entries of a kind hold."""
+"""A strategy for the data of each kind of entry."""
 
 
 @st.composite
 def append_entries(draw: st.DrawFn) -> AppendEntries:
-    # Often at the very beginning, where an empty log takes them.
+    # Often start at index 0, so that an empty log accepts the entries.
     prev = draw(st.one_of(st.just(0), st.integers(0, 1000)))
     prev_term = draw(st.integers(0, 9)) if prev else 0
     terms = sorted(draw(st.lists(st.integers(max(prev_term, 1), 20), max_size=6)))
@@ -107,15 +107,15 @@ fields: dict[type, tuple[st.SearchStrategy[object], ...]] = {
     Snapshot: (st.integers(9, NUMBER_MAX), ids, numbers, metas()),
     TimeoutNow: (numbers, ids),
 }
-"""Of every kind of message but AppendEntries."""
+"""Strategies for the fields of every message type except AppendEntries."""
 messages: st.SearchStrategy[Message] = st.one_of(
     append_entries(), *(st.builds(kind, *parts) for kind, parts in fields.items())
 )
 
 
 @st.composite
-def damaged(draw: st.DrawFn, whole: st.SearchStrategy[bytes]) -> bytes:
-    """Good bytes with a few changes: flipped, cut, doubled, moved, overwritten."""
+def corrupted(draw: st.DrawFn, whole: st.SearchStrategy[bytes]) -> bytes:
+    """Draw valid bytes and corrupt them in one to four places."""
     data = bytearray(draw(whole))
     for _ in range(draw(st.integers(1, 4))):
         at = draw(st.integers(0, max(len(data) - 1, 0)))
@@ -142,8 +142,8 @@ def damaged(draw: st.DrawFn, whole: st.SearchStrategy[bytes]) -> bytes:
     return bytes(data)
 
 
-def frugal(decode: Callable[[bytes], T], data: bytes) -> T:
-    """Decode, and see that it has not taken memory out of proportion to what there is to read."""
+def decode_with_memory_check(decode: Callable[[bytes], T], data: bytes) -> T:
+    """Decode `data`, and assert that the memory used is proportional to its length."""
     bytes_max = 300_000 + 200 * len(data)
     tracemalloc.start()
     try:
@@ -151,7 +151,7 @@ def frugal(decode: Callable[[bytes], T], data: bytes) -> T:
     finally:
         _, peak = tracemalloc.get_traced_memory()
         if peak >= bytes_max:
-            # The interpreter may have grown a table of its own. A decoder's need comes again.
+            # The peak may come from the interpreter resizing an internal table, so measure again.
             tracemalloc.clear_traces()
             with suppress(Exception):
                 decode(data)

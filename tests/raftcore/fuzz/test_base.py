@@ -1,4 +1,4 @@
-"""Where a compacted log begins: the file beside the segments."""
+"""Fuzz tests of the base file, which records where a compacted log begins."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from raftcore.storage import LogDamaged, LogVersionUnknown, log_base
 from raftcore.storage.disk import Disk
 from raftcore.storage.log_base import Base, read_base
 from raftcore.types import HardState
-from tests.raftcore.fuzz.material import damaged, frugal, metas, numbers, seeded
+from tests.raftcore.fuzz.material import corrupted, decode_with_memory_check, metas, numbers, seeded
 
 
 @st.composite
@@ -36,28 +36,28 @@ def read(content: bytes) -> Base | None:
 
 @seeded
 @given(bases())
-def test_what_is_written_is_read(written):
+def test_base_file_round_trips(written):
     assert read(written.encode()) == written
 
 
 @seeded
-@given(st.one_of(st.binary(max_size=300), damaged(bases().map(Base.encode))))
-def test_a_damaged_one_is_refused(content):
+@given(st.one_of(st.binary(max_size=300), corrupted(bases().map(Base.encode))))
+def test_corrupt_base_file_is_rejected(content):
     try:
-        frugal(read, content)
+        decode_with_memory_check(read, content)
     except (LogDamaged, LogVersionUnknown):
         return
-    # Then the damage was none.
-    assert frugal(read, content).encode() == content
+    # The file was accepted, so it must be a valid encoding.
+    assert decode_with_memory_check(read, content).encode() == content
 
 
 @seeded
-@given(damaged(bases().map(lambda one: one.encode()[log_base._HEAD.size :])))
-def test_one_that_no_program_of_ours_wrote_is_one_or_damaged(payload):
+@given(corrupted(bases().map(lambda one: one.encode()[log_base._HEAD.size :])))
+def test_base_file_with_valid_checksum_is_consistent_or_rejected(payload):
     version = log_base._VERSION
     head = log_base._HEAD.pack(log_base._MAGIC, version, log_base._crc(version, payload))
     try:
-        found = frugal(read, head + payload)
+        found = decode_with_memory_check(read, head + payload)
     except LogDamaged:
         return
     assert 1 <= found.first_index <= found.snapshot.index + 1

@@ -1,4 +1,4 @@
-"""The wire codec: what peers send."""
+"""Fuzz tests of the message codec."""
 
 from __future__ import annotations
 
@@ -28,26 +28,33 @@ from raftcore.codec import (
 from raftcore.messages import AppendEntries, Snapshot
 from raftcore.proto import raft_pb2 as pb
 from raftcore.storage import MemoryLog
-from tests.raftcore.fuzz.material import damaged, fields, frugal, memberships, messages, seeded
+from tests.raftcore.fuzz.material import (
+    corrupted,
+    decode_with_memory_check,
+    fields,
+    memberships,
+    messages,
+    seeded,
+)
 
 
-def decoded_or_refused(data: bytes) -> Message | None:
+def decode_or_none(data: bytes) -> Message | None:
     try:
-        message = frugal(decode_message, data)
+        message = decode_with_memory_check(decode_message, data)
     except Malformed:
         return None
-    # What is let in is a message like any other.
+    # An accepted message must survive a round trip.
     assert decode_message(encode_message(message)) == message
     return message
 
 
 @seeded
 @given(messages)
-def test_whatever_is_sent_arrives(message):
+def test_message_round_trips(message):
     assert decode_message(encode_message(message)) == message
 
 
-def test_no_kind_of_message_is_left_out():
+def test_strategies_cover_every_message_type():
     assert {AppendEntries, *fields} == set(get_args(Message))
     assert all(len(parts) == len(kind.__slots__) for kind, parts in fields.items())
 
@@ -55,13 +62,13 @@ def test_no_kind_of_message_is_left_out():
 @seeded
 @given(st.binary(max_size=300))
 def test_arbitrary_bytes_are_a_message_or_malformed(data):
-    decoded_or_refused(data)
+    decode_or_none(data)
 
 
 @seeded
-@given(damaged(messages.map(encode_message)))
-def test_damaged_messages_are_a_message_or_malformed(data):
-    decoded_or_refused(data)
+@given(corrupted(messages.map(encode_message)))
+def test_corrupt_message_decodes_or_raises_malformed(data):
+    decode_or_none(data)
 
 
 @seeded
@@ -76,7 +83,7 @@ def test_messages_of_any_fields_are_a_message_or_malformed(data):
     numbers = st.one_of(st.integers(0, 5), st.integers(0, 2**64 - 1))
     for part in field.message_type.fields:
         fill(body, part, data, numbers)
-    decoded_or_refused(parsed.SerializeToString())
+    decode_or_none(parsed.SerializeToString())
 
 
 def fill(body, part, data, numbers):
@@ -100,19 +107,19 @@ def fill(body, part, data, numbers):
         setattr(body, part.name, data.draw(values))
 
 
-def test_nothing_that_claims_to_be_large_is_believed():
-    # A length beyond what is there, at every level.
+def test_oversized_length_prefix_is_malformed():
+    # Each field claims a length that exceeds the input.
     for claim in (b"\x7f", b"\xff\xff\xff\x7f", b"\xff" * 9 + b"\x01"):
         for tag in range(1, 128):
             with pytest.raises(Malformed):
-                frugal(decode_message, bytes([tag << 3 & 0x7F | 2]) + claim)
+                decode_with_memory_check(decode_message, bytes([tag << 3 & 0x7F | 2]) + claim)
 
 
 @seeded
-@given(st.one_of(st.binary(max_size=200), damaged(memberships().map(encode_membership))))
-def test_a_membership_is_one_or_malformed(data):
+@given(st.one_of(st.binary(max_size=200), corrupted(memberships().map(encode_membership))))
+def test_fuzzed_membership_decodes_or_raises_malformed(data):
     try:
-        membership = frugal(decode_membership, data)
+        membership = decode_with_memory_check(decode_membership, data)
     except Malformed:
         return
     assert decode_membership(encode_membership(membership)) == membership
@@ -149,8 +156,8 @@ def plausible(draw):
 @given(
     st.lists(st.one_of(plausible(), messages), max_size=12), st.integers(0, 2**32), st.booleans()
 )
-def test_a_node_that_is_told_nonsense_refuses_it_or_stops(told, seed, witness):
-    # Nothing but `InvariantViolation` may come out: that one says what to do, and means stop.
+def test_arbitrary_messages_raise_only_invariant_violation(received_messages, seed, witness):
+    # `InvariantViolation` is allowed because it tells the driver to stop the node.
     disk = MemoryLog()
     core = RaftCore(
         Config("n1", election_timeout_ms=100, heartbeat_ms=20, witness=witness, snapshots=True),
@@ -164,7 +171,7 @@ def test_a_node_that_is_told_nonsense_refuses_it_or_stops(told, seed, witness):
         now_ms=0,
     )
     try:
-        for now_ms, message in enumerate(told):
+        for now_ms, message in enumerate(received_messages):
             core.receive(message, 40 * now_ms)
             if isinstance(message, Snapshot):
                 core.snapshot_arrived(message, 40 * now_ms)

@@ -1,4 +1,4 @@
-"""Snapshots on disk, and the chunks in which they travel."""
+"""Fuzz tests of snapshot files, chunks and receipts."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from raftcore.snapshot_stream import (
     encode_receipt,
 )
 from raftcore.storage import DiskSnapshots, SnapshotDamaged
-from tests.raftcore.fuzz.material import damaged, frugal, ids, numbers, seeded
+from tests.raftcore.fuzz.material import corrupted, decode_with_memory_check, ids, numbers, seeded
 from tests.raftcore.storage.disks import QuickDisk
 from tests.raftcore.storage.logs import snapshot
 
@@ -32,7 +32,7 @@ WHAT = replace(snapshot(7, 3), size=0)
 
 
 def stored(content: bytes) -> bytes:
-    """The file that a snapshot with this content makes."""
+    """Return the bytes of the snapshot file for `content`."""
     with tempfile.TemporaryDirectory() as name:
         store = DiskSnapshots(Path(name), disk=QuickDisk())
         writer = store.begin(WHAT)
@@ -41,7 +41,7 @@ def stored(content: bytes) -> bytes:
 
 
 def opened(file: bytes) -> bytes | None:
-    """What a file gives out; None where it is refused."""
+    """Return the content of a snapshot file, or None if the store rejects the file."""
     with tempfile.TemporaryDirectory() as name:
         store = DiskSnapshots(Path(name), disk=QuickDisk())
         store.path(WHAT).write_bytes(file)
@@ -61,17 +61,17 @@ contents = st.binary(max_size=200)
 
 @seeded
 @given(st.one_of(st.binary(max_size=300), contents.map(lambda data: data + stored(b"")[-16:])))
-def test_no_garbage_is_a_snapshot(data):
-    assert frugal(opened, data) is None
+def test_random_bytes_are_rejected_as_snapshot_file(data):
+    assert decode_with_memory_check(opened, data) is None
 
 
 @seeded
 @given(st.data())
-def test_a_damaged_snapshot_is_refused(data):
+def test_corrupt_snapshot_is_rejected(data):
     content = data.draw(contents)
     whole = stored(content)
-    changed = data.draw(damaged(st.just(whole)))
-    assert frugal(opened, changed) == (content if changed == whole else None)
+    changed = data.draw(corrupted(st.just(whole)))
+    assert decode_with_memory_check(opened, changed) == (content if changed == whole else None)
 
 
 chunks = st.builds(
@@ -90,10 +90,10 @@ receipts = st.builds(Receipt, ids, numbers, numbers, numbers, st.sampled_from(Ve
 
 
 @seeded
-@given(st.one_of(st.binary(max_size=200), damaged(chunks.map(encode_chunk))))
-def test_a_chunk_is_one_or_malformed(data):
+@given(st.one_of(st.binary(max_size=200), corrupted(chunks.map(encode_chunk))))
+def test_fuzzed_chunk_decodes_or_raises_malformed(data):
     try:
-        chunk = frugal(decode_chunk, data)
+        chunk = decode_with_memory_check(decode_chunk, data)
     except Malformed:
         return
     assert decode_chunk(encode_chunk(chunk)) == chunk
@@ -101,10 +101,10 @@ def test_a_chunk_is_one_or_malformed(data):
 
 
 @seeded
-@given(st.one_of(st.binary(max_size=200), damaged(receipts.map(encode_receipt))))
-def test_a_receipt_is_one_or_malformed(data):
+@given(st.one_of(st.binary(max_size=200), corrupted(receipts.map(encode_receipt))))
+def test_fuzzed_receipt_decodes_or_raises_malformed(data):
     try:
-        receipt = frugal(decode_receipt, data)
+        receipt = decode_with_memory_check(decode_receipt, data)
     except Malformed:
         return
     assert decode_receipt(encode_receipt(receipt)) == receipt
@@ -112,9 +112,9 @@ def test_a_receipt_is_one_or_malformed(data):
 
 @seeded
 @given(st.lists(chunks, max_size=10), st.integers(0, 20))
-def test_a_receiver_that_is_told_nonsense_keeps_nothing_of_it(told, commit_index):
+def test_receiver_commits_only_data_that_matches_its_digest(sent_chunks, commit_index):
     receiver = SnapshotReceiver("n2")
-    for now_ms, chunk in enumerate(told):
+    for now_ms, chunk in enumerate(sent_chunks):
         received = receiver.receive(chunk, now_ms, commit_index=commit_index)
         if received.commit:
             whole = sha256(chunk.data).digest()

@@ -1,4 +1,4 @@
-"""The log on disk: records, frames, headers, and whole folders of segments."""
+"""Fuzz tests of the on-disk log: records, frames, headers and whole directories."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from raftcore.storage.segment import (
     read_frame,
 )
 from raftcore.types import Entry, EntryKind, HardState
-from tests.raftcore.fuzz.material import damaged, frugal, numbers, seeded
+from tests.raftcore.fuzz.material import corrupted, decode_with_memory_check, numbers, seeded
 from tests.raftcore.storage.logs import content, entry, files, open_log, write
 
 entries = st.lists(
@@ -55,10 +55,10 @@ headers = st.builds(
 
 
 @seeded
-@given(st.one_of(st.binary(max_size=300), damaged(records)))
-def test_a_record_is_one_or_a_value_error(data):
+@given(st.one_of(st.binary(max_size=300), corrupted(records)))
+def test_fuzzed_record_decodes_or_raises_value_error(data):
     try:
-        record = frugal(decode_record, data)
+        record = decode_with_memory_check(decode_record, data)
     except ValueError:
         return
     assert len(list(record_entries(record, 0, 1 << 60))) == len(record.terms)
@@ -69,10 +69,12 @@ def test_a_record_is_one_or_a_value_error(data):
 @given(
     st.one_of(
         st.binary(max_size=200),
-        damaged(st.binary(max_size=60).map(lambda payload: encode_frame([payload], 7, SEAL, 0)[0])),
+        corrupted(
+            st.binary(max_size=60).map(lambda payload: encode_frame([payload], 7, SEAL, 0)[0])
+        ),
     )
 )
-def test_a_frame_is_whole_or_none(data):
+def test_fuzzed_frame_is_read_whole_or_not_at_all(data):
     for offset in range(min(len(data), 30)):
         frame = read_frame(data, offset, SEAL)
         if frame is not None:
@@ -85,20 +87,20 @@ def test_a_frame_is_whole_or_none(data):
 @given(
     st.one_of(
         st.binary(max_size=2 * HEADER_BYTES),
-        damaged(headers.map(Header.encode)),
+        corrupted(headers.map(Header.encode)),
     )
 )
-def test_a_header_is_one_or_none(data):
+def test_fuzzed_header_raises_only_for_unknown_version(data):
     try:
         decode_header(data)
     except LogVersionUnknown:
         pass
 
 
-def written(folder: Path) -> list[list[Entry]]:
+def written(directory: Path) -> list[list[Entry]]:
     """Write a log of several segments with replaced entries; return its content after each batch."""
     states: list[list[Entry]] = [[]]
-    log = open_log(folder, segment_bytes=2048)
+    log = open_log(directory, segment_bytes=2048)
     for first, term in ((1, 1), (4, 1), (3, 2), (6, 2), (8, 3), (9, 3), (11, 4)):
         batch = [entry(i, term, bytes([term]) * 150) for i in range(first, first + 3)]
         write(log, batch, HardState(term, "n1"))
@@ -107,35 +109,35 @@ def written(folder: Path) -> list[list[Entry]]:
     return states
 
 
-def content_of(folder: Path) -> list[Entry]:
-    log = open_log(folder, segment_bytes=2048)
+def content_of(directory: Path) -> list[Entry]:
+    log = open_log(directory, segment_bytes=2048)
     try:
         return content(log)
     finally:
         log.close()
 
 
-def test_an_undamaged_folder_opens_with_every_batch(tmp_path):
+def test_intact_log_directory_opens_with_every_batch(tmp_path):
     states = written(tmp_path)
     assert content_of(tmp_path) == states[-1]
 
 
 @seeded
 @given(st.data())
-def test_a_damaged_folder_opens_with_what_was_written_or_is_refused(data):
+def test_corrupt_log_opens_at_a_batch_boundary_or_is_rejected(data):
     with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
-        states = written(folder)
-        segments = sorted(folder.glob("*.wal"))
+        directory = Path(name)
+        states = written(directory)
+        segments = sorted(directory.glob("*.wal"))
         assert len(segments) >= 3
         for _ in range(data.draw(st.integers(1, 2))):
             path = data.draw(st.sampled_from(segments))
-            path.write_bytes(data.draw(damaged(st.just(path.read_bytes()))))
-        before = files(folder)
+            path.write_bytes(data.draw(corrupted(st.just(path.read_bytes()))))
+        before = files(directory)
         try:
-            found = content_of(folder)
+            found = content_of(directory)
         except LogDamaged:
-            assert files(folder) == before
+            assert files(directory) == before
         except LogVersionUnknown:
             pass
         else:
@@ -145,20 +147,20 @@ def test_a_damaged_folder_opens_with_what_was_written_or_is_refused(data):
 
 @seeded
 @given(st.lists(st.binary(max_size=3000), min_size=1, max_size=3))
-def test_a_folder_of_garbage_is_refused_or_empty(contents):
+def test_directory_of_garbage_is_rejected_or_opens_empty(contents):
     with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
+        directory = Path(name)
         for number, garbage in enumerate(contents, 1):
-            (folder / f"{number:016d}.wal").write_bytes(garbage)
+            (directory / f"{number:016d}.wal").write_bytes(garbage)
         try:
-            found = content_of(folder)
+            found = content_of(directory)
         except (LogDamaged, LogVersionUnknown):
             return
         assert found == []
 
 
-def test_a_frame_that_claims_to_be_long_costs_nothing():
+def test_oversized_frame_length_allocates_little_memory():
     frame = bytearray(encode_frame([b"x" * 50], 0, SEAL, 0)[0])
     frame[4:8] = b"\xff\xff\xff\x7f"
-    assert frugal(lambda data: read_frame(data, 0, SEAL), bytes(frame)) is None
-    assert frugal(lambda data: frame_follows(data, 0, SEAL), bytes(frame)) is None
+    assert decode_with_memory_check(lambda data: read_frame(data, 0, SEAL), bytes(frame)) is None
+    assert decode_with_memory_check(lambda data: frame_follows(data, 0, SEAL), bytes(frame)) is None

@@ -1,1 +1,1 @@
-"""Classic mistakes, put back one at a time: does the simulator notice?"""
+"""Mutation tests: each mutant adds a bug that the tests or the simulator must detect."""

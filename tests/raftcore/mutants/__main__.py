@@ -1,4 +1,4 @@
-"""Which tests and how many seeds notice each mistake: `python -m tests.raftcore.mutants --help`."""
+"""Reports which tests and seeds detect each mutant: `python -m tests.raftcore.mutants --help`."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def _fits(mutant: Mutant, parts: list[str]) -> bool:
 
 
 def _examine(mutant: Mutant, seeds: int) -> bool:
-    """Tell what notices a mistake; whether anything does."""
+    """Print the tests and seeds that detect the mutant, and return whether there are any."""
     _tell(f"{mutant.item or '-':>2}  {mutant.name}")
     tests = failing_tests(mutant, first_only=False)
     if tests:

@@ -1,4 +1,4 @@
-"""All edits that make a mistake, in the order of `MISTAKES`."""
+"""All mutants, in the order of `MISTAKES`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Mistakes in letting go of the log, in starting without it, and in sending and taking its place."""
+"""Mutants of log compaction, of starting from a snapshot, and of transferring snapshots."""
 
 from __future__ import annotations
 

@@ -77,8 +77,8 @@ MISTAKES = {
 
 TESTED_ELSEWHERE = {
     12: "raftdjango/node/link/test_transport.py::test_a_stuck_peer_does_not_delay_the_others",
-    28: "raftcore/state/test_log.py::test_an_unreadable_log_is_not_an_empty_one",
-    35: "raftcore/storage/test_recovery.py::test_a_batch_moved_up_is_refused",
+    28: "raftcore/state/test_log.py::test_log_read_error_is_not_treated_as_end_of_log",
+    35: "raftcore/storage/test_recovery.py::test_batch_moved_over_its_predecessor_is_rejected",
     38: "raftcore/state/test_writes.py::test_after_a_restart_nothing_is_applied_before_a_leader_says_it_is_committed",
     49: "raftcore/state/test_log.py::test_the_last_membership_in_the_log_is_in_force_from_its_append",
     64: "raftdjango/node/test_cluster.py::test_a_proposal_repeated_under_its_id_is_written_once",

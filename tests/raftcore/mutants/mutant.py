@@ -1,4 +1,4 @@
-"""What a mistake is."""
+"""The definition of a mutant."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Mutant:
-    """One mistake; `edits` are (file, text there now, text instead)."""
+    """One deliberate bug. Each item of `edits` is (file, original text, replacement)."""
 
     item: int
-    """Its number in `MISTAKES`, 0 for one that no known library has shipped."""
+    """The bug's number in `MISTAKES`, or 0 if no known library has shipped it."""
     name: str
     edits: tuple[tuple[str, str, str], ...]
     tests: tuple[str, ...] = ()
-    """The files of tests that notice it; if there are none, the simulator has to."""
+    """The test files that detect the mutant. If empty, the simulator must detect it."""
 
 
 def tested(item: int, name: str, file: str, before: str, after: str, *tests: str) -> Mutant:
-    """A mistake in one place that tests notice."""
+    """Return a mutant with a single edit, which the given test files detect."""
     return Mutant(item, name, ((file, before, after),), tests)

@@ -221,7 +221,7 @@ SIMULATED = (
                 "            return False\n",
             ),
         ),
-        # The simulator needs some two hundred seeds.
+        # The simulator needs about 200 seeds to detect this mutant.
         ("protocol/test_paper_terms.py",),
     ),
     Mutant(

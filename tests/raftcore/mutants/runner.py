@@ -1,4 +1,4 @@
-"""Makes a copy of `raftcore` with one mistake in it, and tests and simulates that."""
+"""Applies a mutant to a copy of `raftcore`, and runs the tests or the simulator on the copy."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ sys.exit(pytest.main(sys.argv[2:]))
 
 
 def edited(mutant: Mutant) -> dict[str, str]:
-    """The changed files' text."""
+    """Return the mutated source of each file that the mutant edits."""
     texts: dict[str, str] = {}
     for file, before, after in mutant.edits:
         text = texts.get(file) or (ROOT / "raftcore" / file).read_text()
@@ -73,31 +73,31 @@ def edited(mutant: Mutant) -> dict[str, str]:
 
 @contextmanager
 def _copy(mutant: Mutant) -> Iterator[Path]:
-    """A folder with `raftcore` as the mutant has it."""
+    """Create a temporary directory that contains the mutated `raftcore`."""
     with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
-        shutil.copytree(ROOT / "raftcore", folder / "raftcore", ignore=_CACHES)
+        copy_root = Path(name)
+        shutil.copytree(ROOT / "raftcore", copy_root / "raftcore", ignore=_CACHES)
         for file, text in edited(mutant).items():
-            (folder / "raftcore" / file).write_text(text)
-        yield folder
+            (copy_root / "raftcore" / file).write_text(text)
+        yield copy_root
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """Which seeds noticed, and how."""
+    """The seeds that detected the mutant, with their errors."""
 
     failures: tuple[tuple[int, str], ...]
 
 
 def simulate(mutant: Mutant, seeds: int, *, first_only: bool) -> Verdict:
     """Run seeds against the mutant."""
-    with _copy(mutant) as folder:
+    with _copy(mutant) as copy_root:
         done = subprocess.run(
             [
-                *(sys.executable, "-c", _SIMULATION, str(folder), str(ROOT), str(seeds)),
+                *(sys.executable, "-c", _SIMULATION, str(copy_root), str(ROOT), str(seeds)),
                 "first" if first_only else "all",
             ],
-            cwd=folder,
+            cwd=copy_root,
             check=False,
             capture_output=True,
             text=True,
@@ -110,27 +110,27 @@ def simulate(mutant: Mutant, seeds: int, *, first_only: bool) -> Verdict:
 def failing_tests(
     mutant: Mutant, files: tuple[str, ...] = (), *, first_only: bool
 ) -> tuple[str, ...]:
-    """The tests that fail with the mutant: of these files, or of all of `SUITE`."""
-    with _copy(mutant) as folder:
+    """Return the tests that fail with the mutant, out of `files` or else all of `SUITE`."""
+    with _copy(mutant) as copy_root:
         ignored = _IGNORED
         if not any(file.startswith(f"{_STORAGE}/") for file, _, _ in mutant.edits):
             ignored += (_STORAGE,)
         for directory in (SUITE, "tests/support"):
-            shutil.copytree(ROOT / directory, folder / directory, ignore=_CACHES)
+            shutil.copytree(ROOT / directory, copy_root / directory, ignore=_CACHES)
         for file in ("__init__.py", "conftest.py"):
-            shutil.copy(ROOT / "tests" / file, folder / "tests" / file)
-        # None of the project's own settings, among them Django's. A mistake may make a test hang.
-        (folder / "pytest.ini").write_text("[pytest]\ntimeout = 180\nmarkers = extended\n")
+            shutil.copy(ROOT / "tests" / file, copy_root / "tests" / file)
+        # Use none of the project's pytest or Django settings. A mutant may make a test hang.
+        (copy_root / "pytest.ini").write_text("[pytest]\ntimeout = 180\nmarkers = extended\n")
         done = subprocess.run(
             [
-                *(sys.executable, "-c", _TESTING, str(folder), "-q", "--tb=no", "-rfE"),
+                *(sys.executable, "-c", _TESTING, str(copy_root), "-q", "--tb=no", "-rfE"),
                 *(f"-pno:{plugin}" for plugin in _PLUGINS_OFF),
                 *(f"--ignore={SUITE}/{name}" for name in ignored),
                 *(["-x"] if first_only else []),
                 *(f"{SUITE}/{file}" for file in files or [""]),
             ],
-            cwd=folder,
-            env=os.environ | {"HYPOTHESIS_STORAGE_DIRECTORY": str(folder / "examples")},
+            cwd=copy_root,
+            env=os.environ | {"HYPOTHESIS_STORAGE_DIRECTORY": str(copy_root / "examples")},
             check=False,
             capture_output=True,
             text=True,

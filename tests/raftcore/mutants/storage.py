@@ -1,4 +1,4 @@
-"""Mistakes in letting go of the log on disk, and in putting a snapshot in its place."""
+"""Mutants of the on-disk log's compaction, reset and recovery."""
 
 from __future__ import annotations
 

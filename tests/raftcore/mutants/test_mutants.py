@@ -1,6 +1,7 @@
-"""Classic mistakes, put back, are noticed: by tests, or by the simulator's default seeds.
+"""Tests that the test suite or the simulator's default seeds detect the mutants.
 
-One in eight of them here; all, and by how many tests and seeds, by `make mutants`.
+This file runs one mutant in eight. `make mutants` runs all of them, and reports how many tests and
+seeds detect each.
 """
 
 from __future__ import annotations
@@ -17,13 +18,13 @@ SEEDS = 300
 SAMPLE = MUTANTS[::8]
 
 
-def test_without_a_mistake_nothing_is_noticed() -> None:
+def test_unmutated_code_is_not_reported() -> None:
     none = Mutant(0, "none", ())
     assert failing_tests(none, ("protocol/test_paper_election.py",), first_only=True) == ()
 
 
 @pytest.mark.parametrize("mutant", SAMPLE, ids=lambda mutant: mutant.name)
-def test_a_mistake_put_back_is_noticed(mutant: Mutant) -> None:
+def test_mutant_is_detected(mutant: Mutant) -> None:
     if mutant.tests:
         assert failing_tests(mutant, mutant.tests, first_only=True), mutant.name
     else:
@@ -31,7 +32,7 @@ def test_a_mistake_put_back_is_noticed(mutant: Mutant) -> None:
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
-def test_a_mistake_can_be_made_in_the_code_as_it_is(mutant: Mutant) -> None:
+def test_mutant_applies_to_current_source_and_compiles(mutant: Mutant) -> None:
     files = edited(mutant)
     assert files
     for file, text in files.items():
@@ -39,11 +40,11 @@ def test_a_mistake_can_be_made_in_the_code_as_it_is(mutant: Mutant) -> None:
         compile(text, file, "exec")
 
 
-def test_every_known_mistake_is_put_back_or_has_a_test_of_its_own() -> None:
+def test_every_known_mistake_has_a_mutant_or_a_dedicated_test() -> None:
     assert {mutant.item for mutant in MUTANTS} - {0} == set(MISTAKES) - set(TESTED_ELSEWHERE)
 
 
 @pytest.mark.parametrize("name", TESTED_ELSEWHERE.values())
-def test_the_test_of_its_own_exists(name: str) -> None:
+def test_dedicated_test_of_known_mistake_exists(name: str) -> None:
     path, _, function = name.partition("::")
     assert f"def {function}(" in (ROOT / "tests" / path).read_text()

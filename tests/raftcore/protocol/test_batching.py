@@ -1,4 +1,4 @@
-"""A leader sends at once what a commit or a client waits for, and the rest once in an interval."""
+"""Tests of batching: a leader sends urgent entries at once, and the rest once per interval."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ GATHER_MS = 20
 
 
 def sent(node, to):
-    """Of each message, its entries and the commit index that it tells."""
+    """Return the entry indexes and the commit index of each AppendEntries sent to `to`."""
     return [
         ([entry.index for entry in message.entries], message.leader_commit)
         for message in node.take(AppendEntries, to)
@@ -20,7 +20,7 @@ def sent(node, to):
 
 
 def batching(voters="abc"):
-    """A leader whose followers have answered entry 2 in the order of their names."""
+    """Return a leader whose followers have acknowledged entry 2 in alphabetical order."""
     node = leader(voters=voters, gather_ms=GATHER_MS)
     node.tick(node.now_ms + GATHER_MS)
     node.propose(b"x")
@@ -37,13 +37,13 @@ def commit(node, follower):
 
 
 @pytest.mark.parametrize(("voters", "quick"), [("ab", "b"), ("abc", "b"), ("abcde", "bc")])
-def test_entries_go_at_once_to_the_quickest_majority_alone(voters, quick):
+def test_entries_are_sent_immediately_only_to_the_fastest_majority(voters, quick):
     node = batching(voters)
     node.propose(b"x")
     assert "".join(each for each in voters[1:] if sent(node, each)) == quick
 
 
-def test_all_get_everything_within_the_interval():
+def test_all_followers_get_entries_within_the_batching_interval():
     node = batching()
     began_ms = node.now_ms
     commit(node, "b")
@@ -54,7 +54,7 @@ def test_all_get_everything_within_the_interval():
     assert (sent(node, "b"), sent(node, "c")) == ([([], 4)], [([3, 4], 4)])
 
 
-def test_another_follower_takes_the_place_of_a_quick_one_that_fails():
+def test_another_follower_replaces_a_fast_follower_that_fails():
     node = batching()
     node.propose(b"x")
     node.tick()
@@ -74,20 +74,20 @@ def test_another_follower_takes_the_place_of_a_quick_one_that_fails():
         ),
     ],
 )
-def test_nothing_is_held_back_that_is_waited_for(reason):
+def test_batch_is_flushed_when_follower_is_waiting_for_it(reason):
     node = batching()
     commit(node, "b")
     node.call(reason)
     assert sent(node, "c") == [([3], 3)]
 
 
-def test_a_membership_comes_with_the_present_commit_index():
+def test_membership_entry_is_sent_immediately_with_current_commit_index():
     node = batching()
     node.call(lambda core, now: core.change_membership([AddLearner("d")], now))
     assert sent(node, "b") == sent(node, "c") == [([3], 2)]
 
 
-def test_an_idle_leader_wakes_for_heartbeats_alone():
+def test_idle_leader_wakes_only_for_heartbeats():
     node = batching()
     node.tick()
     node.tick()

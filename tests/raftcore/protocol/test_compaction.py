@@ -1,4 +1,4 @@
-"""A node's own snapshots: when, of what, and what goes then (paper §7, thesis §5.1)."""
+"""Tests of when a node takes a snapshot, and which entries it discards (paper §7, thesis §5.1)."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ ASKS = ON | {"snapshot_log_bytes": 1000}
 
 
 def alone(**config):
-    """A leader that commits by itself, so that what is proposed is applied."""
+    """Return a single-node leader, which applies each proposal immediately."""
     return leader("a", "a", **ASKS | config)
 
 
@@ -46,7 +46,7 @@ def fill(node, count=10):
         node.propose(b"x" * 100)
 
 
-# ---------------------------------------------------------------- when
+# ---------------------------------------------------------------- when a snapshot is requested
 
 
 def test_a_snapshot_is_asked_for_when_the_log_reaches_a_fixed_size_in_bytes():
@@ -58,7 +58,7 @@ def test_a_snapshot_is_asked_for_when_the_log_reaches_a_fixed_size_in_bytes():
     assert len(node.wanted) == 1
 
 
-def test_it_covers_just_what_was_applied():
+def test_snapshot_covers_only_applied_entries():
     """ "Each server takes snapshots independently, covering just the committed entries in its log." """
     node = leader(**ASKS)
     fill(node, 20)
@@ -72,14 +72,14 @@ def test_it_covers_just_what_was_applied():
         node.core.snapshot_meta(16)
 
 
-def test_followers_take_their_own():
+def test_follower_takes_its_own_snapshots():
     node = member("b", **ASKS)
     entries = tuple(Entry(i, 1, EntryKind.COMMAND, i, b"x" * 100) for i in range(1, 11))
     node.receive(AppendEntries(1, "a", 0, 0, entries, leader_commit=10, session=1))
     assert node.wanted == [TakeSnapshot(10)]
 
 
-def test_one_is_asked_for_at_a_time():
+def test_only_one_snapshot_is_requested_at_a_time():
     node = alone()
     fill(node, 30)
     assert len(node.wanted) == 1
@@ -90,7 +90,7 @@ def test_one_is_asked_for_at_a_time():
     assert asked.index > 31
 
 
-def test_what_was_applied_meanwhile_counts_for_the_next():
+def test_entries_applied_during_a_snapshot_count_towards_the_next():
     node = alone()
     fill(node, 8)
     (asked,) = node.wanted
@@ -103,7 +103,7 @@ def test_what_was_applied_meanwhile_counts_for_the_next():
     assert node.wanted == [TakeSnapshot(39)]
 
 
-def test_what_waits_in_the_state_machine_does_not_count():
+def test_unapplied_entries_do_not_trigger_a_snapshot():
     node = alone()
     node.slow_state = True
     fill(node, 30)
@@ -113,7 +113,7 @@ def test_what_waits_in_the_state_machine_does_not_count():
     assert node.wanted == [TakeSnapshot(31)]
 
 
-def test_a_request_that_failed_is_made_again_after_a_while():
+def test_failed_snapshot_is_requested_again_after_a_delay():
     node = alone()
     fill(node)
     node.wanted.clear()
@@ -125,7 +125,7 @@ def test_a_request_that_failed_is_made_again_after_a_while():
     assert len(node.wanted) == 1
 
 
-def test_normal_operation_goes_on_while_one_is_taken():
+def test_entries_are_applied_while_a_snapshot_is_taken():
     """ "Writing a snapshot can take a significant amount of time, and we do not want this to delay
     normal operations." """
     node = alone()
@@ -136,7 +136,7 @@ def test_normal_operation_goes_on_while_one_is_taken():
     assert node.core.applied_index == applied + 1
 
 
-def test_a_driver_may_take_one_when_it_likes():
+def test_driver_can_take_a_snapshot_without_a_request():
     node = alone(snapshot_log_bytes=0)
     fill(node, 100)
     assert node.wanted == []
@@ -144,7 +144,7 @@ def test_a_driver_may_take_one_when_it_likes():
     assert node.compactions
 
 
-def test_without_snapshots_none_is_asked_for_and_none_is_accepted():
+def test_disabled_snapshots_are_neither_requested_nor_accepted():
     node = leader("a", "a", snapshot_log_bytes=1000)
     fill(node, 100)
     assert node.wanted == []
@@ -153,12 +153,12 @@ def test_without_snapshots_none_is_asked_for_and_none_is_accepted():
 
 
 @pytest.mark.parametrize("name", ["snapshot_log_bytes", "snapshot_trailing_entries"])
-def test_what_cannot_be_negative(name):
+def test_snapshot_settings_must_not_be_negative(name):
     with pytest.raises(ValueError, match=name):
         Config("a", **{name: -1})
 
 
-def test_status_says_how_far_it_is():
+def test_status_reports_snapshot_progress():
     node = alone()
     fill(node, 5)
     status = node.core.status(node.now_ms)
@@ -172,10 +172,10 @@ def test_status_says_how_far_it_is():
     assert status.snapshot_behind_bytes == 0
 
 
-# ---------------------------------------------------------------- of what
+# ---------------------------------------------------------------- snapshot metadata
 
 
-def test_it_names_the_last_entry_that_it_replaces():
+def test_snapshot_records_last_included_index_and_term():
     """ "The last included index is the index of the last entry in the log that the snapshot
     replaces (the last entry the state machine had applied), and the last included term is the term
     of this entry." """
@@ -187,7 +187,7 @@ def test_it_names_the_last_entry_that_it_replaces():
     assert taken.size == len(node.applied)
 
 
-def test_it_holds_the_latest_configuration_as_of_its_index():
+def test_snapshot_records_configuration_as_of_its_index():
     """ "The snapshot also includes the latest configuration in the log as of last included index." """
     entries = [membership_entry(1, 1, "a"), *log_of(1, 1)[1:], membership_entry(3, 1, "ab")]
     node = member("a", entries=[*entries, *log_of(1, 1, 1, 1)[3:]], applied_index=4, **ON)
@@ -197,17 +197,17 @@ def test_it_holds_the_latest_configuration_as_of_its_index():
     assert earlier == SnapshotMeta(2, 1, 0, of("a"), membership_index=1), "not the later one"
 
 
-def test_of_nothing_there_is_no_snapshot():
+def test_there_is_no_snapshot_metadata_for_index_zero():
     assert member("a", **ON).core.snapshot_meta(0) is None
 
 
-def test_what_the_newest_one_stands_for_is_still_known():
+def test_metadata_is_available_for_latest_snapshot_but_not_before():
     node = compacted()
     assert node.core.snapshot_meta(6) == node.disk.snapshot
     assert node.core.snapshot_meta(5) is None, "forgotten"
 
 
-# ---------------------------------------------------------------- what goes
+# ---------------------------------------------------------------- discarded entries
 
 
 def test_entries_up_to_the_last_included_index_are_deleted():
@@ -225,7 +225,7 @@ def test_entries_up_to_the_last_included_index_are_deleted():
     assert [one.index for one in node.entries()] == [7]
 
 
-def test_some_entries_before_it_are_kept_for_followers_that_lag_a_little():
+def test_trailing_entries_are_kept_for_lagging_followers():
     node = alone(snapshot_trailing_entries=2)
     fill(node, 5)
     assert node.take_snapshot().index == 6
@@ -233,7 +233,7 @@ def test_some_entries_before_it_are_kept_for_followers_that_lag_a_little():
     assert node.core._node.log.first_index == 5
 
 
-def test_a_driver_may_keep_more():
+def test_driver_can_keep_more_entries_than_configured():
     node = alone(**ON)
     fill(node, 5)
     node.core.snapshot_taken(node.core.snapshot_meta(6), node.now_ms, through=3)
@@ -242,7 +242,7 @@ def test_a_driver_may_keep_more():
     assert node.core._node.log.first_index == 4
 
 
-def test_a_log_shorter_than_what_is_kept_loses_nothing():
+def test_log_shorter_than_trailing_entries_is_kept_whole():
     node = alone(snapshot_trailing_entries=100)
     fill(node, 5)
     taken = node.take_snapshot()
@@ -250,7 +250,7 @@ def test_a_log_shorter_than_what_is_kept_loses_nothing():
     assert len(node.entries()) == 6
 
 
-def test_a_follower_that_lags_less_gets_entries():
+def test_follower_within_trailing_entries_gets_entries_instead_of_snapshot():
     node = leader(**ON | {"snapshot_trailing_entries": 3})
     for _ in range(5):
         node.propose(b"x")
@@ -273,15 +273,15 @@ def test_an_older_snapshot_changes_nothing():
     assert len(node.compactions) == count
 
 
-def test_a_snapshot_of_another_log_stops_the_node():
+def test_snapshot_of_another_log_raises_invariant_violation():
     node = alone()
     fill(node, 5)
     with pytest.raises(InvariantViolation, match="no snapshot of this log"):
         node.core.snapshot_taken(meta(3, term=9), node.now_ms)
 
 
-def test_what_follows_a_snapshot_on_its_way_is_kept():
-    """Or the follower would need another one as soon as it has arrived."""
+def test_entries_after_snapshot_in_transit_are_kept():
+    """Otherwise the follower would need a second snapshot as soon as the first arrives."""
     node = compacted_and_sending()
     for _ in range(5):
         node.propose(b"x")
@@ -292,7 +292,7 @@ def test_what_follows_a_snapshot_on_its_way_is_kept():
     assert node.compactions[-1] == Compact(taken, through=6)
 
 
-def test_until_it_is_acknowledged():
+def test_entries_after_sent_snapshot_are_kept_until_it_is_acknowledged():
     node = compacted_and_sending()
     node.tick()
     answer_heartbeat(node, "b")
@@ -309,7 +309,7 @@ def test_until_it_is_acknowledged():
     assert node.take_snapshot().index == node.compactions[-1].through == 12
 
 
-def test_but_not_for_one_that_has_gone_silent():
+def test_entries_are_not_kept_for_unresponsive_snapshot_recipient():
     node = compacted_and_sending()
     for _ in range(5):
         node.propose(b"x")

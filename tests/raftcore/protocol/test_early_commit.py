@@ -1,4 +1,4 @@
-"""A follower that forms a quorum with its leader counts the two copies itself."""
+"""Tests of early commit by a follower that forms a quorum together with its leader."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_a_follower_commits_what_both_disks_hold(voters):
     assert [each.index for each in node.applied] == [2, 3, 4]
 
 
-def test_a_late_message_does_not_lower_what_the_leader_has_said():
+def test_late_message_does_not_lower_leader_stable_index():
     node = follower(slow_disk=True)
     node.receive(append(entry(2, 1), entry(3, 1), stable=3))
     node.receive(append(entry(2, 1), stable=2))
@@ -78,14 +78,14 @@ def joint(voters, outgoing):
         pytest.param(lambda: joint("acd", "abc"), id="no majority of the new voters"),
     ],
 )
-def test_a_follower_that_forms_no_quorum_with_the_leader_waits_and_says_so(make):
+def test_follower_without_quorum_with_leader_does_not_commit_early(make):
     node = make()
     node.receive(append(entry(2, 1), stable=2))
     assert (node.core.commit_index, node.core.last_index) == (1, 2)
     assert not node.take_one(AppendEntriesResponse).commits_early
 
 
-def test_a_follower_counts_nothing_until_a_change_of_members_is_committed():
+def test_follower_does_not_commit_early_during_membership_change():
     node = follower("abcd")
     node.receive(append(membership_entry(2, 1, "abc"), entry(3, 1), stable=3))
     assert node.core.commit_index == 1
@@ -103,7 +103,7 @@ def test_an_entry_of_an_earlier_term_is_committed_only_with_one_of_this_term():
     assert node.core.commit_index == 3
 
 
-def test_a_copy_that_is_stored_after_a_later_vote_does_not_count():
+def test_entry_stored_after_a_later_vote_is_not_committed_early():
     # Figure 8: c leads term 2 with b's vote, and has its own entry 2. Then a leads term 3, and b
     # stores a's old entry 2. c can still win term 4 and replace it.
     node = follower(slow_disk=True)
@@ -114,7 +114,7 @@ def test_a_copy_that_is_stored_after_a_later_vote_does_not_count():
     assert node.core.commit_index == 1
 
 
-def test_what_an_earlier_leader_had_on_its_disk_says_nothing_about_the_next():
+def test_stable_index_of_previous_leader_is_ignored_in_new_term():
     node = follower(slow_disk=True)
     node.receive(append(entry(2, 1), entry(3, 1), stable=3))
     node.receive(append(entry(2, 2), entry(3, 2), stable=2, term=2))
@@ -122,7 +122,7 @@ def test_what_an_earlier_leader_had_on_its_disk_says_nothing_about_the_next():
     assert node.core.commit_index == 2
 
 
-def test_a_follower_that_is_ahead_takes_the_leaders_lower_commit_index_calmly():
+def test_follower_keeps_commit_index_higher_than_the_leaders():
     node = follower()
     node.receive(append(entry(2, 1), stable=2))
     node.receive(Heartbeat(1, "a", 1, 1))
@@ -139,7 +139,7 @@ def acknowledge_early(node, *, commits_early=True):
 
 
 def hurrying(*, commits_early=True, **options):
-    """A leader that has committed entry 2, and for which the clients of b wait."""
+    """Return a leader that has committed entry 2 and knows that clients of b are waiting."""
     node = leader(**options)
     node.propose(b"x")
     acknowledge_early(node, commits_early=commits_early)
@@ -149,7 +149,7 @@ def hurrying(*, commits_early=True, **options):
 
 
 def told(node):
-    """Of each message to b: its entries, the commit index, and how far the leader's disk is."""
+    """Return (entry indexes, commit index, leader's stable index) for each message to b."""
     return [
         ([each.index for each in message.entries], message.leader_commit, message.leader_stable)
         for message in node.take(AppendEntries, "b")
@@ -176,14 +176,14 @@ def test_a_follower_that_can_no_longer_count_is_told_of_the_commit():
     assert told(node) == [([], 3, 0)]
 
 
-def test_a_follower_of_an_earlier_release_is_served_as_before():
+def test_follower_of_earlier_release_is_sent_the_commit_index():
     node = hurrying(commits_early=False)
     node.propose(b"x")
     acknowledge(node, "b")
     assert told(node) == [([3], 2, 0), ([], 3, 0)]
 
 
-def test_a_follower_whose_clients_do_not_wait_is_served_as_before():
+def test_follower_without_waiting_clients_is_sent_the_commit_index():
     node = hurrying()
     node.now_ms += ELECTION_MS
     node.propose(b"x")

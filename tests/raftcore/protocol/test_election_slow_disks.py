@@ -1,4 +1,4 @@
-"""Elections end although a sync takes longer than the election timeout."""
+"""Tests that elections complete even if a sync takes longer than the election timeout."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ STEP_MS = 20
 
 
 class SlowCluster(Cluster):
-    """Members whose disks take so many election timeouts for a sync of all that is pending."""
+    """A cluster with slow disks. `syncs` gives each member's sync time, in election timeouts."""
 
     def __init__(self, syncs: tuple[float, ...], seed: int) -> None:
         super().__init__("abcde"[: len(syncs)], seed=seed)
@@ -32,7 +32,7 @@ class SlowCluster(Cluster):
         self.now_ms += STEP_MS
         for name, node in self.members.items():
             node.tick(self.now_ms)
-            node.held.sort(key=lambda send: send.after)  # Heartbeats wait for no entries.
+            node.held.sort(key=lambda send: send.after)  # Heartbeats do not wait for entries.
             node.release()
             if node.unwritten:
                 begun = self.now_ms + self._sync_ms[name], len(node.unwritten)
@@ -75,7 +75,7 @@ def test_a_voter_starts_and_supports_no_election_while_it_writes_its_vote():
 
 
 @pytest.mark.parametrize(("took_ms", "extra_ms"), [(3000, 3000), (3_600_000, 10_000)])
-def test_a_candidate_gives_the_voters_as_long_as_its_own_disk_took(took_ms, extra_ms):
+def test_candidate_extends_election_timeout_by_its_own_write_time(took_ms, extra_ms):
     node = candidate(slow_disk=True)
     node.now_ms += took_ms
     node.write_and_pump()
@@ -121,7 +121,7 @@ def has_restarted():
 
 
 @pytest.mark.parametrize("former_candidate", [has_led, has_followed, has_restarted])
-def test_a_late_vote_elects_nobody_a_second_time(former_candidate):
+def test_late_votes_do_not_elect_a_former_candidate(former_candidate):
     node = time_out(former_candidate())
     for voter in "bc":
         node.receive(RequestVoteResponse(1, voter, granted=True))

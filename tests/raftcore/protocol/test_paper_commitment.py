@@ -1,4 +1,4 @@
-"""Paper §5.3, §5.4.2 and §8: when an entry is committed."""
+"""Tests of when an entry is committed (paper §5.3, §5.4.2 and §8)."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def test_followers_learn_of_a_commit_at_once():
         assert node.take_one(AppendEntries, voter).leader_commit == 2
 
 
-def test_with_more_entries_the_news_of_a_commit_travels_along():
+def test_commit_index_is_piggybacked_on_next_entries():
     node = leader()
     node.propose(b"x")
     node.take()
@@ -96,7 +96,7 @@ def test_with_more_entries_the_news_of_a_commit_travels_along():
     assert (message.leader_commit, [e.data for e in message.entries]) == (2, [b"y"])
 
 
-def test_news_of_a_commit_alone_is_not_answered():
+def test_commit_only_append_entries_gets_no_response():
     # An answer would be one more message per write, without news for the leader.
     node, follower = leader(settled=False), member("b")
     follower.receive(node.take_one(AppendEntries, "b"))
@@ -107,7 +107,7 @@ def test_news_of_a_commit_alone_is_not_answered():
 
 
 @pytest.mark.parametrize("behind", [0, 1, 2])
-def test_a_heartbeat_tells_a_follower_no_more_than_it_holds(behind):
+def test_heartbeat_commit_index_is_capped_at_match_index(behind):
     # A follower cannot check a heartbeat against its log: what the leader has committed may be
     # missing there, or be another entry.
     node = leader(voters="abcde")

@@ -1,4 +1,4 @@
-"""Paper §5.2 and §5.4.1, and Figure 2, "RequestVote RPC", "Followers" and "Candidates"."""
+"""Tests of elections (paper §5.2 and §5.4.1; Figure 2, "RequestVote RPC")."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_a_server_begins_as_a_follower():
 @pytest.mark.parametrize(
     "message", [AppendEntries(1, "b", 0, 0, (), 0, 1), Heartbeat(1, "b", 0, 1)], ids=repr
 )
-def test_a_follower_stays_one_while_a_leader_speaks(message):
+def test_follower_does_not_campaign_while_it_hears_from_leader(message):
     # "A server remains in follower state as long as it receives valid RPCs from a leader" (§5.2).
     node = member()
     for now_ms in range(0, 20 * ELECTION_MS, HEARTBEAT_MS):
@@ -62,8 +62,8 @@ def test_granting_a_vote_starts_the_election_timer_again():
     assert node.core.next_timer() >= node.now_ms + ELECTION_MS
 
 
-def test_refusing_a_vote_does_not_start_the_election_timer_again():
-    # Nor does a mere later term: a server with a short log must not keep the others from standing.
+def test_denying_a_vote_does_not_reset_election_timer():
+    # Nor does a later term alone: a server with a short log must not delay the others' elections.
     node = member(entries=log_of(1, 1), term=1)
     due_ms = node.core.next_timer()
     node.now_ms = due_ms - 1
@@ -108,14 +108,14 @@ def test_a_voter_counts_once_however_often_it_answers():
     assert node.role is Role.CANDIDATE
 
 
-def test_votes_of_strangers_and_learners_do_not_count():
+def test_votes_of_non_members_and_learners_do_not_count():
     node = candidate(voters="abc", learners="l")
     node.receive(RequestVoteResponse(1, "x", granted=True))
     node.receive(RequestVoteResponse(1, "l", granted=True))
     assert node.role is Role.CANDIDATE
 
 
-def test_refusals_do_not_count():
+def test_denied_votes_do_not_count():
     node = candidate()
     node.receive(RequestVoteResponse(1, "b", granted=False))
     node.receive(RequestVoteResponse(1, "c", granted=False))
@@ -148,7 +148,7 @@ def test_a_repeated_request_gets_the_same_vote():
     assert len(node.persists) == 1
 
 
-def test_whom_it_follows_in_a_term_a_server_has_as_good_as_voted_for():
+def test_follower_of_a_leader_denies_votes_in_the_same_term():
     node = member()
     node.receive(Heartbeat(1, "b", 0, 1))
     node.take()
@@ -190,7 +190,7 @@ def test_a_candidate_yields_to_a_leader_of_its_own_term(message):
     assert node.role is Role.FOLLOWER
 
 
-def test_a_candidate_that_wins_nothing_starts_again():
+def test_candidate_starts_new_election_after_timeout():
     # "If election timeout elapses: start new election" (Figure 2).
     node = candidate()
     due_ms = node.core._node.election_due_ms
@@ -202,7 +202,7 @@ def test_a_candidate_that_wins_nothing_starts_again():
     assert node.core.current_term == 2
 
 
-def test_timeouts_are_random_and_drawn_anew():
+def test_election_timeout_is_randomized_on_every_reset():
     # "Election timeouts are chosen randomly from a fixed interval" (§5.2).
     node = member()
     drawn = set()
@@ -213,7 +213,7 @@ def test_timeouts_are_random_and_drawn_anew():
     assert all(ELECTION_MS <= timeout_ms < 2 * ELECTION_MS for timeout_ms in drawn)
 
 
-def test_requests_for_votes_are_repeated_to_those_who_have_not_answered():
+def test_request_vote_is_resent_to_voters_that_have_not_responded():
     # "Servers retry RPCs if they do not receive a response in a timely manner" (§5.1).
     node = candidate(voters="abcde")
     node.receive(RequestVoteResponse(1, "b", granted=False))
@@ -224,7 +224,7 @@ def test_requests_for_votes_are_repeated_to_those_who_have_not_answered():
     assert node.take()[0] == RequestVote(1, "a", 0, 0)
 
 
-def test_a_new_leader_speaks_to_all_members_at_once():
+def test_new_leader_contacts_all_members_immediately():
     # "Upon election: send initial empty AppendEntries RPCs (heartbeat) to each server" (Figure 2).
     node = leader(settled=False)
     for voter in "bc":
@@ -244,7 +244,7 @@ def test_a_leader_repeats_heartbeats_while_idle():
 
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.parametrize("names", ["ab", "abc", "abcde"])
-def test_a_cluster_elects_one_leader_and_another_when_that_one_is_gone(names, seed):
+def test_cluster_elects_a_leader_and_replaces_it_after_partition(names, seed):
     cluster = Cluster(names, seed=seed)
     first = cluster.elect()
     assert cluster.leaders == [first]

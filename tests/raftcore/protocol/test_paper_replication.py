@@ -1,4 +1,4 @@
-"""Paper §5.3, and Figure 2, "AppendEntries RPC" and "Leaders": replication."""
+"""Tests of log replication (paper §5.3; Figure 2, "AppendEntries RPC" and "Leaders")."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def append(prev, prev_term, entries=(), commit=0, term=None, session=1):
 
 
 @pytest.mark.parametrize(("prev", "prev_term"), [(3, 2), (4, 2), (9, 9), (2, 2), (1, 2)])
-def test_an_append_without_its_predecessor_is_refused(prev, prev_term):
+def test_append_entries_is_rejected_if_previous_entry_does_not_match(prev, prev_term):
     # "Reply false if log doesn't contain an entry at prevLogIndex whose term matches prevLogTerm"
     # (AppendEntries 2).
     node = member(entries=log_of(1, 1, 1))
@@ -68,7 +68,7 @@ def test_a_conflict_in_the_middle_of_a_message_deletes_from_there_only():
 
 
 def test_a_message_that_ends_early_deletes_nothing():
-    # Only a conflict deletes: this one may have been sent before the others.
+    # Only a conflict truncates the log. A shorter message may just have been delayed.
     node = member(entries=log_of(1, 1, 1, 1))
     node.receive(append(0, 0, [entry(1, 1), entry(2, 1)]))
     node.receive(append(0, 0))
@@ -124,7 +124,7 @@ def test_committed_entries_are_applied_in_order_and_once():
 
 
 def test_committed_entries_are_never_deleted():
-    # State Machine Safety (Figure 3). No correct leader asks for it: stop.
+    # State Machine Safety (Figure 3). No correct leader requests this, so the node stops.
     node = member(entries=log_of(1, 1, 1))
     node.receive(append(3, 1, commit=3))
     with pytest.raises(InvariantViolation, match="committed"):
@@ -136,7 +136,7 @@ def test_committed_entries_are_never_deleted():
     assert node.terms() == [1, 1, 1]
 
 
-def test_what_lies_below_the_commit_index_is_no_conflict():
+def test_append_below_commit_index_is_not_a_conflict():
     node = member(entries=log_of(1, 1, 1, 1))
     node.receive(append(4, 1, commit=4))
     node.take()
@@ -167,13 +167,13 @@ def test_figure_7_every_follower_becomes_equal_to_the_leader(terms):
 @pytest.mark.parametrize(
     ("terms", "prev", "prev_term", "hint"),
     [
-        ((1, 1, 1), 9, 4, (3, 1)),  # too short: its last entry
-        ((1, 1, 2, 2, 2), 5, 4, (5, 2)),  # all of its term 2 may be in the leader's log
-        ((1, 1, 5, 5, 5), 5, 4, (2, 1)),  # none of its term 5 is
+        ((1, 1, 1), 9, 4, (3, 1)),  # the log is too short: hint at its last entry
+        ((1, 1, 2, 2, 2), 5, 4, (5, 2)),  # the leader's log may contain all entries of term 2
+        ((1, 1, 5, 5, 5), 5, 4, (2, 1)),  # the leader's log has no entry of term 5 up to here
         ((5, 5, 5), 3, 4, (0, 0)),
     ],
 )
-def test_a_refusal_names_the_last_place_where_the_logs_may_agree(terms, prev, prev_term, hint):
+def test_rejection_hints_at_last_index_where_logs_may_match(terms, prev, prev_term, hint):
     # "The follower can include the term of the conflicting entry and the first index it stores for
     # that term" (§5.3, end).
     node = member(entries=log_of(*terms))
@@ -210,7 +210,7 @@ def test_thousands_of_differing_entries_cost_two_probes():
 # ---------------------------------------------------------------- leader
 
 
-def test_only_a_leader_takes_proposals_and_others_say_who_leads():
+def test_follower_rejects_proposal_and_names_the_leader():
     # "If a client contacts a follower, the follower redirects it to the leader" (§5.1).
     node = member()
     with pytest.raises(NotLeader) as caught:
@@ -242,7 +242,7 @@ def test_a_new_leader_assumes_that_logs_are_equal():
     assert [status.match_index for status in node.core.status(0).members] == [4, 0, 0]
 
 
-def test_a_success_advances_and_what_is_missing_follows():
+def test_successful_append_advances_match_index_and_sends_next_entries():
     # "If last log index >= nextIndex for a follower: send AppendEntries RPC with log entries
     # starting at nextIndex. If successful: update nextIndex and matchIndex" (Figure 2).
     node = leader(settled=False)
@@ -255,7 +255,7 @@ def test_a_success_advances_and_what_is_missing_follows():
     assert node.core.status(0).members[1].match_index == 2
 
 
-def test_a_refusal_moves_back_and_is_tried_again():
+def test_rejected_append_is_retried_from_earlier_index():
     # "If AppendEntries fails because of log inconsistency: decrement nextIndex and retry"
     # (Figure 2).
     node = leader(entries=log_of(1, 1, 2, 2), settled=False)
@@ -283,7 +283,7 @@ def test_an_empty_log_begins_with_the_membership():
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_a_lossy_network_only_costs_time(seed):
+def test_replication_completes_despite_message_loss(seed):
     # "If followers crash or run slowly, or if network packets are lost, the leader retries
     # AppendEntries RPCs indefinitely" (§5.3).
     cluster = Cluster("abc", seed=seed, append_bytes_max=300, inflight_max=3)

@@ -1,4 +1,4 @@
-"""Paper §5.1 and Figure 2, "Rules for Servers, All Servers": terms."""
+"""Tests of terms (paper §5.1; Figure 2, "Rules for Servers, All Servers")."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.support.core.cluster import candidate, entry, leader, log_of, member
 
 
 def with_term(term: int) -> list[Message]:
-    """One of each message that tells of its sender's current term."""
+    """Return an example of each message type that carries its sender's current term."""
     return [
         AppendEntries(term, "b", 0, 0, (), 0, 1),
         AppendEntriesResponse(term, "b", 1, success=True, match_index=1),
@@ -71,8 +71,8 @@ def test_messages_of_an_earlier_term_change_nothing(make, message):
 
 
 def test_a_stale_leader_is_told_of_the_later_term_by_append_and_by_heartbeat():
-    # "Reply false if term < currentTerm" (Figure 2, AppendEntries 1). Without an answer a node
-    # that was cut off, and has the later term, could neither follow nor be followed.
+    # "Reply false if term < currentTerm" (Figure 2, AppendEntries 1). Without a response, a node
+    # that reached a later term while partitioned could neither follow nor lead.
     node = member(term=5)
     node.receive(AppendEntries(4, "b", 0, 0, (), 0, 9))
     assert node.take_one(AppendEntriesResponse, "b") == AppendEntriesResponse(
@@ -92,13 +92,13 @@ def test_terms_survive_a_restart_and_never_fall():
     assert not node.take_one(RequestVoteResponse).granted, "it voted for b in this term"
 
 
-def test_a_term_that_is_missing_on_disk_refuses_to_start():
-    # An entry of a term that the node does not know of: its vote of that term is gone.
+def test_node_refuses_to_start_if_log_term_exceeds_stored_term():
+    # The log has an entry from a later term than the stored one, so a vote may have been lost.
     with pytest.raises(InvariantViolation, match="term 2"):
         member(entries=log_of(1, 2), term=1)
 
 
-def test_a_pre_vote_asks_about_a_term_without_a_node_entering_it():
+def test_pre_vote_does_not_change_the_receivers_term():
     node = member(term=2)
     node.receive(PreVote(9, "b", 0, 0))
     assert node.core.current_term == 2
@@ -116,7 +116,7 @@ def test_two_leaders_in_one_term_stop_the_node():
         node.receive(AppendEntries(1, "c", 0, 0, (), 0, 1))
 
 
-# ---------------------------------------------------------------- numbers that have an end
+# ---------------------------------------------------------------- limits on terms and time
 
 
 @pytest.mark.parametrize(
@@ -128,7 +128,7 @@ def test_two_leaders_in_one_term_stop_the_node():
     ],
     ids=lambda message: type(message).__name__,
 )
-def test_no_message_leads_to_the_end_of_terms(message):
+def test_message_advances_term_by_at_most_one_step(message):
     node = member(term=5)
     node.receive(message)
     assert node.core.current_term == 5 + TERM_STEP_MAX
@@ -137,7 +137,7 @@ def test_no_message_leads_to_the_end_of_terms(message):
     assert node.take_one(RequestVoteResponse).granted, "elections go on"
 
 
-def test_who_is_far_behind_gets_there_by_steps():
+def test_node_far_behind_reaches_leaders_term_in_steps():
     term = 7 * TERM_STEP_MAX // 2
     node = member(term=5)
     for sequence in range(4):
@@ -145,17 +145,17 @@ def test_who_is_far_behind_gets_there_by_steps():
     assert (node.core.current_term, node.core.leader) == (term, "b")
 
 
-def test_nor_does_a_snapshot():
+def test_snapshot_advances_term_by_at_most_one_step():
     node = member(term=5, snapshots=True)
     meta = SnapshotMeta(7, 3, 0, Membership(frozenset("abc")))
     assert not node.snapshot_arrives(Snapshot(NUMBER_MAX, "b", 1, meta))
     assert node.core.current_term == 5 + TERM_STEP_MAX
 
 
-def test_no_heartbeat_leads_to_the_end_of_time():
+def test_heartbeat_advances_cluster_time_by_at_most_one_step():
     node = member()
     node.receive(Heartbeat(1, "b", 0, 1, NUMBER_MAX))
     assert node.core.cluster_time_ms(0) == STEP_MAX_MS
-    # Time that an entry holds never decreases behind it, whatever it is; then it stands still.
+    # An entry's timestamp is always adopted. The clock then stops at the maximum value.
     node.receive(AppendEntries(1, "b", 0, 0, (replace(entry(1, 1), time_ms=NUMBER_MAX),), 0, 1))
     assert node.core.cluster_time_ms(1000) == NUMBER_MAX

@@ -1,4 +1,4 @@
-"""Nodes with a higher priority lead, if several can."""
+"""Tests of election priorities and of priority-based leadership transfer."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from tests.support.core.cluster import (
 
 
 def answer(node: Member, **priorities: int) -> None:
-    """Answer the newest heartbeat, each with its priority."""
+    """Deliver a response to the latest heartbeat from each follower, with its priority."""
     term, sequence = node.core.current_term, node.core._node.leader_state.sequence
     for follower, priority in priorities.items():
         node.receive(HeartbeatResponse(term, follower, sequence, priority))
@@ -50,7 +50,7 @@ def cluster_of(seed: int = 1, **priorities: int) -> Cluster:
     return cluster
 
 
-def test_a_heartbeat_tells_how_many_others_come_first():
+def test_heartbeat_carries_number_of_higher_priority_followers():
     node = leader("a", "abcd")
     lead_for(node, HEARTBEAT_MS, b=1, c=5, d=9)
     node.take()
@@ -70,7 +70,7 @@ def test_a_silent_follower_does_not_delay_the_others():
     assert beats == {"b": 1, "c": 0, "d": 0}
 
 
-def test_a_follower_lets_others_go_first():
+def test_follower_delays_election_for_higher_priority_followers():
     node = member("b")
     node.receive(Heartbeat(1, "a", 0, 1, ahead=1))
     due_ms = node.core.next_timer()
@@ -79,13 +79,13 @@ def test_a_follower_lets_others_go_first():
     assert ELECTION_MS <= node.core.next_timer() < 2 * ELECTION_MS
 
 
-def test_a_follower_does_not_wait_for_ever():
+def test_priority_delay_is_bounded():
     node = member("b")
     node.receive(Heartbeat(1, "a", 0, 1, ahead=1000))
     assert node.core.next_timer() < 4 * ELECTION_MS
 
 
-def test_a_follower_that_let_others_go_first_does_so_once():
+def test_priority_delay_applies_only_to_first_election_timeout():
     node = member("b")
     node.receive(Heartbeat(1, "a", 0, 1, ahead=2))
     node.tick()
@@ -94,7 +94,7 @@ def test_a_follower_that_let_others_go_first_does_so_once():
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_the_most_preferred_of_those_left_is_elected(seed):
+def test_highest_priority_survivor_is_elected(seed):
     cluster = cluster_of(seed, a=1, b=3, c=2)
     cluster.run(lambda: [node.name for node in cluster.leaders] == ["b"])
     cluster.run_for(ELECTION_MS)
@@ -103,7 +103,7 @@ def test_the_most_preferred_of_those_left_is_elected(seed):
     assert cluster["c"].role is Role.LEADER
 
 
-def test_without_a_wish_to_lead_a_node_lets_others_stand():
+def test_priority_zero_node_skips_elections():
     node = member("b", priority=0)
     for _ in range(SKIPPED_ELECTIONS_MAX):
         node.tick()
@@ -111,14 +111,14 @@ def test_without_a_wish_to_lead_a_node_lets_others_stand():
     assert (node.role, node.core.current_term, node.sent) == (Role.FOLLOWER, 0, [])
 
 
-def test_but_not_for_ever():
+def test_priority_zero_node_campaigns_after_skipping_the_maximum():
     node = member("b", priority=0)
     for _ in range(SKIPPED_ELECTIONS_MAX + 1):
         node.tick()
     assert node.role is Role.PRE_CANDIDATE
 
 
-def test_each_leader_is_a_reason_to_wait_again():
+def test_hearing_from_a_leader_resets_skipped_elections():
     node = member("b", priority=0)
     for sequence in range(10):
         node.receive(Heartbeat(1, "a", 0, sequence))
@@ -127,7 +127,7 @@ def test_each_leader_is_a_reason_to_wait_again():
         assert node.role is Role.FOLLOWER
 
 
-def test_having_led_is_one_too():
+def test_becoming_leader_resets_skipped_elections():
     node = member("b", priority=0)
     for _ in range(SKIPPED_ELECTIONS_MAX + 1):
         node.tick()
@@ -141,9 +141,8 @@ def test_having_led_is_one_too():
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_one_whose_log_bars_all_others_leads_until_they_have_it(seed):
-    """The others need its vote and cannot win it: without this, waiting for ever would be an
-    outage."""
+def test_priority_zero_node_with_longest_log_leads_until_others_catch_up(seed):
+    """The other node needs b's vote and cannot get it, so b must campaign to avoid an outage."""
     cluster = cluster_of(seed, a=2, b=0, c=1)
     cluster.run(lambda: [node.name for node in cluster.leaders] == ["a"])
     cluster.cut = {"c"}
@@ -161,7 +160,7 @@ def test_a_cluster_of_priority_0_elects_a_leader():
     cluster.elect()
 
 
-def test_it_forgets_a_leader_that_fell_silent_all_the_same():
+def test_priority_zero_node_forgets_silent_leader():
     node = member("b", priority=0)
     node.receive(Heartbeat(1, "a", 0, 1))
     assert node.core.leader == "a"
@@ -169,7 +168,7 @@ def test_it_forgets_a_leader_that_fell_silent_all_the_same():
     assert node.core.leader is None
 
 
-def test_the_only_voter_leads_without_a_wish():
+def test_only_voter_leads_despite_priority_zero():
     assert leader("a", "a", priority=0).role is Role.LEADER
 
 
@@ -179,21 +178,21 @@ def test_a_node_of_priority_0_campaigns_when_asked():
     assert node.role is Role.CANDIDATE
 
 
-def test_a_leader_hands_over_to_one_that_should_rather_lead():
+def test_leader_transfers_to_higher_priority_follower():
     node = leader("a", priority=2)
     lead_for(node, 5 * ELECTION_MS, b=2, c=3)
     assert node.take(TimeoutNow, "b") == []
     assert node.take(TimeoutNow, "c") != []
 
 
-def test_not_at_once():
-    # Else a node that comes and goes would take the leadership with it each time.
+def test_priority_transfer_is_delayed():
+    # Otherwise a flapping node would take over the leadership each time it returns.
     node = leader("a", priority=2)
     lead_for(node, 3 * ELECTION_MS, b=2, c=3)
     assert node.take(TimeoutNow) == []
 
 
-def test_not_to_one_that_lacks_entries():
+def test_no_priority_transfer_to_lagging_follower():
     node = leader("a", priority=2)
     node.propose(b"x")
     acknowledge(node, "b")
@@ -202,14 +201,14 @@ def test_not_to_one_that_lacks_entries():
     assert not node.core.status(node.now_ms).transferring
 
 
-def test_not_to_one_that_is_silent():
+def test_no_priority_transfer_to_unresponsive_follower():
     node = leader("a", priority=2)
     lead_for(node, ELECTION_MS, b=2, c=3)
     lead_for(node, 6 * ELECTION_MS, b=2)
     assert node.take(TimeoutNow) == []
 
 
-def test_an_offer_that_comes_to_nothing_is_repeated_ever_more_seldom():
+def test_failed_priority_transfer_is_retried_with_backoff():
     node = leader("a", priority=2)
     offers = []
     transferring = False
@@ -224,7 +223,7 @@ def test_an_offer_that_comes_to_nothing_is_repeated_ever_more_seldom():
     assert all(later > 1.5 * earlier for earlier, later in pairwise(gaps))
 
 
-def test_nor_does_a_term_that_it_ends_make_it_more_frequent():
+def test_priority_transfer_backoff_persists_across_terms():
     """The preferred voter may be unreachable for the others: it ends the term and does not win."""
 
     def offered_after(limit: int) -> int:
@@ -251,7 +250,7 @@ def test_nor_does_a_term_that_it_ends_make_it_more_frequent():
         assert node.role is Role.FOLLOWER
         elected_again()
         assert offered_after(3 * expected) == expected
-    # Once it has led, it is trusted again.
+    # The backoff is reset once the preferred voter has been leader.
     last = (node.core.last_index, node.core.current_term)
     node.receive(RequestVote(node.core.current_term + 1, "c", *last, transfer=True))
     node.receive(Heartbeat(node.core.current_term, "c", 0, 1))
@@ -259,7 +258,7 @@ def test_nor_does_a_term_that_it_ends_make_it_more_frequent():
     assert offered_after(6) == 4
 
 
-def test_leadership_comes_to_rest_where_it_is_wished_for():
+def test_leadership_settles_on_highest_priority_node():
     cluster = cluster_of(a=1, b=2, c=3)
     cluster.elect()
     cluster.run(lambda: [node.name for node in cluster.leaders] == ["c"])
@@ -269,7 +268,7 @@ def test_leadership_comes_to_rest_where_it_is_wished_for():
     assert cluster["c"].core.current_term == term
 
 
-def test_it_is_no_condition_for_being_elected():
+def test_low_priority_node_can_still_become_candidate():
     node = member("b", priority=1)
     node.receive(Heartbeat(1, "a", 0, 1, ahead=2))
     node.tick()
@@ -277,6 +276,6 @@ def test_it_is_no_condition_for_being_elected():
     assert node.role is Role.CANDIDATE
 
 
-def test_a_negative_priority_is_refused():
+def test_negative_priority_is_rejected():
     with pytest.raises(ValueError, match="priority"):
         Config("a", priority=-1)

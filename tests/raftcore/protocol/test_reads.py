@@ -42,7 +42,7 @@ def test_a_leader_without_a_committed_entry_of_its_term_waits_until_it_has_one()
     assert node.reads == {read: ReadReady(read, 4)}
 
 
-def test_what_an_earlier_leader_committed_is_in_the_read_index_of_the_next():
+def test_read_index_covers_entries_committed_by_previous_leader():
     # "The Leader Completeness Property guarantees that a leader has all committed entries, but at
     # the start of its term, it may not know which those are."
     cluster = Cluster()
@@ -74,7 +74,7 @@ def test_the_read_index_is_the_commit_index():
 # ---------------------------------------------------------------- step 3: a round of heartbeats
 
 
-def test_a_leader_asks_whether_it_has_been_superseded():
+def test_leader_confirms_read_with_heartbeat_quorum():
     # "The leader needs to make sure it has not been superseded by a newer leader of which it is
     # unaware. It issues a new round of heartbeats and waits for their acknowledgments from a
     # majority of the cluster."
@@ -97,7 +97,7 @@ def test_one_voter_is_no_majority_however_often_it_answers():
     assert node.reads == {}
 
 
-def test_answers_to_heartbeats_sent_before_the_question_confirm_nothing():
+def test_responses_to_earlier_heartbeats_do_not_confirm_read():
     # "Once these acknowledgments are received, the leader knows that there could not have existed a
     # leader for a greater term at the moment it sent the heartbeats."
     node = leader()
@@ -111,7 +111,7 @@ def test_answers_to_heartbeats_sent_before_the_question_confirm_nothing():
     assert read in node.reads
 
 
-def test_answers_to_later_heartbeats_confirm_what_was_asked_before():
+def test_response_to_later_heartbeat_confirms_read():
     node = leader()
     read = node.read()
     node.take()
@@ -128,7 +128,7 @@ def test_answers_to_heartbeats_that_were_not_sent_confirm_nothing():
     assert node.reads == {}
 
 
-def test_learners_and_strangers_confirm_nothing():
+def test_learners_and_non_members_do_not_confirm_reads():
     node = leader(voters="abc", learners="l")
     node.read()
     answer_heartbeat(node, "l")
@@ -160,7 +160,7 @@ def test_a_leader_superseded_meanwhile_does_not_answer():
     assert node.reads == {read: ReadRefused(read, "leader lost")}
 
 
-def test_a_leader_that_gives_up_refuses_what_waits():
+def test_leader_that_steps_down_rejects_pending_reads():
     node = leader()
     read = node.read()
     while node.role is Role.LEADER:
@@ -169,7 +169,7 @@ def test_a_leader_that_gives_up_refuses_what_waits():
 
 
 def test_reads_of_an_earlier_term_are_not_confirmed_by_answers_of_a_later_one():
-    # Heartbeats are numbered anew in each term.
+    # Heartbeat sequence numbers restart in each term.
     node = leader()
     read = node.read()
     node.receive(Heartbeat(2, "b", 1, 1))
@@ -197,7 +197,7 @@ def test_the_state_machine_is_read_once_it_has_applied_the_read_index():
     node.core.propose(b"x", node.now_ms)
     node.core.propose(b"y", node.now_ms)
     node.pump()
-    # Two others hold it: it is committed, but not on this node's disk, and so not applied here.
+    # The followers have committed the entries, but the leader applies only what is on its disk.
     for name in "bc":
         acknowledge(node, name)
     assert (node.core.commit_index, node.core.applied_index) == (3, 1)
@@ -221,7 +221,7 @@ def test_one_round_of_heartbeats_serves_any_number_of_reads():
     assert sorted(node.reads) == reads
 
 
-def test_reads_that_come_while_a_round_is_under_way_share_the_next():
+def test_reads_during_a_heartbeat_round_share_the_next_round():
     node = leader()
     first = node.read()
     later = [node.read() for _ in range(10)]
@@ -233,7 +233,7 @@ def test_reads_that_come_while_a_round_is_under_way_share_the_next():
     assert sorted(node.reads) == [first, *later]
 
 
-def test_a_lost_round_is_made_up_for_by_the_next_heartbeat():
+def test_next_heartbeat_confirms_reads_of_lost_round():
     node = leader()
     reads = [node.read(), node.read()]
     node.take()
@@ -243,7 +243,7 @@ def test_a_lost_round_is_made_up_for_by_the_next_heartbeat():
 
 
 def test_reads_do_not_put_off_the_timer():
-    # With the timer comes the look at contact and disk: reads must not keep it from happening.
+    # The timer triggers the quorum and disk checks, so reads must not postpone it.
     node = leader()
     due_ms = node.core.next_timer()
     node.now_ms += HEARTBEAT_MS // 2
@@ -251,8 +251,8 @@ def test_reads_do_not_put_off_the_timer():
     assert node.core.next_timer() == due_ms
 
 
-def test_answers_to_a_reads_heartbeat_say_nothing_of_lost_entries():
-    # Reads may come a thousand times in the time that a follower needs to write.
+def test_responses_to_read_heartbeats_do_not_trigger_retransmission():
+    # Many reads can arrive while a follower is still writing an entry.
     node = leader()
     node.propose(b"x")
     node.take()
@@ -292,7 +292,7 @@ def test_a_cluster_of_one_waits_for_its_own_disk():
 # ---------------------------------------------------------------- bounds
 
 
-def test_too_many_reads_are_refused_as_busy():
+def test_too_many_reads_are_rejected_as_busy():
     node = leader(reads_max=3)
     reads = [node.read() for _ in range(5)]
     assert node.reads == {r: ReadRefused(r, "busy") for r in reads[3:]}
@@ -316,7 +316,7 @@ def test_a_cluster_reads_what_was_written():
             assert node.core.applied_index >= index
 
 
-def test_a_leader_that_was_cut_off_serves_no_stale_read():
+def test_partitioned_leader_serves_no_stale_read():
     cluster = Cluster("abc")
     old = cluster.elect()
     cluster.cut = {old.name}

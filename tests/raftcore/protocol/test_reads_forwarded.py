@@ -1,4 +1,4 @@
-"""Reads of followers and learners, by a question to the leader: thesis §6.4."""
+"""Tests of reads on followers and learners, which send ReadIndex to the leader (thesis §6.4)."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.support.core.cluster import (
 
 
 @pytest.mark.parametrize("asker", ["follower", "learner"])
-def test_a_follower_asks_the_leader(asker):
+def test_follower_gets_read_index_from_leader(asker):
     # "Followers can help offload the processing of read-only queries ... the follower would issue a
     # request to the leader that just asks for a current readIndex."
     voters, learners = ("abc", "") if asker == "follower" else ("ac", "b")
@@ -37,9 +37,9 @@ def test_a_follower_asks_the_leader(asker):
     lead.tick()
     node.receive(lead.take(Heartbeat, "b")[-1])
     read = node.read()
-    question = node.take_one(ReadIndex, "a")
+    request = node.take_one(ReadIndex, "a")
     # "The leader would execute steps 1-3."
-    lead.receive(question)
+    lead.receive(request)
     assert lead.take(ReadIndexResponse) == []
     answer_heartbeat(lead, "c")
     reply = lead.take_one(ReadIndexResponse, "b")
@@ -59,35 +59,35 @@ def following(name="b", voters="abc", **options):
     return node
 
 
-def grant(node, question, index=1, *, term=None, granted=True):
-    term = question.term if term is None else term
-    node.receive(ReadIndexResponse(term, "a", question.request, granted, index))
+def grant(node, request, index=1, *, term=None, granted=True):
+    term = request.term if term is None else term
+    node.receive(ReadIndexResponse(term, "a", request.request, granted, index))
 
 
-def test_reads_of_one_turn_share_a_question_and_those_that_come_meanwhile_the_next():
+def test_concurrent_reads_share_one_read_index_request():
     node = following()
     first = [node.core.read_index(node.now_ms) for _ in range(10)]
     node.pump()
     later = [node.read() for _ in range(10)]
-    question = node.take_one(ReadIndex)
-    grant(node, question)
+    request = node.take_one(ReadIndex)
+    grant(node, request)
     assert sorted(node.reads) == first
     grant(node, node.take_one(ReadIndex))
     assert sorted(node.reads) == first + later
 
 
-def test_an_answer_to_another_question_is_dropped():
-    # It may tell of an index from before this question.
+def test_response_to_another_request_is_dropped():
+    # Its read index may predate this request.
     node = following()
     node.read()
-    question = node.take_one(ReadIndex)
-    node.receive(ReadIndexResponse(1, "a", question.request - 1, granted=True, index=1))
-    node.receive(ReadIndexResponse(1, "a", question.request + 1, granted=True, index=1))
+    request = node.take_one(ReadIndex)
+    node.receive(ReadIndexResponse(1, "a", request.request - 1, granted=True, index=1))
+    node.receive(ReadIndexResponse(1, "a", request.request + 1, granted=True, index=1))
     assert node.reads == {}
 
 
-def test_a_question_of_another_incarnation_has_another_number():
-    # The same node, restarted: what answered its questions then may be too old for those of now.
+def test_request_ids_differ_after_restart():
+    # A response to a request from before the restart may be too old for new reads.
     before, after = following(seed=1), following(seed=2)
     before.read()
     after.read()
@@ -98,24 +98,24 @@ def test_a_question_of_another_incarnation_has_another_number():
 def test_an_answer_that_comes_twice_counts_once():
     node = following()
     read = node.read()
-    question = node.take_one(ReadIndex)
-    grant(node, question)
-    grant(node, question)
+    request = node.take_one(ReadIndex)
+    grant(node, request)
+    grant(node, request)
     assert list(node.reads) == [read]
 
 
-def test_a_lost_question_is_repeated_when_the_leader_is_heard():
+def test_lost_request_is_resent_on_heartbeat():
     node = following()
     node.read()
-    question = node.take_one(ReadIndex)
+    request = node.take_one(ReadIndex)
     node.receive(Heartbeat(1, "a", 1, 2))
     assert node.take(ReadIndex) == [], "the answer may be on its way"
     node.now_ms += HEARTBEAT_MS
     node.receive(Heartbeat(1, "a", 1, 3))
-    assert node.take_one(ReadIndex) == question
+    assert node.take_one(ReadIndex) == request
 
 
-def test_a_question_asked_again_is_answered_as_of_the_last_time():
+def test_repeated_request_gets_current_read_index():
     lead = leader()
     lead.receive(ReadIndex(1, "b", 7))
     answer_heartbeat(lead, "c")
@@ -127,14 +127,14 @@ def test_a_question_asked_again_is_answered_as_of_the_last_time():
     assert lead.take_one(ReadIndexResponse).index == 2
 
 
-def test_a_question_that_comes_often_takes_no_room():
+def test_leader_keeps_one_pending_request_per_follower():
     lead = leader(settled=False)
     for request in range(1000):
         lead.receive(ReadIndex(1, "b", request))
     assert len(lead.core._node.reads.forwarded) == 1
 
 
-def test_an_unanswered_question_is_given_up():
+def test_unanswered_request_times_out():
     node = member("l", "abc", learners="l", entries=[entry(1, 1)], applied_index=1)
     node.receive(Heartbeat(1, "a", 1, 1))
     read = node.read()
@@ -143,26 +143,26 @@ def test_an_unanswered_question_is_given_up():
     assert node.core.next_timer() is None
 
 
-def test_a_question_ends_with_the_leader_that_was_asked():
+def test_pending_request_fails_when_leader_changes():
     node = following()
     read = node.read()
     node.receive(Heartbeat(2, "c", 1, 1))
     assert node.reads == {read: ReadRefused(read, "leader lost")}
 
 
-def test_without_a_leader_a_read_is_refused():
+def test_read_is_rejected_without_a_leader():
     node = member("b")
     read = node.read()
     assert node.reads == {read: ReadRefused(read, "no leader")}
 
 
-def test_who_does_not_lead_says_so():
+def test_follower_denies_read_index_request():
     node = following()
     node.receive(ReadIndex(1, "c", 5))
     assert node.take_one(ReadIndexResponse, "c") == ReadIndexResponse(1, "b", 5, False, 0)
 
 
-def test_who_asks_in_an_earlier_term_learns_of_the_present_one():
+def test_request_with_stale_term_is_denied_with_current_term():
     lead = leader(entries=log_of(1, 2), term=4)
     lead.receive(ReadIndex(1, "b", 5))
     refusal = lead.take_one(ReadIndexResponse, "b")
@@ -174,20 +174,20 @@ def test_who_asks_in_an_earlier_term_learns_of_the_present_one():
     assert node.reads == {read: ReadRefused(read, "leader lost")}
 
 
-def test_who_asks_in_a_later_term_is_believed():
+def test_request_with_later_term_deposes_leader():
     lead = leader()
     lead.receive(ReadIndex(9, "b", 5))
     assert (lead.role, lead.core.current_term) == (Role.FOLLOWER, 9)
     assert not lead.take_one(ReadIndexResponse, "b").granted
 
 
-def test_who_is_no_member_gets_no_answer_from_the_state():
+def test_request_from_non_member_is_denied():
     lead = leader()
     lead.receive(ReadIndex(1, "x", 5))
     assert not lead.take_one(ReadIndexResponse, "x").granted
 
 
-def test_a_leader_that_loses_its_place_tells_those_who_asked():
+def test_deposed_leader_denies_pending_requests():
     lead = leader()
     lead.receive(ReadIndex(1, "b", 5))
     lead.read()
@@ -197,14 +197,14 @@ def test_a_leader_that_loses_its_place_tells_those_who_asked():
     assert told == {5: False, 6: False}
 
 
-def test_a_refused_follower_is_told_so():
+def test_denied_request_fails_the_read():
     node = following()
     read = node.read()
     grant(node, node.take_one(ReadIndex), granted=False)
     assert node.reads == {read: ReadRefused(read, "leader lost")}
 
 
-def test_who_becomes_leader_answers_what_waits_itself():
+def test_later_term_fails_sent_and_queued_reads():
     node = following(voters="ab")
     asked, waiting = node.read(), node.read()
     node.receive(HeartbeatResponse(2, "a", 1))  # a later term: the leader is lost
@@ -212,11 +212,11 @@ def test_who_becomes_leader_answers_what_waits_itself():
     assert node.reads[waiting] == ReadRefused(waiting, "no leader")
 
 
-# ---------------------------------------------------------------- an index that never comes
+# ---------------------------------------------------------------- unreached read index
 
 
 def granted_beyond_the_log(**options):
-    """A node with a read that waits for entry 5, of which it holds the first; time is 100."""
+    """Return a node with one entry, and a read that waits for entry 5. The time is 100 ms."""
     node = following(**options)
     node.tick(100)
     read = node.read()
@@ -231,7 +231,7 @@ def test_a_granted_read_is_given_up_when_the_leader_falls_silent(role):
     node, read = granted_beyond_the_log(**options)
     node.tick(500)
     node.receive(Heartbeat(1, "a", 1, 2))
-    # As long as the leader is heard, the entries may be on their way.
+    # While the leader is in contact, the entries may still arrive.
     node.tick(500 + ELECTION_MS - 1)
     assert node.reads == {}
     assert node.core.next_timer() == 500 + ELECTION_MS
@@ -240,17 +240,17 @@ def test_a_granted_read_is_given_up_when_the_leader_falls_silent(role):
     assert node.core.status(node.now_ms).reads_pending == 0
 
 
-def test_it_is_given_up_though_the_leader_was_never_heard_since():
+def test_granted_read_times_out_without_further_leader_contact():
     node, read = granted_beyond_the_log(voters="ac", learners="b")
     assert node.core.next_timer() == 100 + ELECTION_MS
     second = node.read()
-    assert node.core.next_timer() == 100 + ELECTION_MS, "the question's own end"
+    assert node.core.next_timer() == 100 + ELECTION_MS, "the deadline of the second request"
     node.tick()
     assert node.reads == {one: ReadRefused(one, "no answer") for one in (read, second)}
     assert node.core.next_timer() is None
 
 
-def test_one_whose_index_is_committed_is_not_given_up():
+def test_read_with_committed_index_does_not_time_out():
     # The state machine is slow; no other node is needed.
     node = following()
     node.slow_state = True
@@ -266,7 +266,7 @@ def test_one_whose_index_is_committed_is_not_given_up():
     assert node.reads[read] == ReadReady(read, 2)
 
 
-def test_a_removed_node_gives_it_up_at_once():
+def test_removed_node_fails_granted_read_immediately():
     node, read = granted_beyond_the_log()
     node.receive(Removed(1, "a"))
     assert node.reads == {read: ReadRefused(read, "no leader")}

@@ -34,7 +34,7 @@ DRIFT = 0.25
 LEASE_MS = int((ELECTION_MS - 1) / 1.25) - 1
 
 
-def lessee(**options):
+def leader_with_lease(**options):
     """A leader whose heartbeat of time 0 was answered by a majority."""
     node = leader(lease_reads=True, clock_drift=DRIFT, **options)
     answer_heartbeat(node, "b")
@@ -53,7 +53,7 @@ def test_leases_are_off_unless_asked_for():
 def test_within_the_lease_a_read_needs_no_messages():
     # "The leader would use the normal heartbeat mechanism to maintain a lease ... reply to read-only
     # queries without communication."
-    node = lessee()
+    node = leader_with_lease()
     read = node.read()
     assert node.reads == {read: ReadReady(read, 1)}
     assert node.take(Heartbeat) == []
@@ -72,8 +72,8 @@ def test_a_lease_begins_when_the_heartbeats_were_sent():
     assert len(node.take(Heartbeat, "b")) == 1, "a round, since the lease had ended when it began"
 
 
-def test_a_lease_ends_by_the_drift_earlier_than_the_promise():
-    node = lessee()
+def test_lease_is_shorter_than_election_timeout_by_clock_drift():
+    node = leader_with_lease()
     node.now_ms += LEASE_MS - 1
     read = node.read()
     assert read in node.reads
@@ -84,7 +84,7 @@ def test_a_lease_ends_by_the_drift_earlier_than_the_promise():
 
 
 @pytest.mark.parametrize("drift", [-0.1, 1, 7])
-def test_a_drift_that_cannot_be_is_refused(drift):
+def test_invalid_clock_drift_is_rejected(drift):
     with pytest.raises(ValueError, match="clock_drift"):
         Config("a", clock_drift=drift)
 
@@ -97,7 +97,7 @@ def test_a_minority_gives_no_lease():
 
 
 def test_being_elected_gives_no_lease():
-    # A vote is no promise; only following a leader is.
+    # A voter promises not to vote for others only once it follows a leader.
     node = leader(lease_reads=True)
     node.read()
     assert node.reads == {}
@@ -113,13 +113,13 @@ def test_a_lease_does_not_replace_an_entry_of_its_own_term():
 
 
 def test_followers_are_answered_by_lease_too():
-    node = lessee()
+    node = leader_with_lease()
     node.receive(ReadIndex(1, "c", 5))
     assert node.take_one(ReadIndexResponse, "c") == ReadIndexResponse(1, "a", 5, True, 1)
     assert node.take(Heartbeat) == []
 
 
-def test_a_lease_that_comes_back_answers_what_a_lost_round_left_waiting():
+def test_renewed_lease_serves_reads_of_lost_heartbeat_round():
     node = leader(lease_reads=True)
     first = node.read()
     node.take()
@@ -131,7 +131,7 @@ def test_a_lease_that_comes_back_answers_what_a_lost_round_left_waiting():
 
 def test_a_transfer_ends_the_lease_for_the_rest_of_the_term():
     # The target's election succeeds although voters hear the leader; its TimeoutNow may be late.
-    node = lessee()
+    node = leader_with_lease()
     node.core.transfer_leadership("b", node.now_ms)
     node.pump()
     assert len(node.take(TimeoutNow)) == 1
@@ -153,7 +153,7 @@ def test_a_cluster_of_one_needs_no_answers_for_its_lease():
     assert read in node.reads
 
 
-# ---------------------------------------------------------------- the voters' promise
+# ---------------------------------------------------------------- the voters' lease promise
 
 
 def follower(**options):
@@ -164,8 +164,8 @@ def follower(**options):
 
 
 def test_a_voter_that_hears_of_a_later_term_keeps_its_promise():
-    # An answer to what it asked long ago brings a later term, and with it no leader; the leader it
-    # promised to stay with may still be serving reads.
+    # A delayed response raises the term and clears the leader, but that leader may still be serving
+    # reads under its lease.
     node = follower()
     node.receive(RequestVoteResponse(5, "c", granted=False))
     assert (node.core.current_term, node.core.leader) == (5, None)
@@ -223,7 +223,7 @@ def test_entries_renew_the_promise():
     assert node.core.current_term == 1
 
 
-def test_a_leader_that_is_cut_off_answers_nothing_once_another_may_lead():
+def test_partitioned_leader_serves_no_lease_read_once_another_leads():
     cluster = Cluster("abc", lease_reads=True)
     old = cluster.elect()
     cluster.run_for(500)
@@ -243,7 +243,7 @@ def test_a_leader_that_is_cut_off_answers_nothing_once_another_may_lead():
 
 
 def test_late_answers_of_an_earlier_term_give_no_lease():
-    node = lessee()
+    node = leader_with_lease()
     node.receive(Heartbeat(2, "b", 1, 1))
     node.receive(TimeoutNow(2, "b"))
     node.receive(RequestVoteResponse(3, "b", granted=True))
@@ -264,7 +264,7 @@ def test_without_leases_a_later_term_frees_a_voter():
     assert node.disk.hard_state == HardState(5, "c")
 
 
-# ---------------------------------------------------------------- a voter that is left alone
+# ---------------------------------------------------------------- the only remaining voter
 
 
 def left_alone(applied_index=0, **options):
@@ -273,7 +273,7 @@ def left_alone(applied_index=0, **options):
     return member("b", "ab", entries=entries, applied_index=applied_index, now_ms=70, **options)
 
 
-def test_the_promise_binds_the_own_vote_of_the_only_voter_over_a_restart():
+def test_only_voter_waits_out_previous_lease_after_restart():
     node = left_alone(lease_reads=True)
     assert node.core.next_timer() == 70 + ELECTION_MS
     node.tick()
@@ -284,21 +284,21 @@ def test_the_promise_binds_the_own_vote_of_the_only_voter_over_a_restart():
     "node",
     [
         left_alone(),
-        # The leader before it has stepped down when it learns that this is committed.
+        # The previous leader stepped down when it learned that this change was committed.
         left_alone(applied_index=2, lease_reads=True),
         member("b", "b", now_ms=70, lease_reads=True),
         member("b", "b", entries=log_of(1), now_ms=70, lease_reads=True),
     ],
     ids=["without leases", "known to be committed", "new", "alone all along"],
 )
-def test_who_cannot_have_promised_anything_to_a_leader_that_leads_on_starts_at_once(node):
+def test_only_voter_campaigns_immediately_if_no_lease_can_exist(node):
     assert node.core.next_timer() == 70
     node.tick()
     assert node.role is Role.LEADER
 
 
 @pytest.mark.parametrize("change", [Remove, Demote])
-def test_a_leader_that_left_answers_nothing_once_the_only_voter_leads(change):
+def test_departed_leader_serves_no_read_once_remaining_voter_leads(change):
     cluster = Cluster("ab", lease_reads=True)
     leaving = cluster.elect()
     cluster.run_for(500)

@@ -71,7 +71,7 @@ def test_a_server_uses_the_latest_configuration_in_its_log_committed_or_not():
     assert follower.core.membership == of("abd")
 
 
-def test_a_configuration_that_is_cut_off_is_in_force_no_more():
+def test_truncated_configuration_is_rolled_back():
     # "A log entry for a configuration change can be removed (if leadership changes); in this case,
     # a server must be prepared to fall back to the previous configuration in its log" (thesis §4.1).
     follower = member("d", "")
@@ -125,9 +125,9 @@ def test_no_change_before_the_leader_has_committed_an_entry_of_its_term():
 
 
 def test_two_leaders_cannot_change_one_configuration_to_disjoint_majorities():
-    # The erratum's own example: a, b, c, d; the first leader adds e and is cut off with it, the
-    # second removes one. Had it needed no commit of its own first, {a, e, ...} and {b, c} could
-    # both decide.
+    # The erratum's example, with voters a, b, c and d. The first leader adds e and is partitioned
+    # together with e, and the second leader removes a voter. If the second did not have to commit
+    # an entry of its own term first, two disjoint majorities could both commit.
     cluster = ChangingCluster("abcd")
     first = cluster.elect()
     cluster.join("e")
@@ -176,7 +176,7 @@ def test_no_change_while_leadership_is_handed_over():
     assert refused(node, Remove("c")) == "transferring"
 
 
-def test_a_change_may_depend_on_the_membership_it_was_thought_of_for():
+def test_change_based_on_outdated_membership_is_rejected():
     node = leader()
     based_on = node.core.membership_index
     change(node, AddLearner("d"), based_on=based_on)
@@ -188,7 +188,7 @@ def test_a_change_may_depend_on_the_membership_it_was_thought_of_for():
 # ------------------------------------------------------------------ new servers
 
 
-def test_a_new_server_gets_the_log_without_counting():
+def test_learner_gets_the_log_but_does_not_count_towards_commit():
     # "New servers join the cluster as non-voting members (the leader replicates log entries to
     # them, but they are not considered for majorities)" (§6).
     node = with_learners("ab")
@@ -199,7 +199,7 @@ def test_a_new_server_gets_the_log_without_counting():
     assert node.core.commit_index == node.core.last_index
 
 
-def test_a_server_accepts_entries_of_a_leader_that_is_in_no_configuration_of_its_own():
+def test_server_accepts_entries_from_leader_outside_its_configuration():
     # "A server accepts AppendEntries requests from a leader that is not part of the server's
     # latest configuration" (thesis §4.1).
     node = member("d", "")
@@ -209,7 +209,7 @@ def test_a_server_accepts_entries_of_a_leader_that_is_in_no_configuration_of_its
     assert node.core.commit_index == 1
 
 
-def test_a_server_votes_for_a_candidate_that_is_in_no_configuration_of_its_own():
+def test_server_votes_for_candidate_outside_its_configuration():
     # "A server also grants its vote to a candidate that is not part of the server's latest
     # configuration" (thesis §4.1).
     node = member("b")
@@ -234,8 +234,8 @@ def test_a_learner_becomes_a_voter_once_its_last_round_was_short():
     change(node, Promote("d"))
 
 
-def test_a_learner_that_holds_all_has_caught_up_however_long_that_took():
-    # Of an idle leader no other round would ever come.
+def test_learner_with_whole_log_is_caught_up_however_long_it_took():
+    # An idle leader would never start another catch-up round.
     node = leader()
     change(node, AddLearner("d"))
     acknowledge(node, "b")
@@ -247,7 +247,7 @@ def test_a_learner_that_holds_all_has_caught_up_however_long_that_took():
     change(node, Promote("d"))
 
 
-def test_the_rounds_of_a_learner_that_falls_behind_again_are_not_short():
+def test_learner_that_falls_behind_again_is_not_promoted():
     node = with_learners()
     node.propose(b"x")
     for _ in range(9):
@@ -279,7 +279,7 @@ def test_a_learner_that_keeps_up_under_load_is_caught_up():
     change(node, Promote("d"))
 
 
-# ------------------------------------------------------------------ many, one after another
+# ------------------------------------------------------------------ sequences of changes
 
 
 def test_a_cluster_grows_from_one_and_shrinks_to_one():
@@ -305,17 +305,17 @@ def test_changes_under_lost_messages_keep_one_history(seed):
     rng = random.Random(seed)
     cluster.elect()
     cluster.join("d", "e")
-    wishes = [
+    steps = [
         [AddLearner("d"), AddLearner("e")],
         [Promote("d"), Remove("a")],
         [Promote("e"), Demote("b")],
         [Remove("b"), Demote("c")],
     ]
     cluster.lose = lambda sender, send: rng.random() < 0.1
-    for wish in wishes:
+    for changes in steps:
         end_ms = cluster.now_ms + 100 * ELECTION_MS
-        while not _has(cluster, wish):
-            assert cluster.now_ms < end_ms, f"{wish} never came true"
+        while not _try_change(cluster, changes):
+            assert cluster.now_ms < end_ms, f"{changes} never came true"
             cluster.run_for(ELECTION_MS)
     applied = [[(e.index, e.term) for e in node.applied] for node in cluster.members.values()]
     longest = max(applied, key=len)
@@ -323,10 +323,10 @@ def test_changes_under_lost_messages_keep_one_history(seed):
     assert cluster.leader.core.membership.voters == {*"de"}
 
 
-def _has(cluster, wish) -> bool:
-    """Ask for it; whether it has come true."""
+def _try_change(cluster, changes) -> bool:
+    """Request the changes, and return whether they had already been made."""
     try:
-        cluster.change(*wish)
+        cluster.change(*changes)
     except NotLeader:
         return False
     except ChangeRefused as error:

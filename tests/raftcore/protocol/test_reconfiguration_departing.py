@@ -32,7 +32,7 @@ def test_a_server_that_is_not_part_of_its_own_latest_configuration_still_starts_
     assert other.core.membership.voters == {other.name}
 
 
-def test_once_that_is_committed_it_does_not():
+def test_removed_leader_does_not_campaign_once_removal_is_committed():
     cluster = ChangingCluster("abc")
     leaving = cluster.elect()
     cluster.settle()
@@ -43,7 +43,7 @@ def test_once_that_is_committed_it_does_not():
     assert not leaving.core.current_term < 1
 
 
-def test_its_own_vote_does_not_count():
+def test_departing_server_does_not_count_its_own_vote():
     cluster = ChangingCluster("abc")
     leaving = cluster.elect()
     cluster.settle()
@@ -51,7 +51,7 @@ def test_its_own_vote_does_not_count():
     cluster.cut = set(others)
     leaving.core.change_membership([Remove(leaving.name)], cluster.now_ms)
     cluster.run(lambda: leaving.role is not Role.LEADER)
-    # One of the two that stay is not enough, although it and the leaving one are two of three.
+    # One remaining voter is not enough, even though it and the departing node are two of three.
     cluster.cut = {others[0]}
     cluster.run_for(10_000)
     assert leaving.role is not Role.LEADER

@@ -113,7 +113,7 @@ def test_once_the_joint_configuration_is_committed_the_new_one_follows_by_itself
     assert steps[-2] == of(f"{kept}de", outgoing="abc", auto_leave=True)
 
 
-def test_not_before_it_is_committed():
+def test_joint_configuration_is_not_left_before_it_is_committed():
     node = with_learners()
     change(node, Promote("d"), Remove("c"))
     acknowledge(node, "d")
@@ -154,7 +154,7 @@ def test_the_next_leader_leaves_the_joint_configuration():
     assert node.core.membership == of("abd", removed="c")
 
 
-def test_leaving_waits_for_a_transfer_and_is_done_when_that_is_given_up():
+def test_joint_configuration_is_left_after_transfer_is_aborted():
     node = with_learners()
     change(node, Promote("d"), Remove("c"))
     node.core.transfer_leadership("b", node.now_ms)

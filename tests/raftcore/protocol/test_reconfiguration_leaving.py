@@ -1,4 +1,4 @@
-"""Servers that leave: leaders among them, and those that have not heard of it (paper §6; thesis §4.2)."""
+"""Tests of removing and demoting servers, including the leader (paper §6; thesis §4.2)."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_a_removed_leader_replicates_but_does_not_count_itself():
     assert node.core.commit_index == 2
 
 
-def test_it_steps_down_once_the_new_configuration_is_committed():
+def test_removed_leader_steps_down_once_new_configuration_is_committed():
     # "In this case, the leader steps down (returns to follower state) once it has committed the
     # C_new log entry" (§6).
     node = leader()
@@ -85,7 +85,7 @@ def test_the_others_go_on_without_the_leader_that_left(kind, joint_mode):
     assert old.core.removed is (kind is Remove)
 
 
-def test_a_removed_server_is_told_once_that_is_committed():
+def test_removed_server_is_notified_once_removal_is_committed():
     node = leader()
     change(node, Remove("c"))
     assert node.take(Removed) == []
@@ -113,7 +113,7 @@ def test_a_removed_server_that_was_not_reached_is_told_when_it_campaigns():
     assert cluster.leader.core.current_term == term
 
 
-def test_whichever_way_it_asks_for_votes():
+def test_removed_server_is_notified_on_pre_vote_and_on_request_vote():
     node = leader()
     change(node, Remove("c"))
     acknowledge(node, "b")
@@ -123,7 +123,7 @@ def test_whichever_way_it_asks_for_votes():
         assert node.take() == [Removed(1, "a")]
 
 
-def test_who_learns_that_it_is_no_voter_any_more_does_not_campaign():
+def test_follower_that_learns_of_its_removal_does_not_campaign():
     node = member("c")
     for index, membership in enumerate((of("abc"), of("ab", removed="c")), 1):
         data = encode_membership(membership)
@@ -146,7 +146,7 @@ def test_a_node_is_not_told_of_a_removal_that_may_still_be_undone():
     assert node.take(Removed) == []
 
 
-def test_a_candidate_that_hears_it_was_removed_gives_up_and_a_leader_does_not():
+def test_removed_message_stops_candidate_but_leader_only_in_later_term():
     node = candidate("c")
     node.receive(Removed(1, "a"))
     assert node.role is Role.FOLLOWER

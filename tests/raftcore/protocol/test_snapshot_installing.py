@@ -36,11 +36,11 @@ from tests.support.core.snapshots import ON, follower, snapshot
 STATE = [entry(i, 1, b"%d" % i) for i in range(1, 6)]
 
 
-# ---------------------------------------------------------------- what becomes of the log
+# ---------------------------------------------------------------- effect on the log
 
 
 @pytest.mark.parametrize("terms", [(), (1, 1), (1, 1, 1, 1, 1), (1, 1, 1, 1, 1, 1, 1)])
-def test_a_log_that_does_not_have_its_last_entry_is_discarded(terms):
+def test_log_without_snapshots_last_entry_is_discarded(terms):
     """ "The follower discards its entire log; it is all superseded by the snapshot and may possibly
     have uncommitted entries that conflict with the snapshot." """
     node = follower(*terms)
@@ -53,7 +53,7 @@ def test_a_log_that_does_not_have_its_last_entry_is_discarded(terms):
     assert (status.snapshot_index, status.last_term, status.installing_index) == (5, 2, 0)
 
 
-def test_entries_that_follow_it_are_retained():
+def test_entries_after_snapshot_are_retained():
     """ "If instead the follower receives a snapshot that describes a prefix of its log, [...]
     entries following the snapshot are still valid and must be retained." """
     node = follower(1, 1, 1, 2, 2, 2, 2)
@@ -66,8 +66,8 @@ def test_entries_that_follow_it_are_retained():
 
 
 @pytest.mark.parametrize("index", [2, 3])
-def test_one_that_brings_nothing_new_is_not_installed(index):
-    """Never over a higher commit index."""
+def test_snapshot_at_or_below_commit_index_is_not_installed(index):
+    """Installing it could move the commit index backwards."""
     node = follower(1, 1, 1, applied_index=3)
     assert not node.snapshot_arrives(snapshot(index, 2, of_term=1))
     assert node.installs == []
@@ -76,7 +76,7 @@ def test_one_that_brings_nothing_new_is_not_installed(index):
     assert (answer.success, answer.match_index, answer.session) == (True, 3, 7)
 
 
-def test_entries_go_on_behind_it():
+def test_entries_are_appended_after_installed_snapshot():
     node = follower(1)
     node.snapshot_arrives(snapshot(5, 2), STATE)
     node.receive(AppendEntries(2, "b", 5, 2, (entry(6, 2),), 6, 8))
@@ -84,7 +84,7 @@ def test_entries_go_on_behind_it():
     assert [one.index for one in node.applied] == [1, 2, 3, 4, 5, 6]
 
 
-def test_it_is_the_state_that_is_applied_from_then_on():
+def test_install_reports_first_skipped_index():
     """A client that waits for a skipped entry must learn that it never comes."""
     node = follower(1, 1, 1, applied_index=2)
     node.snapshot_arrives(snapshot(5, 2), STATE)
@@ -93,7 +93,7 @@ def test_it_is_the_state_that_is_applied_from_then_on():
     assert node.applied == STATE
 
 
-def test_a_newer_one_may_come_while_it_is_installed():
+def test_newer_snapshot_is_accepted_during_install():
     node = follower(1)
     node.slow_state = True
     assert node.snapshot_arrives(snapshot(5, 2))
@@ -104,7 +104,7 @@ def test_a_newer_one_may_come_while_it_is_installed():
     assert (node.core.applied_index, node.core.status(0).installing_index) == (9, 0)
 
 
-def test_of_two_at_once_only_the_newer_is_installed():
+def test_only_newer_of_two_simultaneous_snapshots_is_installed():
     node = follower(1)
     for index in (5, 9):
         assert node.core.snapshot_arrived(snapshot(index, 2), 0)
@@ -112,7 +112,7 @@ def test_of_two_at_once_only_the_newer_is_installed():
     assert [(one.meta.index, one.skipped_from) for one in node.installs] == [(9, 2)]
 
 
-def test_what_was_to_be_compacted_is_gone_with_the_log():
+def test_install_cancels_pending_compaction():
     node = follower(1, 1, 1, applied_index=3)
     found = node.core.snapshot_meta(3)
     assert found is not None
@@ -123,7 +123,7 @@ def test_what_was_to_be_compacted_is_gone_with_the_log():
     assert node.disk.snapshot == node.installs[0].meta
 
 
-def test_a_snapshot_of_its_own_that_was_overtaken_is_ignored():
+def test_local_snapshot_older_than_installed_snapshot_is_ignored():
     node = follower(1, 1, 1, applied_index=3)
     found = node.core.snapshot_meta(3)
     assert found is not None
@@ -134,7 +134,7 @@ def test_a_snapshot_of_its_own_that_was_overtaken_is_ignored():
     assert node.core.snapshot_meta(4) is None
 
 
-def test_a_log_is_not_put_back():
+def test_log_cannot_be_restored_to_committed_index():
     log = follower(1, 1, 1, applied_index=3).core._node.log
     with pytest.raises(InvariantViolation, match="3 is committed"):
         log.restore(snapshot(3).meta)
@@ -143,7 +143,7 @@ def test_a_log_is_not_put_back():
 # ---------------------------------------------------------------- the disk
 
 
-def test_it_is_acknowledged_only_once_it_is_on_disk():
+def test_snapshot_is_acknowledged_only_once_durable():
     node = follower(1)
     node.slow_disk = True
     node.snapshot_arrives(snapshot(5, 2), STATE)
@@ -153,7 +153,7 @@ def test_it_is_acknowledged_only_once_it_is_on_disk():
     assert (answer.success, answer.match_index, answer.session) == (True, 5, 7)
 
 
-def test_its_term_is_on_disk_before_it():
+def test_term_is_persisted_before_snapshot():
     node = follower(1, term=1)
     node.core.snapshot_arrived(snapshot(5, 3), 0)
     first, second, *_ = node.core.take_effects()
@@ -175,7 +175,7 @@ def test_writes_keep_their_order():
     assert node.entries() == [entry(6, 2)]
 
 
-def test_a_write_of_the_old_log_says_nothing_of_the_new_one():
+def test_write_to_replaced_log_does_not_advance_stable_index():
     node = follower(1)
     node.slow_disk = True
     node.receive(AppendEntries(2, "c", 1, 1, tuple(log_of(1, 2, 2, 2)[1:]), 1, 1))
@@ -188,7 +188,7 @@ def test_a_write_of_the_old_log_says_nothing_of_the_new_one():
     assert node.core.status(0).stable_index == 4
 
 
-def test_nothing_is_applied_behind_it_before_it_is_on_disk():
+def test_later_entries_are_not_applied_before_snapshot_is_durable():
     node = follower(1)
     node.slow_disk = True
     node.snapshot_arrives(snapshot(5, 2), STATE)
@@ -201,7 +201,7 @@ def test_nothing_is_applied_behind_it_before_it_is_on_disk():
 # ---------------------------------------------------------------- terms and votes
 
 
-def test_a_leader_of_an_earlier_term_is_told():
+def test_snapshot_from_stale_leader_is_answered_with_current_term():
     """ "Reply immediately if term < currentTerm" (Figure 13)."""
     node = follower(1, term=4)
     node.snapshot_arrives(snapshot(5, 2), STATE)
@@ -209,7 +209,7 @@ def test_a_leader_of_an_earlier_term_is_told():
     assert (answer.term, answer.success) == (4, False)
 
 
-def test_and_its_snapshot_is_installed_all_the_same():
+def test_snapshot_from_stale_leader_is_still_installed():
     """Its entries are committed, whichever node leads now; it may have taken hours to arrive."""
     node = follower(1, term=4)
     assert node.snapshot_arrives(snapshot(5, 2), STATE)
@@ -225,7 +225,7 @@ def test_a_later_term_is_adopted():
 
 
 @pytest.mark.parametrize("term", [1, 2])
-def test_a_candidate_gives_up(term):
+def test_candidate_becomes_follower_on_snapshot(term):
     node = candidate(entries=log_of(1), term=1, **ON)
     node.snapshot_arrives(snapshot(5, term), STATE)
     assert node.role is Role.FOLLOWER
@@ -234,7 +234,7 @@ def test_a_candidate_gives_up(term):
     assert node.role is Role.FOLLOWER
 
 
-def test_a_leader_has_no_use_for_one():
+def test_leader_does_not_install_snapshot():
     node = leader(entries=log_of(1), term=2, **ON)
     assert not node.snapshot_arrives(snapshot(5, 2))
     assert node.role is Role.LEADER
@@ -247,7 +247,7 @@ def test_two_leaders_in_one_term_stop_the_node():
         node.snapshot_arrives(snapshot(5, 1))
 
 
-def test_its_vote_stays():
+def test_vote_survives_snapshot_install():
     node = follower(1, term=2, voted_for="c")
     node.snapshot_arrives(snapshot(5, 2, by="c"), STATE)
     assert node.disk.hard_state == HardState(2, "c")
@@ -255,18 +255,19 @@ def test_its_vote_stays():
     assert node.take(RequestVoteResponse)[-1].granted is False
 
 
-def test_it_votes_by_the_new_log():
+def test_votes_are_compared_against_installed_snapshot():
     node = follower(1)
     node.slow_state = True
     node.snapshot_arrives(snapshot(5, 2), STATE)
     node.take()
     node.receive(RequestVote(3, "c", 4, 2))
     node.receive(RequestVote(4, "c", 5, 2))
+    # Only the second request's log reaches the snapshot's index, 5.
     assert [answer.granted for answer in node.take(RequestVoteResponse)] == [False, True]
 
 
-def test_it_is_no_sign_of_life_of_a_leader():
-    """It may have left long before it arrived."""
+def test_snapshot_does_not_count_as_leader_contact():
+    """The snapshot may have been sent long before it arrived."""
     node = follower(1)
     node.receive(Heartbeat(2, "b", 1, 1))
     node.now_ms = ELECTION_MS
@@ -301,7 +302,7 @@ def test_a_node_does_not_campaign_before_its_snapshot_is_installed(slow):
     assert node.role is Role.CANDIDATE
 
 
-def test_it_waits_for_a_leader_again_afterwards():
+def test_election_timer_restarts_after_install():
     node = follower(1)
     node.slow_state = True
     node.snapshot_arrives(snapshot(5, 2), STATE)
@@ -311,7 +312,7 @@ def test_it_waits_for_a_leader_again_afterwards():
     assert node.role is Role.PRE_CANDIDATE
 
 
-def test_it_follows_meanwhile():
+def test_follower_accepts_entries_during_install():
     node = follower(1)
     node.slow_state = True
     node.snapshot_arrives(snapshot(5, 2), STATE)
@@ -323,7 +324,7 @@ def test_it_follows_meanwhile():
     assert node.core.applied_index == 6
 
 
-def test_reads_wait_for_it():
+def test_reads_wait_for_install():
     node = follower(1)
     node.receive(Heartbeat(2, "b", 1, 1))
     read = node.read()
@@ -337,7 +338,7 @@ def test_reads_wait_for_it():
     assert node.reads == {read: ReadReady(read, 4)}
 
 
-def test_time_goes_on_from_it():
+def test_cluster_time_continues_from_installed_snapshot():
     node = follower(1)
     node.snapshot_arrives(snapshot(5, 2, time_ms=90_000), STATE)
     assert node.core.cluster_time_ms(node.now_ms) == 90_000

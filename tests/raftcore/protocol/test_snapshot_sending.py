@@ -47,7 +47,7 @@ def state_of(node, follower="b"):
     return progress_of(node, follower).state
 
 
-# ---------------------------------------------------------------- when
+# ---------------------------------------------------------------- when a snapshot is sent
 
 
 def test_a_follower_that_needs_what_was_discarded_gets_a_snapshot_at_once():
@@ -65,13 +65,13 @@ def test_a_follower_that_needs_what_was_discarded_gets_a_snapshot_at_once():
 
 
 @pytest.mark.parametrize(("index", "term"), [(0, 0), (1, 1), (5, 1)])
-def test_however_far_it_is_behind(index, term):
+def test_follower_gets_snapshot_however_far_behind_it_is(index, term):
     node = compacted()
     lags(node, "b", index, term)
     assert sending(node).message.meta.index == 6
 
 
-def test_one_that_is_just_not_behind_gets_entries():
+def test_follower_at_snapshot_index_gets_entries():
     node = compacted()
     node.propose(b"x")
     node.take()
@@ -80,7 +80,7 @@ def test_one_that_is_just_not_behind_gets_entries():
     assert node.to_send == []
 
 
-def test_one_whose_log_differs_there_gets_a_snapshot():
+def test_follower_with_conflicting_log_gets_snapshot():
     node = leader(entries=log_of(1, 1, 3), term=4, settled=False, **ON)
     acknowledge(node, "c")
     node.take_snapshot()
@@ -88,7 +88,7 @@ def test_one_whose_log_differs_there_gets_a_snapshot():
     assert sending(node).message.meta.index == 4
 
 
-def test_one_that_is_new_gets_it_too():
+def test_new_learner_gets_snapshot():
     node = compacted()
     node.core.change_membership([AddLearner("d")], node.now_ms)
     node.pump()
@@ -96,7 +96,7 @@ def test_one_that_is_new_gets_it_too():
     assert sending(node).to == "d"
 
 
-def test_one_that_is_not_there_gets_it_when_it_is():
+def test_unresponsive_follower_gets_snapshot_when_it_responds_again():
     node = compacted()
     lags(node)
     report(node, sending(node), ok=False)
@@ -108,7 +108,7 @@ def test_one_that_is_not_there_gets_it_when_it_is():
     assert sending(node).to == "b"
 
 
-def test_a_window_that_is_compacted_away_is_a_snapshot_too():
+def test_follower_gets_snapshot_when_unsent_entries_are_compacted():
     node = leader(**ON | {"inflight_max": 1})
     for _ in range(6):
         node.propose(b"x")
@@ -119,7 +119,7 @@ def test_a_window_that_is_compacted_away_is_a_snapshot_too():
     assert sending(node).to == "b"
 
 
-def test_without_snapshots_nothing_that_a_driver_does_not_know_reaches_it():
+def test_no_snapshot_is_sent_when_snapshots_are_disabled():
     disk = compacted().disk
     node = elected(start("a", disk, applied_index=disk.last_index), "bc")
     node.take()
@@ -128,7 +128,7 @@ def test_without_snapshots_nothing_that_a_driver_does_not_know_reaches_it():
     assert node.take(AppendEntries, "b") == []
 
 
-def test_it_leaves_once_the_leaders_term_is_on_disk():
+def test_snapshot_is_sent_only_once_leaders_term_is_durable():
     disk = compacted().disk
     node = start("a", disk, "abc", disk.last_index, **ON)
     node.slow_disk = True
@@ -139,10 +139,10 @@ def test_it_leaves_once_the_leaders_term_is_on_disk():
     assert sending(node).to == "b"
 
 
-# ---------------------------------------------------------------- meanwhile
+# ---------------------------------------------------------------- during the transfer
 
 
-def test_no_entries_are_sent_and_heartbeats_go_on():
+def test_only_heartbeats_are_sent_during_snapshot_transfer():
     node = compacted_and_sending()
     for _ in range(5):
         node.propose(b"x")
@@ -155,7 +155,7 @@ def test_no_entries_are_sent_and_heartbeats_go_on():
     assert {beat.leader_commit for beat in beats} == {1}, "no more than it holds"
 
 
-def test_one_is_sent_at_a_time_and_a_newer_one_is_not_forced_on_it():
+def test_newer_snapshot_does_not_restart_transfer():
     node = compacted_and_sending()
     for _ in range(3):
         node.propose(b"x")
@@ -167,7 +167,7 @@ def test_one_is_sent_at_a_time_and_a_newer_one_is_not_forced_on_it():
     assert sending(node).message.meta.index == 6
 
 
-def test_one_that_is_getting_a_snapshot_keeps_its_leader_in_office():
+def test_snapshot_recipient_counts_for_check_quorum():
     node = compacted_and_sending()
     for _ in range(20):
         node.tick()
@@ -175,8 +175,10 @@ def test_one_that_is_getting_a_snapshot_keeps_its_leader_in_office():
     assert node.role is Role.LEADER
 
 
-def test_a_leader_that_commits_nothing_meanwhile_stays_in_office():
-    """Its only other voter is getting a snapshot; another leader would have to begin again."""
+def test_commit_stall_during_snapshot_transfer_does_not_depose_leader():
+    """The only responsive voter is receiving a snapshot, which a new leader would have to
+    resend.
+    """
     node = compacted_and_sending(commit_stall_ms=3000)
     node.propose(b"x")
     while node.now_ms < 10_000:
@@ -188,7 +190,7 @@ def test_a_leader_that_commits_nothing_meanwhile_stays_in_office():
     assert node.role is Role.FOLLOWER, "that came to nothing, and nothing else has moved"
 
 
-def test_leadership_is_not_handed_to_it():
+def test_leadership_is_not_transferred_to_snapshot_recipient():
     node = compacted_and_sending()
     with pytest.raises(TransferRefused, match="snapshot") as caught:
         node.core.transfer_leadership("b", node.now_ms)
@@ -203,7 +205,7 @@ def test_leadership_is_not_handed_to_it():
     assert node.take(TimeoutNow, "c")
 
 
-def test_nor_because_of_its_priority():
+def test_no_priority_transfer_to_snapshot_recipient():
     node = compacted()
     node.tick()
     for name in "bc":
@@ -220,7 +222,7 @@ def test_nor_because_of_its_priority():
     assert not node.core.status(node.now_ms).transferring
 
 
-def test_a_learner_is_not_promoted_meanwhile():
+def test_snapshot_recipient_is_not_promoted():
     node = compacted()
     node.core.change_membership([AddLearner("d")], node.now_ms)
     node.pump()
@@ -234,10 +236,10 @@ def test_a_learner_is_not_promoted_meanwhile():
     assert caught.value.reason == "not caught up"
 
 
-# ---------------------------------------------------------------- how it ends
+# ---------------------------------------------------------------- end of the transfer
 
 
-def test_one_that_has_arrived_is_probed():
+def test_follower_is_probed_after_snapshot_is_delivered():
     node = compacted_and_sending()
     node.propose(b"x")
     node.propose(b"x")
@@ -251,7 +253,7 @@ def test_one_that_has_arrived_is_probed():
     assert node.take_one(AppendEntries, "b").prev_log_index == 8
 
 
-def test_a_follower_that_does_not_have_it_after_all_gets_it_again():
+def test_snapshot_is_resent_if_probe_is_rejected():
     node = compacted_and_sending()
     report(node, sending(node))
     node.to_send.clear()
@@ -260,7 +262,7 @@ def test_a_follower_that_does_not_have_it_after_all_gets_it_again():
     assert sending(node).message.meta.index == 6
 
 
-def test_one_that_failed_is_sent_again_after_a_pause():
+def test_failed_snapshot_is_resent_after_a_delay():
     node = compacted_and_sending()
     report(node, sending(node), ok=False)
     node.to_send.clear()
@@ -275,7 +277,7 @@ def test_one_that_failed_is_sent_again_after_a_pause():
     assert sending(node).to == "b"
 
 
-def test_and_then_it_is_the_newest():
+def test_retry_sends_the_latest_snapshot():
     node = compacted_and_sending()
     for _ in range(3):
         node.propose(b"x")
@@ -288,8 +290,8 @@ def test_and_then_it_is_the_newest():
     assert sending(node).message.meta.index == 9
 
 
-def test_an_acknowledgement_that_reaches_the_log_ends_it():
-    """Whatever brought it there; nothing else may ever come to say so."""
+def test_acknowledgement_of_snapshot_index_ends_transfer():
+    """The driver may never report the result of the transfer."""
     node = compacted_and_sending()
     node.propose(b"x")
     acknowledge(node, "b", 6)
@@ -297,7 +299,7 @@ def test_an_acknowledgement_that_reaches_the_log_ends_it():
     assert node.take_one(AppendEntries, "b").prev_log_index == 6
 
 
-def test_one_that_does_not_changes_nothing():
+def test_acknowledgement_below_snapshot_index_does_not_end_transfer():
     node = compacted_and_sending()
     session = sending(node).message.session
     acknowledge(node, "b", 5)
@@ -353,7 +355,7 @@ def test_a_report_about_a_removed_node_is_ignored():
     assert node.role is Role.LEADER
 
 
-def test_a_leader_that_steps_down_before_its_driver_looks_sends_nothing():
+def test_leader_that_steps_down_drops_pending_snapshot():
     node = compacted()
     progress = progress_of(node)
     node.core.receive(AppendEntriesResponse(1, "b", progress.session, False, 0, 6, 1, 1), 0)

@@ -1,4 +1,4 @@
-"""Whole clusters with compacted logs apply the same entries as those without compaction."""
+"""Tests of whole clusters that take, send and install snapshots."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from tests.support.core.cluster import ELECTION_MS, member
 from tests.support.core.snapshots import SnapshotCluster
 
 
-def alike(cluster):
-    """All state machines hold the same, without gaps."""
+def states_match(cluster):
+    """Return whether all state machines have applied the same entries, without gaps."""
     first, *others = cluster.states()
     assert [one.index for one in first] == list(range(1, len(first) + 1))
     return all(list(other) == list(first) for other in others)
 
 
 def behind(names="abc", **config):
-    """A cluster whose node `c` was cut off while all the others compacted what it lacks."""
+    """Return a cluster in which the others compacted their logs while `c` was partitioned."""
     cluster = SnapshotCluster(names, **config)
     cluster.elect()
     if cluster.leader.name == "c":
@@ -40,12 +40,12 @@ def test_logs_stay_short_and_all_nodes_have_everything():
     cluster.elect()
     cluster.write(100)
     cluster.run_for(ELECTION_MS)
-    assert alike(cluster)
+    assert states_match(cluster)
     assert all(len(node.entries()) < 20 for node in cluster.members.values())
     assert cluster.sent == 0, "no follower was behind"
 
 
-def test_a_follower_that_was_away_too_long_is_brought_back():
+def test_follower_behind_compacted_log_catches_up_by_snapshot():
     cluster = behind()
     cluster.cut = set()
     cluster.elect()
@@ -53,7 +53,7 @@ def test_a_follower_that_was_away_too_long_is_brought_back():
     cluster.run_for(ELECTION_MS)
     assert cluster.sent == 1
     assert len(cluster["c"].installs) == 1
-    assert alike(cluster)
+    assert states_match(cluster)
 
 
 def test_normal_operation_goes_on_while_a_snapshot_is_on_its_way():
@@ -68,7 +68,7 @@ def test_normal_operation_goes_on_while_a_snapshot_is_on_its_way():
     cluster.stuck = set()
     cluster.run_for(ELECTION_MS)
     assert cluster.sent == 1, "what follows it had been kept"
-    assert alike(cluster)
+    assert states_match(cluster)
 
 
 def test_a_snapshot_that_fails_is_sent_again():
@@ -82,10 +82,10 @@ def test_a_snapshot_that_fails_is_sent_again():
     cluster.cut = set()
     cluster.run_for(3 * ELECTION_MS)
     assert cluster.sent == 1
-    assert alike(cluster)
+    assert states_match(cluster)
 
 
-def test_the_leader_changes_while_one_is_on_its_way():
+def test_leader_change_during_snapshot_transfer_installs_one_snapshot():
     cluster = behind()
     cluster.cut, cluster.stuck = set(), {"c"}
     first = cluster.elect()
@@ -98,7 +98,7 @@ def test_the_leader_changes_while_one_is_on_its_way():
     cluster.run_for(ELECTION_MS)
     assert len(cluster["c"].installs) == 1, "that of the old leader, and no other after it"
     assert cluster[second].role is Role.LEADER
-    assert alike(cluster)
+    assert states_match(cluster)
 
 
 def test_a_cluster_that_restarts_goes_on_from_its_snapshots():
@@ -112,7 +112,7 @@ def test_a_cluster_that_restarts_goes_on_from_its_snapshots():
     cluster.elect()
     cluster.write(30)
     cluster.run_for(ELECTION_MS)
-    assert alike(cluster)
+    assert states_match(cluster)
     assert len(cluster["a"].applied) > before + 30
 
 
@@ -127,7 +127,7 @@ def test_a_new_node_gets_the_state_and_becomes_a_voter():
     cluster.change(Promote("d"))
     cluster.run_for(ELECTION_MS)
     assert cluster.everywhere(of("abcd"), "abcd")
-    assert alike(cluster)
+    assert states_match(cluster)
 
 
 def test_changes_of_membership_are_not_lost_with_the_entries_that_held_them():
@@ -141,10 +141,10 @@ def test_changes_of_membership_are_not_lost_with_the_entries_that_held_them():
     cluster.run_for(ELECTION_MS)
     assert cluster["c"].core.membership == Membership(frozenset("abc"), removed=frozenset("d"))
     assert len(cluster["c"].installs) == 1
-    assert alike(cluster)
+    assert states_match(cluster)
 
 
-def test_a_read_shows_what_a_snapshot_brought():
+def test_read_on_follower_reflects_installed_snapshot():
     cluster = behind()
     cluster.cut = set()
     cluster.elect()
@@ -159,7 +159,7 @@ def test_a_read_shows_what_a_snapshot_brought():
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_lossy_network_only_costs_time(seed):
+def test_cluster_with_snapshots_converges_despite_message_loss(seed):
     rng = random.Random(seed)
     cluster = SnapshotCluster("abc", seed=seed)
     cluster.lose = lambda _sender, _send: rng.random() < 0.2
@@ -175,11 +175,11 @@ def test_a_lossy_network_only_costs_time(seed):
     cluster.elect()
     cluster.write(1)
     cluster.run_for(3 * ELECTION_MS)
-    assert alike(cluster)
+    assert states_match(cluster)
     assert cluster.sent
 
 
-def test_a_trace_of_it_can_be_run_again():
+def test_trace_with_snapshots_can_be_replayed():
     cluster, tapes = SnapshotCluster(), {}
     for name in "abc":
         tapes[name] = Tape(name)
@@ -198,6 +198,6 @@ def test_a_trace_of_it_can_be_run_again():
         assert f'"is":"{kind}"' in kinds
 
 
-def test_what_a_snapshot_stands_for_is_told_as_it_is():
+def test_snapshot_membership_survives_trace_encoding():
     told = trace.decode(trace.encode(Snapshot(2, "a", 3, behind().leader.disk.snapshot)))
     assert told.meta.membership == of("abc")

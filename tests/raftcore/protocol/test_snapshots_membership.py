@@ -16,14 +16,14 @@ from tests.support.core.snapshots import ON, follower, snapshot
 STATE = [entry(i, 1, b"%d" % i) for i in range(1, 6)]
 
 
-def test_its_membership_is_in_force_at_once():
+def test_snapshot_membership_takes_effect_immediately():
     node = follower(1)
     node.slow_disk = True
     node.snapshot_arrives(snapshot(5, 2, voters="abde", membership_index=4), STATE)
     assert (node.core.membership, node.core.membership_index) == (of("abde"), 4)
 
 
-def test_it_comes_back_when_a_later_one_is_cut_off():
+def test_truncation_falls_back_to_snapshot_membership():
     node = follower(1)
     node.snapshot_arrives(snapshot(5, 2, voters="abd", membership_index=4), STATE)
     node.receive(AppendEntries(2, "b", 5, 2, (membership_entry(6, 2, "abde"),), 5, 8))
@@ -38,8 +38,8 @@ def test_a_membership_of_the_old_log_is_forgotten():
     assert (node.core.membership, node.core.membership_index) == (of("abc"), 1)
 
 
-def test_who_is_not_in_it_is_a_voter_of_nothing():
-    """It may have been added since: entries behind the snapshot will say so."""
+def test_node_missing_from_snapshot_membership_does_not_campaign():
+    """The node may have been added by an entry after the snapshot."""
     node = member("e", "", **ON)
     node.snapshot_arrives(snapshot(5, 2, voters="abc"), STATE)
     assert node.core.membership == of("abc")
@@ -48,7 +48,7 @@ def test_who_is_not_in_it_is_a_voter_of_nothing():
     assert node.core.next_timer() is not None
 
 
-def test_who_was_removed_learns_it():
+def test_node_learns_of_its_removal_from_snapshot():
     node = follower(1)
     gone = Membership(frozenset("bc"), removed=frozenset("a"))
     node.snapshot_arrives(snapshot(5, 2, membership=gone), STATE)
@@ -56,8 +56,8 @@ def test_who_was_removed_learns_it():
     assert node.core.next_timer() is None
 
 
-def test_who_has_got_one_leads_and_sends_it_on():
-    """Its log begins with it, and so do those of its followers."""
+def test_node_that_installed_snapshot_sends_it_as_leader():
+    """The leader's log starts at the snapshot, so a lagging follower needs the snapshot too."""
     state = [Entry(i, 1, EntryKind.COMMAND, 0, b"") for i in range(1, 7)]
     node = follower(1)
     message = snapshot(6, 2, of_term=1, membership=of("abc"))

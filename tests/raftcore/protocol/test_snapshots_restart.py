@@ -11,7 +11,7 @@ from tests.support.core.changing import of
 from tests.support.core.cluster import ELECTION_MS, entry, log_of, membership_entry, start
 from tests.support.core.snapshots import ON, compacted, elected, lags, meta
 
-# ---------------------------------------------------------------- after it
+# ---------------------------------------------------------------- starting from a snapshot
 
 
 def restarted(entries, snapshot, applied_index=None, term=3, **options):
@@ -24,7 +24,7 @@ def restarted(entries, snapshot, applied_index=None, term=3, **options):
     return start("a", disk, "xyz", applied_index, **ON | options)
 
 
-def test_the_first_entry_behind_it_is_checked_against_it():
+def test_consistency_check_uses_snapshot_index_and_term():
     """ "These are preserved to support the AppendEntries consistency check for the first log entry
     following the snapshot, since that entry needs a previous log index and term." """
     node = restarted([], meta(5, 2))
@@ -37,20 +37,20 @@ def test_the_first_entry_behind_it_is_checked_against_it():
     assert (message.prev_log_index, message.prev_log_term) == (6, 1)
 
 
-def test_a_leader_that_has_another_entry_there_stops_the_node():
+def test_conflict_with_snapshot_term_stops_node():
     node = restarted([], meta(5, 2))
     with pytest.raises(InvariantViolation, match="committed here in term 2"):
         node.receive(AppendEntries(3, "b", 5, 3, (), 5, 1))
 
 
-def test_what_was_compacted_is_no_conflict():
+def test_compacted_entries_are_not_a_conflict():
     node = restarted([], meta(5, 2))
     node.receive(AppendEntries(3, "b", 2, 1, tuple(log_of(1, 1, 1, 2, 2, 3)[2:]), 6, 1))
     assert [one.index for one in node.entries()] == [6]
     assert node.core.commit_index == 6
 
 
-def test_a_refusal_names_a_place_that_the_leader_can_check():
+def test_rejection_hint_does_not_go_below_snapshot():
     node = restarted(log_of(0, 0, 0, 0, 0, 3)[5:], meta(5, 2), term=4)
     node.receive(AppendEntries(4, "b", 6, 2, (), 5, 1))
     (answer,) = node.take()
@@ -67,7 +67,7 @@ def test_a_restart_begins_with_the_snapshot():
     assert core.status(0).first_index == 6
 
 
-def test_the_membership_of_the_entries_behind_it_is_in_force():
+def test_membership_entry_after_snapshot_takes_effect():
     entries = [*log_of(0, 0, 0, 0, 0, 3)[5:], membership_entry(7, 3, "abcd")]
     node = restarted(entries, meta(5, 2, "abc", membership_index=4))
     assert node.core.membership_index == 7
@@ -75,7 +75,7 @@ def test_the_membership_of_the_entries_behind_it_is_in_force():
     assert (node.core.membership, node.core.membership_index) == (of("abc"), 4)
 
 
-def test_a_membership_that_was_kept_and_is_covered_is_not_read_twice():
+def test_retained_membership_entry_covered_by_snapshot_keeps_its_index():
     disk = MemoryLog()
     disk.append(HardState(1), [membership_entry(1, 1, "abc"), membership_entry(2, 1, "abcd")])
     disk.compact(meta(2, 1, "abcd", membership_index=2), 1)
@@ -84,7 +84,7 @@ def test_a_membership_that_was_kept_and_is_covered_is_not_read_twice():
 
 
 def test_time_goes_on_from_the_snapshot():
-    """Also where not one entry is left that would say what time it was."""
+    """No entry is left in the log to provide the time."""
     node = restarted([], meta(5, 2, "a", time_ms=5000))
     node.tick()
     assert node.core.cluster_time_ms(node.now_ms) == 5000
@@ -92,16 +92,17 @@ def test_time_goes_on_from_the_snapshot():
     assert min(one.time_ms for one in node.entries()) >= 5000
 
 
-def test_votes_go_by_the_snapshot_where_the_log_is_empty():
+def test_votes_are_compared_against_snapshot_when_log_is_empty():
     node = restarted([], meta(5, 2))
     node.receive(RequestVote(4, "b", 5, 1))
     node.receive(RequestVote(5, "c", 4, 2))
     node.receive(RequestVote(6, "b", 5, 2))
     granted = [answer.granted for answer in node.take(RequestVoteResponse)]
+    # The first log has an older term than the snapshot, and the second is shorter.
     assert granted == [False, False, True]
 
 
-def test_what_was_covered_and_kept_is_applied_again_where_the_state_machine_lost_it():
+def test_retained_entries_are_reapplied_if_state_machine_is_behind():
     disk = MemoryLog()
     disk.append(HardState(1), log_of(1, 1, 1, 1))
     disk.compact(meta(4), 1)
@@ -110,7 +111,7 @@ def test_what_was_covered_and_kept_is_applied_again_where_the_state_machine_lost
     assert [one.index for one in node.applied] == [2, 3, 4]
 
 
-def test_a_state_machine_older_than_what_is_kept_has_to_be_replaced_first():
+def test_node_refuses_to_start_if_state_machine_is_behind_compacted_log():
     with pytest.raises(InvariantViolation, match="lost or restored"):
         restarted([], meta(5, 2), applied_index=4)
 
@@ -125,7 +126,7 @@ def test_a_log_with_a_gap_refuses_to_start():
         start("a", disk, "abc", 5, **ON)
 
 
-def test_a_restart_counts_what_the_log_holds_since():
+def test_applied_entries_count_towards_next_snapshot_after_restart():
     entries = [Entry(i, 3, EntryKind.COMMAND, 0, b"x" * 400) for i in range(6, 12)]
     node = restarted(entries, meta(5, 2), applied_index=9, snapshot_log_bytes=1000)
     node.pump()
@@ -136,7 +137,7 @@ def test_a_restart_counts_what_the_log_holds_since():
 
 
 def began_before_its_snapshot(**options):
-    """The newest snapshot, up to 4, was passed over; the state machine began at 1."""
+    """Return a node whose state machine started at index 1, without using the snapshot at 4."""
     disk = MemoryLog()
     disk.append(HardState(1), log_of(1, 1, 1, 1, 1))
     disk.compact(meta(4), 1)
@@ -145,7 +146,7 @@ def began_before_its_snapshot(**options):
     return node
 
 
-def test_a_snapshot_that_could_not_be_begun_with_is_replaced_as_soon_as_there_is_more():
+def test_unusable_snapshot_is_replaced_after_next_applied_entry():
     node = began_before_its_snapshot()
     assert (node.core.applied_index, node.wanted) == (4, [])
     node.receive(Heartbeat(1, "b", 5, 1))
@@ -162,7 +163,7 @@ def test_a_snapshot_that_could_not_be_begun_with_is_replaced_as_soon_as_there_is
 
 
 @pytest.mark.parametrize("options", [{"snapshot_log_bytes": 0}, {"snapshots": False}])
-def test_but_not_where_the_driver_takes_snapshots_when_it_likes(options):
+def test_unusable_snapshot_is_not_replaced_without_automatic_snapshots(options):
     node = began_before_its_snapshot(**options)
     node.receive(Heartbeat(1, "b", 5, 1))
     assert (node.core.applied_index, node.wanted) == (5, [])
@@ -179,8 +180,10 @@ def test_a_log_that_holds_everything_sends_a_new_member_everything():
     assert node.to_send == []
 
 
-def test_the_term_before_the_first_entry_that_was_kept_need_not_be_known():
-    """It is known in the process that compacted, and forgotten at a restart."""
+def test_first_retained_entry_supplies_previous_term_after_restart():
+    """The term before the first retained entry is lost on restart, so the log starts one entry
+    later.
+    """
     disk = MemoryLog()
     disk.append(HardState(2), log_of(1, 1, 1, 2, 2))
     disk.compact(meta(4, 2), 2)
@@ -198,41 +201,41 @@ def log_with(*terms, term=2):
     return disk
 
 
-def test_a_snapshot_newer_than_the_whole_log_takes_its_place():
+def test_align_replaces_log_with_newer_snapshot():
     disk = log_with(1, 1)
     align(disk, meta(5, 2))
     assert (disk.snapshot, disk.first_index, disk.last_index) == (meta(5, 2), 6, 5)
     assert disk.hard_state == HardState(2, "b"), "its vote stays"
 
 
-def test_a_log_that_holds_something_else_there_is_discarded():
+def test_align_discards_log_that_conflicts_with_snapshot():
     disk = log_with(1, 1, 1, 1, 1, 1, 1)
     align(disk, meta(5, 2))
     assert (disk.first_index, disk.last_index) == (6, 5)
 
 
-def test_a_log_that_goes_on_from_it_is_kept():
+def test_align_keeps_log_that_matches_snapshot():
     disk = log_with(1, 1, 2, 2)
     align(disk, meta(3, 2))
     align(disk, None)
     assert (disk.snapshot, disk.first_index, disk.last_index) == (None, 1, 4)
 
 
-def test_an_older_snapshot_is_nothing_to_a_log():
+def test_align_ignores_older_snapshot():
     disk = log_with(1, 1, 2, 2)
     disk.compact(meta(4, 2), 4)
     align(disk, meta(3, 2))
     assert disk.snapshot == meta(4, 2)
 
 
-def test_a_term_that_was_not_heard_of_is_written_before_its_entries():
+def test_align_persists_later_term_of_snapshot():
     disk = log_with(1, 1, term=1)
     align(disk, meta(5, 2))
     assert disk.hard_state == HardState(2)
     start("a", disk, "abc", 5, **ON)
 
 
-def test_a_leader_with_nothing_but_a_snapshot_leads():
+def test_node_with_only_a_snapshot_can_lead():
     node = restarted([], meta(5, 2, "a"))
     node.tick()
     assert node.core.commit_index == node.core.last_index == 6

@@ -1,4 +1,4 @@
-"""Snapshots of voters that keep no data: what they stand for, and nothing else."""
+"""Tests of snapshots for witnesses, which receive only the metadata."""
 
 from __future__ import annotations
 
@@ -24,7 +24,9 @@ def state_of(node, follower):
 
 
 def witnessed():
-    """Leader `a`, voter `b`, witness `w`, and a log that is all in a snapshot; `w` holds little."""
+    """Return leader `a` of voter `b` and witness `w`, with a compacted log. `w` has only entry
+    1.
+    """
     node = elected(member("a", "abw", witnesses="w", **ON), "bw")
     acknowledge(node, "b")
     witnesses(node, 1)
@@ -37,12 +39,12 @@ def witnessed():
 
 
 def witnesses(node, index):
-    """The witness holds everything up to here."""
+    """Deliver the witness's acknowledgement of the entries up to `index`."""
     session = progress_of(node, "w").session
     node.receive(AppendEntriesResponse(1, "w", session, True, index, witness=True))
 
 
-def test_a_witness_gets_no_state_but_what_it_stands_for():
+def test_witness_is_sent_only_snapshot_metadata():
     node = witnessed()
     lags(node, "w", 1, 1)
     assert node.to_send == []
@@ -53,7 +55,7 @@ def test_a_witness_gets_no_state_but_what_it_stands_for():
     assert state_of(node, "w") is ProgressState.REPLICATE
 
 
-def test_it_is_repeated_when_it_may_have_been_lost():
+def test_unacknowledged_witness_snapshot_is_resent():
     node = witnessed()
     lags(node, "w", 1, 1)
     first = node.take_one(Snapshot, "w")
@@ -68,8 +70,8 @@ def test_it_is_repeated_when_it_may_have_been_lost():
     assert node.take(AppendEntries, "w") == []
 
 
-def test_a_witness_is_told_of_nothing_that_the_others_have_not_agreed_upon():
-    """As with entries: or its vote could not be won any more when this leader dies."""
+def test_witness_snapshot_waits_until_data_voters_hold_its_entries():
+    """Otherwise no node could win the witness's vote if this leader failed."""
     disk = witnessed().disk
     node = elected(start("a", disk, "abw", 6, witnesses="w", **ON), "bw")
     node.take()
@@ -86,7 +88,7 @@ def test_a_witness_is_told_of_nothing_that_the_others_have_not_agreed_upon():
 # ---------------------------------------------------------------- as a witness
 
 
-def test_a_witness_takes_it_as_any_message_and_has_no_state_to_wait_for():
+def test_witness_installs_snapshot_from_message_alone():
     node = member("w", "abw", witnesses="w", **ON)
     message = snapshot(5, 2, by="a", membership=of("abw", witnesses="w"))
     node.receive(message)
@@ -97,12 +99,13 @@ def test_a_witness_takes_it_as_any_message_and_has_no_state_to_wait_for():
     assert node.entries() == [entry(6, 2, kind=EntryKind.WITNESSED)]
 
 
-def test_its_vote_goes_by_the_snapshot():
+def test_witness_compares_votes_against_its_snapshot():
     node = member("w", "abw", witnesses="w", **ON)
     node.receive(snapshot(5, 2, by="a", membership=of("abw", witnesses="w")))
     node.take()
     node.receive(RequestVote(3, "b", 4, 2))
     node.receive(RequestVote(4, "b", 5, 2))
+    # Only the second request's log reaches the snapshot's index, 5.
     assert [answer.granted for answer in node.take(RequestVoteResponse)] == [False, True]
 
 
@@ -113,8 +116,8 @@ def test_only_a_witness_takes_a_snapshot_without_the_state():
     assert node.take() == []
 
 
-def test_a_witness_takes_it_though_its_own_log_is_never_compacted():
-    """Otherwise it would wait for ever for what the leader has no more."""
+def test_witness_installs_snapshot_when_snapshots_are_disabled():
+    """Otherwise the witness would wait forever for entries that the leader has discarded."""
     node = member("w", "abw", witnesses="w")
     node.receive(snapshot(5, 2, by="a", membership=of("abw", witnesses="w")))
     (answer,) = node.take(AppendEntriesResponse)
@@ -134,7 +137,7 @@ def test_a_witness_compacts_its_log_by_itself():
     assert node.entries() == []
 
 
-def test_a_witness_that_has_installed_does_so_again_only_when_its_log_has_grown():
+def test_witness_compacts_after_install_only_when_log_has_grown():
     node = member("w", "abw", witnesses="w", **ON | {"snapshot_log_bytes": 640})
     node.receive(snapshot(50, 2, by="a", membership=of("abw", witnesses="w")))
     entries = tuple(entry(i, 2) for i in range(51, 58))

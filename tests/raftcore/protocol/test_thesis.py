@@ -64,7 +64,7 @@ def test_a_late_pre_vote_does_not_move_a_leader(granted):
     assert node.role is Role.LEADER
 
 
-def test_a_refusal_carries_the_refusers_term_and_the_asker_learns_it():
+def test_denied_pre_vote_carries_term_that_pre_candidate_adopts():
     node = member(term=7)
     node.receive(PreVote(4, "b", 0, 0))
     refusal = node.take_one(PreVoteResponse, "b")
@@ -75,7 +75,7 @@ def test_a_refusal_carries_the_refusers_term_and_the_asker_learns_it():
     assert (asker.role, asker.core.current_term) == (Role.FOLLOWER, 7)
 
 
-def test_who_hears_a_leader_refuses_a_pre_vote():
+def test_follower_with_active_leader_denies_pre_vote():
     node = member()
     node.receive(Heartbeat(1, "b", 0, 1))
     node.take()
@@ -87,7 +87,7 @@ def test_who_hears_a_leader_refuses_a_pre_vote():
     assert node.take_one(PreVoteResponse).granted
 
 
-def test_a_pre_vote_is_no_contact_with_a_leader():
+def test_pre_vote_does_not_count_as_leader_contact():
     node = member()
     node.receive(Heartbeat(1, "b", 0, 1))
     due_ms = node.core.next_timer()
@@ -107,7 +107,7 @@ def test_a_leader_grants_no_pre_vote():
 
 
 def test_a_leader_that_gave_up_may_stand_again_at_once():
-    # Having heard it lately is no reason to refuse: it leads no more.
+    # The pre-vote comes from the leader itself, so recent contact is no reason to deny it.
     node = member()
     node.receive(Heartbeat(1, "b", 0, 1))
     node.take()
@@ -115,7 +115,7 @@ def test_a_leader_that_gave_up_may_stand_again_at_once():
     assert node.take_one(PreVoteResponse).granted
 
 
-def test_a_node_that_was_cut_off_comes_back_without_disturbing_the_leader():
+def test_partitioned_node_rejoins_without_disrupting_leader():
     cluster = Cluster("abc")
     node = cluster.elect()
     (away, _) = (m for m in cluster.members.values() if m is not node)
@@ -129,8 +129,8 @@ def test_a_node_that_was_cut_off_comes_back_without_disturbing_the_leader():
 
 
 def test_a_node_with_a_later_term_is_taken_back():
-    # All nodes that hear a leader refuse its vote, and it cannot follow that leader. So the leader
-    # has to learn of the term, and all nodes enter a later one.
+    # The other nodes deny it their votes while they hear from the leader, and it cannot follow a
+    # leader of an earlier term. The leader must learn of the later term and step down.
     cluster = Cluster("abc")
     cluster.elect()
     away = cluster["c"]
@@ -147,7 +147,7 @@ def test_a_node_with_a_later_term_is_taken_back():
 # ---------------------------------------------------------------- stickiness
 
 
-def test_who_hears_a_leader_does_not_even_enter_a_candidates_term():
+def test_follower_with_active_leader_ignores_request_vote():
     # "If a server receives a RequestVote request within the minimum election timeout of hearing
     # from a current leader, it does not update its term or grant its vote" (§4.2.3).
     node = member()
@@ -200,7 +200,7 @@ def test_learners_do_not_keep_a_leader_in_office():
 
 
 def test_an_answer_proves_contact_as_of_the_time_of_its_heartbeat():
-    # An answer may be under way for long; neither it nor an acknowledgement says anything of now.
+    # A response may be delayed, so it proves contact only as of the time of its heartbeat.
     node = leader()
     for _ in range(3):
         node.tick()
@@ -219,9 +219,9 @@ def test_a_leader_alone_does_not_step_down():
     assert node.core.next_timer() is None
 
 
-def test_the_other_side_of_a_half_broken_network_gets_a_leader():
-    # The leader gets no answers, but all others get its heartbeats: with pre-vote alone it would lead
-    # for ever.
+def test_new_leader_is_elected_in_asymmetric_partition():
+    # The leader's heartbeats arrive but the responses do not. Without check quorum it would remain
+    # leader forever.
     cluster = Cluster("abc")
     old = cluster.elect()
     cluster.lose = lambda sender, send: send.to == old.name
@@ -252,7 +252,7 @@ def test_a_new_leader_goes_on_from_the_last_stamp():
     assert [e.time_ms for e in node.entries()] == [0, 9000, 9000, 9100]
 
 
-def test_followers_keep_an_estimate_that_never_falls():
+def test_follower_cluster_time_never_decreases():
     node = member()
     at_9000 = type(entry(1, 1))(1, 1, entry(1, 1).kind, 9000, b"")
     node.receive(AppendEntries(1, "b", 0, 0, (at_9000,), 0, 1))
@@ -264,7 +264,7 @@ def test_followers_keep_an_estimate_that_never_falls():
 
 
 def test_a_node_that_was_down_learns_the_time_from_a_heartbeat():
-    # Nothing may have been written meanwhile, and what it proposes must not be expired already.
+    # Even if no entry was written meanwhile, its proposals must not be expired on arrival.
     node = leader()
     node.now_ms += 1_000_000
     node.tick(node.now_ms)

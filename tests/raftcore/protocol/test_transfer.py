@@ -22,7 +22,7 @@ from tests.support.core.cluster import (
 )
 
 
-def test_a_caught_up_target_is_told_at_once():
+def test_caught_up_target_gets_timeout_now_immediately():
     node = leader()
     node.core.transfer_leadership("b", node.now_ms)
     node.pump()
@@ -30,7 +30,7 @@ def test_a_caught_up_target_is_told_at_once():
     assert node.core.status(node.now_ms).transferring
 
 
-def test_a_target_that_lacks_entries_gets_them_first():
+def test_lagging_target_gets_entries_before_timeout_now():
     # "The prior leader fully updates the target server's log to match its own" (§3.10).
     node = leader()
     node.propose(b"x")
@@ -43,7 +43,7 @@ def test_a_target_that_lacks_entries_gets_them_first():
     node.take_one(TimeoutNow, "b")
 
 
-def test_proposals_are_refused_meanwhile():
+def test_proposals_are_rejected_during_transfer():
     # "The prior leader stops accepting new client requests" (§3.10).
     node = leader()
     node.core.transfer_leadership("b", node.now_ms)
@@ -67,7 +67,7 @@ def test_a_transfer_that_takes_too_long_is_given_up():
     assert not node.core.status(node.now_ms).transferring
 
 
-def test_a_target_that_may_not_have_heard_is_told_again():
+def test_timeout_now_is_resent_on_heartbeat_response():
     node = leader()
     node.core.transfer_leadership("b", node.now_ms)
     node.pump()
@@ -152,7 +152,7 @@ def test_a_leader_told_to_campaign_does_not(message):
     assert (node.role, node.core.current_term) == (Role.LEADER, 1)
 
 
-def test_who_is_no_voter_does_not_campaign():
+def test_non_voter_does_not_campaign():
     for node in (member("l", "abc", learners="l"), member("x", "abc")):
         assert node.core.next_timer() is None
         node.receive(TimeoutNow(1, "a"))

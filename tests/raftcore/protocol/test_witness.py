@@ -1,4 +1,4 @@
-"""Voters without data: no acknowledged write is lost, and one failure stops no cluster."""
+"""Tests of witnesses, which are voters that store no command data."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ AS_MEMBERS = EntryKind.MEMBERSHIP
 
 
 def witness() -> Member:
-    """One that has heard its first entries, the second a command."""
+    """Return a witness that has received a membership entry and a command."""
     node = member("w", "abw", witnesses="w")
     first = entry(1, 1, encode_membership(of("abw", witnesses="w")), AS_MEMBERS)
     node.receive(AppendEntries(1, "a", 0, 0, (first, entry(2, 1, b"data")), 0, 1))
@@ -49,7 +49,7 @@ def witness() -> Member:
 
 
 def leader(voters: str = "abw", witnesses: str = "w", *, settled: bool = True) -> Member:
-    """a leads."""
+    """Return node a as the leader of a cluster with witnesses."""
     node = member("a", voters, witnesses=witnesses)
     node.tick()
     for name in voters[1:]:
@@ -70,7 +70,7 @@ def leader(voters: str = "abw", witnesses: str = "w", *, settled: bool = True) -
 
 
 def witnessed(node: Member, name: str = "w", match_index: int | None = None) -> None:
-    """A witness's success."""
+    """Deliver a successful AppendEntriesResponse from a witness."""
     session = node.core._node.leader_state.progress[name].session
     index = node.core.last_index if match_index is None else match_index
     term = node.core.current_term
@@ -78,7 +78,7 @@ def witnessed(node: Member, name: str = "w", match_index: int | None = None) -> 
 
 
 def sent_to(node: Member, name: str) -> list[int]:
-    """Indexes of the entries sent to it since the last look."""
+    """Return the indexes of the entries sent to `name` since the last call."""
     return [e.index for message in node.take(AppendEntries, name) for e in message.entries]
 
 
@@ -90,7 +90,7 @@ def let_pass(node: Member, duration_ms: int, *answering: str) -> None:
         node.tick()
 
 
-# ------------------------------------------------------------------ what it keeps
+# ------------------------------------------------------------------ what a witness stores
 
 
 def test_a_witness_is_sent_no_data():
@@ -105,16 +105,16 @@ def test_a_witness_is_sent_no_data():
     assert for_data[0].data == b"data"
 
 
-def test_it_keeps_none_even_if_it_is_sent_some():
+def test_witness_discards_data_that_it_is_sent():
     node = witness()
     assert [(e.kind, e.data) for e in node.entries()][1:] == [(EntryKind.WITNESSED, b"")]
 
 
-def test_it_knows_who_votes():
+def test_witness_keeps_membership_entries():
     assert witness().core.membership == of("abw", witnesses="w")
 
 
-def test_its_vote_goes_by_the_log_it_knows_of():
+def test_witness_denies_vote_to_candidate_with_shorter_log():
     # "The voter denies its vote if its own log is more up-to-date than that of the candidate"
     # (paper §5.4.1).
     node = witness()
@@ -125,7 +125,7 @@ def test_its_vote_goes_by_the_log_it_knows_of():
     assert node.take_one(RequestVoteResponse).granted
 
 
-def test_it_never_campaigns():
+def test_witness_never_campaigns():
     node = witness()
     node.receive(TimeoutNow(1, "a"))
     node.core.handle_timer(100 * ELECTION_MS)
@@ -144,7 +144,7 @@ def test_no_leader_hands_over_to_a_witness():
     assert caught.value.reason == "nobody"
 
 
-def test_its_priority_is_no_wish_to_lead():
+def test_witness_priority_does_not_trigger_transfer():
     node = leader()
     end_ms = node.now_ms + 8 * ELECTION_MS
     while node.now_ms < end_ms:
@@ -155,16 +155,16 @@ def test_its_priority_is_no_wish_to_lead():
     assert node.take(TimeoutNow) == []
 
 
-def test_it_has_nothing_to_read():
+def test_witness_rejects_reads():
     node = witness()
     read_id = node.read()
     assert node.reads[read_id].reason == "witness"
 
 
-# ------------------------------------------------------------------ what it may not be taken for
+# ------------------------------------------------------------------ mismatched roles
 
 
-def test_what_a_node_is_in_this_it_stays():
+def test_witness_setting_cannot_change_across_restart():
     disk = witness().disk
     with pytest.raises(InvariantViolation, match="as a regular member"):
         start("w", disk, "abw")
@@ -173,7 +173,7 @@ def test_what_a_node_is_in_this_it_stays():
         start("w", member("w", "abw", entries=[founders]).disk, "abw", witnesses="w")
 
 
-def test_a_copy_without_data_is_not_taken_for_one_that_has_it():
+def test_witness_acknowledgement_does_not_count_for_data_voter():
     # A witness that the membership does not name as one: the setting was forgotten at the leader.
     node = member("a", "abc")
     node.tick()
@@ -185,7 +185,7 @@ def test_a_copy_without_data_is_not_taken_for_one_that_has_it():
     assert node.core.commit_index == 1
 
 
-def test_a_node_that_keeps_data_takes_no_entries_without():
+def test_data_node_ignores_entries_without_data():
     node = member("b")
     bare = entry(1, 1, b"", EntryKind.WITNESSED)
     node.receive(AppendEntries(1, "a", 0, 0, (bare,), 1, 1))
@@ -193,7 +193,7 @@ def test_a_node_that_keeps_data_takes_no_entries_without():
     assert (node.core.last_index, node.core.commit_index, node.sent) == (0, 0, [])
 
 
-def test_witnesses_are_no_majority():
+def test_witnesses_cannot_form_a_majority():
     node = leader()
     with pytest.raises(ChangeRefused) as caught:
         node.core.change_membership([Remove("a"), Remove("b")], node.now_ms)
@@ -202,12 +202,12 @@ def test_witnesses_are_no_majority():
         member("a", "avw", witnesses="vw")
 
 
-# ------------------------------------------------------------------ when it is told
+# ------------------------------------------------------------------ when a witness is sent entries
 
 
-def test_as_long_as_the_others_are_well_it_learns_of_what_they_have_agreed_upon():
-    # Otherwise, after the leader's crash, an entry that only it and the witness knew would keep all
-    # remaining nodes from winning an election.
+def test_witness_gets_entries_after_healthy_data_voters_commit_them():
+    # Otherwise, if the leader crashed, an entry held only by the leader and the witness would
+    # prevent the remaining nodes from winning an election.
     node = leader()
     node.propose(b"x")
     assert sent_to(node, "w") == []
@@ -216,7 +216,7 @@ def test_as_long_as_the_others_are_well_it_learns_of_what_they_have_agreed_upon(
     assert sent_to(node, "w") == [2]
 
 
-def test_when_they_are_not_its_voice_is_needed():
+def test_witness_completes_quorum_when_data_voter_is_unresponsive():
     node = leader()
     node.propose(b"x")
     let_pass(node, ELECTION_MS - 1, "w")
@@ -228,7 +228,7 @@ def test_when_they_are_not_its_voice_is_needed():
     assert sent_to(node, "w") == [3]
 
 
-def test_once_they_have_caught_up_it_is_not_needed_any_more():
+def test_witness_is_bypassed_again_once_data_voters_catch_up():
     node = leader()
     node.propose(b"x")
     let_pass(node, ELECTION_MS, "w")
@@ -243,7 +243,7 @@ def test_once_they_have_caught_up_it_is_not_needed_any_more():
     assert sent_to(node, "w") == []
 
 
-def test_where_they_can_never_agree_alone_it_is_told_at_once():
+def test_witness_gets_entries_immediately_if_every_quorum_needs_it():
     node = leader("aw", settled=False)
     assert sent_to(node, "w") == [1]
     witnessed(node)
@@ -272,7 +272,7 @@ def test_after_any_failure_of_a_minority_the_others_go_on(voters, witnesses, see
         node = cluster.elect()
         for number in range(5):
             node.core.propose(b"%d" % number, cluster.now_ms)
-            # The moment is any: some messages are under way.
+            # Fail the nodes while some messages are still in flight.
             cluster.deliver_once()
         for _ in range(seed):
             cluster.deliver_once()
@@ -310,7 +310,7 @@ def test_a_witness_joins_as_a_learner_and_becomes_a_voter():
     cluster.run(lambda: cluster.leader.applied[-1].data == b"with the witness's voice")
 
 
-def test_a_witness_that_was_added_as_no_witness_never_becomes_a_voter():
+def test_witness_added_as_data_learner_is_never_promoted():
     cluster = ChangingCluster("ab")
     cluster.elect()
     cluster.join("w", witness=True)

@@ -1,5 +1,7 @@
-"""A witness is never ahead of the disks of voters with data: otherwise no node could win its
-vote."""
+"""Tests that a witness is never ahead of the data voters' disks.
+
+If it were, no node could win its vote after a crash.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,7 @@ def test_a_witness_is_told_only_of_what_is_on_the_leaders_own_disk():
     assert sent_to(node, "w") == [2]
 
 
-def test_neither_when_its_voice_is_needed():
+def test_witness_needed_for_quorum_still_waits_for_leaders_disk():
     node = leader("abw")
     node.slow_disk = True
     node.propose(b"x")
@@ -32,9 +34,9 @@ def test_neither_when_its_voice_is_needed():
     assert sent_to(node, "w") == [2]
 
 
-def test_a_leader_that_is_no_voter_any_more_tells_it_of_what_a_voter_holds():
-    # Once its leaving is committed it cannot lead, and what only it and the witness hold would keep
-    # the one that stays from being elected.
+def test_demoted_leader_sends_witness_only_entries_that_a_voter_holds():
+    # Once its demotion is committed the leader cannot be elected again, so an entry held only by it
+    # and the witness would prevent the remaining voter's election.
     node = leader("abw")
     node.core.change_membership([Demote("a")], node.now_ms)
     node.pump()

@@ -12,7 +12,7 @@ from tests.raftcore.scenarios.script import BadScenario, name_of, paths, play
 
 def _commands() -> str:
     helps = [inspect.getdoc(function) or "" for function in COMMANDS.values()]
-    return "commands (`silently` before one hides what it brings):\n\n" + "\n\n".join(
+    return "commands (`silently` before a command hides its output):\n\n" + "\n\n".join(
         text.replace("\n\n", "\n    ", 1).replace("\n", "\n    ").replace("        ", "    ")
         for text in helps
     )
@@ -21,7 +21,7 @@ def _commands() -> str:
 def main(arguments: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(
         prog="python -m tests.raftcore.scenarios",
-        description="Run the scenarios and show what differs from their golden lines.",
+        description="Run the scenarios and show how their output differs from the expected output.",
         epilog=_commands(),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
@@ -29,7 +29,7 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument(
         "--rewrite",
         action="store_true",
-        help="make what happens golden, after showing what differs",
+        help="show the differences, then replace the expected output with the actual output",
     )
     chosen = parser.parse_args(arguments)
     scenarios = paths(chosen.names)
@@ -48,8 +48,8 @@ def main(arguments: list[str] | None = None) -> int:
             sys.stdout.write(outcome.diff)
             if chosen.rewrite:
                 path.write_text(outcome.happened)
-                sys.stdout.write(f"{name_of(path)}: written anew\n")
-    verb = "written anew" if chosen.rewrite else "different"
+                sys.stdout.write(f"{name_of(path)}: rewritten\n")
+    verb = "rewritten" if chosen.rewrite else "different"
     sys.stdout.write(f"{len(scenarios)} scenarios, {changed} {verb}, {wrong} that cannot be run\n")
     return 1 if wrong or (changed and not chosen.rewrite) else 0
 

@@ -1,4 +1,4 @@
-"""One node of a scenario: the driver of `tests/support/core`, which logs each of its steps."""
+"""A scenario's node: the driver from `tests/support/core`, extended to log each step."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from tests.support.core.driven import Member
 DEFAULTS: dict[str, Any] = {
     "election_timeout_ms": ELECTION_MS,
     "heartbeat_ms": HEARTBEAT_MS,
-    # Taken when told, and nothing kept before them.
+    # Snapshots are taken only on command, and no trailing entries are kept.
     "snapshots": True,
     "snapshot_log_bytes": 0,
     "snapshot_trailing_entries": 0,
@@ -45,7 +45,7 @@ State = tuple[Entry, ...]
 
 
 class FixedTimeouts(random.Random):
-    """Not random: n1 waits 100 ms longer than the least, n2 200 ms, and so on."""
+    """Deterministic timeouts: n1 waits 100 ms longer than the minimum, n2 200 ms, and so on."""
 
     def __init__(self, number: int) -> None:
         super().__init__(number)
@@ -60,7 +60,7 @@ class FixedTimeouts(random.Random):
 
 
 class Machine(Member):
-    """Its disk and its state machine survive a crash."""
+    """A node whose disk and state machine survive a crash."""
 
     def __init__(
         self,
@@ -75,10 +75,10 @@ class Machine(Member):
         self.down = True
         self._say = say
 
-    # ------------------------------------------------------------------ life
+    # ------------------------------------------------------------------ starting and crashing
 
     def start(self) -> None:
-        """Begin with what is on disk."""
+        """Start the node from its disk."""
         newest = max(self.snapshots, key=lambda meta: meta.index, default=None)
         align(self.disk, newest)
         if self.disk.snapshot is not None and self.disk.snapshot.index > len(self.applied):
@@ -95,16 +95,16 @@ class Machine(Member):
         )
         self.boot(core)
         self.network: list[tuple[Send | SendSnapshot, State | None]] = []
-        """What was sent, a snapshot together with its state."""
+        """The sent messages. Each snapshot is paired with its state."""
         self.down = False
         self._members = core.membership
         self._removed = core.removed
         if newest is not None and newest.index <= len(self.applied):
-            # A crash may have come before the log heard of it.
+            # The node may have crashed after taking the snapshot but before compacting its log.
             self.call(lambda core, now_ms: core.snapshot_taken(newest, now_ms))
 
     def crash(self) -> None:
-        """What is not on disk is gone, and so is what waits for it."""
+        """Discard pending writes, entries that are not yet applied, and unsent messages."""
         for waiting in (self.unwritten, self.to_apply, self.held, self.to_send):
             waiting.clear()
         self.down = True
@@ -112,7 +112,7 @@ class Machine(Member):
     # ------------------------------------------------------------------ inputs
 
     def call(self, action: Callable[[RaftCore, int], Any]) -> Any:
-        """A broken promise stops the node."""
+        """Call the core, and stop the node if it raises `InvariantViolation`."""
         try:
             return super().call(action)
         except InvariantViolation as violation:
@@ -120,11 +120,11 @@ class Machine(Member):
             self.crash()
 
     def sleep(self, duration_ms: int) -> None:
-        """Time passes at once: the driver calls the timer only at the end."""
+        """Advance the clock in one step, and fire the timer only at the end."""
         self.tick(self.now_ms + duration_ms)
 
     def pass_time(self, duration_ms: int) -> None:
-        """Time passes, and the timer is served whenever it is due."""
+        """Advance the clock, firing the timer whenever it is due."""
         end_ms = self.now_ms + duration_ms
         while not self.down:
             due_ms = self.core.next_timer()
@@ -166,7 +166,7 @@ class Machine(Member):
             self._say(f"{self.name} knows that it was removed")
 
     def begin(self, effects: list[Effect]) -> None:
-        """Tell first what the others follow from."""
+        """Log role and membership changes before the effects that they cause."""
         for effect in effects:
             if isinstance(effect, RoleChanged):
                 text = f"{self.name} is {words.ROLES[effect.role]} in term {effect.term}"
@@ -199,7 +199,9 @@ class Machine(Member):
             )
 
     def release(self) -> None:
-        """Equal messages are told together."""
+        """Release the messages whose writes are durable. Identical messages share one output
+        line.
+        """
         told: dict[str, list[str]] = {}
         while self.held and self.held[0].after <= self.durable_ticket:
             send = self.held.pop(0)

@@ -14,7 +14,7 @@ CASES = Path(__file__).parent / "cases"
 
 
 class BadScenario(Exception):
-    """A file that cannot be run, with the line where."""
+    """A scenario file cannot be run. The message includes the line number."""
 
     def __init__(self, path: Path, line: int, reason: str) -> None:
         shown = path.relative_to(ROOT) if path.is_relative_to(ROOT) else path
@@ -23,7 +23,7 @@ class BadScenario(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """A scenario's text as it is, and as it would be if what happened was golden."""
+    """A scenario's text with its expected output (`written`) and its actual output (`happened`)."""
 
     path: Path
     written: str
@@ -31,7 +31,7 @@ class Outcome:
 
     @property
     def diff(self) -> str:
-        """What differs; empty if nothing."""
+        """The diff between expected and actual output, or an empty string if they match."""
         name = str(self.path.relative_to(ROOT)) if self.path.is_relative_to(ROOT) else "scenario"
         lines = difflib.unified_diff(
             self.written.splitlines(keepends=True),
@@ -43,7 +43,7 @@ class Outcome:
 
 
 def paths(parts: list[str] | None = None) -> list[Path]:
-    """All scenarios, or those with one of these in their names."""
+    """Return all scenario files, or only those whose names contain one of `parts`."""
     found = sorted(CASES.rglob("*.txt"))
     return [path for path in found if not parts or any(part in name_of(path) for part in parts)]
 
@@ -59,7 +59,7 @@ def play(path: Path) -> Outcome:
 
 
 def perform(written: str, path: Path) -> str:
-    """The text with the lines between the commands as they come out now."""
+    """Run a scenario, and return its text with the actual output below each command."""
     world = World()
     result: list[str] = []
     commanded = False
@@ -79,7 +79,7 @@ def perform(written: str, path: Path) -> str:
                 unforeseen.add_note(f"{path}:{number}: {line}")
                 raise
         elif not line or line.startswith("#"):
-            # Output belongs right below its command.
+            # Output must directly follow its command.
             commanded = False
             result.append(line)
         else:

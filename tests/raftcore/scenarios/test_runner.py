@@ -1,4 +1,4 @@
-"""The scenario runner itself: what differs is shown, what cannot be is named with its line."""
+"""Tests of the scenario runner: its output, its diffs and its error messages."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ HERE = script.CASES / "elections/no_such.txt"
 
 
 def lines(text: str) -> list[str]:
-    """What comes out, without the commands."""
+    """Run a scenario and return only its output lines."""
     return [line[2:] for line in perform(text, HERE).splitlines() if line.startswith("  ")]
 
 
-def test_what_is_golden_stays():
+def test_rewrite_replaces_output_and_is_idempotent():
     text = "# Why.\n\n> cluster 1\n> status\n  n1  wrong\n\n# More.\n"
     once = perform(text, HERE)
     assert "wrong" not in once
@@ -59,7 +59,7 @@ def test_what_is_golden_stays():
         ("> cluster 2\n> state n1 stuck\n", 2, "state <node> slow|fast"),
     ],
 )
-def test_what_cannot_be_is_named_with_file_and_line(text, line, reason):
+def test_invalid_scenario_is_reported_with_file_and_line(text, line, reason):
     with pytest.raises(BadScenario) as caught:
         perform(text, HERE)
     message = str(caught.value)
@@ -67,13 +67,13 @@ def test_what_cannot_be_is_named_with_file_and_line(text, line, reason):
     assert reason in message
 
 
-def test_silently_hides_what_a_command_brings_and_nothing_else():
+def test_silently_hides_output_but_runs_the_command():
     assert lines("> cluster 1\n> silently campaign n1\n> status\n") == [
         "n1  leader in term 1, vote n1, leader n1, log ends 1@1, commit 1, applied 1"
     ]
 
 
-def test_what_is_told_again_is_told_once():
+def test_repeated_output_lines_are_collapsed():
     assert lines("> cluster 3\n> silently campaign n1\n> tick n1 300\n") == [
         "n1 -> n2 n3  PreVote for term 1, log ends 0@0  (2 times)"
     ]
@@ -100,7 +100,7 @@ def test_messages_are_chosen_by_sender_receiver_kind_and_number(command, left):
     assert [f"{transit.sender} -> {transit.to}" for transit in world.network] == left
 
 
-def test_a_node_that_is_cut_off_neither_sends_nor_gets():
+def test_partitioned_node_neither_sends_nor_receives():
     text = "> cluster 2\n> silently campaign n1\n> cut n2\n> deliver\n> tick n1\n> network\n"
     assert lines(text) == [
         "n2 does not get PreVote from n1",
@@ -114,11 +114,11 @@ def test_time_passes_for_all_nodes_alike():
     assert lines(text)[0].startswith("n2  leader in term 1,")
 
 
-def test_a_snapshot_of_nothing_is_not_taken():
+def test_snapshot_of_empty_state_machine_is_not_taken():
     assert lines("> cluster 1\n> snapshot n1\n") == ["n1 has nothing new to take a snapshot of"]
 
 
-def test_a_state_that_a_snapshot_brings_is_looked_at_as_well():
+def test_safety_check_covers_state_installed_from_snapshot():
     world = World()
     script.run(world, "cluster 2")
     one, other = (Entry(1, term, EntryKind.COMMAND, 0, b"x") for term in (1, 2))
@@ -129,7 +129,7 @@ def test_a_state_that_a_snapshot_brings_is_looked_at_as_well():
         world.collect()
 
 
-def test_safety_is_looked_at_whatever_is_golden():
+def test_safety_check_detects_conflicting_applied_entries():
     world = World()
     script.run(world, "cluster 2")
     world["n1"].applied.append(Entry(1, 1, EntryKind.COMMAND, 0, b"x"))
@@ -138,7 +138,7 @@ def test_safety_is_looked_at_whatever_is_golden():
         world.collect()
 
 
-def test_messages_without_end_are_noticed(monkeypatch):
+def test_stabilize_detects_endless_messages(monkeypatch):
     world = World()
     script.run(world, "cluster 2")
     monkeypatch.setattr(world, "deliver", world.network.append)
@@ -147,7 +147,7 @@ def test_messages_without_end_are_noticed(monkeypatch):
         script.run(world, "stabilize")
 
 
-def test_every_scenario_that_the_list_of_situations_names_exists():
+def test_scenarios_named_in_readme_exist():
     text = (script.CASES.parent / "README.md").read_text()
     before, beyond = text.split("## More about snapshots")
     named = re.findall(r"`([a-z_0-9]+/[a-z_0-9]+)`", before)
@@ -165,7 +165,7 @@ def cases(tmp_path, monkeypatch) -> Path:
     return tmp_path
 
 
-def test_the_program_shows_what_differs_and_rewrites_only_when_asked(cases, capsys):
+def test_runner_shows_diff_and_rewrites_only_on_request(cases, capsys):
     assert program.main([]) == 1
     shown = capsys.readouterr().out
     assert "-  n1  1 1\n+  n1\n" in shown
@@ -180,14 +180,14 @@ def test_the_program_shows_what_differs_and_rewrites_only_when_asked(cases, caps
     assert program.main([]) == 0
 
 
-def test_the_program_names_what_cannot_be_run(cases, capsys):
+def test_runner_reports_invalid_scenario_and_leaves_it_unchanged(cases, capsys):
     (cases / "wrong.txt").write_text("> cluster\n")
     assert program.main(["--rewrite"]) == 1
     assert "wrong.txt:1: cluster: how many nodes?" in capsys.readouterr().out
     assert (cases / "wrong.txt").read_text() == "> cluster\n"
 
 
-def test_the_programs_help_lists_every_command(capsys):
+def test_runner_help_lists_commands(capsys):
     with pytest.raises(SystemExit):
         program.main(["--help"])
     shown = capsys.readouterr().out

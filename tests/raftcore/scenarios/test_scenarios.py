@@ -1,4 +1,4 @@
-"""Every scenario happens as it is written."""
+"""Runs every scenario and compares its output with the expected output."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.raftcore.scenarios.script import name_of, paths, play
 
 
 @pytest.mark.parametrize("path", paths(), ids=name_of)
-def test_a_scenario_happens_as_it_is_written(path):
+def test_scenario_produces_expected_output(path):
     diff = play(path).diff
     if diff:
         pytest.fail(

@@ -1,4 +1,4 @@
-"""What happens in a cluster, in words that a reader of the paper knows."""
+"""Formats entries, messages and memberships for scenario output."""
 
 from __future__ import annotations
 
@@ -44,12 +44,12 @@ def names(nodes: frozenset[str]) -> str:
 
 
 def by_number(name: str) -> tuple[int, str]:
-    """n10 comes after n9."""
+    """Sort key that puts n10 after n9."""
     return len(name), name
 
 
 def membership(members: Membership) -> str:
-    """The members, with anything unusual about them."""
+    """Format the voters, followed by any other parts of the membership that are set."""
     text = names(members.voters)
     if members.voters_outgoing:
         text = f"{text} and {names(members.voters_outgoing)} jointly"
@@ -91,12 +91,12 @@ def hard_state(state: HardState) -> str:
 
 
 def snapshot(meta: SnapshotMeta) -> str:
-    """Without its members: they are shown where they are in force."""
+    """Format a snapshot. Its membership is shown separately, when it takes effect."""
     return f"snapshot {place(meta.index, meta.term)}"
 
 
 def brief(message: Message) -> str:
-    """Enough to know it again; what it says was shown when it was sent."""
+    """Format just enough to identify a message. Its content was shown when it was sent."""
     name = type(message).__name__
     match message:
         case AppendEntries(entries=()):
@@ -113,14 +113,14 @@ def brief(message: Message) -> str:
 
 
 def full(message: Message) -> str:
-    """All of it but the sender, the receiver and times."""
+    """Format a message, omitting its sender, receiver and timestamps."""
     name = type(message).__name__
     say = _FULL.get(type(message))
     return f"{name} {say(message) if say else _fields(message)}"
 
 
 def _fields(message: Message) -> str:
-    # A kind of message without a text here.
+    # The fallback for message types that are missing from `_FULL`.
     pairs = ((f.name, getattr(message, f.name)) for f in dataclasses.fields(message))
     return ", ".join(f"{name} {value}" for name, value in pairs if not name.endswith("_ms"))
 

@@ -20,18 +20,18 @@ class ScenarioError(Exception):
 
 
 class Unsafe(Exception):
-    """The cluster did what Raft excludes (paper, Figure 3)."""
+    """The cluster violated one of Raft's safety properties (paper, Figure 3)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Transit:
-    """A message on its way."""
+    """A message in flight."""
 
     sender: str
     to: str
     message: Message
     state: State | None = None
-    """What a snapshot brings, where it brings any."""
+    """The state that a snapshot carries, if any."""
 
 
 @dataclass
@@ -51,7 +51,7 @@ class World:
 
     @contextmanager
     def indented(self) -> Iterator[None]:
-        """What is told here is because of the line before."""
+        """Indent output to show that the preceding line caused it."""
         self._depth += 1
         try:
             yield
@@ -59,7 +59,7 @@ class World:
             self._depth -= 1
 
     def add(self, name: str, bootstrap: Membership, own: dict[str, Any] | None = None) -> Machine:
-        """Start a new machine, with settings of its own beside those of all."""
+        """Start a new machine. The settings in `own` override the cluster's."""
         if name in self.machines:
             raise ScenarioError(f"{name} is there already")
         settings = self.settings | (own or {})
@@ -81,7 +81,7 @@ class World:
     # ------------------------------------------------------------------ network
 
     def collect(self) -> None:
-        """Take what the machines have sent into the network, and look whether all is well."""
+        """Move the machines' sent messages into the network, and check the safety properties."""
         for name, machine in self.machines.items():
             self.network += [
                 Transit(name, send.to, send.message, state)
@@ -99,7 +99,7 @@ class World:
         return taken
 
     def deliver(self, transit: Transit) -> None:
-        """Hand one message over, unless the network or the receiver is not there."""
+        """Deliver one message, unless its receiver is down or either node is partitioned."""
         target = self.machines.get(transit.to)
         what = f"{words.brief(transit.message)} from {transit.sender}"
         if target is None or target.down or self.cut & {transit.sender, transit.to}:
@@ -114,7 +114,7 @@ class World:
         self.collect()
 
     def stabilize(self, among: set[str]) -> None:
-        """Deliver what these nodes send each other until nothing is on its way."""
+        """Deliver messages between these nodes until none is in flight."""
         for _ in range(_DELIVERIES_MAX):
             batch = self.take(lambda transit: {transit.sender, transit.to} <= among, 1)
             if not batch:
@@ -148,7 +148,7 @@ class World:
     # ------------------------------------------------------------------ safety
 
     def _check_safety(self) -> None:
-        """Election Safety and State Machine Safety hold in every scenario, whatever is golden."""
+        """Check Election Safety and State Machine Safety, regardless of the expected output."""
         for name, machine in self.machines.items():
             if not machine.down and machine.core.role is Role.LEADER:
                 term = machine.core.current_term

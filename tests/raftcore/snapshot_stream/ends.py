@@ -1,4 +1,4 @@
-"""The two ends with a store each, and what a driver does between them."""
+"""Test drivers for the sender and the receiver of a snapshot stream."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def chunk(
 
 @dataclass
 class Sending:
-    """A sender and what it reads from."""
+    """A sender, with the content that it sends."""
 
     content: bytes = CONTENT
     of: Snapshot = field(default_factory=message)
@@ -69,7 +69,7 @@ class Sending:
 
 
 class Receiving:
-    """A receiver and what it writes to."""
+    """A receiver, with the store that it writes to."""
 
     def __init__(self, *, size_max: int | None = None) -> None:
         self.receiver = SnapshotReceiver("n2", size_max=size_max, idle_ms=10_000)
@@ -80,7 +80,7 @@ class Receiving:
         self.full = False
 
     def restart(self) -> None:
-        """The process is another one: what was not committed is gone."""
+        """Simulate a process restart, which discards the uncommitted snapshot."""
         self.receiver = SnapshotReceiver("n2", idle_ms=10_000)
         self.writer = None
 

@@ -1,4 +1,4 @@
-"""Bytes of chunks and receipts: what decodes is well formed, all else is malformed."""
+"""Tests of encoding and decoding chunks and receipts."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ CHUNK = some_chunk(message(), 900, CONTENT[900:])
 RECEIPT = Receipt("n2", 5, 1, 50, Verdict.MORE, 900)
 
 
-def test_chunks_and_receipts_arrive_as_they_were_sent() -> None:
+def test_chunks_and_receipts_round_trip() -> None:
     assert decode_chunk(encode_chunk(CHUNK)) == CHUNK
     for verdict in Verdict:
         receipt = replace(RECEIPT, verdict=verdict)
         assert decode_receipt(encode_receipt(receipt)) == receipt
 
 
-def test_a_chunk_changed_anywhere_is_not_taken() -> None:
+def test_chunk_with_any_flipped_bit_is_malformed() -> None:
     whole = encode_chunk(CHUNK)
     for position in range(len(whole)):
         for flip in (0x01, 0x80):
@@ -46,14 +46,14 @@ def test_a_chunk_changed_anywhere_is_not_taken() -> None:
 
 
 @pytest.mark.parametrize(
-    ("wrong", "why"),
+    ("wrong", "reason"),
     [
         (replace(CHUNK, offset=901), "beyond the end of the snapshot"),
         (replace(CHUNK, sha256=b"short"), "valid SHA-256 digest"),
     ],
 )
-def test_a_chunk_that_fits_no_snapshot_is_malformed(wrong, why: str) -> None:
-    with pytest.raises(Malformed, match=why):
+def test_chunk_with_invalid_offset_or_digest_is_malformed(wrong, reason: str) -> None:
+    with pytest.raises(Malformed, match=reason):
         decode_chunk(encode_chunk(wrong))
 
 
@@ -66,13 +66,13 @@ def test_a_chunk_of_another_message_is_malformed() -> None:
 
 
 @pytest.mark.parametrize("decode", [decode_chunk, decode_receipt])
-def test_what_is_no_protobuf_is_malformed(decode) -> None:
+def test_invalid_protobuf_is_malformed(decode) -> None:
     with pytest.raises(Malformed, match="not a "):
         decode(b"\xff\xff")
 
 
 @pytest.mark.parametrize(
-    ("wrong", "why"),
+    ("wrong", "reason"),
     [
         ({"follower": ""}, "valid node id"),
         ({"follower": "n" * 256}, "valid node id"),
@@ -82,9 +82,9 @@ def test_what_is_no_protobuf_is_malformed(decode) -> None:
         ({"offset": NUMBER_MAX + 1}, "range"),
     ],
 )
-def test_a_receipt_of_nonsense_is_malformed(wrong: dict[str, object], why: str) -> None:
+def test_receipt_with_invalid_field_is_malformed(wrong: dict[str, object], reason: str) -> None:
     fields = {"follower": "n2", "verdict": 1, **wrong}
-    with pytest.raises(Malformed, match=why):
+    with pytest.raises(Malformed, match=reason):
         decode_receipt(pb.Receipt(**fields).SerializeToString())
 
 
@@ -93,7 +93,7 @@ ALLOWED = {"__future__", "dataclasses", "enum", "google", "hashlib", "raftcore",
 
 
 @pytest.mark.parametrize("path", MODULES, ids=lambda path: path.name)
-def test_both_ends_import_nothing_that_does_something(path: Path) -> None:
+def test_snapshot_stream_imports_only_allowed_modules(path: Path) -> None:
     for node in ast.walk(ast.parse(path.read_text())):
         names = []
         if isinstance(node, ast.Import):

@@ -1,4 +1,4 @@
-"""What comes in is taken in order, whole, and one at a time."""
+"""Tests that the receiver accepts one snapshot at a time, in order, and verifies it."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def end() -> Receiving:
 
 
 def fill(end: Receiving, stop: int, of=WHAT, content: bytes = CONTENT) -> None:
-    """All up to `stop` comes in, in order."""
+    """Deliver the chunks up to offset `stop`, in order."""
     for offset in range(0, stop, 100):
         end.receive(chunk(of, offset, content[offset : offset + 100], content))
 
@@ -37,7 +37,7 @@ def test_chunks_in_order_make_a_snapshot(end: Receiving) -> None:
 
 
 @pytest.mark.parametrize(("offset", "stop"), [(300, 400), (0, 100), (100, 300), (150, 250)])
-def test_gaps_and_overlaps_are_not_taken(end: Receiving, offset: int, stop: int) -> None:
+def test_chunk_with_gap_or_overlap_is_ignored(end: Receiving, offset: int, stop: int) -> None:
     fill(end, 200)
     answer = end.receive(chunk(WHAT, offset, CONTENT[offset:stop]))
     assert answer == receipt(Verdict.MORE, 200)
@@ -46,7 +46,7 @@ def test_gaps_and_overlaps_are_not_taken(end: Receiving, offset: int, stop: int)
     assert end.content(WHAT) == CONTENT
 
 
-def test_what_does_not_come_to_its_digest_is_thrown_away(end: Receiving) -> None:
+def test_snapshot_with_wrong_digest_is_discarded(end: Receiving) -> None:
     fill(end, 900)
     answer = end.receive(chunk(WHAT, 900, bytes(100)))
     assert answer.verdict is Verdict.FAILED
@@ -64,19 +64,19 @@ def test_a_single_chunk_with_a_wrong_digest_begins_no_snapshot(end: Receiving) -
     assert end.receiver.offset is None
 
 
-def test_a_snapshot_of_nothing_needs_no_data(end: Receiving) -> None:
+def test_empty_snapshot_needs_no_data(end: Receiving) -> None:
     empty = message(b"")
     answer = end.receive(chunk(empty, 0, b"", b""))
     assert answer == receipt(Verdict.DONE, 0, empty)
     assert end.content(empty) == b""
 
 
-def test_a_chunk_of_what_is_whole_already_is_answered_again(end: Receiving) -> None:
+def test_chunk_of_completed_snapshot_is_acknowledged_again(end: Receiving) -> None:
     fill(end, 1000)
     assert end.receive(chunk(WHAT, 900, CONTENT[900:])) == receipt(Verdict.DONE, 1000)
     later = message(session=2)
     assert end.receive(chunk(later, 0, b"")) == receipt(Verdict.DONE, 1000, later)
-    # The core has to hear of the later one too: its answer goes to that session.
+    # The core must also get the later message, because it responds to that session.
     assert end.arrived == [WHAT, WHAT, later]
 
 
@@ -86,7 +86,7 @@ def test_a_snapshot_that_the_store_has_lost_is_received_again(end: Receiving) ->
     assert end.receive(chunk(WHAT, 0, b"")) == receipt(Verdict.MORE, 0)
 
 
-def test_what_is_committed_here_needs_no_snapshot(end: Receiving) -> None:
+def test_snapshot_covered_by_commit_index_is_not_transferred(end: Receiving) -> None:
     fill(end, 300)
     end.commit_index = 50
     assert end.receive(chunk(WHAT, 300, CONTENT[300:400])) == receipt(Verdict.DONE, 1000)
@@ -95,7 +95,7 @@ def test_what_is_committed_here_needs_no_snapshot(end: Receiving) -> None:
     assert end.receiver.offset is None
 
 
-def test_what_is_not_needed_any_more_can_be_forgotten(end: Receiving) -> None:
+def test_partial_snapshot_is_dropped_once_covered(end: Receiving) -> None:
     assert not end.receiver.forget_if_covered(99)
     fill(end, 300)
     assert not end.receiver.forget_if_covered(49)
@@ -103,7 +103,7 @@ def test_what_is_not_needed_any_more_can_be_forgotten(end: Receiving) -> None:
     assert end.receiver.offset is None
 
 
-def test_one_that_is_too_large_is_refused(end: Receiving) -> None:
+def test_oversized_snapshot_is_rejected(end: Receiving) -> None:
     end = Receiving(size_max=999)
     assert end.receive(chunk(WHAT, 0, b"")).verdict is Verdict.REFUSED
     assert end.writer is None
@@ -124,10 +124,10 @@ OTHER = b"other" * 100
     ],
     ids=["newer", "later leader", "older of a later leader", "begun anew"],
 )
-def test_one_that_ranks_higher_takes_the_place_of_an_unfinished_one(end, other) -> None:
+def test_higher_ranked_snapshot_replaces_partial_snapshot(end, other) -> None:
     fill(end, 300)
     assert end.receive(chunk(other, 0, b"", OTHER)) == receipt(Verdict.MORE, 0, other)
-    # The one before it has had its time.
+    # Chunks of the replaced snapshot are no longer accepted.
     assert end.receive(chunk(WHAT, 300, CONTENT[300:400])) == receipt(Verdict.BUSY)
     fill(end, 500, other, OTHER)
     assert end.content(other) == OTHER
@@ -137,7 +137,7 @@ def test_one_that_ranks_higher_takes_the_place_of_an_unfinished_one(end, other) 
 @pytest.mark.parametrize(
     "other", [message(OTHER, index=49), message(OTHER, term=4, index=60), message(OTHER)]
 )
-def test_any_other_waits_until_there_was_silence_for_long(end: Receiving, other) -> None:
+def test_other_snapshot_waits_for_idle_timeout(end: Receiving, other) -> None:
     fill(end, 300)
     assert end.receive(chunk(other, 0, b"", OTHER), 9_999) == receipt(Verdict.BUSY, 0, other)
     assert end.receiver.offset == 300
@@ -145,31 +145,31 @@ def test_any_other_waits_until_there_was_silence_for_long(end: Receiving, other)
     assert end.receiver.offset == 0
 
 
-def test_another_leader_goes_on_with_the_same_one(end: Receiving) -> None:
+def test_new_leader_resumes_transfer_of_same_snapshot(end: Receiving) -> None:
     fill(end, 300)
     later = message(term=9)
     assert end.receive(chunk(later, 0, b"")) == receipt(Verdict.MORE, 300, later)
-    # What the earlier one still sends is as good.
+    # Chunks from the previous leader are still accepted.
     assert end.receive(chunk(WHAT, 300, CONTENT[300:400])) == receipt(Verdict.MORE, 400)
     end.receive(chunk(later, 400, CONTENT[400:]))
     assert end.arrived == [later]
 
 
-def test_what_arrives_is_told_by_the_latest_message(end: Receiving) -> None:
+def test_arrival_is_reported_with_latest_message(end: Receiving) -> None:
     later = message(term=9)
     end.receive(chunk(later, 0, b""))
     fill(end, 1000)
     assert end.arrived == [later]
 
 
-def test_the_same_entry_in_other_bytes_is_another_snapshot(end: Receiving) -> None:
+def test_same_index_with_different_content_is_a_different_snapshot(end: Receiving) -> None:
     fill(end, 300)
     other = CONTENT[:300] + bytes(700)
     assert end.receive(chunk(WHAT, 300, other[300:], other)) == receipt(Verdict.BUSY)
     assert end.receiver.offset == 300
 
 
-def test_a_store_that_fails_is_told_and_it_begins_anew(end: Receiving) -> None:
+def test_store_failure_is_reported_and_transfer_restarts(end: Receiving) -> None:
     fill(end, 300)
     end.full = True
     assert end.receive(chunk(WHAT, 300, CONTENT[300:400])) == receipt(Verdict.FAILED)

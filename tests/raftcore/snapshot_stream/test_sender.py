@@ -1,4 +1,4 @@
-"""What is sent when, how fast, and when it is given up."""
+"""Tests of the snapshot sender's flow control, rate limit and retries."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ def sender() -> SnapshotSender:
     return Sending().sender
 
 
-def test_the_sender_asks_first_and_goes_on_from_what_there_is(sender: SnapshotSender) -> None:
+def test_sender_queries_offset_and_resumes_from_it(sender: SnapshotSender) -> None:
     assert sender.next(0) == Wanted(0, 0)
     sender.answered(said(Verdict.MORE, 430), 0)
     assert sender.next(0) == Wanted(430, 100)
     assert sender.progress == (430, 1000)
 
 
-def test_one_chunk_is_on_its_way_at_a_time(sender: SnapshotSender) -> None:
+def test_one_chunk_is_in_flight_at_a_time(sender: SnapshotSender) -> None:
     assert sender.next_timer() == 0
     assert sender.next(0) == Wanted(0, 0)
     assert sender.next(0) is None
@@ -38,7 +38,7 @@ def test_one_chunk_is_on_its_way_at_a_time(sender: SnapshotSender) -> None:
     assert sender.next(5) == Wanted(0, 100)
 
 
-def test_the_last_chunk_is_what_is_left(sender: SnapshotSender) -> None:
+def test_last_chunk_holds_the_remaining_bytes(sender: SnapshotSender) -> None:
     sender.next(0)
     sender.answered(said(Verdict.MORE, 950), 0)
     assert sender.next(0) == Wanted(950, 50)
@@ -50,7 +50,7 @@ def test_the_last_chunk_is_what_is_left(sender: SnapshotSender) -> None:
     assert sender.next_timer() is None
 
 
-def test_a_whole_snapshot_takes_a_chunk_for_each_of_its_parts() -> None:
+def test_transfer_takes_one_query_and_one_chunk_per_block() -> None:
     sending, receiving = Sending(), Receiving()
     chunks = 0
     while (chunk := sending.next(0)) is not None:
@@ -61,7 +61,7 @@ def test_a_whole_snapshot_takes_a_chunk_for_each_of_its_parts() -> None:
     assert receiving.content(WHAT) == CONTENT
 
 
-def test_no_more_than_so_many_bytes_a_second() -> None:
+def test_sender_respects_rate_limit() -> None:
     sending, receiving = Sending(bytes_per_s=300, now_ms=7), Receiving()
     now_ms, sent = 7, []
     while (timer := sending.sender.next_timer()) is not None:
@@ -75,11 +75,11 @@ def test_no_more_than_so_many_bytes_a_second() -> None:
     assert now_ms >= 7 + 900 * 1000 // 300
     for position, (first, _) in enumerate(sent):
         for stop, (last, _) in enumerate(sent[position:], position):
-            # One chunk may be ahead of its time.
+            # The last chunk is excluded, because the limit allows a burst of one chunk.
             assert sum(size for _, size in sent[position:stop]) * 1000 <= 300 * (last - first)
 
 
-def test_what_was_lost_is_asked_for_after_a_pause(sender: SnapshotSender) -> None:
+def test_sender_queries_offset_after_loss_and_delay(sender: SnapshotSender) -> None:
     sender.next(0)
     sender.answered(said(Verdict.MORE, 200), 0)
     sender.next(10)
@@ -95,10 +95,10 @@ def test_what_was_lost_is_asked_for_after_a_pause(sender: SnapshotSender) -> Non
     "other",
     [{"term": WHAT.term - 1}, {"session": WHAT.session + 1}, {"index": WHAT.meta.index - 1}],
 )
-def test_an_answer_to_another_transfer_is_not_the_one_awaited(
+def test_receipt_of_another_transfer_does_not_end_the_wait(
     sender: SnapshotSender, other: dict[str, int]
 ) -> None:
-    """A driver that waits by a clock must continue, or it waits for ever."""
+    """`answered()` returns False, so that the driver knows to keep its timeout running."""
     sender.next(0)
     assert not sender.answered(replace(said(Verdict.BUSY), **other), 0)
     assert sender.next(0) is None
@@ -107,7 +107,9 @@ def test_an_answer_to_another_transfer_is_not_the_one_awaited(
 
 
 @pytest.mark.parametrize("verdict", [Verdict.BUSY, Verdict.MORE])
-def test_the_sender_gives_up_when_nothing_helps(sender: SnapshotSender, verdict: Verdict) -> None:
+def test_sender_gives_up_after_attempts_without_progress(
+    sender: SnapshotSender, verdict: Verdict
+) -> None:
     now_ms = 0
     sender.next(now_ms)
     sender.answered(said(Verdict.MORE, 500), now_ms)
@@ -119,7 +121,7 @@ def test_the_sender_gives_up_when_nothing_helps(sender: SnapshotSender, verdict:
     assert sender.ok is False
 
 
-def test_losses_are_counted_only_in_a_row(sender: SnapshotSender) -> None:
+def test_only_consecutive_losses_count_towards_attempt_limit(sender: SnapshotSender) -> None:
     now_ms, offset = 0, 0
     for _ in range(4):
         for _ in range(4):
@@ -141,7 +143,7 @@ def test_losses_are_counted_only_in_a_row(sender: SnapshotSender) -> None:
     assert sender.next(10 * now_ms) is None
 
 
-def test_a_receiver_that_has_lost_what_it_had_is_sent_it_again(sender: SnapshotSender) -> None:
+def test_sender_restarts_when_receiver_has_lost_its_data(sender: SnapshotSender) -> None:
     sender.next(0)
     sender.answered(said(Verdict.MORE, 800), 0)
     sender.next(0)
@@ -163,7 +165,7 @@ def test_a_receiver_that_has_lost_what_it_had_is_sent_it_again(sender: SnapshotS
         said(Verdict.MORE, 1001),
     ],
 )
-def test_what_cannot_go_on_is_over(sender: SnapshotSender, answer: Receipt) -> None:
+def test_fatal_receipt_fails_transfer_permanently(sender: SnapshotSender, answer: Receipt) -> None:
     sender.next(0)
     sender.answered(answer, 0)
     assert sender.ok is False
@@ -171,7 +173,7 @@ def test_what_cannot_go_on_is_over(sender: SnapshotSender, answer: Receipt) -> N
     assert sender.ok is False
 
 
-def test_a_transfer_can_be_given_up(sender: SnapshotSender) -> None:
+def test_give_up_fails_only_an_unfinished_transfer(sender: SnapshotSender) -> None:
     sender.next(0)
     sender.give_up()
     assert sender.ok is False
@@ -183,19 +185,19 @@ def test_a_transfer_can_be_given_up(sender: SnapshotSender) -> None:
 
 
 @pytest.mark.parametrize(("term", "session", "index"), [(4, 1, 50), (5, 2, 50), (5, 1, 49)])
-def test_receipts_for_something_else_are_dropped(sender, term, session, index) -> None:
+def test_receipts_of_other_transfers_are_ignored(sender, term, session, index) -> None:
     sender.next(0)
     sender.answered(Receipt("n2", term, session, index, Verdict.DONE, 1000), 0)
     assert sender.ok is None
     assert sender.next(0) is None
 
 
-def test_other_data_than_was_wanted_is_refused(sender: SnapshotSender) -> None:
+def test_chunk_data_of_wrong_length_is_rejected(sender: SnapshotSender) -> None:
     with pytest.raises(ValueError, match=r"Expected 100 bytes .* got 99"):
         sender.chunk(Wanted(0, 100), bytes(99))
 
 
 @pytest.mark.parametrize("wrong", [{"chunk_bytes": 0}, {"bytes_per_s": 0}, {"attempts_max": 0}])
-def test_bounds_are_positive(wrong: dict[str, int]) -> None:
+def test_sender_limits_must_be_positive(wrong: dict[str, int]) -> None:
     with pytest.raises(ValueError, match="positive"):
         Sending(**wrong)

@@ -1,4 +1,4 @@
-"""Any number of losses, copies, delays and restarts: what arrives is what was sent, and it arrives."""
+"""Tests that snapshots arrive intact despite losses, duplicates, delays and restarts."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ONE_AFTER_THE_OTHER = (
     (NEW, message(NEW, index=40, term=6)),
     (OTHER, message(OTHER, index=40, term=6, session=2)),
 )
-"""A newer one, the same by a later leader, and one begun anew."""
+"""A snapshot, a newer one, the same from a later leader, and other bytes in a new session."""
 
 
 class Transfer(RuleBasedStateMachine):
@@ -45,7 +45,7 @@ class Transfer(RuleBasedStateMachine):
 
     @rule(times=st.integers(0, 2), full=st.booleans(), answer=st.booleans())
     def a_chunk_is_sent(self, times: int, *, full: bool, answer: bool) -> None:
-        """It comes so many times, to a disk that may be full; an answer may come back."""
+        """Deliver a chunk `times` times, possibly to a full disk, and possibly lose the receipt."""
         chunk = self.sending.next(self.now_ms)
         if chunk is None:
             return
@@ -83,7 +83,7 @@ class Transfer(RuleBasedStateMachine):
         self.receiving.arrived.clear()
 
     def teardown(self) -> None:
-        # No more faults, and the other senders are silent.
+        # Finish the transfer without faults or competing senders.
         sending, receiving = self.sending, self.receiving
         if sending.sender.ok is None:
             self.now_ms += 20_000

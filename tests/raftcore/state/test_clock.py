@@ -1,4 +1,4 @@
-"""Time comes from outside, late if need be."""
+"""Tests of the core's timers, including when the driver calls them late."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ def test_the_timer_may_be_called_at_any_time():
     assert node.core.take_effects() == []
 
 
-def test_a_node_that_was_asleep_looks_for_a_leader_before_it_campaigns():
-    # The silence was its own: heartbeats may lie unread.
+def test_suspended_node_waits_for_leader_before_campaigning():
+    # The node itself was paused, so heartbeats may be waiting unread.
     node = member()
     due_ms = node.core.next_timer()
     node.tick(due_ms + 5 * ELECTION_MS)
@@ -38,14 +38,14 @@ def test_a_node_that_was_asleep_looks_for_a_leader_before_it_campaigns():
     assert node.role is Role.FOLLOWER, "many calls after a stall are not many timeouts"
 
 
-def test_a_node_that_is_always_late_campaigns_all_the_same():
+def test_node_whose_timer_is_always_late_still_campaigns():
     node = member()
     node.tick(node.core.next_timer() + ELECTION_MS)
     node.tick(node.core.next_timer() + ELECTION_MS)
     assert node.role is Role.PRE_CANDIDATE
 
 
-def test_a_little_late_is_not_asleep():
+def test_slightly_late_timer_does_not_count_as_suspension():
     node = member()
     node.tick(node.core.next_timer() + HEARTBEAT_MS - 1)
     assert node.role is Role.PRE_CANDIDATE
@@ -60,7 +60,7 @@ def test_a_message_from_the_leader_is_contact_however_late_the_timer():
     assert node.role is Role.FOLLOWER
 
 
-def test_a_leader_that_was_asleep_asks_before_it_gives_up():
+def test_suspended_leader_sends_heartbeats_before_stepping_down():
     node = leader()
     answer_heartbeat(node, "b")
     node.tick(node.now_ms + 10 * ELECTION_MS)
@@ -72,7 +72,7 @@ def test_a_leader_that_was_asleep_asks_before_it_gives_up():
     assert node.now_ms - woke_ms <= ELECTION_MS + HEARTBEAT_MS
 
 
-def test_a_leader_that_is_always_late_gives_up_all_the_same():
+def test_leader_whose_timer_is_always_late_still_steps_down():
     node = leader()
     for _ in range(3):
         node.tick(node.core.next_timer() + ELECTION_MS)
@@ -88,7 +88,7 @@ def test_time_that_runs_backwards_is_ignored():
     assert node.applied[-1].time_ms == node.applied[-2].time_ms
 
 
-def test_only_what_is_due_makes_a_node_wake_up():
+def test_next_timer_is_set_only_when_work_is_due():
     alone = leader("a", "a")
     assert alone.core.next_timer() is None
     node = leader()
@@ -112,7 +112,7 @@ def test_the_same_seed_gives_the_same_run():
     assert run(3) != run(4)
 
 
-def test_status_is_for_people():
+def test_status_reports_role_indexes_and_contact_times():
     node = leader()
     answer_heartbeat(node, "b")
     acknowledge(node, "c")
@@ -145,7 +145,7 @@ def test_the_driver_is_told_of_role_term_and_leader_once_per_change():
     assert (node.roles[-1].role, node.roles[-1].leader) == (Role.FOLLOWER, "c")
 
 
-def test_the_end_of_the_leaders_process_needs_no_timeout():
+def test_peer_gone_triggers_election_without_timeout():
     for names in ("abc", "abcde"):
         cluster = Cluster(names)
         former = cluster.elect()
@@ -157,7 +157,7 @@ def test_the_end_of_the_leaders_process_needs_no_timeout():
         assert cluster.now_ms - began_ms < HEARTBEAT_MS, "the others follow one after the other"
 
 
-def test_a_false_alarm_deposes_no_leader():
+def test_false_peer_gone_does_not_depose_leader():
     cluster = Cluster()
     first = cluster.elect()
     other, last = [node for node in cluster.members.values() if node is not first]
@@ -170,7 +170,7 @@ def test_a_false_alarm_deposes_no_leader():
     assert first.core.current_term == 1
 
 
-def test_a_promise_for_a_lease_outlasts_the_leaders_connections():
+def test_peer_gone_does_not_shorten_lease_promise():
     node = member(lease_reads=True)
     node.receive(Heartbeat(1, "b", 0, 1))
     node.core.peer_gone("b", node.now_ms)

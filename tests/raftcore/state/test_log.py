@@ -1,4 +1,4 @@
-"""The log against a plain list, with any bound on what is kept in memory."""
+"""Tests of `RaftLog`, including a comparison with a plain list at various cache sizes."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def write(disk: MemoryLog, log: RaftLog) -> None:
 
 
 class Model:
-    """A RaftLog and the list it stands for."""
+    """A `RaftLog`, and a list of the entries that it should contain."""
 
     def __init__(self, begin: list[int], cache_bytes_max: int) -> None:
         terms = sorted(begin)
@@ -46,7 +46,7 @@ class Model:
         self.disk, self.log = raft_log(self.entries, cache_bytes_max=cache_bytes_max)
 
     def merge(self, keep: int, terms: list[int]) -> None:
-        """A leader replaces all behind the first `keep` entries."""
+        """Replace everything after the first `keep` entries, as a new leader would."""
         keep = max(self.log.commit_index, keep % (len(self.entries) + 1))
         base = self.entries[keep - 1].term if keep else 1
         last = self.entries[-1].term if self.entries else 0
@@ -109,7 +109,7 @@ operations = st.one_of(
     st.sampled_from([1, 200, 500, BIG]),
     st.lists(operations, max_size=25),
 )
-def test_it_is_a_list(begin, cache_bytes_max, steps):
+def test_log_behaves_like_a_list(begin, cache_bytes_max, steps):
     model = Model(begin, cache_bytes_max)
     model.check()
     for name, *arguments in steps:
@@ -133,8 +133,8 @@ def test_memory_is_bounded_once_entries_are_durable_and_handed_out():
     assert [e.index for e in log.entries(80, 85, BIG)] == [80, 81, 82, 83, 84, 85]
 
 
-def test_an_unreadable_log_is_not_an_empty_one():
-    # A read error has to come through as one: taken for the log's end it would lose entries.
+def test_log_read_error_is_not_treated_as_end_of_log():
+    # Treating a read error as the end of the log would lose entries.
     class Broken(MemoryLog):
         def term(self, index: int) -> int:
             raise OSError(5, "Input/output error")
@@ -163,7 +163,7 @@ def test_the_last_membership_in_the_log_is_in_force_from_its_append():
     assert log.membership.voters == set("ab")
 
 
-def test_a_membership_that_is_cut_off_is_in_force_no_more():
+def test_truncated_membership_is_rolled_back():
     _, log = raft_log([membership_entry(1, 1, "abcd"), membership_entry(2, 1, "abcde")])
     log.merge([entry(2, 2)])
     assert log.membership.voters == set("abcd")
@@ -171,17 +171,17 @@ def test_a_membership_that_is_cut_off_is_in_force_no_more():
     assert log.membership == BOOTSTRAP
 
 
-# ---------------------------------------------------------------- refusals
+# ---------------------------------------------------------------- invalid operations
 
 
 @pytest.mark.parametrize("wrong", [entry(3, 1), entry(1, 1), entry(2, 0)])
-def test_what_does_not_continue_the_log_is_a_violation(wrong):
+def test_append_that_does_not_continue_log_is_a_violation(wrong):
     _, log = raft_log([entry(1, 1)])
     with pytest.raises(InvariantViolation, match="does not continue"):
         log.append(wrong)
 
 
-def test_what_is_not_in_the_log_cannot_be_committed():
+def test_index_beyond_log_cannot_be_committed():
     _, log = raft_log(log_of(1, 1))
     with pytest.raises(
         InvariantViolation, match=r"ends at 2: .* wiped, or restored .* new node id"
@@ -189,14 +189,14 @@ def test_what_is_not_in_the_log_cannot_be_committed():
         log.commit_to(3)
 
 
-def test_committed_entries_cannot_be_cut_off():
+def test_committed_entries_cannot_be_truncated():
     _, log = raft_log(log_of(1, 1, 1), applied_index=2)
     with pytest.raises(InvariantViolation, match="2 is committed"):
         log._truncate(2)
     log._truncate(3)
 
 
-def test_what_was_compacted_matches_by_definition():
+def test_compacted_entries_always_match():
     disk = MemoryLog()
     disk.append(None, log_of(1, 1, 2, 2))
     disk.compact(SnapshotMeta(2, 1, 0, BOOTSTRAP), 2)
@@ -209,7 +209,7 @@ def test_what_was_compacted_matches_by_definition():
         RaftLog(disk, bootstrap=BOOTSTRAP, applied_index=1, cache_bytes_max=1)
 
 
-def test_kinds_survive():
+def test_entry_kinds_are_persisted():
     disk, log = raft_log()
     for index, kind in enumerate(EntryKind, 1):
         data = membership_entry(1, 1, "a").data if kind is EntryKind.MEMBERSHIP else b""
@@ -218,7 +218,7 @@ def test_kinds_survive():
     assert [e.kind for e in disk.entries(1, len(EntryKind), BIG)] == list(EntryKind)
 
 
-def test_an_entry_that_cannot_be_taken_changes_nothing():
+def test_malformed_entry_leaves_log_unchanged():
     _, log = raft_log([entry(1, 1)])
     with pytest.raises(Malformed):
         log.append(entry(2, 5, b"\xff", EntryKind.MEMBERSHIP))

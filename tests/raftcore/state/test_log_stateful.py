@@ -1,4 +1,4 @@
-"""The log against a plain list, through any sequence of what a node does with it."""
+"""A stateful test that compares `RaftLog` with a plain list."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ MEMBERSHIPS = [Membership(frozenset(voters)) for voters in ("ab", "abcd", "b")]
 
 
 class LogMachine(RuleBasedStateMachine):
-    """Writes are taken, reach the disk later, in order, and may be overtaken by what replaces them.
+    """A model in which writes reach the disk in order, possibly after their entries are replaced.
 
-    `entries` is what the log should hold, `commit` and `stable` what it should count on. What has
-    gone into a snapshot stays in the list, but no rule reads it any more.
+    `entries` is the expected log, and `commit` and `stable` are its expected indexes. Compacted
+    entries stay in the list, but no rule reads them.
     """
 
     @initialize(cache_bytes_max=st.sampled_from([1, 300, BIG]), old=st.integers(0, 5))
@@ -44,7 +44,7 @@ class LogMachine(RuleBasedStateMachine):
         self.stable = len(self.entries)
         self.taken = len(self.entries)
         self.handed_out = self.commit
-        # Of each write under way: its entries, and the last of them that nothing has replaced.
+        # For each pending write: its ticket, its content, and its last index that is still valid.
         self.writes: list[tuple[int, tuple[Entry, ...] | SnapshotMeta, int]] = []
 
     def make(self, index: int, term: int, kind: int) -> Entry:
@@ -72,7 +72,7 @@ class LogMachine(RuleBasedStateMachine):
         kinds=st.lists(st.integers(0, 40), max_size=4),
     )
     def merge(self, back: int, shared: int, later: int, kinds: list[int]) -> None:
-        """A leader's entries: some that are here already, then some of a later term."""
+        """Merge a leader's entries: some that the log already has, then some of a later term."""
         prev = max(len(self.entries) - back, 0)
         known = self.entries[prev : prev + shared]
         first = prev + len(known) + 1
@@ -92,7 +92,7 @@ class LogMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.commit)
     @rule(data=st.data())
     def a_committed_entry_is_not_replaced(self, data: st.DataObject) -> None:
-        # What is gone is not looked at: it was committed, and so it is equal everywhere.
+        # Compacted entries are not compared: they are committed, and so identical on all nodes.
         at = data.draw(st.integers(max(self.log.first_index - 1, 1), self.commit))
         try:
             self.log.merge([Entry(at, self.last_term + 1, EntryKind.COMMAND, 0, b"")])
@@ -165,13 +165,13 @@ class LogMachine(RuleBasedStateMachine):
         self.snapshot = meta
 
     def meta(self, index: int) -> SnapshotMeta:
-        """What a snapshot at this place should stand for."""
+        """Return the expected metadata of a snapshot at `index`."""
         term, time_ms = self.entries[index - 1].term, self.entries[index - 1].time_ms
         at, data = self.membership(index)
         return SnapshotMeta(index, term, time_ms, decode_membership(data), at)
 
     def membership(self, index: int) -> tuple[int, bytes]:
-        """The one in force at this place, and where it stands."""
+        """Return the log index and the encoding of the membership in effect at `index`."""
         covered = self.snapshot.index if self.snapshot is not None else 0
         for entry in reversed(self.entries[covered:index]):
             if entry.kind is EntryKind.MEMBERSHIP:
@@ -183,7 +183,9 @@ class LogMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.commit <= self.disk.last_index and not self.writes)
     @rule()
     def restart(self) -> None:
-        """What never was handed to the disk is gone; what is committed here was on it."""
+        """Restart from the disk, losing unwritten entries, provided that it holds all committed
+        ones.
+        """
         first, last = self.disk.first_index, self.disk.last_index
         kept = list(self.disk.entries(first, last, BIG)) if first <= last else []
         gone = first - 1

@@ -1,4 +1,4 @@
-"""Memberships against their definition, through any sequence of changes."""
+"""A stateful test that compares membership changes with a simple model."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def subsets(of: frozenset[str]) -> list[frozenset[str]]:
 
 
 class MembershipMachine(RuleBasedStateMachine):
-    """`kinds` is the model: what each name is, once the joint configuration is left."""
+    """`kinds` is the model: each node's role once any joint configuration has been left."""
 
     @initialize(voters=st.frozensets(names, min_size=1, max_size=5))
     def begin(self, voters: frozenset[str]) -> None:
@@ -86,7 +86,7 @@ class MembershipMachine(RuleBasedStateMachine):
     def apply(
         one: Change, kinds: dict[str, str], witnesses: set[str], caught_up: frozenset[str]
     ) -> bool:
-        """Change the model; whether that is allowed."""
+        """Apply a change to the model, and return whether the change is allowed."""
         kind = kinds.get(one.id)
         match one:
             case AddLearner():
@@ -120,7 +120,7 @@ class MembershipMachine(RuleBasedStateMachine):
         # What makes a change safe: "there is no point during the transition where it is possible for two
         # leaders to be elected for the same term" (paper §6).
         if self.shared == (self.before, self.membership):
-            return  # Nothing was changed since.
+            return  # This pair has already been checked.
         self.shared = self.before, self.membership
         everybody = self.before.members | self.membership.members
         for some in subsets(everybody):

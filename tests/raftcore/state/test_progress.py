@@ -1,4 +1,4 @@
-"""How much a leader sends, and how it finds out what was lost (thesis §10.2.1; paper §5.3)."""
+"""Tests of the leader's flow control and retransmission (thesis §10.2.1; paper §5.3)."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ def refuse(node, session, rejected, hint_index=0, hint_term=0, follower="b"):
 # ---------------------------------------------------------------- the window
 
 
-def test_messages_go_ahead_without_waiting_for_answers():
+def test_append_entries_are_pipelined():
     node = leader()
     for _ in range(3):
         node.propose(b"x")
     assert [m.prev_log_index for m in node.take(AppendEntries, "b")] == [1, 2, 3]
 
 
-def test_the_window_bounds_their_number():
+def test_window_limits_number_of_messages_in_flight():
     node = leader(inflight_max=4)
     for _ in range(10):
         node.propose(b"x")
@@ -43,14 +43,14 @@ def test_the_window_bounds_their_number():
     assert [len(m.entries) for m in node.take(AppendEntries, "b")] == [6], "all that had to wait"
 
 
-def test_the_window_bounds_their_bytes():
+def test_window_limits_bytes_in_flight():
     node = leader(inflight_bytes_max=3000)
     for _ in range(10):
         node.propose(KIB)
     assert len(node.take(AppendEntries, "b")) == 3
 
 
-def test_one_entry_larger_than_the_window_may_always_go():
+def test_entry_larger_than_window_is_still_sent():
     node = leader(inflight_bytes_max=100, append_bytes_max=100)
     node.propose(KIB)
     node.propose(KIB)
@@ -68,7 +68,7 @@ def test_a_message_holds_as_many_entries_as_its_bytes_allow():
 
 
 @pytest.mark.parametrize("way_out", ["acknowledged", "refused", "stepped down"])
-def test_the_bytes_of_a_window_are_released_on_every_way_out(way_out):
+def test_window_bytes_are_released_on_ack_rejection_and_step_down(way_out):
     node = leader(inflight_bytes_max=3000)
     for _ in range(3):
         node.propose(KIB)
@@ -85,7 +85,7 @@ def test_the_bytes_of_a_window_are_released_on_every_way_out(way_out):
     assert progress_of(node)._inflight_bytes == 0
 
 
-def test_next_stays_ahead_of_match():
+def test_next_index_stays_above_match_index():
     node = leader(entries=log_of(1, 1, 1), settled=False)
     session = progress_of(node).session
     acknowledge(node, "b", 3)
@@ -100,14 +100,14 @@ def test_next_stays_ahead_of_match():
 # ---------------------------------------------------------------- probing
 
 
-def test_while_probing_one_message_is_under_way():
+def test_only_one_message_is_in_flight_while_probing():
     node = leader(settled=False)
     for _ in range(5):
         node.propose(b"x")
     assert len(node.take(AppendEntries, "b")) == 1
 
 
-def test_a_refusal_sends_a_pipeline_back_to_probing():
+def test_rejection_switches_from_pipelining_to_probing():
     node = leader()
     for _ in range(5):
         node.propose(b"x")
@@ -119,9 +119,9 @@ def test_a_refusal_sends_a_pipeline_back_to_probing():
     assert len(message.entries) == 5
 
 
-def test_a_refusal_of_an_earlier_stream_is_dropped():
-    # Of two refusals that were under way only the first says something: the second is about
-    # messages that have been given up.
+def test_rejection_from_earlier_session_is_ignored():
+    # Only the first of two rejections in flight counts. The second is about messages that the
+    # leader has already abandoned.
     node = leader()
     for _ in range(5):
         node.propose(b"x")
@@ -136,7 +136,7 @@ def test_a_refusal_of_an_earlier_stream_is_dropped():
 
 
 def test_an_acknowledgement_of_an_earlier_incarnation_is_dropped():
-    # The follower was removed and added again: what it held then it may not hold now.
+    # The follower was removed and added again, so it may no longer have those entries.
     node = leader()
     node.propose(b"x")
     stale = AppendEntriesResponse(1, "b", progress_of(node).session, True, 2)
@@ -148,7 +148,7 @@ def test_an_acknowledgement_of_an_earlier_incarnation_is_dropped():
 
 
 @pytest.mark.parametrize("rejected", [0, 1, 2, 7])
-def test_a_refusal_of_something_else_than_the_probe_is_dropped(rejected):
+def test_rejection_that_does_not_match_probe_is_ignored(rejected):
     node = leader(entries=log_of(1, 1, 1), settled=False)
     node.take()
     refuse(node, progress_of(node).session, rejected)
@@ -163,7 +163,7 @@ def test_an_acknowledgement_of_more_than_was_sent_is_ignored():
     assert progress_of(node).match_index == 1
 
 
-def test_answers_from_strangers_are_dropped():
+def test_responses_from_non_members_are_ignored():
     node = leader()
     node.propose(b"x")
     node.receive(AppendEntriesResponse(1, "x", 1, True, 2))
@@ -214,7 +214,7 @@ def test_a_lost_acknowledgement_is_repeated():
     assert follower.take_one(AppendEntriesResponse).match_index == 2
 
 
-def test_acknowledgements_keep_questions_away():
+def test_steady_acknowledgements_prevent_probing():
     node = leader()
     session = progress_of(node).session
     for index in range(2, 12):
@@ -244,7 +244,7 @@ def test_a_follower_that_lost_unwritten_entries_gets_them_again():
 # ---------------------------------------------------------------- proposals
 
 
-def test_too_much_uncommitted_is_refused_as_busy():
+def test_proposal_over_uncommitted_limit_is_rejected_as_busy():
     node = leader(uncommitted_bytes_max=5 * 1024)
     with pytest.raises(ProposalRefused) as caught:
         for _ in range(10):
@@ -255,7 +255,7 @@ def test_too_much_uncommitted_is_refused_as_busy():
     node.propose(KIB)
 
 
-def test_one_entry_may_always_come_in_whatever_its_size():
+def test_single_proposal_is_accepted_whatever_its_size():
     node = leader(uncommitted_bytes_max=10)
     node.propose(KIB)
     with pytest.raises(ProposalRefused):
@@ -264,7 +264,7 @@ def test_one_entry_may_always_come_in_whatever_its_size():
     node.propose(KIB)
 
 
-def test_what_another_leader_replaced_is_not_counted_any_more():
+def test_replaced_entries_do_not_count_as_uncommitted_bytes():
     node = leader(uncommitted_bytes_max=5 * 1024)
     for _ in range(4):
         node.propose(KIB)
@@ -295,6 +295,6 @@ def test_old_entries_are_read_from_disk_a_few_at_a_time():
         {"append_bytes_max": 0},
     ],
 )
-def test_a_config_that_cannot_work_is_refused(wrong):
+def test_invalid_config_is_rejected(wrong):
     with pytest.raises(ValueError, match=next(iter(wrong))):
         Config(**{"node_id": "a", **wrong})

@@ -1,4 +1,4 @@
-"""A follower that is slow or far behind is no burden to the others, or to the leader."""
+"""Tests that a slow or lagging follower does not hold up the leader or the other followers."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ KIB = b"x" * 1024
 
 
 def far_behind(**config):
-    """A leader of a hundred entries that `b` holds and `c` has none of; all but the last on disk."""
+    """Return a leader with 100 old entries on disk. `b` has all of them, and `c` has none."""
     entries = [entry(i, 1, KIB) for i in range(1, 101)]
     node = leader(entries=entries, settled=False, append_bytes_max=2048, **config)
     acknowledge(node, "b")
@@ -26,7 +26,7 @@ def sends(node, to):
     return [e.message for e in node.core.take_effects() if isinstance(e, Send) and e.to == to]
 
 
-def test_catching_one_up_holds_no_entry_back_from_the_others():
+def test_lagging_follower_does_not_delay_entries_to_others():
     node = far_behind()
     for number in range(5):
         index, _ = node.core.propose(b"%d" % number, node.now_ms)
@@ -34,7 +34,7 @@ def test_catching_one_up_holds_no_entry_back_from_the_others():
         assert [m.entries[-1].index for m in messages if m.entries] == [index]
 
 
-def test_what_the_others_hold_is_committed_without_it():
+def test_entries_commit_without_lagging_follower():
     node = far_behind()
     index, _ = node.propose(b"x")
     acknowledge(node, "b", index)
@@ -42,12 +42,12 @@ def test_what_the_others_hold_is_committed_without_it():
     assert node.applied[-1].index == index
 
 
-def test_a_turn_reads_little_from_the_disk_for_it():
+def test_catch_up_reads_few_entries_from_disk_per_call():
     node = far_behind()
     assert sum(len(m.entries) for m in sends(node, "c")) <= 4
 
 
-def test_each_answer_brings_it_the_next_entries():
+def test_each_acknowledgement_triggers_next_catch_up_batch():
     node = far_behind()
     node.pump()
     held = 0
@@ -62,7 +62,7 @@ def test_each_answer_brings_it_the_next_entries():
     assert held == node.core.last_index
 
 
-def test_it_keeps_nothing_in_memory():
+def test_lagging_follower_does_not_pin_entries_in_memory():
     node = leader(cache_bytes_max=10 * 1024, inflight_max=2)
     for _ in range(100):
         index, _ = node.propose(KIB)
@@ -71,7 +71,7 @@ def test_it_keeps_nothing_in_memory():
     assert node.core.status(node.now_ms).members[2].inflight == 2, "the window of c is full"
 
 
-def test_it_does_not_make_the_leader_refuse_proposals():
+def test_lagging_follower_does_not_count_against_uncommitted_limit():
     node = leader(uncommitted_bytes_max=4 * 1024)
     for _ in range(100):
         index, _ = node.propose(KIB)
@@ -83,7 +83,7 @@ def test_it_does_not_make_the_leader_refuse_proposals():
             node.propose(KIB)
 
 
-def test_the_leaders_own_write_and_its_messages_leave_together():
+def test_leader_sends_entries_in_parallel_with_its_own_write():
     # Thesis §10.2.1: "the leader can write to its disk in parallel with replicating to followers".
     node = leader()
     node.core.propose(b"x", node.now_ms)
@@ -107,11 +107,11 @@ def test_an_entry_is_committed_by_followers_before_the_leaders_own_write():
     assert node.core.commit_index == index
 
 
-# ---------------------------------------------------------------- entries that do not get through
+# ---------------------------------------------------------------- stalled commits
 
 
 def stalled(node, limit_ms=100_000):
-    """Let time pass while heartbeats are answered and entries are not; when it stepped down."""
+    """Answer only heartbeats. Return the time until the leader steps down, or None if it stays."""
     started_ms = node.now_ms
     while node.role is Role.LEADER and node.now_ms < started_ms + limit_ms:
         answer_heartbeat(node, "b")
@@ -120,7 +120,7 @@ def stalled(node, limit_ms=100_000):
     return node.now_ms - started_ms if node.role is not Role.LEADER else None
 
 
-def test_a_leader_whose_entries_get_nowhere_steps_down():
+def test_leader_steps_down_when_commits_stall():
     node = leader(commit_stall_ms=5000)
     node.tick()
     node.propose(b"x")
@@ -131,7 +131,7 @@ def test_a_leader_with_nothing_to_commit_stays():
     assert stalled(leader(commit_stall_ms=5000)) is None
 
 
-def test_it_can_be_switched_off():
+def test_commit_stall_check_can_be_disabled():
     node = leader(commit_stall_ms=0)
     node.propose(b"x")
     assert stalled(node) is None
@@ -139,7 +139,7 @@ def test_it_can_be_switched_off():
         Config("a", commit_stall_ms=-1)
 
 
-def test_a_leader_whose_followers_take_something_stays():
+def test_leader_stays_while_any_follower_makes_progress():
     node = leader(voters="abcde", commit_stall_ms=5000)
     for _ in range(30):
         node.propose(b"x")

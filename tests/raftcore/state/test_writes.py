@@ -1,4 +1,7 @@
-"""What must be on disk before what: tickets (paper, Figure 2, "persistent state"; thesis §10.2.1)."""
+"""Tests of what must be durable before a node sends, counts or applies something.
+
+See the paper's Figure 2, "persistent state", and thesis §10.2.1.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +41,7 @@ def append(term, prev, prev_term, *terms, commit=0, leader="b"):
     return AppendEntries(term, leader, prev, prev_term, entries, commit, 1)
 
 
-def test_a_vote_leaves_only_once_it_is_on_disk():
+def test_vote_is_sent_only_once_durable():
     # "Updated on stable storage before responding to RPCs" (Figure 2).
     node = member(slow_disk=True)
     node.receive(RequestVote(1, "b", 0, 0))
@@ -48,7 +51,7 @@ def test_a_vote_leaves_only_once_it_is_on_disk():
     assert node.take_one(RequestVoteResponse).granted
 
 
-def test_a_candidates_requests_leave_only_once_its_own_vote_is_on_disk():
+def test_vote_requests_are_sent_only_once_own_vote_is_durable():
     node = member(slow_disk=True)
     node.tick()
     node.take()
@@ -59,7 +62,7 @@ def test_a_candidates_requests_leave_only_once_its_own_vote_is_on_disk():
     assert len(node.take(RequestVote)) == 2
 
 
-def test_nothing_that_tells_of_a_term_leaves_before_the_term_is_on_disk():
+def test_no_response_carries_a_term_before_it_is_durable():
     node = member(slow_disk=True)
     node.receive(Heartbeat(3, "b", 0, 1))
     node.receive(append(3, 5, 3))
@@ -80,7 +83,7 @@ def test_a_candidates_own_vote_counts_only_once_it_is_on_disk():
     assert node.role is Role.LEADER
 
 
-def test_a_vote_on_disk_for_an_earlier_term_is_not_one_for_this():
+def test_durable_vote_of_earlier_term_does_not_count_in_current_term():
     node = member(voters="abc", slow_disk=True)
     node.tick()
     node.receive(PreVoteResponse(1, "b", granted=True))
@@ -93,7 +96,7 @@ def test_a_vote_on_disk_for_an_earlier_term_is_not_one_for_this():
     assert node.core._node.votes == {"a": True}
 
 
-def test_an_acknowledgement_leaves_only_once_the_entries_are_on_disk():
+def test_acknowledgement_is_sent_only_once_entries_are_durable():
     node = member(term=1, slow_disk=True)
     node.receive(append(1, 0, 0, 1, 1))
     assert node.take() == []
@@ -101,8 +104,8 @@ def test_an_acknowledgement_leaves_only_once_the_entries_are_on_disk():
     assert node.take_one(AppendEntriesResponse).match_index == 2
 
 
-def test_so_does_one_for_entries_that_came_twice():
-    # The second message brings nothing new, but what it brings is not on disk either.
+def test_acknowledgement_of_duplicate_entries_waits_for_disk():
+    # The second message has no new entries, but its entries are not durable yet either.
     node = member(term=1, slow_disk=True)
     node.receive(append(1, 0, 0, 1, 1))
     node.held.clear()
@@ -145,7 +148,7 @@ def test_a_majority_of_followers_commits_without_the_leaders_own_disk():
 
 
 def test_a_follower_applies_only_what_is_on_its_own_disk():
-    # Or the database could be ahead of the log after a crash.
+    # Otherwise the database could be ahead of the log after a crash.
     node = member(slow_disk=True)
     node.receive(append(1, 0, 0, 1, 1, commit=2))
     assert node.core.commit_index == 2
@@ -171,7 +174,7 @@ def test_a_new_term_goes_to_disk_no_later_than_its_entries():
     assert [e.term for e in persist.entries] == [4]
 
 
-def test_many_inputs_are_one_write_and_one_message_each():
+def test_batched_proposals_cause_one_write_and_one_message_per_follower():
     node = leader()
     for index in range(1000):
         node.core.propose(b"%d" % index, node.now_ms)
@@ -194,7 +197,7 @@ def test_many_appends_are_one_write_and_one_acknowledgement():
     assert send.after == persist.ticket
 
 
-def test_an_old_message_behind_a_new_one_does_not_take_the_acknowledgement_back():
+def test_reordered_append_does_not_lower_acknowledged_index():
     node = member(entries=log_of(1))
     node.core.receive(append(1, 1, 1, 1, 1), 0)
     node.core.receive(append(1, 0, 0, 1), 0)
@@ -234,7 +237,7 @@ def test_tickets_rise_by_one():
 # ---------------------------------------------------------------- replaced while being written
 
 
-def test_a_write_confirmed_late_says_nothing_of_entries_replaced_meanwhile():
+def test_late_write_confirmation_does_not_cover_replaced_entries():
     node = member(slow_disk=True)
     node.receive(append(1, 0, 0, 1, 1, 1, commit=1))
     node.receive(append(2, 1, 1, 2, leader="c", commit=2))
@@ -245,7 +248,7 @@ def test_a_write_confirmed_late_says_nothing_of_entries_replaced_meanwhile():
     assert [(e.index, e.term) for e in node.applied] == [(1, 1), (2, 2)]
 
 
-def test_nor_if_an_equal_entry_has_come_back_since():
+def test_late_write_confirmation_does_not_cover_entry_replaced_and_restored():
     # A, B, A: written, replaced, written again. When the first write is confirmed, the log holds
     # an equal entry, but on disk the second write is still to come and will remove it.
     node = member(slow_disk=True)
@@ -299,7 +302,7 @@ def test_after_a_restart_nothing_is_applied_before_a_leader_says_it_is_committed
 
 
 def test_after_a_restart_entries_before_a_change_of_members_are_applied_without_a_leader():
-    """The members that the change brought may be needed to elect one."""
+    """The new members may be needed to elect a leader."""
     node = member(entries=log_of(1, 1, 1), applied_index=1)
     change = membership_entry(4, 1, "ad")
     node.receive(AppendEntries(1, "b", 3, 1, (change,), 2, 1))
@@ -344,7 +347,7 @@ def test_a_disk_that_is_only_slow_keeps_its_leader():
     assert node.role is Role.LEADER
 
 
-def test_what_is_handed_out_to_be_applied_is_bounded():
+def test_apply_batches_are_bounded_in_size():
     node = member(entries=[entry(i, 1, b"x" * 100) for i in range(1, 101)], apply_bytes_max=1000)
     node.core.receive(append(1, 100, 1, commit=100), 0)
     handed_out = [e for e in node.core.take_effects() if isinstance(e, Apply)]
@@ -361,7 +364,7 @@ def test_what_is_handed_out_to_be_applied_is_bounded():
     assert node.core.applied_index == 100
 
 
-def test_applied_cannot_be_ahead_of_what_was_handed_out():
+def test_applied_index_cannot_exceed_entries_passed_to_driver():
     node = candidate()
     with pytest.raises(InvariantViolation, match="handed out"):
         node.core.applied(1)

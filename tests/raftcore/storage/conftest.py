@@ -1,4 +1,4 @@
-"""The logs that have to behave alike."""
+"""A fixture that runs each test against every log implementation."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ def log(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[LogStore]:
 class Reopening:
     """Closes and opens its log after every sync, so that reads see what was really stored."""
 
-    def __init__(self, folder: Path, log: LogStore) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, log: LogStore) -> None:
+        self._directory = directory
         self._log = log
 
     def sync(self) -> None:
         self._log.sync()
         self._log.close()
-        self._log = open_log(self._folder)
+        self._log = open_log(self._directory)
 
     def __getattr__(self, name: str) -> object:
         return getattr(self._log, name)

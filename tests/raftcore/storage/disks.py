@@ -1,4 +1,4 @@
-"""Disks that misbehave, on real files."""
+"""`Disk` subclasses that inject faults while using real files."""
 
 from __future__ import annotations
 
@@ -20,26 +20,28 @@ class QuickDisk(Disk):
     def settle(self, file: io.FileIO) -> None:
         pass
 
-    def sync_folder(self, folder: Path) -> None:
+    def sync_folder(self, directory: Path) -> None:
         pass
 
 
 class PowerCut(BaseException):
-    """The machine is off; not an error that the log could handle."""
+    """A simulated power failure. It is not an `Exception`, so the log cannot handle it."""
 
 
 class PowerCutDisk(QuickDisk):
-    """Goes off at the n-th operation; then each sector not yet synced is old or new, as it likes.
+    """A disk that loses power after a given number of operations.
 
-    So is each name in a folder not yet synced, and a file that got its name before it was settled
-    may turn out to hold nothing.
+    `lose()` then reverts a random selection of the unsynced sectors and directory entries. A file
+    that was renamed before it was synced may be filled with zeros.
     """
 
     def __init__(self, operations: int) -> None:
         self.operations = operations
         self._unsynced: list[tuple[Path, int, bytes]] = []
         self._names: list[tuple[Path, bytes | None]] = []
-        """What stood under a name before it was given away or removed."""
+        """The previous content of each path that was replaced or removed without a directory
+        sync.
+        """
         self._unsettled: set[Path] = set()
         self._hollow: list[Path] = []
 
@@ -82,12 +84,12 @@ class PowerCutDisk(QuickDisk):
             self._names.append((path, path.read_bytes()))
         super().remove(path)
 
-    def sync_folder(self, folder: Path) -> None:
+    def sync_folder(self, directory: Path) -> None:
         self._operation()
-        self._names = [name for name in self._names if name[0].parent != folder]
+        self._names = [name for name in self._names if name[0].parent != directory]
 
     def lose(self, rng: random.Random) -> None:
-        """Take back what the power cut took."""
+        """Revert a random selection of the changes that were not synced."""
         loses = rng.choice((0.0, 0.3, 0.7, 1.0))
         for path in self._hollow:
             if rng.random() < loses:
@@ -104,7 +106,7 @@ class PowerCutDisk(QuickDisk):
         self._unsettled.clear()
         for path, offset, before in reversed(self._unsynced):
             if not path.exists():
-                continue  # It is removed for good.
+                continue  # The file's removal survived the power failure.
             with io.FileIO(path, "r+") as file:
                 for start, stop in sectors(offset, len(before)):
                     if rng.random() < loses:
@@ -113,7 +115,7 @@ class PowerCutDisk(QuickDisk):
 
 
 def sectors(offset: int, length: int) -> list[tuple[int, int]]:
-    """The parts of sectors that a write covers."""
+    """Split a write at sector boundaries, and return the (start, stop) ranges."""
     end = offset + length
     borders = [offset, *range((offset // SECTOR_BYTES + 1) * SECTOR_BYTES, end, SECTOR_BYTES), end]
     return list(itertools.pairwise(borders))
@@ -155,9 +157,9 @@ class FailingDisk(QuickDisk):
         self._fail("remove")
         super().remove(path)
 
-    def sync_folder(self, folder: Path) -> None:
+    def sync_folder(self, directory: Path) -> None:
         self._fail("sync_folder")
-        super().sync_folder(folder)
+        super().sync_folder(directory)
 
     def create(self, path: Path, size: int) -> None:
         self._fail("create")

@@ -1,4 +1,4 @@
-"""Entries and logs for the tests of this folder."""
+"""Helpers that create entries and logs for the storage tests."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ EVERYTHING = 1 << 40
 
 
 def entry(index: int, term: int = 1, data: bytes | None = None) -> Entry:
-    """An entry whose content tells index and term."""
+    """Return an entry whose default data contains its index and term."""
     kind = EntryKind.NOOP if index % 7 == 0 else EntryKind.COMMAND
     content = f"entry {index} of term {term}".encode() if data is None else data
     return Entry(index, term, kind, 1000 * term + index, content)
@@ -26,7 +26,7 @@ def run(first: int, last: int, term: int = 1) -> list[Entry]:
 
 
 def content(log: LogStore) -> list[Entry]:
-    """All entries, read in small helpings."""
+    """Return all entries, reading a few at a time."""
     found: list[Entry] = []
     while (following := log.first_index + len(found)) <= log.last_index:
         found += log.entries(following, log.last_index, 100)
@@ -39,19 +39,19 @@ def write(log: LogStore, entries: Sequence[Entry], hard_state: HardState | None 
 
 
 def open_log(
-    folder: Path, disk: Disk | None = None, segment_bytes: int = SMALL_SEGMENT
+    directory: Path, disk: Disk | None = None, segment_bytes: int = SMALL_SEGMENT
 ) -> WriteAheadLog:
-    """Open a log with small segments that makes none ahead, so that each test is exact."""
+    """Open a log with small segments and no preallocation, so that tests are deterministic."""
     return WriteAheadLog.open(
-        folder, segment_bytes=segment_bytes, disk=disk or QuickDisk(), prepare_ahead=False
+        directory, segment_bytes=segment_bytes, disk=disk or QuickDisk(), prepare_ahead=False
     )
 
 
-def files(folder: Path) -> dict[str, bytes]:
+def files(directory: Path) -> dict[str, bytes]:
     """Every file of a log and its content."""
-    return {path.name: path.read_bytes() for path in sorted(folder.glob("*.*"))}
+    return {path.name: path.read_bytes() for path in sorted(directory.glob("*.*"))}
 
 
 def snapshot(index: int, term: int = 1, voters: str = "abc") -> SnapshotMeta:
-    """What a snapshot up to `index` stands for."""
+    """Return the metadata of a snapshot at `index`."""
     return SnapshotMeta(index, term, 1000 * term + index, Membership(frozenset(voters)), 0, 10)

@@ -1,4 +1,4 @@
-"""What both logs promise when their beginning goes: one suite, run against each."""
+"""Tests of compaction and reset, run against both the in-memory and the on-disk log."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def extent(log: LogStore) -> tuple[int, int, int | None]:
     return log.first_index, log.last_index, log.snapshot and log.snapshot.index
 
 
-def test_entries_that_a_snapshot_covers_go(log: LogStore) -> None:
+def test_compact_discards_entries_through_given_index(log: LogStore) -> None:
     write(log, run(1, 10), HardState(3, "n1"))
     assert log.snapshot is None
     log.compact(snapshot(8), 5)
@@ -29,7 +29,7 @@ def test_entries_that_a_snapshot_covers_go(log: LogStore) -> None:
 
 
 @pytest.mark.parametrize("index", [-1, 1, 5])
-def test_what_has_gone_is_an_index_error(log: LogStore, index: int) -> None:
+def test_reading_compacted_entry_raises_index_error(log: LogStore, index: int) -> None:
     write(log, run(1, 10))
     log.compact(snapshot(8), 5)
     log.sync()
@@ -39,7 +39,7 @@ def test_what_has_gone_is_an_index_error(log: LogStore, index: int) -> None:
         log.entries(index, 7, EVERYTHING)
 
 
-def test_the_log_goes_on_behind_what_has_gone(log: LogStore) -> None:
+def test_entries_can_be_appended_and_replaced_after_compaction(log: LogStore) -> None:
     write(log, run(1, 10))
     log.compact(snapshot(8), 8)
     log.sync()
@@ -49,7 +49,7 @@ def test_the_log_goes_on_behind_what_has_gone(log: LogStore) -> None:
     assert content(log) == run(9, 9, term=3)
 
 
-def test_all_of_it_may_go(log: LogStore) -> None:
+def test_whole_log_can_be_compacted(log: LogStore) -> None:
     write(log, run(1, 10), HardState(4, "n2"))
     log.compact(snapshot(10), 10)
     log.sync()
@@ -61,18 +61,18 @@ def test_all_of_it_may_go(log: LogStore) -> None:
     assert content(log) == run(11, 13, term=4)
 
 
-def test_a_snapshot_may_be_told_of_without_anything_to_go(log: LogStore) -> None:
+def test_compact_can_record_snapshot_without_discarding_entries(log: LogStore) -> None:
     write(log, run(1, 4))
     log.compact(snapshot(3), 0)
     log.sync()
     assert extent(log) == (1, 4, 3)
     log.compact(snapshot(4), 2)
-    log.compact(snapshot(4), 1)  # less than has gone already
+    log.compact(snapshot(4), 1)  # below the index that is already compacted
     log.sync()
     assert extent(log) == (3, 4, 4)
 
 
-def test_compacted_again_and_again(log: LogStore) -> None:
+def test_log_can_be_compacted_repeatedly(log: LogStore) -> None:
     for last in range(3, 60, 3):
         write(log, run(last - 2, last))
         log.compact(snapshot(last - 1), last - 2)
@@ -81,7 +81,7 @@ def test_compacted_again_and_again(log: LogStore) -> None:
         assert content(log) == run(last - 1, last)
 
 
-def test_memberships_that_have_gone_are_not_told_of(log: LogStore) -> None:
+def test_membership_indexes_omit_compacted_entries(log: LogStore) -> None:
     def membership(index: int) -> Entry:
         return Entry(index, 1, EntryKind.MEMBERSHIP, 5, b"who")
 
@@ -92,7 +92,7 @@ def test_memberships_that_have_gone_are_not_told_of(log: LogStore) -> None:
 
 
 @pytest.mark.parametrize(
-    ("index", "term", "through", "why"),
+    ("index", "term", "through", "reason"),
     [
         (11, 1, 5, "last index, 10"),
         (5, 1, 6, "through index 6"),
@@ -100,24 +100,24 @@ def test_memberships_that_have_gone_are_not_told_of(log: LogStore) -> None:
         (4, 1, 4, "newer"),
     ],
 )
-def test_a_snapshot_of_something_else_is_refused(
-    log: LogStore, index: int, term: int, through: int, why: str
+def test_compact_rejects_snapshot_that_does_not_match_log(
+    log: LogStore, index: int, term: int, through: int, reason: str
 ) -> None:
     write(log, run(1, 10))
     log.compact(snapshot(5), 2)
-    with pytest.raises(ValueError, match=why):
+    with pytest.raises(ValueError, match=reason):
         log.compact(snapshot(index, term), through)
     assert content(log) == run(3, 10)
 
 
-def test_an_entry_that_has_gone_cannot_be_replaced(log: LogStore) -> None:
+def test_compacted_entry_cannot_be_replaced(log: LogStore) -> None:
     write(log, run(1, 10))
     log.compact(snapshot(8), 5)
     with pytest.raises(ValueError, match="Entry 5"):
         log.append(None, run(5, 6, term=2))
 
 
-def test_a_snapshot_takes_the_place_of_the_log(log: LogStore) -> None:
+def test_reset_replaces_log_and_keeps_hard_state(log: LogStore) -> None:
     write(log, run(1, 10), HardState(2, "n1"))
     log.append(HardState(7, "n3"), run(11, 12, term=2))
     log.reset(snapshot(30, 5))
@@ -126,13 +126,13 @@ def test_a_snapshot_takes_the_place_of_the_log(log: LogStore) -> None:
     assert log.snapshot == snapshot(30, 5)
     assert extent(log) == (31, 30, 30)
     assert content(log) == []
-    # "Hard state must survive": a vote that is forgotten may be given twice.
+    # The hard state must survive, because a node that forgets its vote could vote twice.
     assert log.hard_state == HardState(7, "n3")
     write(log, run(31, 33, term=6))
     assert content(log) == run(31, 33, term=6)
 
 
-def test_a_snapshot_takes_the_place_of_a_longer_log(log: LogStore) -> None:
+def test_reset_replaces_log_longer_than_snapshot(log: LogStore) -> None:
     write(log, run(1, 10))
     log.reset(snapshot(4, 3))
     log.append(HardState(3, None), run(5, 6, term=3))
@@ -142,7 +142,7 @@ def test_a_snapshot_takes_the_place_of_a_longer_log(log: LogStore) -> None:
     assert log.hard_state == HardState(3, None)
 
 
-def test_a_snapshot_is_the_first_thing_in_a_log(log: LogStore) -> None:
+def test_empty_log_can_be_reset_to_snapshot(log: LogStore) -> None:
     log.reset(snapshot(100, 9))
     log.sync()
     assert extent(log) == (101, 100, 100)
@@ -154,7 +154,7 @@ def test_a_snapshot_is_the_first_thing_in_a_log(log: LogStore) -> None:
     assert extent(log) == (202, 202, 202)
 
 
-def test_bytes_behind_an_index_are_never_told_far_too_low(log: LogStore) -> None:
+def test_bytes_after_is_a_close_upper_bound(log: LogStore) -> None:
     for index in range(1, 11):
         write(log, [entry(index, data=bytes(1000))])
     log.append(None, [entry(11, data=bytes(1000))])
@@ -172,7 +172,7 @@ def test_bytes_behind_an_index_are_never_told_far_too_low(log: LogStore) -> None
     assert log.bytes_after(0) == 0
 
 
-def test_a_closed_log_lets_nothing_go(log: LogStore) -> None:
+def test_closed_log_rejects_compact_and_reset(log: LogStore) -> None:
     write(log, run(1, 3))
     log.close()
     with pytest.raises(LogFailed, match="closed"):
@@ -204,7 +204,7 @@ def drawn_compaction(rng: random.Random, log: LogStore) -> tuple[SnapshotMeta, i
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_both_agree_on_any_history(tmp_path: Path, seed: int) -> None:
+def test_memory_and_disk_logs_agree_on_random_compactions(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     twin = MemoryLog()
     log: LogStore = open_log(tmp_path)

@@ -1,4 +1,4 @@
-"""What only the log on disk has when its beginning goes: files, threads, failures."""
+"""Tests of compacting the on-disk log: its files, concurrency and failures."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ from tests.raftcore.storage.disks import FailingDisk, QuickDisk
 from tests.raftcore.storage.logs import content, entry, files, open_log, run, snapshot, write
 
 
-def segments(folder: Path) -> list[int]:
-    return sorted(int(path.stem) for path in folder.glob("*.wal"))
+def segments(directory: Path) -> list[int]:
+    return sorted(int(path.stem) for path in directory.glob("*.wal"))
 
 
 @pytest.fixture
@@ -40,7 +40,7 @@ def log(tmp_path: Path):
     log.close()
 
 
-def test_segments_that_hold_nothing_else_are_removed(tmp_path: Path, log: WriteAheadLog) -> None:
+def test_fully_compacted_segments_are_removed(tmp_path: Path, log: WriteAheadLog) -> None:
     before = log.content_bytes
     log.compact(snapshot(12), 10)
     assert segments(tmp_path) == [6, 7, 8, 9, 10]
@@ -48,15 +48,13 @@ def test_segments_that_hold_nothing_else_are_removed(tmp_path: Path, log: WriteA
     assert log.content_bytes == pytest.approx(before / 2, rel=0.01)
     log.compact(snapshot(12), 11)  # the first half of a segment
     assert segments(tmp_path) == [6, 7, 8, 9, 10]
-    log.compact(snapshot(20), 20)  # the one that is written to stays
+    log.compact(snapshot(20), 20)  # the active segment is kept
     assert segments(tmp_path) == [10]
     write(log, run(21, 22))
     assert content(log) == run(21, 22)
 
 
-def test_what_a_power_cut_tore_off_goes_with_its_segment(
-    tmp_path: Path, log: WriteAheadLog
-) -> None:
+def test_saved_torn_tail_is_removed_with_its_segment(tmp_path: Path, log: WriteAheadLog) -> None:
     torn = tmp_path / f"{3:016d}.torn-at-512"
     torn.write_bytes(b"torn")
     other = tmp_path / f"{9:016d}.torn-at-512"
@@ -66,7 +64,7 @@ def test_what_a_power_cut_tore_off_goes_with_its_segment(
     assert other.exists()
 
 
-def test_no_segment_goes_before_the_base_is_durable(tmp_path: Path) -> None:
+def test_segments_are_removed_only_after_base_is_durable(tmp_path: Path) -> None:
     class Recording(QuickDisk):
         def __init__(self) -> None:
             self.calls: list[str] = []
@@ -82,7 +80,7 @@ def test_no_segment_goes_before_the_base_is_durable(tmp_path: Path) -> None:
             self.calls.append("remove")
             super().remove(path)
 
-        def sync_folder(self, folder: Path) -> None:
+        def sync_folder(self, directory: Path) -> None:
             self.calls.append("sync_folder")
 
     disk = Recording()
@@ -107,7 +105,7 @@ def test_no_segment_goes_before_the_base_is_durable(tmp_path: Path) -> None:
         assert disk.calls == [*create, *expected, "remove", "sync_folder"]
 
 
-def test_what_is_replaced_counts_until_what_replaces_it_is_durable(
+def test_replaced_entries_are_kept_until_replacement_is_durable(
     tmp_path: Path, log: WriteAheadLog
 ) -> None:
     before = content(log)
@@ -126,8 +124,8 @@ def test_what_is_replaced_counts_until_what_replaces_it_is_durable(
         assert content(again) == run(7, 8, term=3)
 
 
-def test_a_base_may_stand_before_what_was_replaced(tmp_path: Path) -> None:
-    # The oldest segment then begins with entries that continue others that are gone.
+def test_log_reopens_when_oldest_segment_replaces_removed_entries(tmp_path: Path) -> None:
+    # The oldest remaining segment replaces entries whose own segments have been removed.
     log = open_log(tmp_path)
     write(log, run(1, 5), HardState(1, "n1"))
     write(log, [entry(6, data=bytes(3600))])  # fills the segment
@@ -141,7 +139,7 @@ def test_a_base_may_stand_before_what_was_replaced(tmp_path: Path) -> None:
         assert content(again) == run(4, 5, term=3)
 
 
-def test_a_vote_survives_although_all_that_held_it_is_gone(tmp_path: Path) -> None:
+def test_vote_survives_removal_of_the_segments_that_held_it(tmp_path: Path) -> None:
     log = open_log(tmp_path)
     write(log, run(1, 3), HardState(8, "n2"))
     log.reset(snapshot(9, 7))
@@ -153,7 +151,7 @@ def test_a_vote_survives_although_all_that_held_it_is_gone(tmp_path: Path) -> No
             again.compact(snapshot(9, 7), 9)
 
 
-def test_a_segment_made_ahead_is_taken_after_a_reset(tmp_path: Path) -> None:
+def test_preallocated_segment_is_used_after_reset(tmp_path: Path) -> None:
     log = WriteAheadLog.open(tmp_path, segment_bytes=4096, disk=QuickDisk())
     write(log, run(1, 3))
     log.reset(snapshot(9))
@@ -165,22 +163,22 @@ def test_a_segment_made_ahead_is_taken_after_a_reset(tmp_path: Path) -> None:
 
 
 class TestLeftovers:
-    """What a crash leaves beside the log."""
+    """Tests of the files that a crash or a failed removal leaves behind."""
 
-    def test_segments_before_the_base_do_not_count(self, tmp_path: Path, log) -> None:
+    def test_segments_before_base_are_ignored_and_removed(self, tmp_path: Path, log) -> None:
         old = files(tmp_path)
         log.compact(snapshot(12), 10)
         log.close()
         for name, whole in old.items():
             if name < f"{6:016d}":
-                # Whatever stands in them.
+                # Their content is irrelevant, so truncate it.
                 (tmp_path / name).write_bytes(whole[:700])
         with closing(open_log(tmp_path)) as again:
             assert again.first_index == 11
             assert content(again)[-1] == entry(20, data=bytes(1700))
         assert segments(tmp_path) == [6, 7, 8, 9, 10]
 
-    def test_a_base_that_was_not_finished_is_none(self, tmp_path: Path, log) -> None:
+    def test_unfinished_base_file_is_ignored_and_removed(self, tmp_path: Path, log) -> None:
         log.compact(snapshot(4), 4)
         log.close()
         (tmp_path / "base.unfinished").write_bytes(b"half a ba")
@@ -201,85 +199,85 @@ class TestLeftovers:
             assert 1 not in segments(tmp_path)
 
 
-class TestDamage:
+class TestCorruption:
     @pytest.fixture
-    def folder(self, tmp_path: Path, log: WriteAheadLog) -> Path:
+    def directory(self, tmp_path: Path, log: WriteAheadLog) -> Path:
         log.compact(snapshot(12), 10)
         log.close()
         return tmp_path
 
-    def refused(self, folder: Path) -> LogDamaged:
-        before = files(folder)
+    def open_error(self, directory: Path) -> LogDamaged:
+        before = files(directory)
         with pytest.raises(LogDamaged) as caught:
-            open_log(folder)
-        assert files(folder) == before
+            open_log(directory)
+        assert files(directory) == before
         return caught.value
 
     @pytest.mark.parametrize("flip", [0x01, 0x80])
-    def test_a_flipped_bit_anywhere_in_the_base_is_refused(self, folder: Path, flip: int) -> None:
-        path = folder / "base"
+    def test_base_with_any_flipped_bit_is_rejected(self, directory: Path, flip: int) -> None:
+        path = directory / "base"
         whole = path.read_bytes()
         for position in range(len(whole)):
             changed = bytearray(whole)
             changed[position] ^= flip
             path.write_bytes(changed)
-            assert self.refused(folder).path == path
+            assert self.open_error(directory).path == path
 
-    def test_a_base_cut_anywhere_is_refused(self, folder: Path) -> None:
-        path = folder / "base"
+    def test_truncated_base_is_rejected(self, directory: Path) -> None:
+        path = directory / "base"
         whole = path.read_bytes()
         for length in range(len(whole)):
             path.write_bytes(whole[:length])
-            assert self.refused(folder).path == path
+            assert self.open_error(directory).path == path
 
-    def test_a_base_that_is_missing_is_noticed(self, folder: Path) -> None:
-        (folder / "base").unlink()
-        assert "missing" in self.refused(folder).what
+    def test_missing_base_is_detected(self, directory: Path) -> None:
+        (directory / "base").unlink()
+        assert "missing" in self.open_error(directory).what
 
     @pytest.mark.parametrize("sequence", [6, 8])
-    def test_a_missing_segment_is_refused(self, folder: Path, sequence: int) -> None:
-        path = folder / f"{sequence:016d}.wal"
+    def test_missing_segment_is_rejected(self, directory: Path, sequence: int) -> None:
+        path = directory / f"{sequence:016d}.wal"
         path.unlink()
-        assert self.refused(folder).path == path
+        assert self.open_error(directory).path == path
 
-    def test_a_base_newer_than_all_segments_is_refused(self, folder: Path) -> None:
-        for path in folder.glob("*.wal"):
+    def test_base_without_segments_is_rejected(self, directory: Path) -> None:
+        for path in directory.glob("*.wal"):
             path.unlink()
-        assert self.refused(folder).path == folder / f"{6:016d}.wal"
+        assert self.open_error(directory).path == directory / f"{6:016d}.wal"
 
-    def test_the_chain_goes_on_from_segments_that_are_gone(self, folder: Path) -> None:
+    def test_base_with_wrong_checksum_chain_is_rejected(self, directory: Path) -> None:
         disk = Disk()
-        base = read_base(folder / "base", disk)
+        base = read_base(directory / "base", disk)
         assert base is not None
         other = Base(base.snapshot, base.first_index, base.segment, base.chain ^ 1, HardState())
-        (folder / "base").write_bytes(other.encode())
-        assert self.refused(folder).path == folder / f"{6:016d}.wal"
+        (directory / "base").write_bytes(other.encode())
+        assert self.open_error(directory).path == directory / f"{6:016d}.wal"
 
     @pytest.mark.parametrize(("first_index", "segment"), [(0, 6), (14, 6), (11, 0)])
-    def test_a_base_that_no_program_of_ours_wrote_is_refused(
-        self, folder: Path, first_index: int, segment: int
+    def test_inconsistent_base_is_rejected(
+        self, directory: Path, first_index: int, segment: int
     ) -> None:
-        (folder / "base").write_bytes(
+        (directory / "base").write_bytes(
             Base(snapshot(12), first_index, segment, 0, HardState()).encode()
         )
-        assert "contradicts" in self.refused(folder).what
+        assert "contradicts" in self.open_error(directory).what
 
-    def test_a_base_without_a_snapshot_is_refused(self, folder: Path, monkeypatch) -> None:
+    def test_base_without_snapshot_is_rejected(self, directory: Path, monkeypatch) -> None:
         monkeypatch.setattr(base_module, "encode_snapshot_meta", lambda _: b"")
-        (folder / "base").write_bytes(Base(snapshot(12), 1, 1, 0, HardState()).encode())
-        assert "cannot be read" in self.refused(folder).what
+        (directory / "base").write_bytes(Base(snapshot(12), 1, 1, 0, HardState()).encode())
+        assert "cannot be read" in self.open_error(directory).what
 
-    def test_another_format_version_is_named(self, folder: Path, monkeypatch) -> None:
+    def test_unknown_base_version_is_reported(self, directory: Path, monkeypatch) -> None:
         monkeypatch.setattr(base_module, "_VERSION", 9)
-        (folder / "base").write_bytes(Base(snapshot(12), 1, 1, 0, HardState()).encode())
+        (directory / "base").write_bytes(Base(snapshot(12), 1, 1, 0, HardState()).encode())
         monkeypatch.undo()
         with pytest.raises(LogVersionUnknown, match="version 9"):
-            open_log(folder)
+            open_log(directory)
 
 
-def failing_log(folder: Path, operation: str, number: int) -> tuple[WriteAheadLog, FailingDisk]:
+def failing_log(directory: Path, operation: str, number: int) -> tuple[WriteAheadLog, FailingDisk]:
     disk = FailingDisk(operation, OSError(number, "so it is"))
-    log = open_log(folder, disk)
+    log = open_log(directory, disk)
     for index in range(1, 7):
         write(log, [entry(index, data=bytes(1700))])
     disk.arm()
@@ -287,7 +285,7 @@ def failing_log(folder: Path, operation: str, number: int) -> tuple[WriteAheadLo
 
 
 @pytest.mark.parametrize("operation", ["write", "settle"])
-def test_a_compaction_that_finds_no_room_changes_nothing(tmp_path: Path, operation: str) -> None:
+def test_compaction_on_full_disk_changes_nothing(tmp_path: Path, operation: str) -> None:
     log, _disk = failing_log(tmp_path, operation, errno.ENOSPC)
     with closing(log):
         with pytest.raises(LogNotCompacted, match="Free some space"):
@@ -300,7 +298,7 @@ def test_a_compaction_that_finds_no_room_changes_nothing(tmp_path: Path, operati
 
 
 @pytest.mark.parametrize("operation", ["rename", "sync_folder"])
-def test_a_base_that_may_be_there_or_not_is_final(tmp_path: Path, operation: str) -> None:
+def test_failure_to_commit_base_file_fails_log_permanently(tmp_path: Path, operation: str) -> None:
     log, _disk = failing_log(tmp_path, operation, errno.EIO)
     with pytest.raises(LogFailed, match="Check the disk"):
         log.compact(snapshot(5), 4)
@@ -316,7 +314,9 @@ def test_a_base_that_may_be_there_or_not_is_final(tmp_path: Path, operation: str
 @pytest.mark.parametrize(
     "operation", ["create", "write", "settle", "rename", "sync_folder", "sync"]
 )
-def test_a_reset_that_fails_is_final_and_loses_nothing(tmp_path: Path, operation: str) -> None:
+def test_failed_reset_fails_log_permanently_without_losing_entries(
+    tmp_path: Path, operation: str
+) -> None:
     log, _disk = failing_log(tmp_path, operation, errno.ENOSPC)
     log.append(HardState(9, "n3"), [])
     with pytest.raises(LogFailed, match="Free some space"):
@@ -330,7 +330,9 @@ def test_a_reset_that_fails_is_final_and_loses_nothing(tmp_path: Path, operation
 
 
 def test_a_compaction_does_not_block_the_log(tmp_path: Path) -> None:
-    """While it waits for the disk, the log is written and read, and a segment begun."""
+    """While compaction waits for the disk, the log can be written and read, and can add a
+    segment.
+    """
 
     class Slow(QuickDisk):
         def __init__(self) -> None:
@@ -362,7 +364,7 @@ def test_a_compaction_does_not_block_the_log(tmp_path: Path) -> None:
         assert again.hard_state == HardState(3, "n1")
 
 
-def test_a_read_that_was_overtaken_is_an_index_error(tmp_path: Path) -> None:
+def test_read_of_concurrently_compacted_entries_raises_index_error(tmp_path: Path) -> None:
     class Overtaking(QuickDisk):
         log: WriteAheadLog | None = None
 
@@ -389,7 +391,7 @@ def test_a_missing_segment_is_reported(tmp_path: Path, log: WriteAheadLog) -> No
     assert caught.value.path == path
 
 
-def test_size_may_be_asked_while_segments_go(tmp_path: Path, monkeypatch) -> None:
+def test_size_ignores_segments_that_disappear(tmp_path: Path, monkeypatch) -> None:
     with closing(open_log(tmp_path)) as log:
         write(log, run(1, 2))
         (tmp_path / "0000000000000009.wal").symlink_to(tmp_path / "gone")

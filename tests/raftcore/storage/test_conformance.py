@@ -1,4 +1,4 @@
-"""What both logs promise: one suite, run against each."""
+"""Conformance tests, run against both the in-memory and the on-disk log."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def test_a_new_log_is_empty(log: LogStore) -> None:
     assert log.hard_state == HardState(0, None)
 
 
-def test_entries_come_back_as_they_went_in(log: LogStore) -> None:
+def test_entries_round_trip(log: LogStore) -> None:
     entries = [entry(1), entry(2, 3, b""), entry(3, 3, bytes(range(256)) * 50)]
     write(log, entries)
     assert log.last_index == 3
@@ -25,7 +25,7 @@ def test_entries_come_back_as_they_went_in(log: LogStore) -> None:
     assert [log.term(index) for index in range(4)] == [0, 1, 3, 3]
 
 
-def test_what_was_appended_is_readable_before_the_sync(log: LogStore) -> None:
+def test_appended_entries_are_readable_before_sync(log: LogStore) -> None:
     write(log, run(1, 5))
     log.append(None, run(4, 6, term=2))
     assert content(log) == run(1, 3) + run(4, 6, term=2)
@@ -44,14 +44,14 @@ def test_several_appends_share_one_sync(log: LogStore) -> None:
 
 
 @pytest.mark.parametrize("state", [HardState(1, None), HardState(7, "n2"), HardState(2**40, "")])
-def test_hard_state_comes_back(log: LogStore, state: HardState) -> None:
+def test_hard_state_round_trips(log: LogStore, state: HardState) -> None:
     write(log, [], state)
     write(log, run(1, 2))
     assert log.hard_state == state
 
 
 @pytest.mark.parametrize("first", [1, 2, 5, 9, 10])
-def test_an_entry_at_or_below_the_last_replaces_the_rest(log: LogStore, first: int) -> None:
+def test_append_at_existing_index_replaces_suffix(log: LogStore, first: int) -> None:
     write(log, run(1, 4))
     write(log, run(5, 10))
     write(log, run(first, first, term=2))
@@ -63,7 +63,7 @@ def test_an_entry_at_or_below_the_last_replaces_the_rest(log: LogStore, first: i
         log.term(first + 4)
 
 
-def test_memberships_are_found_and_forgotten_with_their_entries(log: LogStore) -> None:
+def test_membership_indexes_follow_truncation(log: LogStore) -> None:
     def membership(index: int, term: int) -> Entry:
         return Entry(index, term, EntryKind.MEMBERSHIP, 5, b"who")
 
@@ -74,7 +74,7 @@ def test_memberships_are_found_and_forgotten_with_their_entries(log: LogStore) -
     assert log.membership_indexes() == [1, 4]
 
 
-def test_reads_stop_at_the_size_asked_for_but_give_one_entry_at_least(log: LogStore) -> None:
+def test_read_respects_size_limit_but_returns_at_least_one_entry(log: LogStore) -> None:
     entries = [entry(index, data=bytes(100)) for index in range(1, 11)]
     for one in entries:
         write(log, [one])
@@ -93,21 +93,23 @@ def test_reading_outside_the_log_is_an_index_error(log: LogStore, first: int, la
 
 
 @pytest.mark.parametrize("index", [-1, 4])
-def test_the_term_of_what_is_not_there_is_an_index_error(log: LogStore, index: int) -> None:
+def test_term_outside_log_raises_index_error(log: LogStore, index: int) -> None:
     write(log, run(1, 3))
     with pytest.raises(IndexError):
         log.term(index)
 
 
 @pytest.mark.parametrize("entries", [[entry(5)], [entry(0)], [entry(4), entry(6)]])
-def test_a_gap_is_refused_and_nothing_is_taken(log: LogStore, entries: list[Entry]) -> None:
+def test_append_with_gap_is_rejected_and_changes_nothing(
+    log: LogStore, entries: list[Entry]
+) -> None:
     write(log, run(1, 3))
     with pytest.raises(ValueError, match=r"does not continue|not consecutive"):
         log.append(None, entries)
     assert content(log) == run(1, 3)
 
 
-def test_a_closed_log_takes_nothing(log: LogStore) -> None:
+def test_closed_log_rejects_append_and_sync(log: LogStore) -> None:
     log.close()
     with pytest.raises(LogFailed, match="closed"):
         log.append(None, run(1, 1))
@@ -115,14 +117,14 @@ def test_a_closed_log_takes_nothing(log: LogStore) -> None:
         log.sync()
 
 
-def test_a_log_tells_its_size(log: LogStore) -> None:
+def test_log_reports_its_size(log: LogStore) -> None:
     write(log, [entry(1, data=bytes(5000))])
     assert log.size_bytes >= 5000  # type: ignore[attr-defined]
     assert 5000 <= log.content_bytes < 5200  # type: ignore[attr-defined]
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_both_agree_on_any_history(tmp_path: Path, seed: int) -> None:
+def test_memory_and_disk_logs_agree_on_random_operations(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     twin = MemoryLog()
     log: LogStore = open_log(tmp_path)

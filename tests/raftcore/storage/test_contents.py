@@ -1,4 +1,4 @@
-"""With tables of contents a log opens sooner, and is the same log."""
+"""Tests of the segments' tables of contents, which let a log open without a full replay."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.raftcore.storage.test_compaction import drawn_append, drawn_compactio
 
 
 def found(log: WriteAheadLog) -> dict[str, Any]:
-    """All that a start has made out."""
+    """Return the state that the log recovered when it was opened."""
     index = log._index
     frames = [
         (first, segment, offset, total - index._total(frame - 1))
@@ -35,7 +35,7 @@ def found(log: WriteAheadLog) -> dict[str, Any]:
             )
         )
     ]
-    # A replay keeps frames of which all was compacted; the log never reads them.
+    # A replay also indexes fully compacted frames, which the log never reads.
     needed = max(bisect_right(index._frame_first, index.first_index) - 1, 0)
     return {
         "extent": (index.first_index, index.last_index),
@@ -50,14 +50,14 @@ def found(log: WriteAheadLog) -> dict[str, Any]:
     }
 
 
-def opened(folder: Path) -> dict[str, Any]:
-    with closing(open_log(folder)) as log:
+def opened(directory: Path) -> dict[str, Any]:
+    with closing(open_log(directory)) as log:
         return found(log)
 
 
 @pytest.fixture
 def replayed(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Names of the segments that were taken apart."""
+    """Record the numbers of the segments that are replayed."""
     names: list[str] = []
     replay: Callable[..., None] = recovery._replay
 
@@ -70,7 +70,7 @@ def replayed(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
+def directory(tmp_path: Path) -> Path:
     """A log of four segments, three of them full."""
     with closing(open_log(tmp_path)) as log:
         write(log, [], HardState(1, "n1"))
@@ -101,22 +101,24 @@ def test_tables_of_contents_give_the_same_log_as_a_replay(tmp_path: Path, seed: 
             for contents in plain.glob("*.contents"):
                 contents.unlink()
             assert opened(tmp_path / "log") == opened(plain)
-            # What the second has made of its segments is as good.
+            # The tables that the first open rebuilt in `plain` must give the same result.
             assert opened(tmp_path / "log") == opened(plain)
             log = open_log(tmp_path / "log")
     log.close()
 
 
-def test_only_the_last_segment_is_taken_apart(folder: Path, replayed: list[str]) -> None:
-    opened(folder)
+def test_only_last_segment_is_replayed(directory: Path, replayed: list[str]) -> None:
+    opened(directory)
     assert replayed == ["4"]
 
 
-def test_without_them_each_segment_is_taken_apart_once(folder: Path, replayed: list[str]) -> None:
-    """As in a log of an earlier release."""
-    for path in folder.glob("*.contents"):
+def test_segments_without_tables_of_contents_are_replayed_once(
+    directory: Path, replayed: list[str]
+) -> None:
+    """Logs written by earlier releases have no tables of contents."""
+    for path in directory.glob("*.contents"):
         path.unlink()
-    first, second = opened(folder), opened(folder)
+    first, second = opened(directory), opened(directory)
     assert first == second
     assert replayed == ["1", "2", "3", "4", "4"]
 
@@ -130,42 +132,42 @@ def test_without_them_each_segment_is_taken_apart_once(folder: Path, replayed: l
         lambda content: b"another" + content,
     ],
 )
-def test_a_spoilt_one_is_made_again(
-    folder: Path, replayed: list[str], spoil: Callable[[bytes], bytes]
+def test_corrupt_table_of_contents_is_rebuilt(
+    directory: Path, replayed: list[str], spoil: Callable[[bytes], bytes]
 ) -> None:
-    expected = opened(folder)
-    path = folder / "0000000000000002.contents"
+    expected = opened(directory)
+    path = directory / "0000000000000002.contents"
     whole = path.read_bytes()
     path.write_bytes(spoil(whole))
-    assert opened(folder) == expected
+    assert opened(directory) == expected
     assert replayed == ["4", "2", "4"]
     assert path.read_bytes() == whole
 
 
-def test_none_is_written_for_a_log_whose_last_frame_is_damaged(folder: Path) -> None:
-    for path in folder.glob("*.contents"):
+def test_no_table_of_contents_is_written_for_corrupt_log(directory: Path) -> None:
+    for path in directory.glob("*.contents"):
         path.unlink()
-    path = folder / "0000000000000004.wal"
+    path = directory / "0000000000000004.wal"
     changed = bytearray(path.read_bytes())
     changed[HEADER_BYTES + 100] ^= 1
     path.write_bytes(changed)
-    before = files(folder)
+    before = files(directory)
     with pytest.raises(LogDamaged):
-        opened(folder)
-    assert files(folder) == before
+        opened(directory)
+    assert files(directory) == before
 
 
-def test_a_table_of_contents_hides_no_damage(folder: Path) -> None:
-    path = folder / "0000000000000002.wal"
+def test_table_of_contents_does_not_hide_corruption(directory: Path) -> None:
+    path = directory / "0000000000000002.wal"
     changed = bytearray(path.read_bytes())
     changed[HEADER_BYTES + 100] ^= 1
     path.write_bytes(changed)
     with pytest.raises(LogDamaged) as caught:
-        open_log(folder)
+        open_log(directory)
     assert caught.value.path == path
 
 
-def test_memberships_are_found(tmp_path: Path) -> None:
+def test_membership_indexes_are_recovered_from_tables_of_contents(tmp_path: Path) -> None:
     with closing(open_log(tmp_path)) as log:
         for index in range(1, 9):
             one = entry(index, data=bytes(1500))
@@ -175,8 +177,8 @@ def test_memberships_are_found(tmp_path: Path) -> None:
         assert log.membership_indexes() == [2, 4, 8]
 
 
-def test_an_end_that_is_being_replaced_counts_until_it_is(tmp_path: Path) -> None:
-    """The new end needs a segment of its own, and the power goes before it is written."""
+def test_old_suffix_survives_until_its_replacement_is_written(tmp_path: Path) -> None:
+    """The replacement needs a new segment, and the log closes before the entry is written."""
     with closing(open_log(tmp_path)) as log:
         write(log, run(1, 6), HardState(1))
         log.append(None, [entry(4, 2, bytes(3900))])
@@ -185,7 +187,7 @@ def test_an_end_that_is_being_replaced_counts_until_it_is(tmp_path: Path) -> Non
         assert content(log) == run(1, 6)
 
 
-def test_without_room_for_one_the_log_goes_on(tmp_path: Path) -> None:
+def test_log_works_when_table_of_contents_cannot_be_written(tmp_path: Path) -> None:
     class Full(FailingDisk):
         def put(self, path: Path, content: bytes) -> None:
             raise OSError(28, "No space left on device")

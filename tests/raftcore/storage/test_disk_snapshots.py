@@ -1,4 +1,4 @@
-"""What only snapshots on disk have: damage, crashes, a full disk."""
+"""Tests of the on-disk snapshot store under corruption, crashes and a full disk."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from raftcore.storage import (
 )
 from tests.raftcore.storage.disks import FailingDisk, PowerCut, PowerCutDisk, QuickDisk
 from tests.raftcore.storage.logs import files, run, snapshot
-from tests.raftcore.storage.test_snapshots import meta, put, taken
+from tests.raftcore.storage.test_snapshots import meta, put, read_content
 
 
-def open_store(folder: Path, disk: QuickDisk | None = None) -> DiskSnapshots:
-    return DiskSnapshots(folder, disk=disk or QuickDisk())
+def open_store(directory: Path, disk: QuickDisk | None = None) -> DiskSnapshots:
+    return DiskSnapshots(directory, disk=disk or QuickDisk())
 
 
 @pytest.fixture
@@ -35,9 +35,9 @@ def store(tmp_path: Path) -> DiskSnapshots:
     return store
 
 
-class TestDamage:
+class TestCorruption:
     @pytest.mark.parametrize("flip", [0x01, 0x80])
-    def test_a_flipped_bit_anywhere_is_told_with_the_name(
+    def test_any_flipped_bit_is_reported_with_file_name(
         self, tmp_path: Path, store: DiskSnapshots, flip: int
     ) -> None:
         path = store.path(meta(8, 2))
@@ -51,66 +51,64 @@ class TestDamage:
             assert str(path) in str(caught.value)
             assert path.read_bytes() == changed
 
-    def test_a_file_cut_anywhere_is_told(self, tmp_path: Path, store: DiskSnapshots) -> None:
+    def test_truncated_file_is_detected(self, tmp_path: Path, store: DiskSnapshots) -> None:
         path = store.path(meta(8, 2))
         whole = path.read_bytes()
         for length in range(len(whole)):
             path.write_bytes(whole[:length])
             with pytest.raises(SnapshotDamaged):
                 open_store(tmp_path).open(meta(8, 2))
-            # Which one it was cannot be told any more, but that there was one.
+            # The metadata is unreadable, but `latest()` must not silently skip the snapshot.
             with pytest.raises(SnapshotDamaged):
                 open_store(tmp_path).latest()
             assert open_store(tmp_path).snapshots() == [meta(5, size=15)]
 
-    def test_content_moved_within_the_file_is_told(self, tmp_path: Path, store) -> None:
+    def test_inserted_bytes_are_detected(self, tmp_path: Path, store) -> None:
         path = store.path(meta(8, 2))
         path.write_bytes(b"inserted" + path.read_bytes())
         with pytest.raises(SnapshotDamaged, match="23 bytes instead of 15"):
             open_store(tmp_path).open(meta(8, 2))
 
-    def test_another_one_under_its_name_is_told(self, tmp_path: Path, store) -> None:
+    def test_snapshot_under_wrong_file_name_is_detected(self, tmp_path: Path, store) -> None:
         store.path(meta(5)).replace(store.path(meta(8, 2)))
         with pytest.raises(SnapshotDamaged, match="the one up to 5"):
             open_store(tmp_path).latest()
 
-    def test_another_format_version_is_told(self, tmp_path: Path, monkeypatch) -> None:
+    def test_unknown_format_version_is_reported(self, tmp_path: Path, monkeypatch) -> None:
         monkeypatch.setattr(disk_snapshots, "_VERSION", 9)
         put(open_store(tmp_path), meta(5), b"state")
         monkeypatch.undo()
         with pytest.raises(SnapshotDamaged, match="version 9"):
             open_store(tmp_path).latest()
 
-    def test_an_end_that_no_program_of_ours_wrote_is_told(self, tmp_path, monkeypatch) -> None:
+    def test_unreadable_metadata_is_reported(self, tmp_path, monkeypatch) -> None:
         monkeypatch.setattr(disk_snapshots, "encode_snapshot_meta", lambda _: b"\xff")
         put(open_store(tmp_path), meta(5), b"state")
         with pytest.raises(SnapshotDamaged, match="cannot be read"):
             open_store(tmp_path).latest()
 
-    def test_damage_is_noticed_while_the_store_is_open(self, store: DiskSnapshots) -> None:
-        assert taken(store, meta(8, 2)) == b"the newer state"
+    def test_corruption_is_detected_while_store_is_open(self, store: DiskSnapshots) -> None:
+        assert read_content(store, meta(8, 2)) == b"the newer state"
         path = store.path(meta(8, 2))
         path.write_bytes(path.read_bytes().replace(b"newer", b"nEwer"))
         with pytest.raises(SnapshotDamaged, match="content"):
             store.open(meta(8, 2))
 
-    def test_a_file_that_shrinks_while_it_is_read_is_told(self, store: DiskSnapshots) -> None:
+    def test_file_truncated_during_read_is_detected(self, store: DiskSnapshots) -> None:
         with closing(store.open(meta(8, 2))) as reader:
             assert reader.read(3) == b"the"
             store.path(meta(8, 2)).write_bytes(b"the n")
             with pytest.raises(SnapshotDamaged, match="shorter"):
                 reader.read(100)
 
-    def test_a_damaged_snapshot_is_replaced_by_a_good_one_of_the_same_entry(
-        self, tmp_path: Path, store
-    ) -> None:
+    def test_corrupt_snapshot_can_be_replaced_at_same_index(self, tmp_path: Path, store) -> None:
         store.path(meta(8, 2)).write_bytes(b"?")
         store = open_store(tmp_path)
         put(store, meta(8, 2), b"sent again")
-        assert taken(store, meta(8, 2)) == b"sent again"
+        assert read_content(store, meta(8, 2)) == b"sent again"
         assert store.latest() == meta(8, 2, 10)
 
-    def test_a_damaged_snapshot_goes_when_there_are_enough_newer_ones(
+    def test_corrupt_snapshot_is_pruned_after_enough_newer_snapshots(
         self, tmp_path: Path, store
     ) -> None:
         store.path(meta(8, 2)).write_bytes(b"?")
@@ -121,7 +119,7 @@ class TestDamage:
         assert not store.path(meta(8, 2)).exists()
 
     @pytest.mark.parametrize("ruin", [b"?", None])
-    def test_an_older_one_is_taken_only_if_the_log_goes_on_from_it(
+    def test_older_snapshot_is_used_only_if_log_continues_from_it(
         self, tmp_path: Path, store: DiskSnapshots, ruin: bytes | None
     ) -> None:
         path = store.path(meta(8, 2))
@@ -137,7 +135,7 @@ class TestDamage:
         with pytest.raises(SnapshotDamaged, match="000008-"):
             starting_point(store, log)
 
-    def test_a_whole_log_suffices_if_all_snapshots_are_damaged(self, tmp_path, store) -> None:
+    def test_complete_log_suffices_if_all_snapshots_are_corrupt(self, tmp_path, store) -> None:
         for one in (meta(5), meta(8, 2)):
             store.path(one).write_bytes(b"?")
         point, damaged = starting_point(open_store(tmp_path), MemoryLog())
@@ -145,14 +143,14 @@ class TestDamage:
         assert damaged
 
 
-def test_files_of_others_are_left_alone(tmp_path: Path, store: DiskSnapshots) -> None:
+def test_unrelated_files_are_ignored(tmp_path: Path, store: DiskSnapshots) -> None:
     (tmp_path / "mine.snapshot").write_bytes(b"?")
     (tmp_path / "notes").write_bytes(b"?")
     assert open_store(tmp_path).latest() == meta(8, 2, 15)
     assert (tmp_path / "notes").exists()
 
 
-def test_the_content_stands_at_the_front_of_the_file(store: DiskSnapshots) -> None:
+def test_snapshot_file_starts_with_its_content(store: DiskSnapshots) -> None:
     assert store.path(meta(5)).read_bytes().startswith(b"the older state")
 
 
@@ -173,7 +171,7 @@ class TestAdopting:
         with pytest.raises(SnapshotFailed, match="Adopting"):
             store.adopt(meta(9), tmp_path / "nothing")
 
-    def test_one_of_another_size_is_refused_and_gone(self, tmp_path, store) -> None:
+    def test_file_of_wrong_size_is_rejected_and_removed(self, tmp_path, store) -> None:
         made = tmp_path / "made"
         made.write_bytes(b"state")
         with pytest.raises(SnapshotFailed, match="instead of 6"):
@@ -198,7 +196,9 @@ FULL = OSError(errno.ENOSPC, "No space left on device")
 
 
 @pytest.mark.parametrize("operation", ["write", "settle", "rename", "sync_folder"])
-def test_a_full_disk_is_told_and_nothing_half_is_left(tmp_path: Path, operation: str) -> None:
+def test_full_disk_is_reported_and_leaves_no_partial_snapshot(
+    tmp_path: Path, operation: str
+) -> None:
     disk = FailingDisk(operation, FULL)
     store = open_store(tmp_path, disk)
     put(store, meta(5), b"older")
@@ -212,14 +212,14 @@ def test_a_full_disk_is_told_and_nothing_half_is_left(tmp_path: Path, operation:
     with pytest.raises(SnapshotFailed, match="already been committed or aborted"):
         writer.write(b"more")
     assert store.latest() == meta(5, size=5)
-    if operation != "sync_folder":  # then it has its name, whole, but perhaps not for long
+    if operation != "sync_folder":  # otherwise the complete file exists, but is not durable
         assert files(tmp_path) == before
     # There is room again.
     put(store, meta(9), b"newer")
-    assert taken(open_store(tmp_path), meta(9)) == b"newer"
+    assert read_content(open_store(tmp_path), meta(9)) == b"newer"
 
 
-def test_the_end_may_find_no_room_either(tmp_path: Path) -> None:
+def test_full_disk_during_commit_leaves_no_file(tmp_path: Path) -> None:
     disk = FailingDisk("write", FULL)
     store = open_store(tmp_path, disk)
     writer = store.begin(meta(9))
@@ -243,7 +243,7 @@ def test_an_old_snapshot_that_cannot_be_removed_does_not_prevent_a_new_one(tmp_p
     assert len(files(tmp_path)) == 3
 
 
-def test_what_an_aborted_one_could_not_remove_goes_at_the_next_start(tmp_path: Path) -> None:
+def test_leftover_of_aborted_snapshot_is_removed_on_next_open(tmp_path: Path) -> None:
     disk = FailingDisk("remove", OSError(errno.EACCES, "not now"))
     writer = open_store(tmp_path, disk).begin(meta(4))
     disk.arm()
@@ -253,7 +253,7 @@ def test_what_an_aborted_one_could_not_remove_goes_at_the_next_start(tmp_path: P
     assert files(tmp_path) == {}
 
 
-def test_a_folder_that_cannot_be_used_is_told(tmp_path: Path) -> None:
+def test_unusable_directory_is_reported(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"")
     with pytest.raises(SnapshotFailed, match="file"):
         open_store(tmp_path / "file" / "snapshots")
@@ -263,7 +263,7 @@ def test_a_folder_that_cannot_be_used_is_told(tmp_path: Path) -> None:
         store.begin(meta(4))
 
 
-def test_a_disk_that_cannot_read_is_told(store: DiskSnapshots, monkeypatch) -> None:
+def test_read_error_is_reported(store: DiskSnapshots, monkeypatch) -> None:
     with closing(store.open(meta(5))) as reader:
         monkeypatch.setattr(disk_snapshots, "_read_all", broken)
         with pytest.raises(SnapshotFailed, match="Check the disk"):
@@ -275,11 +275,11 @@ def test_a_disk_that_cannot_read_is_told(store: DiskSnapshots, monkeypatch) -> N
         store.open(meta(8, 2))
 
 
-def write_until_the_cut(folder: Path, disk: PowerCutDisk) -> list[int]:
-    """Commit one snapshot after another; which were acknowledged."""
+def write_until_the_cut(directory: Path, disk: PowerCutDisk) -> list[int]:
+    """Commit snapshots until the power fails, and return the acknowledged indexes."""
     done: list[int] = []
     with suppress(PowerCut):
-        store = DiskSnapshots(folder, keep=2, disk=disk)
+        store = DiskSnapshots(directory, keep=2, disk=disk)
         for index in range(1, 5):
             writer = store.begin(meta(index))
             try:
@@ -297,26 +297,26 @@ def write_until_the_cut(folder: Path, disk: PowerCutDisk) -> list[int]:
 def test_a_power_cut_at_any_moment_leaves_whole_snapshots(tmp_path: Path, *, killed: bool) -> None:
     done: list[int] = []
     for operations in range(200):
-        folder = tmp_path / str(operations)
-        folder.mkdir()
+        directory = tmp_path / str(operations)
+        directory.mkdir()
         disk = PowerCutDisk(operations)
-        done = write_until_the_cut(folder, disk)
+        done = write_until_the_cut(directory, disk)
         rng = random.Random(operations)
         if not killed:
             disk.lose(rng)
         disk.operations = 1 << 30
-        store = DiskSnapshots(folder, keep=2, disk=disk)
-        assert not list(folder.glob("*.unfinished"))
+        store = DiskSnapshots(directory, keep=2, disk=disk)
+        assert not list(directory.glob("*.unfinished"))
         found = [one.index for one in store.snapshots()]
         newest = done[-1] if done else 0
         assert max(found, default=0) in {newest, newest + 1}
         if killed:
-            # What a start has found is there for good.
+            # Opening the store must have made the snapshots that it found durable.
             disk.lose(rng)
-            store = DiskSnapshots(folder, keep=2, disk=disk)
+            store = DiskSnapshots(directory, keep=2, disk=disk)
             assert [one.index for one in store.snapshots()] == found
         for one in store.snapshots():
-            assert taken(store, one) == b"%d" % one.index * 700 + b"rest"
+            assert read_content(store, one) == b"%d" % one.index * 700 + b"rest"
         with pytest.raises(SnapshotMissing):
             store.open(meta(77))
         if done == [1, 2, 3, 4]:

@@ -1,4 +1,4 @@
-"""Entries that look like frames: the log cuts off a torn one, and still starts."""
+"""Tests that recovery is not misled by entry data that looks like frames or torn sectors."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ def seal_of(path: Path) -> Seal:
 
 
 def copied(path: Path, offset: int) -> bytes:
-    """The whole log, as a program that can read the file sees it."""
+    """Return a copy of the log's real frames, as a program that can read the file could make."""
     return path.read_bytes()[HEADER_BYTES:].rstrip(b"\0")
 
 
 def guessed(path: Path, offset: int) -> bytes:
-    """A frame with the right beginning in the right position, made without the salt."""
+    """Return a frame with the correct marker and offset, but the wrong salt."""
     return encode_frame([b"forged"], 0, Seal(seal_of(path).mark, bytes(8)), offset)[0]
 
 
@@ -49,13 +49,13 @@ def of_version_1(path: Path, offset: int) -> bytes:
 
 
 @pytest.mark.parametrize("forge", [copied, guessed, of_version_1])
-def test_a_torn_entry_full_of_frames_is_cut_off(tmp_path: Path, forge) -> None:
+def test_torn_entry_that_contains_frames_is_truncated(tmp_path: Path, forge) -> None:
     log = open_log(tmp_path, segment_bytes=LARGE)
     write(log, run(1, 3))
     write(log, run(4, 6))
     path = tmp_path / FIRST
     start = len(path.read_bytes().rstrip(b"\0"))
-    # With sectors of its own, so that it stays when what is before it is lost.
+    # The padding keeps the forged frame intact when the sectors before it are lost.
     plain = entry(7, data=b"\x77" * 1800)
     place = encode_frame(encode_record(None, [plain]), 0, SEAL, 0)[0].index(plain.data) + 600
     forged = forge(path, start + place)
@@ -76,16 +76,16 @@ def test_a_torn_entry_full_of_frames_is_cut_off(tmp_path: Path, forge) -> None:
         assert reopened(tmp_path) == run(1, 6)
 
 
-def reopened(folder: Path) -> list[Entry]:
-    log = open_log(folder, segment_bytes=LARGE)
+def reopened(directory: Path) -> list[Entry]:
+    log = open_log(directory, segment_bytes=LARGE)
     try:
         return content(log)
     finally:
         log.close()
 
 
-def test_damage_before_a_record_that_is_damaged_too_is_no_torn_tail(tmp_path: Path) -> None:
-    # That a later one was begun says that the one before it was durable.
+def test_corruption_before_a_torn_record_is_not_a_torn_tail(tmp_path: Path) -> None:
+    # The existence of a later record proves that the earlier record was durable.
     log = open_log(tmp_path)
     write(log, run(1, 3))
     path = tmp_path / FIRST
@@ -93,7 +93,7 @@ def test_damage_before_a_record_that_is_damaged_too_is_no_torn_tail(tmp_path: Pa
     write(log, run(4, 6))
     log.close()
     whole = path.read_bytes()
-    for damaged in (HEADER_BYTES, HEADER_BYTES + 30):  # the first one's head, and its content
+    for damaged in (HEADER_BYTES, HEADER_BYTES + 30):  # the first frame's header and payload
         changed = bytearray(whole)
         changed[damaged] = 0
         changed[second + 30 :] = bytes(len(changed) - second - 30)
@@ -103,8 +103,8 @@ def test_damage_before_a_record_that_is_damaged_too_is_no_torn_tail(tmp_path: Pa
         assert caught.value.offset == HEADER_BYTES
 
 
-def test_what_was_begun_behind_a_record_needs_no_head_to_be_seen() -> None:
-    # The length of the damaged one can be believed, and behind it there was nothing but zeros.
+def test_data_after_corrupt_frame_is_detected_without_a_frame_header() -> None:
+    # The corrupt frame's length is intact, and unwritten space contains only zeros.
     frame, _ = encode_frame([b"x" * 50], 0, SEAL, 0)
     damaged = frame[:30] + b"?" + frame[31:]
     assert frame_follows(damaged + bytes(100), 0, SEAL) is None
@@ -112,7 +112,7 @@ def test_what_was_begun_behind_a_record_needs_no_head_to_be_seen() -> None:
     assert frame_follows(damaged + bytes(60) + b"\1" + bytes(39), 0, SEAL) == len(frame)
 
 
-def test_a_seal_has_no_zero_where_a_record_begins() -> None:
+def test_frame_marker_contains_no_zero_byte() -> None:
     assert Seal.drawn(bytes(12)).mark == b"\xf5" * 4
     assert Seal.drawn(b"ABCD12345678") == Seal(b"ABCD", b"12345678")
 
@@ -128,19 +128,19 @@ def test_each_segment_has_a_seal_of_its_own(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("size", [600, 1 << 18, (1 << 18) + 7, 3 << 18])
-def test_what_is_full_of_zeros_has_no_sector_of_them_on_the_disk(size: int) -> None:
+def test_zero_filled_payload_is_masked_on_disk(size: int) -> None:
     payload = b"before" + bytes(size) + b"behind"
     frame, crc = encode_frame([payload[:9], payload[9:]], 7, SEAL, 0)
     assert bytes(64) not in frame
     assert read_frame(frame, 0, SEAL) == (payload, 7, crc)
 
 
-def test_how_it_is_masked_is_part_of_the_format() -> None:
+def test_masking_algorithm_is_stable() -> None:
     frame, _ = encode_frame([bytes(600)], 7, SEAL, 0)
     assert zlib.crc32(frame) == 3713626550
 
 
-def test_nothing_else_is_masked() -> None:
+def test_short_zero_runs_and_old_segments_are_not_masked() -> None:
     frame, _ = encode_frame([b"x", bytes(511), b"x"], 7, SEAL, 0)
     assert bytes(511) in frame
     old = replace(SEAL, masks=False)

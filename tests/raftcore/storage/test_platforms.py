@@ -1,4 +1,4 @@
-"""What differs between systems, and what a refusal advises."""
+"""Tests of platform differences, low-level disk operations and storage error messages."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def file(tmp_path: Path):
         yield opened
 
 
-def test_on_macos_a_sync_goes_beyond_the_drives_cache(file, monkeypatch) -> None:
+def test_sync_uses_fullfsync_on_macos(file, monkeypatch) -> None:
     asked = []
     monkeypatch.setattr(disk_module.sys, "platform", "darwin")
     fake = SimpleNamespace(F_FULLFSYNC=51, fcntl=lambda handle, what: asked.append((handle, what)))
@@ -53,7 +53,7 @@ def test_on_macos_a_sync_goes_beyond_the_drives_cache(file, monkeypatch) -> None
     assert asked == [(file.fileno(), 51)] * 2
 
 
-def test_without_fdatasync_everything_is_synced(file, monkeypatch) -> None:
+def test_sync_falls_back_to_fsync_without_fdatasync(file, monkeypatch) -> None:
     synced = []
     monkeypatch.delattr(os, "fdatasync", raising=False)
     monkeypatch.setattr(os, "fsync", synced.append)
@@ -61,12 +61,10 @@ def test_without_fdatasync_everything_is_synced(file, monkeypatch) -> None:
     assert synced == [file.fileno()]
 
 
-def test_on_windows_folders_are_not_synced_and_files_not_locked(
-    file, tmp_path, monkeypatch
-) -> None:
+def test_windows_skips_directory_sync_and_file_lock(file, tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(disk_module.sys, "platform", "win32")
     monkeypatch.setattr(disk_module, "fcntl", None)
-    monkeypatch.setattr(os, "open", lambda *_: pytest.fail("a folder cannot be opened there"))
+    monkeypatch.setattr(os, "open", lambda *_: pytest.fail("a directory cannot be opened there"))
     Disk().sync_folder(tmp_path)
     assert Disk().lock(file)
 
@@ -76,11 +74,11 @@ def test_the_disk_module_can_be_imported_without_fcntl(monkeypatch) -> None:
     assert runpy.run_path(disk_module.__file__)["fcntl"] is None
 
 
-def test_memory_always_has_room() -> None:
+def test_memory_log_always_has_room() -> None:
     assert MemoryLog().has_room(1 << 40)
 
 
-def test_a_file_that_cannot_be_finished_is_not_left(tmp_path, monkeypatch) -> None:
+def test_failed_create_leaves_no_file(tmp_path, monkeypatch) -> None:
     def full(*_: object) -> None:
         raise OSError(errno.ENOSPC, "full")
 
@@ -100,7 +98,7 @@ def test_a_file_that_is_long_enough_is_not_extended(tmp_path) -> None:
     assert path.read_bytes() == b"x" * 10 + b"\0\0"
 
 
-def test_reading_beyond_the_end_gives_what_there_is(tmp_path) -> None:
+def test_read_past_end_of_file_returns_available_bytes(tmp_path) -> None:
     path = tmp_path / "file"
     path.write_bytes(b"0123456789")
     assert Disk().read(path, 8, 100) == b"89"
@@ -118,8 +116,8 @@ BEYOND_THE_LOG = record_pb2.Record(
 
 
 @pytest.mark.parametrize("payload", [NO_PROTOBUF, COLUMNS_DIFFER, UNKNOWN_KIND, BEYOND_THE_LOG])
-def test_a_whole_frame_whose_content_is_no_record_is_refused(tmp_path, payload: bytes) -> None:
-    # Its checksum holds, so it was written like this: by something that is not this program.
+def test_valid_frame_with_invalid_record_is_rejected(tmp_path, payload: bytes) -> None:
+    # The checksum is valid, so some other program must have written this record.
     frame, _ = encode_frame([payload], 0, SEAL, HEADER_BYTES)
     content = Header(1, 1, 0, SEAL).encode() + frame
     (tmp_path / "0000000000000001.wal").write_bytes(content.ljust(4096, b"\0"))
@@ -128,7 +126,7 @@ def test_a_whole_frame_whose_content_is_no_record_is_refused(tmp_path, payload: 
     assert caught.value.offset == HEADER_BYTES
 
 
-def test_a_first_segment_that_goes_on_from_another_is_refused(tmp_path) -> None:
+def test_first_segment_chained_to_missing_predecessor_is_rejected(tmp_path) -> None:
     (tmp_path / "0000000000000001.wal").write_bytes(
         Header(1, 1, 7, SEAL).encode().ljust(4096, b"\0")
     )

@@ -1,4 +1,4 @@
-"""The power goes at every moment there is: what was acknowledged is there afterwards."""
+"""Tests that no acknowledged write is lost, at whichever operation the power fails."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def compacted(meta: SnapshotMeta, through: int) -> Step:
 
 
 def replaced(meta: SnapshotMeta, hard_state: HardState) -> Step:
-    """A snapshot arrives, and with it a term that has not been synced yet."""
+    """Return a step that installs a snapshot together with a term that is not yet synced."""
 
     def step(log: LogStore) -> None:
         log.append(hard_state, [])
@@ -49,14 +49,14 @@ def replaced(meta: SnapshotMeta, hard_state: HardState) -> Step:
 
 @dataclass
 class Story:
-    """Steps to take, and how far a log got with them. Each is taken whole or not at all."""
+    """A sequence of atomic steps, and the number of them that the log has acknowledged."""
 
     steps: list[Step]
     acknowledged: int = 0
 
     @classmethod
     def drawn(cls, rng: random.Random, *, snapshots: bool = True) -> Story:
-        """Batches of all sizes, some of which replace the end of the log; snapshots between them."""
+        """Draw random batches, some of which replace a suffix, with snapshots between them."""
         steps: list[Step] = []
         twin = MemoryLog()
         for term in range(1, 13):
@@ -87,28 +87,30 @@ class Story:
             self.acknowledged += 1
 
     def states(self) -> Iterator[State]:
-        """What a log may hold: what the acknowledged steps made, or also the one in the making."""
+        """Yield the valid states: after the acknowledged steps, and after the step in progress."""
         for count in (self.acknowledged, self.acknowledged + 1):
             twin = MemoryLog()
             for step in self.steps[:count]:
                 step(twin)
             yield state(twin)
 
-    def goes_on_from(self, log: LogStore) -> None:
-        """See that the log holds what it may, and go on behind it."""
+    def check_and_resume(self, log: LogStore) -> None:
+        """Assert that the log is in a valid state, and count the step in progress if it
+        survived.
+        """
         possible = list(self.states())
         found = state(log)
-        # A term that came with a snapshot may be there before the snapshot is.
+        # The term that came with a snapshot may become durable before the snapshot does.
         assert found in possible or (found[1:] == possible[0][1:] and found[0] == possible[1][0])
         if found != possible[0] and found == possible[1]:
             self.acknowledged += 1
 
 
-def run_until_the_cut(folder: Path, story: Story, disk: PowerCutDisk) -> bool:
-    """Write until the power goes; whether it did."""
+def run_until_the_cut(directory: Path, story: Story, disk: PowerCutDisk) -> bool:
+    """Write the story's steps, and return whether a power failure interrupted them."""
     log = None
     try:
-        log = open_log(folder, disk)
+        log = open_log(directory, disk)
         story.write(log)
     except PowerCut:
         return True
@@ -125,12 +127,12 @@ def test_a_power_cut_at_any_operation_loses_nothing_acknowledged(tmp_path: Path,
     while True:
         rng = random.Random(f"{seed} {operations}")
         story = Story.drawn(random.Random(seed), snapshots=seed > 1)
-        folder = tmp_path / str(operations)
+        directory = tmp_path / str(operations)
         disk = PowerCutDisk(operations)
-        cut = run_until_the_cut(folder, story, disk)
+        cut = run_until_the_cut(directory, story, disk)
         disk.lose(rng)
-        with closing(open_log(folder)) as log:
-            story.goes_on_from(log)
+        with closing(open_log(directory)) as log:
+            story.check_and_resume(log)
             story.write(log)
             assert state(log) == next(story.states())
         if not cut:
@@ -148,7 +150,7 @@ def test_a_log_survives_one_power_cut_after_another(tmp_path: Path, seed: int) -
         run_until_the_cut(tmp_path, story, disk)
         disk.lose(rng)
         with closing(open_log(tmp_path)) as log:
-            story.goes_on_from(log)
+            story.check_and_resume(log)
     with closing(open_log(tmp_path, QuickDisk())) as log:
         assert state(log) == next(story.states())
 
@@ -156,49 +158,45 @@ def test_a_log_survives_one_power_cut_after_another(tmp_path: Path, seed: int) -
 def killed_at_each_operation(
     tmp_path: Path, seed: int
 ) -> Iterator[tuple[random.Random, Story, Path, PowerCutDisk]]:
-    """Logs whose process ended, on disks that have kept what it had not synced."""
+    """Yield a log killed at each operation in turn, with its unsynced writes still cached."""
     operations = 0
     cut = True
     while cut:
         story = Story.drawn(random.Random(seed), snapshots=seed > 1)
-        folder = tmp_path / str(operations)
+        directory = tmp_path / str(operations)
         disk = PowerCutDisk(operations)
-        cut = run_until_the_cut(folder, story, disk)
+        cut = run_until_the_cut(directory, story, disk)
         disk.operations = NEVER
-        yield random.Random(f"{seed} {operations}"), story, folder, disk
+        yield random.Random(f"{seed} {operations}"), story, directory, disk
         operations += 1
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_what_is_found_after_a_kill_stays_when_the_power_goes_then(
-    tmp_path: Path, seed: int
-) -> None:
-    # The process ends at any operation; what the next one reads it counts on at once.
-    for rng, _, folder, disk in killed_at_each_operation(tmp_path, seed):
-        with closing(open_log(folder, disk)) as log:
+def test_state_recovered_after_kill_survives_power_cut(tmp_path: Path, seed: int) -> None:
+    # The next process relies on what it reads, so opening the log must make that durable.
+    for rng, _, directory, disk in killed_at_each_operation(tmp_path, seed):
+        with closing(open_log(directory, disk)) as log:
             found = state(log)
         disk.lose(rng)
-        with closing(open_log(folder, disk)) as log:
+        with closing(open_log(directory, disk)) as log:
             assert state(log) == found
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_what_is_written_after_a_kill_stays_when_the_power_goes_then(
-    tmp_path: Path, seed: int
-) -> None:
-    # It goes on in files that the process before it had made, synced or not.
-    for rng, story, folder, disk in killed_at_each_operation(tmp_path, seed):
-        with closing(open_log(folder, disk)) as log:
-            story.goes_on_from(log)
+def test_writes_after_kill_survive_power_cut(tmp_path: Path, seed: int) -> None:
+    # The new process writes to files that the killed process may not have synced.
+    for rng, story, directory, disk in killed_at_each_operation(tmp_path, seed):
+        with closing(open_log(directory, disk)) as log:
+            story.check_and_resume(log)
             story.write(log)
             written = state(log)
         disk.lose(rng)
-        with closing(open_log(folder, disk)) as log:
+        with closing(open_log(directory, disk)) as log:
             assert state(log) == written
 
 
-class FolderNotSynced(PowerCutDisk):
-    """A sync of new names fails once; the kernel takes for written what it was to write."""
+class FailingDirectorySyncDisk(PowerCutDisk):
+    """A disk on which one directory sync fails, after which the kernel treats it as written."""
 
     def __init__(self) -> None:
         super().__init__(NEVER)
@@ -209,9 +207,9 @@ class FolderNotSynced(PowerCutDisk):
         super().rename(path, to)
         self._taken_for_written = [name for name in self._taken_for_written if name[0] != to]
 
-    def sync_folder(self, folder: Path) -> None:
+    def sync_folder(self, directory: Path) -> None:
         if not self.failing or not self._names:
-            super().sync_folder(folder)
+            super().sync_folder(directory)
             return
         self.failing = False
         self._taken_for_written, self._names = self._names, []
@@ -223,10 +221,10 @@ class FolderNotSynced(PowerCutDisk):
             path.unlink()
 
 
-def test_the_name_of_a_segment_made_ahead_is_durable_before_the_segment_is_used(
+def test_preallocated_segment_name_is_durable_before_use(
     tmp_path: Path,
 ) -> None:
-    disk = FolderNotSynced()
+    disk = FailingDirectorySyncDisk()
     open_log(tmp_path, disk).close()
     disk.failing = True
     log = WriteAheadLog.open(tmp_path, segment_bytes=SMALL_SEGMENT, disk=disk)

@@ -1,4 +1,4 @@
-"""What a log gives back after a start is counted on, so a start makes it durable."""
+"""Tests that opening a log makes everything that it recovers durable."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.raftcore.storage.logs import content, open_log, run, write
 
 
 class ForgetfulDisk(PowerCutDisk):
-    """After a sync that failed, what it was to write is taken for written and is not on the disk."""
+    """A disk that, after a failed sync, treats the data as written although it is not durable."""
 
     def __init__(self, operations: int = 1 << 30) -> None:
         super().__init__(operations)
@@ -36,18 +36,18 @@ class ForgetfulDisk(PowerCutDisk):
         super().sync(file)
 
     def cut(self) -> None:
-        """The power goes, and takes all that it can."""
+        """Simulate a power failure that loses every write that is not durable."""
         for path, offset, before in reversed(self.forgotten + self._unsynced):
             with io.FileIO(path, "r+") as file:
                 file.seek(offset)
                 file.write(before)
 
 
-def test_what_a_killed_process_had_not_synced_is_durable_once_it_was_read_back(tmp_path: Path):
+def test_reopening_makes_unsynced_writes_of_killed_process_durable(tmp_path: Path):
     disk = ForgetfulDisk()
     log = open_log(tmp_path, disk)
     write(log, run(1, 3), HardState(1, "n1"))
-    disk.operations = 1  # The write, and not the sync.
+    disk.operations = 1  # Allow the write, but not the sync.
     with pytest.raises(PowerCut):
         write(log, run(4, 5), HardState(2, "n2"))
     disk.operations = 1 << 30
@@ -62,7 +62,7 @@ def test_what_a_killed_process_had_not_synced_is_durable_once_it_was_read_back(t
     log.close()
 
 
-def test_reopening_makes_durable_what_a_failed_sync_had_left(tmp_path: Path):
+def test_reopening_makes_writes_of_failed_sync_durable(tmp_path: Path):
     disk = ForgetfulDisk()
     log = open_log(tmp_path, disk)
     write(log, run(1, 3))
@@ -80,7 +80,7 @@ def test_reopening_makes_durable_what_a_failed_sync_had_left(tmp_path: Path):
     log.close()
 
 
-def test_a_sync_that_fails_at_a_start_fails_the_start(tmp_path: Path):
+def test_open_fails_if_its_sync_fails(tmp_path: Path):
     disk = ForgetfulDisk()
     log = open_log(tmp_path, disk)
     write(log, run(1, 3))
@@ -90,35 +90,37 @@ def test_a_sync_that_fails_at_a_start_fails_the_start(tmp_path: Path):
         open_log(tmp_path, disk)
 
 
-class Folders(QuickDisk):
-    """Remembers which names are durable; the process is killed before the n-th sync of a folder."""
+class DirectorySyncDisk(QuickDisk):
+    """Records the durable directory entries, and kills the process after `syncs` directory
+    syncs.
+    """
 
     def __init__(self) -> None:
         self.durable: set[Path] = set()
         self.syncs = 1 << 30
 
-    def sync_folder(self, folder: Path) -> None:
+    def sync_folder(self, directory: Path) -> None:
         if self.syncs == 0:
             raise PowerCut
         self.syncs -= 1
-        self.durable |= set(folder.iterdir())
+        self.durable |= set(directory.iterdir())
 
 
-def open_snapshots(folder: Path, disk: Folders) -> None:
-    DiskSnapshots(folder, disk=disk)
+def open_snapshots(directory: Path, disk: DirectorySyncDisk) -> None:
+    DiskSnapshots(directory, disk=disk)
 
 
-def open_and_close(folder: Path, disk: Folders) -> None:
-    open_log(folder, disk).close()
+def open_and_close(directory: Path, disk: DirectorySyncDisk) -> None:
+    open_log(directory, disk).close()
 
 
 @pytest.mark.parametrize("begin", [open_and_close, open_snapshots])
 @pytest.mark.parametrize("kills", range(5))
-def test_the_names_of_all_folders_that_were_made_are_durable(
-    tmp_path: Path, begin: Callable[[Path, Folders], None], kills: int
+def test_all_created_directories_are_durable(
+    tmp_path: Path, begin: Callable[[Path, DirectorySyncDisk], None], kills: int
 ) -> None:
     levels = [tmp_path / "a", tmp_path / "a" / "b", tmp_path / "a" / "b" / "c"]
-    disk = Folders()
+    disk = DirectorySyncDisk()
     disk.syncs = kills
     with suppress(PowerCut):
         begin(levels[-1], disk)
@@ -127,10 +129,10 @@ def test_the_names_of_all_folders_that_were_made_are_durable(
     assert disk.durable.issuperset(levels)
 
 
-def test_only_the_parent_of_a_new_folder_must_be_readable(tmp_path: Path) -> None:
+def test_only_the_parent_of_a_new_directory_must_be_readable(tmp_path: Path) -> None:
     class Unreadable(QuickDisk):
-        def sync_folder(self, folder: Path) -> None:
-            if folder == tmp_path:
+        def sync_folder(self, directory: Path) -> None:
+            if directory == tmp_path:
                 raise PermissionError(13, "Permission denied")
 
     (tmp_path / "log").mkdir()

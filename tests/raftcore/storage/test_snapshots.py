@@ -1,4 +1,4 @@
-"""What both stores of snapshots promise: one suite, run against each."""
+"""Conformance tests, run against both the in-memory and the on-disk snapshot store."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ def put(store: SnapshotStore, what: SnapshotMeta, *chunks: bytes) -> SnapshotMet
     return writer.commit()
 
 
-def taken(store: SnapshotStore, what: SnapshotMeta, offset: int = 0) -> bytes:
-    """The content from `offset` on, in small helpings."""
+def read_content(store: SnapshotStore, what: SnapshotMeta, offset: int = 0) -> bytes:
+    """Return the content from `offset` on, reading a few bytes at a time."""
     with closing(store.open(what, offset)) as reader:
         parts = []
         while part := reader.read(7):
@@ -46,13 +46,13 @@ def taken(store: SnapshotStore, what: SnapshotMeta, offset: int = 0) -> bytes:
 
 
 class Reopening:
-    """Opens its folder anew for everything that it is asked."""
+    """A snapshot store that reopens its directory for every call."""
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
 
     def __getattr__(self, name: str) -> object:
-        return getattr(DiskSnapshots(self._folder, disk=QuickDisk()), name)
+        return getattr(DiskSnapshots(self._directory, disk=QuickDisk()), name)
 
 
 @pytest.fixture(params=["memory", "disk", "disk opened again"])
@@ -72,12 +72,12 @@ def test_a_new_store_is_empty(store: SnapshotStore) -> None:
 
 
 @pytest.mark.parametrize("chunks", [(), (b"",), (b"state",), (b"x" * 5000, b"", b"y" * 3)])
-def test_a_snapshot_comes_back_as_it_was_written(store: SnapshotStore, chunks) -> None:
+def test_snapshot_round_trips(store: SnapshotStore, chunks) -> None:
     whole = b"".join(chunks)
     kept = put(store, meta(12, 3), *chunks)
     assert kept == meta(12, 3, len(whole))
     assert store.latest() == kept
-    assert taken(store, kept) == whole
+    assert read_content(store, kept) == whole
     with closing(store.open(kept)) as reader:
         assert reader.meta == kept
         assert reader.sha256 == hashlib.sha256(whole).digest()
@@ -86,7 +86,7 @@ def test_a_snapshot_comes_back_as_it_was_written(store: SnapshotStore, chunks) -
 def test_a_snapshot_is_read_from_any_offset_on(store: SnapshotStore) -> None:
     kept = put(store, meta(1), bytes(range(100)))
     for offset in (0, 1, 50, 99, 100):
-        assert taken(store, kept, offset) == bytes(range(offset, 100))
+        assert read_content(store, kept, offset) == bytes(range(offset, 100))
     for offset in (-1, 101):
         with pytest.raises(ValueError, match="Offset"):
             store.open(kept, offset)
@@ -109,24 +109,24 @@ def test_a_snapshot_cannot_be_read_before_it_is_committed(tmp_path: Path) -> Non
     assert not list(tmp_path.iterdir())
 
 
-def test_what_was_committed_is_not_aborted_any_more(store: SnapshotStore) -> None:
+def test_abort_after_commit_has_no_effect(store: SnapshotStore) -> None:
     writer = store.begin(meta(4))
     writer.write(b"state")
     kept = writer.commit()
     writer.abort()
-    assert taken(store, kept) == b"state"
+    assert read_content(store, kept) == b"state"
 
 
 @pytest.mark.parametrize("size", [4, 6])
-def test_one_of_another_size_than_was_told_is_refused(store: SnapshotStore, size: int) -> None:
+def test_snapshot_of_unexpected_size_is_rejected(store: SnapshotStore, size: int) -> None:
     with pytest.raises(SnapshotFailed, match="5 bytes instead"):
         put(store, meta(4, size=size), b"state")
     assert store.latest() is None
     assert put(store, meta(4, size=5), b"state") == meta(4, size=5)
 
 
-def test_the_newest_are_kept_by_number(store: SnapshotStore) -> None:
-    # Not by the order of their names, nor by that of writing.
+def test_snapshots_with_highest_indexes_are_kept(store: SnapshotStore) -> None:
+    # The order is numeric: neither alphabetical by file name, nor by time of writing.
     for index in (9, 10_000_000_000_000_000_000 // 2, 99, 100):
         put(store, meta(index), b"%d" % index)
     assert [one.index for one in store.snapshots()] == [5 * 10**18, 100, 99]
@@ -134,17 +134,17 @@ def test_the_newest_are_kept_by_number(store: SnapshotStore) -> None:
         store.open(meta(9))
     put(store, meta(50), b"too late")
     assert [one.index for one in store.snapshots()] == [5 * 10**18, 100, 99]
-    assert taken(store, meta(99)) == b"99"
+    assert read_content(store, meta(99)) == b"99"
 
 
-def test_the_later_term_is_the_newer_of_two(store: SnapshotStore) -> None:
+def test_later_term_wins_at_equal_index(store: SnapshotStore) -> None:
     put(store, meta(5, 2), b"two")
     put(store, meta(5, 1), b"one")
     assert store.latest() == meta(5, 2, 3)
-    assert taken(store, meta(5, 1)) == b"one"
+    assert read_content(store, meta(5, 1)) == b"one"
 
 
-def test_another_one_of_the_same_entry_takes_its_place(tmp_path: Path) -> None:
+def test_snapshot_at_same_index_and_term_replaces_previous(tmp_path: Path) -> None:
     for store in (MemorySnapshots(), DiskSnapshots(tmp_path, disk=QuickDisk())):
         first, second = store.begin(meta(5)), store.begin(meta(5))
         other = store.begin(meta(6))
@@ -155,13 +155,13 @@ def test_another_one_of_the_same_entry_takes_its_place(tmp_path: Path) -> None:
             assert reader.read(2) == b"fi"
             assert second.commit() == meta(5, size=10)
             assert reader.read(99) == b"rst"
-        assert taken(store, kept) == b"the second"
+        assert read_content(store, kept) == b"the second"
         assert [one.index for one in store.snapshots()] == [5]
         other.commit()
         assert [one.index for one in store.snapshots()] == [6, 5]
 
 
-def test_one_that_is_read_stays_readable_when_it_goes(store: SnapshotStore) -> None:
+def test_open_snapshot_stays_readable_after_it_is_pruned(store: SnapshotStore) -> None:
     kept = put(store, meta(1), bytes(range(200)))
     with closing(store.open(kept, 100)) as reader:
         for index in range(2, 6):
@@ -173,34 +173,34 @@ def test_one_that_is_read_stays_readable_when_it_goes(store: SnapshotStore) -> N
 
 def test_several_threads_write_at_once(tmp_path: Path) -> None:
     for store in (MemorySnapshots(), DiskSnapshots(tmp_path, disk=QuickDisk())):
-        troubles: list[BaseException] = []
+        errors: list[BaseException] = []
 
-        def write(number: int, store=store, troubles=troubles) -> None:
+        def write(number: int, store=store, errors=errors) -> None:
             try:
                 for index in range(1, 20):
                     put(store, meta(index), b"%d" % number, b"x" * index)
             except BaseException as error:
-                troubles.append(error)
+                errors.append(error)
 
         threads = [threading.Thread(target=write, args=(number,)) for number in range(4)]
         for thread in threads:
             thread.start()
         for thread in threads:
             thread.join()
-        assert not troubles
+        assert not errors
         assert [one.index for one in store.snapshots()] == [19, 18, 17]
-        assert all(taken(store, one)[1:] == b"x" * one.index for one in store.snapshots())
+        assert all(read_content(store, one)[1:] == b"x" * one.index for one in store.snapshots())
     assert len(list(tmp_path.iterdir())) == 3
 
 
 @pytest.mark.parametrize("keep", [0, -1])
-def test_one_is_kept_at_least(tmp_path: Path, keep: int) -> None:
+def test_keep_must_be_positive(tmp_path: Path, keep: int) -> None:
     for make in (MemorySnapshots, lambda keep: DiskSnapshots(tmp_path, keep=keep)):
         with pytest.raises(ValueError, match="keep"):
             make(keep)
 
 
-def test_a_start_takes_the_newest_unless_the_log_has_a_gap_behind_it(store: SnapshotStore) -> None:
+def test_starting_point_is_newest_snapshot_that_log_continues(store: SnapshotStore) -> None:
     log = MemoryLog()
     log.append(None, run(1, 10))
     assert starting_point(store, log) == (None, [])

@@ -1,4 +1,4 @@
-"""What only the log on disk has: segments, failures, the lock, readers on other threads."""
+"""Tests of the on-disk log: segments, failures, locking and concurrent readers."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ FIXTURES = Path(__file__).parent / "fixtures"
 
 
 class CountingDisk(Disk):
-    """Counts what a batch costs."""
+    """Records each write and sync."""
 
     def __init__(self) -> None:
         self.calls: list[str] = []
@@ -59,7 +59,7 @@ def test_writing_never_changes_the_size_of_a_segment(tmp_path: Path) -> None:
     log.close()
 
 
-def test_what_is_in_it_is_told_apart_from_what_is_kept_free(tmp_path: Path) -> None:
+def test_content_bytes_exclude_preallocated_space(tmp_path: Path) -> None:
     log = open_log(tmp_path)
     assert log.content_bytes == 0
     sizes = []
@@ -87,9 +87,9 @@ def test_segments_grow_with_use(tmp_path: Path) -> None:
         assert len(content(log)) == 30
 
 
-def test_a_segment_is_made_ahead_and_taken_when_the_first_is_full(tmp_path: Path) -> None:
+def test_preallocated_segment_is_used_when_first_is_full(tmp_path: Path) -> None:
     log = WriteAheadLog.open(tmp_path, segment_bytes=SMALL_SEGMENT)
-    log.close()  # waits for the one in the making
+    log.close()  # waits for the preallocation to finish
     ahead = tmp_path / "0000000000000002.wal"
     assert ahead.read_bytes() == bytes(SMALL_SEGMENT)
     log = WriteAheadLog.open(tmp_path, segment_bytes=SMALL_SEGMENT)
@@ -103,7 +103,7 @@ def test_a_segment_is_made_ahead_and_taken_when_the_first_is_full(tmp_path: Path
     log.close()
 
 
-def test_without_room_a_segment_is_begun_and_only_then(tmp_path: Path) -> None:
+def test_no_segment_is_started_when_has_room_is_true(tmp_path: Path) -> None:
     log = open_log(tmp_path / "log", segment_bytes=1 << 16)
     begun = 1
     roomy = 0
@@ -114,11 +114,12 @@ def test_without_room_a_segment_is_begun_and_only_then(tmp_path: Path) -> None:
         files_now = len(list((tmp_path / "log").glob("*.wal")))
         assert files_now == begun or not had_room
         begun, roomy = files_now, roomy + had_room
-    assert (begun > 5, roomy > 100) == (True, True)
+    assert begun > 5
+    assert roomy > 100
     log.close()
 
 
-def test_an_entry_larger_than_a_segment_gets_one_that_is_large_enough(tmp_path: Path) -> None:
+def test_oversized_entry_gets_a_large_enough_segment(tmp_path: Path) -> None:
     large = entry(2, data=bytes(range(256)) * 100)
     log = WriteAheadLog.open(tmp_path, segment_bytes=SMALL_SEGMENT)
     write(log, [entry(1), large, entry(3)])
@@ -130,9 +131,7 @@ def test_an_entry_larger_than_a_segment_gets_one_that_is_large_enough(tmp_path: 
     log.close()
 
 
-def test_a_large_batch_is_divided_so_that_one_entry_is_cheap_to_read(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_large_batch_is_split_into_frames(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wal_module, "FRAME_DATA_BYTES_MAX", 1000)
     disk = CountingDisk()
     log = open_log(tmp_path, disk, segment_bytes=1 << 16)
@@ -147,7 +146,7 @@ def test_a_large_batch_is_divided_so_that_one_entry_is_cheap_to_read(
     log.close()
 
 
-def test_each_segment_knows_the_hard_state(tmp_path: Path) -> None:
+def test_each_segment_contains_the_hard_state(tmp_path: Path) -> None:
     log = open_log(tmp_path)
     write(log, run(1, 1), HardState(7, "n3"))
     for index in range(2, 8):
@@ -160,7 +159,7 @@ def test_each_segment_knows_the_hard_state(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("operation", ["write", "sync"])
-def test_a_failed_write_or_sync_is_final(tmp_path: Path, operation: str) -> None:
+def test_failed_write_or_sync_fails_log_permanently(tmp_path: Path, operation: str) -> None:
     disk = FailingDisk(operation, OSError(errno.EIO, "Input/output error"))
     log = open_log(tmp_path, disk)
     write(log, run(1, 3))
@@ -179,7 +178,7 @@ def test_a_failed_write_or_sync_is_final(tmp_path: Path, operation: str) -> None
     log.close()
 
 
-def test_a_full_disk_is_told_with_folder_and_remedy(tmp_path: Path) -> None:
+def test_full_disk_is_reported_with_directory_and_remedy(tmp_path: Path) -> None:
     disk = FailingDisk("create", OSError(errno.ENOSPC, "No space left on device"))
     log = open_log(tmp_path, disk)
     write(log, [entry(1, data=bytes(2000))])
@@ -194,7 +193,7 @@ def test_a_full_disk_is_told_with_folder_and_remedy(tmp_path: Path) -> None:
     log.close()
 
 
-def test_a_full_disk_at_the_first_start_is_told(tmp_path: Path) -> None:
+def test_full_disk_on_first_open_is_reported(tmp_path: Path) -> None:
     disk = FailingDisk("create", OSError(errno.ENOSPC, "No space left on device"))
     disk.arm()
     with pytest.raises(LogFailed, match="Free some space"):
@@ -202,7 +201,7 @@ def test_a_full_disk_at_the_first_start_is_told(tmp_path: Path) -> None:
     open_log(tmp_path / "new").close()
 
 
-def test_the_log_is_written_on_without_room_for_a_segment_ahead(tmp_path: Path) -> None:
+def test_log_keeps_working_when_preallocation_fails(tmp_path: Path) -> None:
     disk = FailingDisk("create", OSError(errno.ENOSPC, "No space left on device"))
     open_log(tmp_path, disk).close()
     disk.arm()
@@ -214,13 +213,13 @@ def test_the_log_is_written_on_without_room_for_a_segment_ahead(tmp_path: Path) 
     log.close()
 
 
-def test_a_folder_that_cannot_be_written_is_told(tmp_path: Path) -> None:
+def test_unwritable_directory_is_reported(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b"")
     with pytest.raises(LogFailed, match="file"):
         open_log(tmp_path / "file" / "log")
 
 
-def test_two_logs_on_one_folder_are_refused(tmp_path: Path) -> None:
+def test_second_log_on_same_directory_is_rejected(tmp_path: Path) -> None:
     log = open_log(tmp_path)
     with pytest.raises(LogLocked, match="in use"):
         open_log(tmp_path)
@@ -237,11 +236,11 @@ def test_a_segment_left_unfinished_is_removed(tmp_path: Path) -> None:
 
 
 def test_reading_is_safe_while_another_thread_writes(tmp_path: Path) -> None:
-    """Entries of rising terms replace each other; a reader never sees a mixture."""
+    """A reader never sees a mixture of replaced entries and their replacements."""
     log = open_log(tmp_path, segment_bytes=1 << 16)
     write(log, run(1, 20))
     done = threading.Event()
-    troubles: list[BaseException] = []
+    errors: list[BaseException] = []
 
     def read() -> None:
         try:
@@ -252,7 +251,7 @@ def test_reading_is_safe_while_another_thread_writes(tmp_path: Path) -> None:
                 assert terms == sorted(terms)
                 assert log.term(1) == 1
         except BaseException as error:
-            troubles.append(error)
+            errors.append(error)
 
     reader = threading.Thread(target=read)
     reader.start()
@@ -263,11 +262,11 @@ def test_reading_is_safe_while_another_thread_writes(tmp_path: Path) -> None:
         done.set()
         reader.join()
         log.close()
-    assert not troubles
+    assert not errors
 
 
-class CertainDisk(QuickDisk):
-    """Nothing about its files is random."""
+class DeterministicDisk(QuickDisk):
+    """A disk with deterministic random bytes, so that its files are reproducible."""
 
     def noise(self, length: int) -> bytes:
         return bytes(range(length))
@@ -277,7 +276,7 @@ OF_EACH_VERSION = [entry(1), entry(2, 3, bytes(range(40))), entry(3, 3, b"")]
 
 
 @pytest.mark.parametrize("version", ["version1", "version2", "version3"])
-def test_every_version_of_the_format_is_read_and_gone_on_with(tmp_path: Path, version: str) -> None:
+def test_every_format_version_can_be_read_and_appended_to(tmp_path: Path, version: str) -> None:
     shutil.copytree(FIXTURES / version, tmp_path / "old")
     more = [entry(index, 4, bytes(300)) for index in range(4, 9)]
     with closing(open_log(tmp_path / "old", segment_bytes=1024)) as old:
@@ -290,7 +289,7 @@ def test_every_version_of_the_format_is_read_and_gone_on_with(tmp_path: Path, ve
 
 
 def test_version_3_of_the_format_is_written(tmp_path: Path) -> None:
-    log = open_log(tmp_path, CertainDisk(), segment_bytes=1024)
+    log = open_log(tmp_path, DeterministicDisk(), segment_bytes=1024)
     write(log, OF_EACH_VERSION[:1], HardState(1, None))
     write(log, OF_EACH_VERSION[1:], HardState(3, "n2"))
     log.close()

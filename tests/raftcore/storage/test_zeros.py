@@ -1,4 +1,4 @@
-"""The search for zeros goes in steps, and misses no byte at their borders."""
+"""Tests that the blockwise search for zeros misses no byte at a block boundary."""
 
 from __future__ import annotations
 
@@ -21,6 +21,6 @@ def test_one_byte_among_zeros_is_found(at: int) -> None:
 
 
 @pytest.mark.parametrize("size", [0, 1, STEP, SIZE])
-def test_nothing_is_written_in_zeros(size: int) -> None:
+def test_all_zero_content_has_no_written_bytes(size: int) -> None:
     assert written_bytes(bytes(size)) == 0
     assert is_zero(bytes(size), 0)

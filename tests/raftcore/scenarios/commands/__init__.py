@@ -1,13 +1,13 @@
 """The commands of the scenario language.
 
-One that a core refuses tells so in the output; one that makes no sense is a `ScenarioError`.
+If a core rejects a command, the output says so. An invalid command raises `ScenarioError`.
 """
 
 from __future__ import annotations
 
 import itertools
 
-# Each of these adds its commands to the table, in the order of the help.
+# Importing each module registers its commands. The help lists them in this order.
 from tests.raftcore.scenarios.commands import (  # isort: skip
     clusters,
     network,
@@ -32,7 +32,7 @@ __all__ = [
 
 
 def run(world: World, line: str) -> list[str]:
-    """Run one command; the lines that it brought."""
+    """Run one command and return its output lines."""
     world.lines = []
     word, *arguments = line.split()
     silent = word == "silently"
@@ -48,12 +48,12 @@ def run(world: World, line: str) -> list[str]:
 
 
 def _counted(lines: list[str]) -> list[str]:
-    """What is told several times in a row is told once, with how often."""
+    """Collapse consecutive identical lines into one line with a count."""
     counted: list[str] = []
     runs = [(line, len(list(same))) for line, same in itertools.groupby(lines)]
     for (line, times), (after, _) in itertools.zip_longest(runs, runs[1:], fillvalue=("", 0)):
         if after.startswith("  ") and not line.startswith("  "):
-            # The last of them has consequences.
+            # The indented lines that follow belong to the last repetition, so keep them all.
             counted += [line] * times
         else:
             counted.append(line if times == 1 else f"{line}  ({times} times)")

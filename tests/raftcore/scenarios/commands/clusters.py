@@ -1,4 +1,4 @@
-"""Starting clusters, letting time pass, electing and handing over."""
+"""Commands that start clusters, advance time, start elections and transfer leadership."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def value(text: str) -> int | float | bool:
 def cluster(world: World, arguments: list[str]) -> None:
     """cluster 3 [learners=n3,n4] [voters=n1,n2] [inflight_max=2 n3.priority=2 ...]
 
-    Start nodes n1, n2, ...; other options are settings of `Config`, for all of them or for one.
+    Start nodes n1, n2, ... Other options are `Config` settings, for all nodes or for one.
     """
     if world.machines:
         raise ScenarioError("there is a cluster already")
@@ -58,7 +58,7 @@ def cluster(world: World, arguments: list[str]) -> None:
 def given(world: World, arguments: list[str]) -> None:
     """given n2 log 1 1 1 4 4 [term=6] [vote=n1]
 
-    Start n2 anew with a log of these terms, as the paper draws logs; its term is the last entry's.
+    Restart n2 with a log whose entries have these terms. Its term defaults to the highest one.
     """
     plain, pairs = options(arguments, {"term", "vote"})
     if len(plain) < 2 or plain[1] != "log":
@@ -79,7 +79,7 @@ def given(world: World, arguments: list[str]) -> None:
 def tick(world: World, arguments: list[str]) -> None:
     """tick [n1 n2] [500]
 
-    Let time pass on these nodes, all of them if none is named; without a time up to the next timer.
+    Advance the clocks of these nodes (default: all) by this time (default: to the next timer).
     """
     named, duration_ms = last_number(arguments)
     for name in some(world, named):
@@ -99,7 +99,7 @@ def tick(world: World, arguments: list[str]) -> None:
 def run(world: World, arguments: list[str]) -> None:
     """run 5000
 
-    Let time pass everywhere, deliver everything at once and serve every timer when it is due.
+    Advance all clocks, delivering each message immediately and firing each timer when it is due.
     """
     named, left_ms = last_number(arguments)
     if named or left_ms is None:
@@ -111,7 +111,7 @@ def run(world: World, arguments: list[str]) -> None:
 def sleep(world: World, arguments: list[str]) -> None:
     """sleep n1 5000
 
-    The node itself is asleep for this long: nothing looks at its timers before it is over.
+    Suspend the node for this long. Its timers do not fire until it wakes up.
     """
     named, duration_ms = last_number(arguments)
     world.up(one(world, named)).sleep(duration_ms or 0)
@@ -121,7 +121,7 @@ def sleep(world: World, arguments: list[str]) -> None:
 def campaign(world: World, arguments: list[str]) -> None:
     """campaign n1
 
-    Let its election timeout pass, on its own clock only.
+    Advance only this node's clock, until its election timeout expires.
     """
     machine = world.up(one(world, arguments))
     if machine.core.role is Role.LEADER:

@@ -1,6 +1,6 @@
-"""What commands are made of: a table of them, and their arguments.
+"""The command registry, and helpers that parse arguments.
 
-Each command is a function whose docstring is its help: first how it is written, then what it does.
+Each command is a function whose docstring is its help text: first the syntax, then the effect.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ COMMANDS: dict[str, Command] = {}
 
 
 def command(function: Command) -> Command:
-    """Make it known under its name."""
+    """Register a function as a command under its own name."""
     COMMANDS[function.__name__.rstrip("_").replace("_", "-")] = function
     return function
 
@@ -28,7 +28,7 @@ def one(world: World, arguments: list[str]) -> str:
 
 
 def some(world: World, arguments: list[str]) -> list[str]:
-    """Names of nodes; all of them if there are none."""
+    """Return the named nodes, or all nodes if none is named."""
     for name in arguments:
         world[name]
     return arguments or list(world.machines)
@@ -47,7 +47,7 @@ def last_number(arguments: list[str]) -> tuple[list[str], int | None]:
 
 
 def options(arguments: list[str], known: set[str]) -> tuple[list[str], dict[str, str]]:
-    """Words, and those of the form name=value."""
+    """Split the arguments into plain words and name=value options."""
     plain = [word for word in arguments if "=" not in word]
     pairs = dict(word.split("=", 1) for word in arguments if "=" in word)
     if unknown := set(pairs) - known:
@@ -56,7 +56,7 @@ def options(arguments: list[str], known: set[str]) -> tuple[list[str], dict[str,
 
 
 def ask(world: World, name: str, action: Callable[..., object]) -> None:
-    """Ask a node's core for something; a refusal is part of the story."""
+    """Call a node's core. If the core rejects the request, record that in the output."""
     machine = world.up(name)
     try:
         machine.call(action)

@@ -1,4 +1,4 @@
-"""Showing what there is; nothing happens by these."""
+"""Commands that show the cluster's state without changing it."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.raftcore.scenarios.world import ScenarioError, World
 def status(world: World, arguments: list[str]) -> None:
     """status [n1 n2]
 
-    What each node is: role, term, vote, end of the log, commit and applied index.
+    Show each node's role, term, vote, last entry, commit index and applied index.
     """
     for name in some(world, arguments):
         machine = world[name]
@@ -33,7 +33,7 @@ def status(world: World, arguments: list[str]) -> None:
 def log(world: World, arguments: list[str]) -> None:
     """log n1 [n2]
 
-    The entries on disk; a bar stands behind the last that the node knows to be committed.
+    Show the entries on disk. A bar follows the last entry that the node knows to be committed.
     """
     for name in some(world, arguments):
         machine = world[name]
@@ -50,7 +50,7 @@ def log(world: World, arguments: list[str]) -> None:
 def logs(world: World, arguments: list[str]) -> None:
     """logs [n1 n2]
 
-    Each log on disk as the paper draws it: its terms, one by one.
+    Show each log on disk as a list of terms, as in the paper's figures.
     """
     for name in some(world, arguments):
         entries, begins = world[name].entries(), world[name].disk.first_index
@@ -62,7 +62,7 @@ def logs(world: World, arguments: list[str]) -> None:
 def progress(world: World, arguments: list[str]) -> None:
     """progress n1
 
-    What the leader knows of the others: the paper's matchIndex and nextIndex, and what is unanswered.
+    Show the leader's matchIndex, nextIndex and unacknowledged messages for each follower.
     """
     machine = world.up(one(world, arguments))
     leader_state = machine.core._node.leader_state

@@ -1,4 +1,4 @@
-"""Delivering, losing and looking at messages."""
+"""Commands that deliver, drop and show messages."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ def _fitting(world: World, arguments: list[str]) -> tuple[Callable[[Transit], bo
 def deliver(world: World, arguments: list[str]) -> None:
     """deliver [n1->n2] [AppendEntries] [3]
 
-    Deliver what is on its way now: between these nodes, of this kind, at most so many. Either side
-    of the arrow may be left out.
+    Deliver the messages in flight, optionally limited by route, type and count. Either side of the
+    arrow may be omitted.
     """
     taken = world.take(*_fitting(world, arguments))
     for transit in taken:
@@ -48,7 +48,7 @@ def deliver(world: World, arguments: list[str]) -> None:
 def drop(world: World, arguments: list[str]) -> None:
     """drop [n1->n2] [AppendEntries] [3]
 
-    Lose what is on its way now, chosen as for `deliver`.
+    Drop messages in flight, selected as for `deliver`.
     """
     taken = world.take(*_fitting(world, arguments))
     for transit in taken:
@@ -61,7 +61,7 @@ def drop(world: World, arguments: list[str]) -> None:
 def repeat(world: World, arguments: list[str]) -> None:
     """repeat [n1->n2] [AppendEntries] [3]
 
-    What is on its way now, chosen as for `deliver`, will arrive twice, the second time last.
+    Duplicate messages in flight, selected as for `deliver`. The duplicates arrive last.
     """
     fits, count = _fitting(world, arguments)
     world.network += [transit for transit in world.network if fits(transit)][:count]
@@ -71,7 +71,7 @@ def repeat(world: World, arguments: list[str]) -> None:
 def delay(world: World, arguments: list[str]) -> None:
     """delay [n1->n2] [AppendEntries] [3]
 
-    What is on its way now, chosen as for `deliver`, is overtaken by everything else.
+    Move messages in flight, selected as for `deliver`, to the end of the queue.
     """
     world.network += world.take(*_fitting(world, arguments))
 
@@ -80,7 +80,7 @@ def delay(world: World, arguments: list[str]) -> None:
 def network(world: World, arguments: list[str]) -> None:
     """network
 
-    Show what is on its way.
+    Show the messages in flight.
     """
     for transit in world.network:
         world.say(f"{transit.sender} -> {transit.to}  {words.full(transit.message)}")
@@ -92,7 +92,7 @@ def network(world: World, arguments: list[str]) -> None:
 def stabilize(world: World, arguments: list[str]) -> None:
     """stabilize [n1 n2]
 
-    Deliver what these nodes, or all, send each other, until nothing is on its way.
+    Deliver messages between these nodes (default: all) until none is in flight.
     """
     world.stabilize(set(some(world, arguments)))
 
@@ -101,7 +101,7 @@ def stabilize(world: World, arguments: list[str]) -> None:
 def cut(world: World, arguments: list[str]) -> None:
     """cut n1 [n2]
 
-    Disconnect these nodes: what they send or should get is lost.
+    Partition these nodes: messages to and from them are dropped.
     """
     if not arguments:
         raise ScenarioError("cut whom?")
@@ -112,6 +112,6 @@ def cut(world: World, arguments: list[str]) -> None:
 def heal(world: World, arguments: list[str]) -> None:
     """heal [n1]
 
-    Connect these nodes again, or all.
+    Reconnect these nodes (default: all).
     """
     world.cut -= set(some(world, arguments))

@@ -1,4 +1,4 @@
-"""Taking snapshots, and telling how sending them ended. On their way they are messages."""
+"""Commands that take snapshots and report on their transfer. Snapshots travel as messages."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from tests.raftcore.scenarios.world import ScenarioError, World
 def snapshot(world: World, arguments: list[str]) -> None:
     """snapshot n1 [fails]
 
-    Take a snapshot of n1's state machine and compact its log, as far as `snapshot_trailing_entries`
-    (here 0 by default) lets it; or say that none could be taken.
+    Take a snapshot of n1's state machine and compact its log, keeping `snapshot_trailing_entries`
+    (0 by default here). With `fails`, report that the snapshot could not be taken.
     """
     fails = arguments[1:] == ["fails"]
     machine = world.up(one(world, arguments[:1] if fails else arguments))
@@ -26,7 +26,7 @@ def snapshot(world: World, arguments: list[str]) -> None:
 def report(world: World, arguments: list[str]) -> None:
     """report n1->n3 sent|failed
 
-    Tell n1 how its oldest snapshot to n3 ended, whatever has become of it.
+    Report to n1 the result of its oldest snapshot transfer to n3, whatever really happened.
     """
     if len(arguments) != 2 or arguments[1] not in ("sent", "failed"):
         raise ScenarioError("report <node>-><node> sent|failed")
@@ -46,7 +46,7 @@ def report(world: World, arguments: list[str]) -> None:
 def state(world: World, arguments: list[str]) -> None:
     """state n1 slow|fast
 
-    A slow state machine applies nothing and takes over no snapshot until it is fast again.
+    A slow state machine applies no entries and installs no snapshot until it is fast again.
     """
     if len(arguments) != 2 or arguments[1] not in ("slow", "fast"):
         raise ScenarioError("state <node> slow|fast")

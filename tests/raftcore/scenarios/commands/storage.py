@@ -1,4 +1,4 @@
-"""Proposing, reading, writing to disks, crashing."""
+"""Commands that propose, read, write to disk and crash nodes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.raftcore.scenarios.world import ScenarioError, World
 def propose(world: World, arguments: list[str]) -> None:
     """propose n1 x [y z] [bytes=1000]
 
-    Propose these commands at once; with `bytes`, each is filled up to that size.
+    Propose these commands together. With `bytes`, each command is padded to that size.
     """
     (name, *commands), pairs = options(arguments, {"bytes"})
     size = number(pairs.get("bytes", "0"))
@@ -62,7 +62,7 @@ def read(world: World, arguments: list[str]) -> None:
 def disk(world: World, arguments: list[str]) -> None:
     """disk n1 slow|fast
 
-    A slow disk writes when told by `write`; it becomes fast once all is written.
+    A slow disk writes only on a `write` command. Making it fast completes all pending writes.
     """
     if len(arguments) != 2 or arguments[1] not in ("slow", "fast"):
         raise ScenarioError("disk <node> slow|fast")
@@ -75,7 +75,7 @@ def disk(world: World, arguments: list[str]) -> None:
 def write(world: World, arguments: list[str]) -> None:
     """write n1 [2]
 
-    Make this many of its writes durable, or all that it has begun.
+    Make this many of the node's pending writes durable (default: all).
     """
     named, count = last_number(arguments)
     machine = world.up(one(world, named))
@@ -89,7 +89,7 @@ def write(world: World, arguments: list[str]) -> None:
 def crash(world: World, arguments: list[str]) -> None:
     """crash n1
 
-    Stop it: what is not on its disk is gone.
+    Stop the node, discarding everything that is not on its disk.
     """
     world.up(one(world, arguments)).crash()
 
@@ -98,7 +98,7 @@ def crash(world: World, arguments: list[str]) -> None:
 def restart(world: World, arguments: list[str]) -> None:
     """restart n1
 
-    Start it from its disk, after a crash of now if it has not crashed before.
+    Start the node from its disk, crashing it first if it is running.
     """
     machine = world[one(world, arguments)]
     machine.crash()
@@ -109,8 +109,8 @@ def restart(world: World, arguments: list[str]) -> None:
 def lose(world: World, arguments: list[str]) -> None:
     """lose n1 5
 
-    Stop it and let its disk forget the entries from here on, and its state machine what came of
-    them: as if an older copy had been put back.
+    Stop the node and remove the entries from this index on from its disk and its state machine, as
+    if an old backup had been restored.
     """
     named, first = last_number(arguments)
     machine = world[one(world, named)]

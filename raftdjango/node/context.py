@@ -149,7 +149,7 @@ class Context:
         return "The raftnode is stopping." if self.stopping else ""
 
 
-class Part:
+class Component:
     """One component of a group. A part exists for as long as the group's database is open."""
 
     def handlers(self) -> Handlers:
@@ -174,10 +174,10 @@ class Part:
         """Release the part's resources. Its tasks have finished, but the log is still open."""
 
 
-class Parts:
+class Components:
     """The parts of an open group. They are started and closed in the order given."""
 
-    def __init__(self, context: Context, *parts: Part | None) -> None:
+    def __init__(self, context: Context, *parts: Component | None) -> None:
         self._context = context
         self._tasks = context.tasks
         self._parts = [part for part in parts if part is not None]

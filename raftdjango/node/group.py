@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from raftcore.types import Role
 from raftdjango.node.archiving.archiver import Archiver
 from raftdjango.node.archiving.feed import Feed, remove_entry_metadata
-from raftdjango.node.context import Parts
+from raftdjango.node.context import Components
 from raftdjango.node.database.local import LocalDatabase
 from raftdjango.node.database.snapshots import SnapshotServer
 from raftdjango.node.database.uploads import UploadedFiles, Uploads
@@ -102,7 +102,7 @@ class Group:
         )
         self.replicas = MemberSource(self, self.comparer)
         self.source = self.replicas.source
-        self._parts = Parts(
+        self._parts = Components(
             state,
             self.rejection,
             self._healer,

@@ -33,7 +33,7 @@ from raftdjango.node.archiving.base_backups import BaseBackupStaging
 from raftdjango.node.archiving.other_timelines import OtherTimelines
 from raftdjango.node.archiving.segments import SegmentWriter
 from raftdjango.node.archiving.site_mark import mark_site
-from raftdjango.node.context import Part
+from raftdjango.node.context import Component
 from raftdjango.node.limits import LOG_KEPT_BYTES
 from raftdjango.node.problems import DIVERGED_KINDS, Blocks, Kind, sentence
 from raftdjango.node.tasks import Stopped, offload, post_to_loop, run_periodically
@@ -93,7 +93,7 @@ class _PendingEntries(NamedTuple):
     last_index: int
 
 
-class Archiver(Part):
+class Archiver(Component):
     """Keeps one group's archive up to date, in cooperation with the archivers on other nodes."""
 
     def __init__(

@@ -27,7 +27,7 @@ from raftdjango.node.archiving.applied import FeedGap, feed_entry, read_log, ter
 from raftdjango.node.archiving.clock import SteadyClock
 from raftdjango.node.archiving.entry_metadata import EntryMetadataStore
 from raftdjango.node.archiving.times import CommitTimes
-from raftdjango.node.context import Part
+from raftdjango.node.context import Component
 from raftdjango.node.limits import APPLY_BATCH_BYTES_MAX, FEED_KEPT_BYTES, LOG_COMPACT_BYTES
 from raftdjango.node.problems import Kind
 from raftdjango.node.raft.loop import monotonic_ms
@@ -57,7 +57,7 @@ def remove_entry_metadata(group_dir: Path) -> None:
         EntryMetadataStore(group_dir / layout.FEED).remove()
 
 
-class Feed(Part):
+class Feed(Component):
     """The stream of a group's applied entries. It must be created before the applier starts."""
 
     def __init__(self, state: GroupState, clocks: Callable[[], Sequence[int]] = tuple) -> None:

@@ -24,7 +24,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.data_dir.divergence_marker import DivergenceMarker, read_marker, write_marker
-from raftdjango.node.context import Part
+from raftdjango.node.context import Component
 from raftdjango.node.database.integrity_check import CorruptionFound, IntegrityCheck
 from raftdjango.node.link.calls import Declined, GetDigests
 from raftdjango.node.problems import Blocks, Kind, with_reason
@@ -70,7 +70,7 @@ STALE_INDEX_WARNING = (
 )
 
 
-class Comparer(Part, ABC):
+class Comparer(Component, ABC):
     """Runs the comparisons of one group.
 
     The applier calls `_begin_comparison` and `_suspect_from_applier`, possibly in its own thread.

@@ -23,7 +23,7 @@ from raftdjango.data_dir.corruption_report import (
     remove_corruption_report,
     report_corruption,
 )
-from raftdjango.node.context import Part
+from raftdjango.node.context import Component
 from raftdjango.node.database.quarantine import is_lost
 from raftdjango.node.errors import SnapshotNeeded
 from raftdjango.node.problems import Kind
@@ -51,7 +51,7 @@ duration of that check."""
 BEING_CHECKED = "The database may be corrupt and is being checked."
 
 
-class CorruptionMonitor(Part):
+class CorruptionMonitor(Component):
     """Monitors the files of one database. Members use the subclass in `members/healing.py`."""
 
     def __init__(self, context: Context) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
 from raftdjango.applier.database import WAL_KEPT_BYTES
-from raftdjango.node.context import Part
+from raftdjango.node.context import Component
 from raftdjango.node.database.applier_runner import ApplierRunner
 from raftdjango.node.database.long_entry import LongEntryMonitor
 from raftdjango.node.database.sqlite_lock_holder import process_with_lock
@@ -45,7 +45,7 @@ class WriteLock(Protocol):
     def is_held_here(self) -> bool: ...
 
 
-class LocalDatabase(Part):
+class LocalDatabase(Component):
     """The open database of one group. Use it only on the event loop."""
 
     def __init__(

@@ -23,7 +23,7 @@ from raftdjango.data_dir import layout
 from raftdjango.data_dir.corruption_report import report_corruption
 from raftdjango.fileio.space import describe_shortage
 from raftdjango.fileio.transfer import CHUNK_BYTES, digest_of
-from raftdjango.node.context import Part
+from raftdjango.node.context import Component
 from raftdjango.node.database.corruption import check_file
 from raftdjango.node.limits import LOG_KEPT_BYTES, SNAPSHOT_IDLE_S
 from raftdjango.node.link.calls import Declined, GetChunk, GetSnapshot
@@ -48,7 +48,7 @@ class _OpenSnapshot(NamedTuple):
     header: CallEnvelope
 
 
-class SnapshotServer(Part):
+class SnapshotServer(Component):
     """Serves at most one snapshot of a group's database, and discards it when it becomes idle."""
 
     def __init__(self, context: Context, core: RaftCore | None) -> None:

@@ -19,7 +19,7 @@ from raftdjango.data_dir import layout
 from raftdjango.fileio.durable import sync_directory
 from raftdjango.fileio.space import bytes_needed_to_replace, describe_shortage
 from raftdjango.fileio.transfer import IncomingFile
-from raftdjango.node.context import Part
+from raftdjango.node.context import Component
 from raftdjango.node.limits import LOG_KEPT_BYTES, SNAPSHOT_IDLE_S
 from raftdjango.node.link.calls import Declined, Upload
 from raftdjango.node.tasks import next_tick, offload
@@ -120,7 +120,7 @@ class UploadedFiles:
             self._incoming = None
 
 
-class Uploads(Part):
+class Uploads(Component):
     """Accepts uploads on a running member and makes the files available to the applier."""
 
     def __init__(self, files: UploadedFiles, applier: Applier) -> None:

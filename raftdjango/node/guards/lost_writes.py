@@ -27,7 +27,7 @@ from raftdjango.applier.restoring import FileMissing
 from raftdjango.conf import raftctl
 from raftdjango.entries import MemberRole, member_name
 from raftdjango.fileio.durable import replacing
-from raftdjango.node.context import Part
+from raftdjango.node.context import Component
 from raftdjango.node.database.stored_state import read_stored_state
 from raftdjango.node.guards.history import decode, describe_row_recovery, first_difference
 from raftdjango.node.link.calls import Declined, Resync
@@ -48,7 +48,7 @@ logger = logging.getLogger("raftdjango.node")
 TERMS_PER_REPORT = 4
 
 
-class LostWrites(Part):
+class LostWrites(Component):
     """Compares this member's history with those of its peers, and handles `raftctl resync`."""
 
     def __init__(self, state: MemberContext, resync: Callable[[], None]) -> None:

@@ -21,7 +21,7 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING
 
 from raftdjango.entries import MemberRole
-from raftdjango.node.context import Part
+from raftdjango.node.context import Component
 from raftdjango.node.guards.precedence import (
     UNCOUNTED,
     count_rows,
@@ -74,7 +74,7 @@ class _Conflict:
     expires_at: float
 
 
-class SplitBrainGuard(Part):
+class SplitBrainGuard(Component):
     """Tracks the conflicts between one group and other clusters."""
 
     def __init__(self, state: MemberContext, *, wants_to_join: bool) -> None:

@@ -23,7 +23,7 @@ from raftdjango.entries import (
     decode_command,
     member_name,
 )
-from raftdjango.node.context import Part
+from raftdjango.node.context import Component
 from raftdjango.node.errors import StartupError
 from raftdjango.node.members.fetching import Admitted, Fetcher
 from raftdjango.node.problems import Blocks, Kind
@@ -47,7 +47,7 @@ POLL_S = 0.1
 BEING_ADDED = "the database is new, and waits until most raftnodes have been restarted with it"
 
 
-class Bootstrap(Part):
+class Bootstrap(Component):
     """Makes this node a member of one group, and stops the raftnode if it is removed."""
 
     def __init__(self, state: GroupState, raft: Replication) -> None:

@@ -16,7 +16,7 @@ from raftcore.errors import ChangeRefused, NotLeader
 from raftcore.quorum import majority
 from raftcore.types import Role
 from raftdjango.entries import MEMBERS_FORMAT_VERSION, ChangeMember, MemberRole, member_name
-from raftdjango.node.context import Part
+from raftdjango.node.context import Component
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.tasks import run_periodically
 
@@ -37,7 +37,7 @@ def silence_limit_ms(settings: Settings) -> int:
     return 2 * settings.election_timeout_ms
 
 
-class MembershipChanges(Part):
+class MembershipChanges(Component):
     """Changes the Raft membership of one group."""
 
     def __init__(self, state: GroupState, raft: Replication) -> None:

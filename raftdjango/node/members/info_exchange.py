@@ -19,7 +19,7 @@ from raftdjango.entries import (
     RaiseFormatVersion,
     member_name,
 )
-from raftdjango.node.context import Part
+from raftdjango.node.context import Component
 from raftdjango.node.raft.leader_info import build_member_info, current_leader_info
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.tasks import run_periodically
@@ -40,7 +40,7 @@ LEVEL_VALID_S = 3.0
 """How long a member's level counts. It expires because the member may be downgraded."""
 
 
-class Facts(Part):
+class Facts(Component):
     """Sends and receives the facts of one group."""
 
     def __init__(self, state: GroupState, raft: Replication) -> None:

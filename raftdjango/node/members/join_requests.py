@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftdjango.entries import ChangeMember, member_id, member_name
-from raftdjango.node.context import Part
+from raftdjango.node.context import Component
 from raftdjango.node.guards.cloned_disks import probe_member
 from raftdjango.node.link.calls import NEED_NOT_JOIN, Declined, JoinCluster
 from raftdjango.node.link.client import CallFailed, probe_address
@@ -46,7 +46,7 @@ REJECTED = "not_let_in"
 """The error code of a rejected request."""
 
 
-class JoinRequests(Part):
+class JoinRequests(Component):
     """Answers the machines that ask to join one group."""
 
     def __init__(self, state: GroupState, proposals: Proposals) -> None:

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING
 from raftcore.storage.errors import LogNotCompacted
 from raftdjango.entries import MemberRole
 from raftdjango.fileio.durable import sync_database
-from raftdjango.node.context import Part
+from raftdjango.node.context import Component
 from raftdjango.node.guards.history import save_history
 from raftdjango.node.limits import (
     ABSENCE_DATABASE_BYTES,
@@ -53,7 +53,7 @@ COMPACTION_FORMAT_VERSION = 2
 snapshots."""
 
 
-class LogCompactor(Part):
+class LogCompactor(Component):
     """Compacts a group's log. It runs on the event loop and offloads disk I/O to threads."""
 
     def __init__(

@@ -16,7 +16,7 @@ from raftcore.effects import Persist, RoleChanged
 from raftcore.messages import AppendEntries, Message
 from raftcore.types import HardState, Role
 from raftdjango.entries import member_name
-from raftdjango.node.context import Part
+from raftdjango.node.context import Component
 from raftdjango.node.guards import history
 from raftdjango.node.limits import (
     APPLY_QUEUE_BYTES_MAX,
@@ -81,7 +81,7 @@ class ReplicationOwner(Protocol):
     def on_caught_up(self) -> None: ...
 
 
-class Replication(Part):
+class Replication(Component):
     """The part that runs Raft for a group. It also acts as the transport's `Receiver`."""
 
     def __init__(

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Protocol
 from raftdjango.data_dir.divergence_marker import read_marker
 from raftdjango.entries import FORMAT_VERSION
 from raftdjango.fileio.transfer import CorruptedInTransit
-from raftdjango.node.context import Part
+from raftdjango.node.context import Component
 from raftdjango.node.database.installing import Download, SnapshotUnconfirmed, partial_snapshots
 from raftdjango.node.errors import SnapshotNeeded
 from raftdjango.node.link.client import CallFailed
@@ -59,7 +59,7 @@ class FollowerOwner(Protocol):
         """Handle a change of the replica's source or of the known leader."""
 
 
-class Follower(Part):
+class Follower(Component):
     """Follows the selected source of one group.
 
     The same instance is reused when the database is reopened, and `run` is called again each time.

@@ -10,7 +10,7 @@ import sqlite3
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raftdjango.node.context import Parts
+from raftdjango.node.context import Components
 from raftdjango.node.database.snapshots import SnapshotServer
 from raftdjango.node.errors import StartupError
 from raftdjango.node.life_cycle import LifeCycle
@@ -62,7 +62,7 @@ class Replica(LifeCycle[ReplicaState]):
         self.call_handlers: Handlers = {}
         self.snapshots: SnapshotServer | None = None
         self._readiness = Readiness(state, self.first_ready)
-        self._parts: Parts | None = None
+        self._parts: Components | None = None
         self._tasks = Tasks()
 
     @property
@@ -102,7 +102,7 @@ class Replica(LifeCycle[ReplicaState]):
         self.snapshots = SnapshotServer(state, None)
         self.call_handlers = replica_call_handlers(self.snapshots, comparer)
         slowness = SlownessMonitor(state, database, self._relay.fairness)
-        self._parts = Parts(
+        self._parts = Components(
             state, self._follower, corruption_monitor, comparer, self.snapshots, database, slowness
         )
         self._parts.start()

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.entries import member_name
 from raftdjango.node.app_socket.sessions import AppSession
-from raftdjango.node.context import Part
+from raftdjango.node.context import Component
 from raftdjango.node.database.snapshots import SnapshotServer
 from raftdjango.node.problems import Blocks
 from raftdjango.node.replica.applied import LogEntries
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from raftdjango.wire.status import Status
 
 
-class MemberSource(Part):
+class MemberSource(Component):
     """The implementation of `SourceHost` for a member."""
 
     def __init__(self, group: ServedGroup, comparer: Comparer) -> None:

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from raftdjango.entries import MemberRole, member_name
-from raftdjango.node.context import Part
+from raftdjango.node.context import Component
 from raftdjango.node.problems import Kind, join_sentences
 from raftdjango.node.raft.leader_info import current_leader_info
 from raftdjango.node.raft.loop import monotonic_ms
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True)
-class RaftStatus(Part):
+class RaftStatus(Component):
     """Builds the status on demand, so that the write path does not spend time maintaining it."""
 
     state: GroupState

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-from raftdjango.node.context import Part
+from raftdjango.node.context import Component
 from raftdjango.node.problems import Blocks, Kind, Problem, describe_not_ready, join_sentences
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ def may_serve_reads(context: Context) -> bool:
     return bool(affects_all_nodes) or not problems.blocking(Blocks.READINESS)
 
 
-class Readiness(Part):
+class Readiness(Component):
     """Logs when a group becomes ready and when it stops being ready."""
 
     def __init__(self, context: Context, first_ready: asyncio.Event) -> None:

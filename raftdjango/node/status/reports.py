@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raftdjango.entries import member_name
-from raftdjango.node.context import Part
+from raftdjango.node.context import Component
 from raftdjango.node.members.versions import differences
 from raftdjango.node.problems import Kind, Problem
 from raftdjango.node.status.audit_trail.files import sanitize_text, wall_time
@@ -46,7 +46,7 @@ def silence_s(election_timeout_s: float) -> float:
     return REPORT_S + max(2 * election_timeout_s, REPORT_S)
 
 
-class MemberReports(Part):
+class MemberReports(Component):
     """Sends this node's reports, and derives the state of the other members from their reports."""
 
     def __init__(

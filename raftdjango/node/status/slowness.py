@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.node.context import Part
+from raftdjango.node.context import Component
 from raftdjango.node.problems import Kind
 from raftdjango.node.tasks import run_periodically
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 CHECK_INTERVAL_S = 1.0
 
 
-class SlownessMonitor(Part):
+class SlownessMonitor(Component):
     """Sets and clears the problem `SLOW_DISK` on a member or a replica."""
 
     def __init__(self, context: Context, database: LocalDatabase, fairness: LockFairness) -> None:

@@ -28,7 +28,7 @@ A, B, C, D = (pack_row_name(LockedRow("note", (key,))) for key in range(4))
 GRANTED, WAITING, DENIED = (
     (RowsResult.GRANTED, ()),
     (RowsResult.WAITING, ()),
-    (RowsResult.DENIED, ()),
+    (RowsResult.REJECTED, ()),
 )
 
 
@@ -107,11 +107,11 @@ def test_a_transaction_that_gives_up_keeps_what_it_has(table: RowLocks) -> None:
 def test_nowait_has_all_or_nothing_and_skip_what_is_free(table: RowLocks) -> None:
     table.request(b"1", [A])
     table.request(b"2", [A, B])
-    assert table.request(b"3", [A, B, C], Wanted.NOWAIT) == (RowsResult.DENIED, (0, 1))
+    assert table.request(b"3", [A, B, C], Wanted.NOWAIT) == (RowsResult.REJECTED, (0, 1))
     assert len(table) == 1
     assert table.request(b"3", [A, B, C], Wanted.SKIP) == (RowsResult.GRANTED, (0, 1))
     assert table.request(b"4", [C], Wanted.SKIP) == (RowsResult.GRANTED, (0,))
-    assert table.request(b"4", [C], Wanted.NOWAIT) == (RowsResult.DENIED, (0,))
+    assert table.request(b"4", [C], Wanted.NOWAIT) == (RowsResult.REJECTED, (0,))
     assert table.request(b"1", [A, B], Wanted.NOWAIT) == GRANTED, (
         "who wants B waits for this transaction"
     )

@@ -29,7 +29,7 @@ from raftdjango.applier import Gate
 from raftdjango.applier.errors import may_be_caused_by_entry
 from raftdjango.client import proposal_ids
 from raftdjango.entries import Barrier, Command, MemberRole, Reject, encode_command, member_name
-from raftdjango.node.context import Part
+from raftdjango.node.context import Component
 from raftdjango.node.database.long_entry import table_names
 from raftdjango.node.link.calls import RejectEntry
 from raftdjango.node.problems import Blocks, Kind
@@ -72,7 +72,7 @@ BY_OPERATOR = "Nothing was written: All nodes were stuck on this write, so an op
 _ALL_NODES_FAILED = "Nothing was written because no node could apply this write."
 
 
-class Rejection(Part):
+class Rejection(Component):
     """Runs the rejection protocol on this node."""
 
     def __init__(

@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.entries import member_name
-from raftdjango.node.context import Part
+from raftdjango.node.context import Component
 from raftdjango.node.link.calls import GetActivity
 from raftdjango.node.status.activity.last_hour import LastHour
 from raftdjango.node.status.activity.meter import Meter
@@ -38,7 +38,7 @@ requester's statistics do."""
 TICK_S = 0.2
 
 
-class ActivityExchange(Part):
+class ActivityExchange(Component):
     """Collects the write statistics of one group from all machines.
 
     When the group is reopened, pass the old instance as `previous` to carry over its statistics.

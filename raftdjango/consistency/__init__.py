@@ -1,6 +1,7 @@
-"""Lets a project ask for fresh reads, with a context manager, a decorator or a queryset.
+"""Context managers, decorators and querysets that set the consistency level of reads.
 
-By default a read shows whatever this machine has applied. See docs/ref/consistency.md.
+By default, a read sees the writes that have been applied on the local machine, which may lag behind
+the cluster. See docs/ref/consistency.md.
 """
 
 from raftdjango.client.consistency_levels import Level

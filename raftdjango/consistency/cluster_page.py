@@ -1,7 +1,7 @@
-"""Recognizes requests for the admin's cluster page, which must not wait for the cluster.
+"""Identifies requests for the admin's cluster page, which must never depend on a working cluster.
 
-Operators need that page most when there is no majority. Middleware reads the session and the user
-before Django has chosen a view, so the request has to be known by its path.
+Operators need this page most when the cluster has lost its majority. Middleware loads the session
+and the user before Django resolves the view, so the request must be identified by its path.
 """
 
 from __future__ import annotations
@@ -19,11 +19,12 @@ URL_NAME = "raftdjango_cluster_changelist"
 
 
 def is_for_cluster_page(request: HttpRequest) -> bool:
-    """Return whether the request goes to the cluster page of an admin site."""
+    """Return whether the request is for the cluster page of an admin site."""
     path = request.path_info
-    if not path.endswith("/raftdjango/cluster/"):  # This spares other requests the look-up.
+    if not path.endswith("/raftdjango/cluster/"):  # Avoid resolving the URL for most requests.
         return False
-    # `i18n_patterns` match only the active language, which no middleware may have chosen yet.
+    # Django's i18n_patterns() only match the active language, and the locale middleware may not
+    # have activated a language yet.
     with translation.override(translation.get_language_from_path(path) or settings.LANGUAGE_CODE):
         try:
             return resolve(path, getattr(request, "urlconf", None)).url_name == URL_NAME

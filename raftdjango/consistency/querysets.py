@@ -1,4 +1,4 @@
-"""Querysets that carry a consistency level of their own."""
+"""Querysets that have their own consistency level."""
 
 from __future__ import annotations
 
@@ -22,31 +22,35 @@ M = TypeVar("M", bound=models.Model)
 
 
 class ConsistentQuerySet(models.QuerySet[M]):
-    """A queryset with `.linearizable()`, `.bounded(seconds)`, `.at_least(index)` and `.local()`.
+    """A queryset whose consistency level can be set with a chainable method.
 
-    The level also applies to the queries of `prefetch_related()`. Using such a queryset inside
-    another query is an error, since it would not be evaluated and its level would be ignored.
+    Set the level with `linearizable()`, `bounded(seconds)`, `at_least(index)` or `local()`. It also
+    applies to the queries made by `prefetch_related()`.
+
+    Using a queryset that has a level as a subquery, or combining it into a queryset with a
+    different level, raises `ValueError`. The inner queryset is not evaluated separately, so its
+    level would be ignored.
     """
 
     _level: Level | None = None
 
     def linearizable(self, *, timeout_s: float | None = None) -> Self:
-        """Show every write that was acknowledged before the queryset is evaluated."""
-        return self._at(linearizable_level(timeout_s))
+        """Return a queryset that sees every write acknowledged before it is evaluated."""
+        return self._with_level(linearizable_level(timeout_s))
 
     def bounded(self, seconds: float, *, timeout_s: float | None = None) -> Self:
-        """Show every write that was acknowledged at least `seconds` before the evaluation."""
-        return self._at(bounded_level(seconds, timeout_s))
+        """Return a queryset whose results are at most `seconds` out of date when evaluated."""
+        return self._with_level(bounded_level(seconds, timeout_s))
 
     def at_least(self, index: int, *, timeout_s: float | None = None) -> Self:
-        """Show the log at least up to this index."""
-        return self._at(at_least_level(index, timeout_s))
+        """Return a queryset that sees all writes up to and including the log index `index`."""
+        return self._with_level(at_least_level(index, timeout_s))
 
     def local(self) -> Self:
-        """Show what this machine has applied, without waiting."""
-        return self._at(Level())
+        """Return a queryset that reads the local database without waiting for the cluster."""
+        return self._with_level(Level())
 
-    def _at(self, level: Level) -> Self:
+    def _with_level(self, level: Level) -> Self:
         chained: Self = self._chain()  # type: ignore[attr-defined]
         chained._level = level
         return chained
@@ -61,30 +65,35 @@ class ConsistentQuerySet(models.QuerySet[M]):
         assert self._level is not None
         return Consistency(self._level, self.db)
 
-    # -- parts of other queries -----------------------------------------------------------------
+    # -- subqueries and combined queries --------------------------------------------------------
 
     def resolve_expression(self, *args: Any, **kwargs: Any) -> Any:
-        _check_part(self, None)
+        _check_inner_level(self, None)
         return super().resolve_expression(*args, **kwargs)
 
-    def _combinator_query(self, combinator: str, *other_qs: Any, all: bool = False) -> Any:  # noqa: A002 - Django's
+    def _combinator_query(
+        self,
+        combinator: str,
+        *other_qs: Any,
+        all: bool = False,  # noqa: A002 - matches Django's signature
+    ) -> Any:
         for other in other_qs:
-            _check_part(other, self._level)
+            _check_inner_level(other, self._level)
         return super()._combinator_query(combinator, *other_qs, all=all)  # type: ignore[misc]
 
     def __and__(self, other: Any) -> Any:
-        _check_part(other, self._level)
+        _check_inner_level(other, self._level)
         return super().__and__(other)
 
     def __or__(self, other: Any) -> Any:
-        _check_part(other, self._level)
+        _check_inner_level(other, self._level)
         return super().__or__(other)
 
     def __xor__(self, other: Any) -> Any:
-        _check_part(other, self._level)
+        _check_inner_level(other, self._level)
         return super().__xor__(other)
 
-    # -- methods that read ----------------------------------------------------------------------
+    # -- methods that query the database --------------------------------------------------------
 
     def _fetch_all(self) -> None:
         if self._level is None or self._result_cache is not None:
@@ -95,15 +104,16 @@ class ConsistentQuerySet(models.QuerySet[M]):
 
     def iterator(self, *args: Any, **kwargs: Any) -> Iterator[Any]:
         rows = super().iterator(*args, **kwargs)
-        return rows if self._level is None else self._advanced(rows)
+        return rows if self._level is None else self._iterate_with_level(rows)
 
-    def _advanced(self, rows: Iterator[Any]) -> Iterator[Any]:
-        # The level must not apply to the caller's own reads between two rows.
-        end = object()
+    def _iterate_with_level(self, rows: Iterator[Any]) -> Iterator[Any]:
+        # Set the level only while fetching a row, so that it does not affect any queries that the
+        # caller makes between rows.
+        sentinel = object()
         while True:
             with self._consistency:
-                row = next(rows, end)
-            if row is end:
+                row = next(rows, sentinel)
+            if row is sentinel:
                 return
             yield row
 
@@ -113,58 +123,60 @@ class ConsistentQuerySet(models.QuerySet[M]):
             async for row in rows:
                 yield row
             return
-        end: Any = object()
+        sentinel: Any = object()
         while True:
             with self._consistency:
-                row = await anext(rows, end)
-            if row is end:
+                row = await anext(rows, sentinel)
+            if row is sentinel:
                 return
             yield row
 
-    def _consistently(self, name: str, args: Any, kwargs: Any) -> Any:
-        method = getattr(super(), name)
+    def _call_with_level(self, method_name: str, args: Any, kwargs: Any) -> Any:
+        method = getattr(super(), method_name)
         if self._level is None:
             return method(*args, **kwargs)
         with self._consistency:
             return method(*args, **kwargs)
 
     def aggregate(self, *args: Any, **kwargs: Any) -> Any:
-        return self._consistently("aggregate", args, kwargs)
+        return self._call_with_level("aggregate", args, kwargs)
 
     def count(self) -> int:
-        return int(self._consistently("count", (), {}))
+        return int(self._call_with_level("count", (), {}))
 
     def exists(self) -> bool:
-        return bool(self._consistently("exists", (), {}))
+        return bool(self._call_with_level("exists", (), {}))
 
     def contains(self, obj: Any) -> bool:
-        return bool(self._consistently("contains", (obj,), {}))
+        return bool(self._call_with_level("contains", (obj,), {}))
 
     def explain(self, *args: Any, **kwargs: Any) -> Any:
-        return self._consistently("explain", args, kwargs)
+        return self._call_with_level("explain", args, kwargs)
 
     def update(self, **kwargs: Any) -> int:
-        """Update the rows, which are found under this queryset's level."""
-        return int(self._consistently("update", (), kwargs))
+        """Update the matching rows, using this queryset's consistency level to select them."""
+        return int(self._call_with_level("update", (), kwargs))
 
     def delete(self) -> Any:
-        """Delete the rows, which are found under this queryset's level."""
-        return self._consistently("delete", (), {})
+        """Delete the matching rows, using this queryset's consistency level to select them."""
+        return self._call_with_level("delete", (), {})
 
-    # Django marks these, so that templates and related managers do not call or offer them.
+    # As in Django's QuerySet, prevent templates from calling these methods, and prevent `delete()`
+    # from being copied to managers.
     update.alters_data = True  # type: ignore[attr-defined]
     delete.alters_data = True  # type: ignore[attr-defined]
     delete.queryset_only = True  # type: ignore[attr-defined]
 
 
-def _check_part(part: Any, whole: Level | None) -> None:
-    level = getattr(part, "_level", None)
-    if level is not None and level != whole:
+def _check_inner_level(inner_queryset: Any, outer_level: Level | None) -> None:
+    level = getattr(inner_queryset, "_level", None)
+    if level is not None and level != outer_level:
         raise ValueError(
-            f"A queryset that asks for {level} reads is used inside another query, which does not ask for them. "
-            "Ask for them on the outer query, or put the code into a block of raftdjango.consistency."
+            f"A queryset with consistency level '{level}' cannot be used inside another query "
+            "because its level would be ignored. Set the level on the outer query instead, or use "
+            "a context manager from raftdjango.consistency."
         )
 
 
 class ConsistentManager(models.Manager.from_queryset(ConsistentQuerySet)):  # type: ignore[misc]
-    """A manager whose querysets are `ConsistentQuerySet`s: `objects = ConsistentManager()`."""
+    """A manager that uses `ConsistentQuerySet`. Add it as `objects = ConsistentManager()`."""

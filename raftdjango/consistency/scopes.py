@@ -1,6 +1,7 @@
-"""The context managers and decorators that put a consistency level in force, and `last_write()`.
+"""Context managers and decorators that set the consistency level, as well as `last_write()`.
 
-Nothing here waits. The backend does, before it takes a snapshot (`backends/sqlite3/consistent_reads.py`).
+Setting a level never blocks. Any waiting is done by the database backend just before it takes a
+snapshot (see `backends/sqlite3/consistent_reads.py`).
 """
 
 from __future__ import annotations
@@ -21,7 +22,6 @@ from raftdjango.client.consistency_levels import (
     bounded_level,
     linearizable_level,
 )
-from raftdjango.client.consistency_scopes import active_scope  # noqa: F401
 from raftdjango.client.own_writes import last_write_index
 from raftdjango.conf import ENGINE, replicated_aliases
 
@@ -33,10 +33,10 @@ R = TypeVar("R")
 
 
 class Consistency:
-    """A context manager and decorator that puts one consistency level in force.
+    """A context manager and decorator that sets the consistency level for the code it wraps.
 
-    `linearizable()`, `bounded()`, `at_least()` and `local()` return one. Several threads may be
-    inside the same object at once.
+    Instances are returned by `linearizable()`, `bounded()`, `at_least()` and `local()`. Multiple
+    threads can use the same instance concurrently.
     """
 
     def __init__(self, level: Level, using: str | None = None) -> None:
@@ -44,7 +44,7 @@ class Consistency:
         self.using = using
 
     def __enter__(self) -> Self:
-        self._check()
+        self._check_alias()
         consistency_scopes.enter(self.level, self.using, self)
         return self
 
@@ -52,12 +52,13 @@ class Consistency:
         consistency_scopes.leave(self)
 
     def __call__(self, function: Callable[P, R]) -> Callable[P, R]:
-        """Wrap a function or coroutine function so that it runs under this level."""
+        """Wrap a function or coroutine function so that its reads use this consistency level."""
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             name = getattr(function, "__qualname__", function)
             raise TypeError(
-                f"{name} is a generator: its body would run after the block. Use with inside of it, "
-                "or return a list."
+                f"A consistency decorator cannot be applied to the generator function {name} "
+                "because its body runs after the call returns. Use a 'with' statement inside the "
+                "generator, or return a list."
             )
         if iscoroutinefunction(function):
 
@@ -75,17 +76,19 @@ class Consistency:
 
         return run
 
-    def _check(self) -> None:
+    def _check_alias(self) -> None:
         aliases = replicated_aliases()
         if self.using is not None and self.using not in aliases:
             raise ImproperlyConfigured(
-                f"{self.using!r} is not a replicated database. Those are the aliases in DATABASES "
-                f"whose ENGINE is {ENGINE!r}: {', '.join(aliases) or 'none'}."
+                f"{self.using!r} is not a replicated database. A replicated database must have its "
+                f"ENGINE set to {ENGINE!r} in DATABASES. The replicated databases are: "
+                f"{', '.join(aliases) or 'none'}."
             )
         if self.level.index and self.using is None and len(aliases) > 1:
             raise ImproperlyConfigured(
-                "A log index belongs to one database, and there are several: "
-                f"{', '.join(aliases)}. Say which: at_least({self.level.index}, using=...)."
+                "A log index is specific to one database, but there are multiple replicated "
+                f"databases: {', '.join(aliases)}. Specify the database with "
+                f"at_least({self.level.index}, using=...)."
             )
 
 
@@ -96,7 +99,10 @@ def linearizable(using: str | None = None, *, timeout_s: float | None = None) ->
 def linearizable(
     using: Callable[..., Any] | str | None = None, *, timeout_s: float | None = None
 ) -> Any:
-    """Have each read show every write that any machine acknowledged before the read began."""
+    """Ensure that each read sees every write acknowledged on any machine before the read began.
+
+    Use this as a context manager or a decorator.
+    """
     if callable(using):
         return Consistency(linearizable_level())(using)
     return Consistency(linearizable_level(timeout_s), using)
@@ -105,14 +111,21 @@ def linearizable(
 def bounded(
     seconds: float, using: str | None = None, *, timeout_s: float | None = None
 ) -> Consistency:
-    """Have each read show every write that was acknowledged at least `seconds` before it began."""
+    """Ensure that reads are at most `seconds` out of date.
+
+    Each read sees every write that was acknowledged at least `seconds` before the read began. Use
+    this as a context manager or a decorator.
+    """
     return Consistency(bounded_level(seconds, timeout_s), using)
 
 
 def at_least(
     index: int, using: str | None = None, *, timeout_s: float | None = None
 ) -> Consistency:
-    """Have each read show the log at least up to `index`, as `last_write()` has returned it."""
+    """Ensure that each read sees all writes up to and including the log index `index`.
+
+    Use this as a context manager or a decorator, typically with an index from `last_write()`.
+    """
     return Consistency(at_least_level(index, timeout_s), using)
 
 
@@ -121,25 +134,33 @@ def local(using: Callable[P, R], /) -> Callable[P, R]: ...
 @overload
 def local(using: str | None = None) -> Consistency: ...
 def local(using: Callable[..., Any] | str | None = None) -> Any:
-    """Have reads show what this machine has applied, without waiting for the cluster."""
+    """Read from the local database without waiting for the cluster. The data may be stale.
+
+    Use this as a context manager or a decorator.
+    """
     if callable(using):
         return Consistency(Level())(using)
     return Consistency(Level(), using)
 
 
 def last_write(using: str | None = None) -> int:
-    """Return the log index of the last write of this thread or task, or 0 if it has made none.
+    """Return the log index of the current thread's or task's last write, or 0 if there is none.
 
-    A process on another machine sees that write inside `at_least(index)`. Writes of awaited code
-    count, but those of other tasks, such as in `asyncio.gather()`, do not: call this in that task.
+    A process on another machine can pass this index to `at_least()` to be sure of seeing the write.
+
+    Writes made by awaited code are included, but writes made by other tasks, such as those created
+    by `asyncio.gather()`, are not. Call this function in the task that made the write.
     """
     alias = using
     if alias is None:
         aliases = replicated_aliases()
         if len(aliases) != 1:
             raise ImproperlyConfigured(
-                "A log index belongs to one database. Say which: last_write(using=...)."
+                "A log index is specific to one database. Specify the database with "
+                "last_write(using=...)."
             )
         (alias,) = aliases
-    # The connection knows writes that this thread has made in other contexts.
-    return last_write_index(alias) or int(connections[alias].replication.last_index)  # type: ignore[attr-defined]
+    if index := last_write_index(alias):
+        return index
+    # Fall back to the connection, which also tracks this thread's writes in other contexts.
+    return int(connections[alias].replication.last_index)  # type: ignore[attr-defined]

@@ -1,4 +1,4 @@
-"""Middleware for sites that run on several machines, and its decorators for views."""
+"""Middleware and view decorators for sites that run on multiple machines."""
 
 from raftdjango.middleware.decorators import never_retry, retry_on_conflict
 from raftdjango.middleware.errors import ClusterErrorMiddleware

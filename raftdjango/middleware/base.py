@@ -1,4 +1,4 @@
-"""What all of raftdjango's middleware has in common."""
+"""The base class for raftdjango's middleware."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ if TYPE_CHECKING:
 
 
 class Middleware:
-    """Runs under WSGI and ASGI. If `_async` is set, a subclass' `__call__` returns a coroutine."""
+    """Base class for middleware that supports both WSGI and ASGI.
+
+    If `_async` is true, the subclass's `__call__()` must return a coroutine.
+    """
 
     sync_capable = True
     async_capable = True

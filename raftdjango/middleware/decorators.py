@@ -1,4 +1,4 @@
-"""Decorators that say whether `RetryMiddleware` may run a view again."""
+"""View decorators that control whether `RetryMiddleware` may retry a view."""
 
 from __future__ import annotations
 
@@ -15,55 +15,57 @@ V = TypeVar("V", bound="Callable[..., Any]")
 
 
 def retry_on_conflict(view: V) -> V:
-    """Let `RetryMiddleware` run a view again, for any method. A second run must be harmless.
+    """Allow `RetryMiddleware` to retry a view regardless of the HTTP method.
 
-    It decorates a view function, a class-based view, an APIView or ViewSet, or one of their
-    methods.
+    The view must be safe to run more than once. You can decorate a view function, a class-based
+    view (including an APIView or ViewSet), or a method of such a class.
     """
-    return _marked(view, choice=True)
+    return _mark_view(view, choice=True)
 
 
 def never_retry(view: V) -> V:
-    """Forbid `RetryMiddleware` to run a view function, a view class or one of its methods again."""
-    return _marked(view, choice=False)
+    """Prevent `RetryMiddleware` from retrying a view function, view class or view method."""
+    return _mark_view(view, choice=False)
 
 
-def _marked(view: V, *, choice: bool) -> V:
+def _mark_view(view: V, *, choice: bool) -> V:
     name = "retry_on_conflict" if choice else "never_retry"
-    advice = (
-        f"@{name} decorates a view function, a class with as_view() (View, APIView, ViewSet) or "
-        "one of its methods, and not"
+    usage = (
+        f"@{name} can only decorate a view function, a class-based view (View, APIView or "
+        "ViewSet), or a method of such a class."
     )
     if not callable(view) or (isinstance(view, type) and not issubclass(view, View)):
-        raise TypeError(f"{advice} {view!r}.")
+        raise TypeError(f"{view!r} is not a view. {usage}")
     try:
-        # A bound method takes no attributes, but its function does.
+        # Attributes cannot be set on a bound method, so mark the underlying function instead.
         setattr(getattr(view, "__func__", view), CHOICE_ATTRIBUTE, choice)
     except AttributeError as error:
-        raise TypeError(f"{advice} {view!r}, which takes no attributes.") from error
+        raise TypeError(f"{view!r} does not support setting attributes. {usage}") from error
     return view
 
 
 def retry_choice(view: Callable[..., Any], method: str | None) -> bool | None:
-    """Return True for `@retry_on_conflict`, False for `@never_retry`, or None for neither.
+    """Return True for `@retry_on_conflict`, False for `@never_retry`, or None if neither is used.
 
-    For a function from `as_view()`, the function's own decorator counts first, then that of the
-    method which handles the request, then that of the class.
+    For a function returned by `as_view()`, a decorator on the function takes precedence, followed
+    by a decorator on the handler method, and finally a decorator on the class.
     """
-    chosen: bool | None = getattr(view, CHOICE_ATTRIBUTE, None)
-    cls = getattr(view, "cls", None) or getattr(view, "view_class", None)
-    if chosen is not None or cls is None:
-        return chosen
-    chosen = getattr(_handler(view, cls, (method or "").lower()), CHOICE_ATTRIBUTE, None)
-    return getattr(cls, CHOICE_ATTRIBUTE, None) if chosen is None else chosen
+    choice: bool | None = getattr(view, CHOICE_ATTRIBUTE, None)
+    view_class = getattr(view, "cls", None) or getattr(view, "view_class", None)
+    if choice is not None or view_class is None:
+        return choice
+    handler = _find_handler(view, view_class, (method or "").lower())
+    choice = getattr(handler, CHOICE_ATTRIBUTE, None)
+    return getattr(view_class, CHOICE_ATTRIBUTE, None) if choice is None else choice
 
 
-def _handler(view: Any, cls: type, method: str) -> Any:
-    """Return the method of a view class that handles an HTTP method. HEAD falls back to GET."""
-    actions = getattr(view, "actions", None)
-    for name in (method, "get") if method == "head" else (method,):
-        name = actions.get(name) if actions else name
-        handler = getattr(cls, name, None) if name else None
+def _find_handler(view: Any, view_class: type, method: str) -> Any:
+    """Return the view class's handler for an HTTP method, or None. HEAD falls back to GET."""
+    actions = getattr(view, "actions", None)  # A ViewSet maps HTTP methods to action names.
+    http_methods = (method, "get") if method == "head" else (method,)
+    for http_method in http_methods:
+        name = actions.get(http_method) if actions else http_method
+        handler = getattr(view_class, name, None) if name else None
         if handler is not None:
             return handler
     return None

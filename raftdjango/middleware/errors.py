@@ -1,4 +1,4 @@
-"""Answers a request that the cluster could not save with 503 or 504, instead of 500."""
+"""Middleware that responds with 503 or 504 instead of 500 when the cluster cannot save a write."""
 
 from __future__ import annotations
 
@@ -29,72 +29,86 @@ logger = logging.getLogger("raftdjango.requests")
 
 RECORD_ATTRIBUTE = "_raftdjango_written"
 TRANSIENT_ERRORS = (ClusterUnavailable, TransactionConflict, LockLost, LockNotAcquired)
-"""The errors after which the transaction has written nothing, and a later attempt may succeed."""
+"""Errors that guarantee that the transaction wrote nothing, and after which a retry may succeed."""
 
 
 class ClusterErrorMiddleware(Middleware):
-    """Tells the client whether to send a request again, if its view could not write.
+    """Converts a view's replication errors into responses that indicate whether a retry is safe.
 
-    A transient error becomes 503, and `CommitUncertain` becomes 504. The response has
-    `Retry-After` only if the request has certainly saved nothing.
+    Transient errors result in a 503 response, and `CommitUncertain` results in a 504 response. The
+    `Retry-After` header is only set if the request is known to have saved nothing.
     """
 
     retry_after_s: ClassVar[int] = 5
+    """The value of the `Retry-After` header, in seconds."""
 
     def __call__(self, request: HttpRequest) -> Any:
-        """Get the response, and record meanwhile what the request writes."""
+        """Process the request while recording its writes."""
         if self._async:
             return self._call_async(request)
-        with recording() as written:
-            setattr(request, RECORD_ATTRIBUTE, written)
+        with recording() as writes:
+            setattr(request, RECORD_ATTRIBUTE, writes)
             return self.get_response(request)
 
     async def _call_async(self, request: HttpRequest) -> HttpResponseBase:
-        with recording() as written:
-            setattr(request, RECORD_ATTRIBUTE, written)
+        with recording() as writes:
+            setattr(request, RECORD_ATTRIBUTE, writes)
             response: HttpResponseBase = await self.get_response(request)
         return response
 
     def process_exception(self, request: HttpRequest, error: Exception) -> HttpResponse | None:
-        """Return the response for a transient error or an uncertain commit, and otherwise None."""
-        if isinstance(error, UpdateError):  # `session.save()` raises it for any database error.
-            error = replication_error_behind(error) or error
+        """Return a response for a transient error or an uncertain commit, and None otherwise."""
+        # `session.save()` converts database errors into `UpdateError`.
+        if isinstance(error, UpdateError):
+            error = underlying_replication_error(error) or error
         if isinstance(error, CommitUncertain):
-            logger.error("%r is answered 504: %s Its token: %s", request.path, error, error.token)
+            logger.error(
+                "The request for %r failed with status 504: %s The commit token is %s",
+                request.path,
+                error,
+                error.token,
+            )
             return self.uncertain(request, error)
         if isinstance(error, TRANSIENT_ERRORS):
-            logger.error("%r is answered 503: %s", request.path, error)
+            logger.error("The request for %r failed with status 503: %s", request.path, error)
             return self.unavailable(request, error)
         return None
 
     def unavailable(self, request: HttpRequest, error: ReplicationError) -> HttpResponse:
-        """Return the 503 response."""
-        written: Record = getattr(request, RECORD_ATTRIBUTE)
-        if written.may_have_written:
-            detail = gettext("Only a part of this was saved. Check which before you send it again.")
-            return _response(request, 503, {"code": "partly_saved", "detail": detail})
+        """Return the 503 response for a transient error. Override this method to customize it."""
+        writes: Record = getattr(request, RECORD_ATTRIBUTE)
+        if writes.may_have_written:
+            detail = gettext(
+                "Only some of your changes were saved. Check what was saved before trying again."
+            )
+            return _error_response(request, 503, {"code": "partly_saved", "detail": detail})
         detail = gettext("Nothing was saved. Please try again in a moment.")
-        response = _response(request, 503, {"code": "unavailable", "detail": detail})
+        response = _error_response(request, 503, {"code": "unavailable", "detail": detail})
         response.headers["Retry-After"] = str(self.retry_after_s)
         return response
 
     def uncertain(self, request: HttpRequest, error: CommitUncertain) -> HttpResponse:
-        """Return the 504 response."""
+        """Return the 504 response for an uncertain commit. Override this method to customize it."""
         detail = gettext(
-            "It is not known yet whether this was saved. Check before you send it again."
+            "Your changes may or may not have been saved. Check whether they were saved before "
+            "trying again."
         )
-        return _response(request, 504, {"code": "uncertain", "detail": detail})
+        return _error_response(request, 504, {"code": "uncertain", "detail": detail})
 
 
-def replication_error_behind(error: BaseException | None) -> ReplicationError | None:
-    """Return the replication error that Django was handling when it raised `error`, if any."""
+def underlying_replication_error(error: BaseException | None) -> ReplicationError | None:
+    """Return the first `ReplicationError` in the `__context__` chain of `error`, if any."""
     while error is not None and not isinstance(error, ReplicationError):
         error = error.__context__
     return error
 
 
-def _response(request: HttpRequest, status: int, content: dict[str, str]) -> HttpResponse:
-    """Answer in JSON if the client prefers that, or else with the project's template or as text."""
+def _error_response(request: HttpRequest, status: int, content: dict[str, str]) -> HttpResponse:
+    """Build an error response in the format that the client prefers.
+
+    Unless the client prefers JSON, render the project's template for the status code, or fall back
+    to plain text if there is no such template.
+    """
     options: dict[str, Any] = {"status": status, "headers": {"Cache-Control": "no-store"}}
     if request.get_preferred_type(["text/html", "application/json"]) == "application/json":
         return JsonResponse(content, **options)
@@ -102,5 +116,6 @@ def _response(request: HttpRequest, status: int, content: dict[str, str]) -> Htt
         template = loader.get_template(f"{status}.html")
     except TemplateDoesNotExist:
         return HttpResponse(content["detail"], content_type="text/plain; charset=utf-8", **options)
-    # As for Django's 500.html, the template gets no request: context processors might write.
+    # Render without the request, as Django does for 500.html, because context processors might
+    # write to the database.
     return HttpResponse(template.render(content), **options)

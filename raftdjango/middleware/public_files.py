@@ -1,4 +1,4 @@
-"""Serves the public files of each `ReplicatedStorage`, without a URL pattern."""
+"""Middleware that serves the public files of each `ReplicatedStorage`. No URL pattern is needed."""
 
 from __future__ import annotations
 
@@ -26,24 +26,25 @@ RETRY_AFTER_S = 5
 
 
 class PublicFilesMiddleware(Middleware):
-    """Answers GET and HEAD requests for files under the `public_prefixes` of a storage.
+    """Handles GET and HEAD requests for files under a storage's `public_prefixes`.
 
-    Every other request goes on to the project's views, including one for a missing public file.
+    All other requests, including requests for public files that do not exist, are passed on to the
+    project's views.
     """
 
     max_age_s: ClassVar[int] = 0
-    """How long browsers may keep a file before they ask whether it has changed."""
+    """Number of seconds for which browsers may cache a file before revalidating it."""
 
     def __call__(self, request: HttpRequest) -> Any:
-        """Return the public file that the request names, or else the view's response."""
+        """Serve the requested public file if it exists, and otherwise pass the request on."""
         if self._async:
             return self._call_async(request)
-        response = self._serve(request, _candidates(request))
+        response = self._serve(request, _candidate_files(request))
         return self.get_response(request) if response is None else response
 
     async def _call_async(self, request: HttpRequest) -> HttpResponseBase:
         response: HttpResponseBase | None = None
-        if candidates := _candidates(request):
+        if candidates := _candidate_files(request):
             response = await sync_to_async(self._serve)(request, candidates)
         return await self.get_response(request) if response is None else response
 
@@ -54,10 +55,11 @@ class PublicFilesMiddleware(Middleware):
             except Http404:
                 continue
             except ClusterUnavailable as error:
-                # `ClusterErrorMiddleware` sees only the errors of views.
+                # Handle the error here, because `ClusterErrorMiddleware` only handles exceptions
+                # raised by views.
                 logger.error("Could not look up the file at %r: %s", request.path, error)
                 return HttpResponse(
-                    "This file is not available at the moment. Please try again later.",
+                    "This file is temporarily unavailable. Please try again later.",
                     status=503,
                     content_type="text/plain; charset=utf-8",
                     headers={"Retry-After": str(RETRY_AFTER_S), "Cache-Control": "no-store"},
@@ -65,15 +67,15 @@ class PublicFilesMiddleware(Middleware):
         return None
 
 
-def _candidates(request: HttpRequest) -> dict[str, str]:
-    """Return the public file names that the request's path may stand for, by storage alias."""
+def _candidate_files(request: HttpRequest) -> dict[str, str]:
+    """Return the public file names that the request path may refer to, keyed by storage alias."""
     if request.method not in {"GET", "HEAD"}:
         return {}
     candidates = {}
     for alias in aliases_with_public_prefixes():
         storage = storages[alias]
-        # Read the URL during a request: Django adds the script prefix to a relative `MEDIA_URL`
-        # when the setting is first used.
+        # The base URL must be read during a request rather than at startup, because Django adds the
+        # script prefix to a relative `MEDIA_URL` when the setting is first accessed.
         base_path = unquote(urlsplit(storage.url("")).path) or "/"
         name = request.path.removeprefix(base_path)
         if request.path.startswith(base_path) and name in public_prefixes_of(storage):

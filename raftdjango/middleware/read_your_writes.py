@@ -1,9 +1,10 @@
-"""Lets users see their own writes, whichever machine gets their next request.
+"""Middleware that lets users see their own writes, whichever machine handles their next request.
 
-The response to a request that wrote carries the log index of its last write as a signed token: in a
-cookie for browsers, and in a header for other clients. A request that brings the token back waits
-until this machine's database has applied that entry, which it nearly always has already. A token of
-another cluster, or without a valid signature, is ignored.
+If a request writes to the database, the response includes a signed token that contains the log
+index of the last write. The token is sent both in a cookie, for browsers, and in a header, for
+other clients. When a later request includes the token, it waits until the local database has
+applied that entry, although a wait is rarely necessary. Tokens that belong to another cluster or
+have an invalid signature are ignored.
 """
 
 from __future__ import annotations
@@ -31,77 +32,85 @@ if TYPE_CHECKING:
     from django.http.response import HttpResponseBase
 
     Positions = dict[tuple[str, str], int]
-    """Log indexes by their source, which is a pair of cluster id and group."""
+    """Maps a log, identified by its cluster id and group name, to a log index."""
 
 SALT = "raftdjango.middleware.ReadYourWritesMiddleware"
 TOKEN_LENGTH_MAX = 4096
 SHARD_ID_BYTES = 3
-"""A token has only so much of a shard's cluster id: proxies allow 4 KiB for all headers."""
+"""Number of bytes of a shard's cluster id that are included in a token.
+
+The id is truncated because proxies may limit the total size of the headers to 4 KiB.
+"""
 CLUSTER_PAGE_WAIT_S = 0.25
 STATE_SQL = "SELECT cluster_id, applied_index FROM main.raftdjango_state"
 
 
 class ReadYourWritesMiddleware(Middleware):
-    """Makes a request wait until this machine shows the client's earlier writes.
+    """Delays a request until the client's earlier writes have been applied on this machine.
 
-    Put it first in `MIDDLEWARE`, so that all reads come after it. Subclass it to change its
-    attributes.
+    List this middleware first in `MIDDLEWARE` so that it runs before any database reads. To
+    configure it, create a subclass and override the class attributes.
     """
 
     header: ClassVar[str] = "Raft-Position"
+    """The name of the request and response header that contains the token."""
     cookie_name: ClassVar[str | None] = "raft_position"
-    """With None, the token travels only in the header."""
+    """The name of the cookie that contains the token, or None to use only the header."""
     max_age_s: ClassVar[int] = 600
-    """The lifetime of the cookie, by the browser's clock. The server does not check a token's age:
-    the clocks of machines may differ, and an old index costs no wait.
+    """The lifetime of the cookie, in seconds.
+
+    Only the browser enforces this limit. The server does not check a token's age, because clocks
+    may differ between machines and an old index does not cause a wait.
     """
     wait_s_max: ClassVar[float] = 3.0
-    """How long a request waits for this machine to catch up before it gets a 503 response."""
+    """Maximum time to wait for this machine to catch up before returning a 503 response."""
     always: ClassVar[bool] = False
-    """Whether requests that only read get a token too. Then no user ever sees an older state on
-    another machine, at the cost of a query and a cookie for each response.
+    """Whether to issue a token for read-only requests as well.
+
+    This guarantees that a user never sees older data after switching to another machine, at the
+    cost of an extra query and a cookie for each response.
     """
 
     def __call__(self, request: HttpRequest) -> Any:
-        """Wait for the indexes in the request's token, get the response, and add a new token."""
+        """Wait for the writes in the request's token, process the request, and add a new token."""
         if self._async:
             return self._call_async(request)
-        seen: Positions = {}
+        positions: Positions = {}
         if requested := self._requested_positions(request):
             try:
-                seen = self._catch_up(request, requested)
+                positions = self._catch_up(request, requested)
             except ReplicationError as error:
                 return self.unavailable(error)
-        with recording() as written:
+        with recording() as writes:
             response = self.get_response(request)
-        if written or self.always:
-            self._add_token(request, response, seen, written)
+        if writes or self.always:
+            self._add_token(request, response, positions, writes)
         return response
 
     async def _call_async(self, request: HttpRequest) -> HttpResponseBase:
-        seen: Positions = {}
+        positions: Positions = {}
         if requested := self._requested_positions(request):
             try:
-                seen = await sync_to_async(self._catch_up)(request, requested)
+                positions = await sync_to_async(self._catch_up)(request, requested)
             except ReplicationError as error:
                 return self.unavailable(error)
-        with recording() as written:
+        with recording() as writes:
             response: HttpResponseBase = await self.get_response(request)
-        if written or self.always:
-            await sync_to_async(self._add_token)(request, response, seen, written)
+        if writes or self.always:
+            await sync_to_async(self._add_token)(request, response, positions, writes)
         return response
 
-    # -- the request ----------------------------------------------------------------------------
+    # -- request handling -----------------------------------------------------------------------
 
     def _requested_positions(self, request: HttpRequest) -> Positions:
-        """Return the highest index for each source, of those in the request's header and cookie."""
+        """Merge the tokens in the header and the cookie, keeping the highest index for each log."""
         tokens = [request.headers.get(self.header, "")]
         if self.cookie_name is not None:
             tokens.append(request.COOKIES.get(self.cookie_name, ""))
         requested: Positions = {}
         for token in tokens:
-            for source, index in self._parse_token(token).items():
-                requested[source] = max(index, requested.get(source, 0))
+            for log_id, index in self._parse_token(token).items():
+                requested[log_id] = max(index, requested.get(log_id, 0))
         return requested
 
     def _parse_token(self, token: str) -> Positions:
@@ -110,60 +119,62 @@ class ReadYourWritesMiddleware(Middleware):
         try:
             items = signing.loads(token, salt=SALT)
             return {
-                (str(cluster), str(group)): at_least_level(index).index
-                for cluster, group, index in items
+                (str(cluster_id), str(group)): at_least_level(index).index
+                for cluster_id, group, index in items
             }
         except (signing.BadSignature, ValueError, TypeError):
             return {}
 
     def _catch_up(self, request: HttpRequest, requested: Positions) -> Positions:
-        """Wait until the local databases have applied this cluster's indexes, and return those."""
-        seen: Positions = {}
+        """Wait until the local databases have reached the requested positions.
+
+        Positions that belong to other clusters are ignored. Return the remaining positions.
+        """
+        positions: Positions = {}
         groups = {group for _, group in requested}
-        for alias in [each for each in replicated_aliases() if group_of(each) in groups]:
-            source, applied_index = _local_position(alias)
-            index = requested.get(source, 0)
+        aliases = [alias for alias in replicated_aliases() if group_of(alias) in groups]
+        for alias in aliases:
+            log_id, applied_index = _local_position(alias)
+            index = requested.get(log_id, 0)
             if index > applied_index:
-                consistency = replication_of(connections[alias]).consistency
-                if is_for_cluster_page(request):  # It has to show why this machine is behind.
-                    with suppress(ReplicationError):
-                        consistency.wait_for_level(at_least_level(index, CLUSTER_PAGE_WAIT_S))
-                else:
-                    consistency.wait_for_level(at_least_level(index, self.wait_s_max))
+                self._wait_for_index(request, alias, index)
             if index:
-                seen[source] = index
-        return seen
+                positions[log_id] = index
+        return positions
+
+    def _wait_for_index(self, request: HttpRequest, alias: str, index: int) -> None:
+        consistency = replication_of(connections[alias]).consistency
+        if is_for_cluster_page(request):
+            # The cluster page must load even if this machine is behind, so that it can show why.
+            with suppress(ReplicationError):
+                consistency.wait_for_level(at_least_level(index, CLUSTER_PAGE_WAIT_S))
+        else:
+            consistency.wait_for_level(at_least_level(index, self.wait_s_max))
 
     def unavailable(self, error: ReplicationError) -> HttpResponse:
-        """Return the response for a request if this machine has not caught up in time."""
+        """Return the 503 response that is sent if this machine does not catch up in time."""
         return HttpResponse(
-            "This machine does not show your last change yet. Nothing was done; try again in a "
-            "moment.\n",
+            "This server has not caught up with your latest changes yet, so your request was not "
+            "processed. Please try again in a moment.\n",
             status=503,
             content_type="text/plain; charset=utf-8",
             headers={"Retry-After": "1", "Cache-Control": "no-store"},
         )
 
-    # -- the response ---------------------------------------------------------------------------
+    # -- response handling ----------------------------------------------------------------------
 
     def _add_token(
         self,
         request: HttpRequest,
         response: HttpResponseBase,
-        seen: Positions,
-        written: dict[str, int],
+        request_positions: Positions,
+        writes: dict[str, int],
     ) -> None:
-        """Add a token with the indexes that the request brought or wrote to the response."""
-        positions = dict(seen)
-        for alias in replicated_aliases():
-            opened = self.always and connections[alias].connection is not None
-            if alias in written or opened:
-                source, applied_index = _local_position(alias)
-                read_index = applied_index if self.always else 0
-                positions[source] = max(positions.get(source, 0), written.get(alias, 0), read_index)
+        """Add a token to the response that covers both the incoming token and any new writes."""
+        positions = self._updated_positions(request_positions, writes)
         if not positions:
             return
-        items = [(*source, index) for source, index in positions.items()]
+        items = [(cluster_id, group, index) for (cluster_id, group), index in positions.items()]
         token = signing.dumps(items, salt=SALT, compress=len(items) > 1)
         response.headers[self.header] = token
         if self.cookie_name is not None:
@@ -178,16 +189,29 @@ class ReadYourWritesMiddleware(Middleware):
                 samesite="Lax",
             )
 
+    def _updated_positions(self, request_positions: Positions, writes: dict[str, int]) -> Positions:
+        """Advance the positions to include the request's writes and, with `always`, its reads."""
+        positions = dict(request_positions)
+        for alias in replicated_aliases():
+            includes_reads = self.always and connections[alias].connection is not None
+            if alias in writes or includes_reads:
+                log_id, applied_index = _local_position(alias)
+                read_index = applied_index if self.always else 0
+                positions[log_id] = max(positions.get(log_id, 0), writes.get(alias, 0), read_index)
+        return positions
+
 
 def _local_position(alias: str) -> tuple[tuple[str, str], int]:
-    """Return a local database's source (hexadecimal cluster id, group) and its applied index."""
+    """Return `((cluster id in hex, group name), applied index)` for a local database."""
     connection = connections[alias]
     connection.ensure_connection()
     try:
-        # The raw connection bypasses the query log and execute wrappers.
+        # Use the raw connection to bypass Django's query log and execute wrappers.
         rows = connection.connection.rows(STATE_SQL)
     except sqlite3.Error:
         rows = []  # The raftnode has not created the system tables yet.
-    cluster, applied_index = rows[0] if rows else (b"", 0)
-    cluster = (cluster or b"")[: SHARD_ID_BYTES if is_shard(alias) else None]
-    return (cluster.hex(), group_of(alias)), int(applied_index)
+    cluster_id, applied_index = rows[0] if rows else (b"", 0)
+    cluster_id = cluster_id or b""
+    if is_shard(alias):
+        cluster_id = cluster_id[:SHARD_ID_BYTES]
+    return (cluster_id.hex(), group_of(alias)), int(applied_index)

@@ -1,7 +1,10 @@
-"""Runs a view again after a `TransactionConflict`.
+"""Middleware that retries a view after a `TransactionConflict`.
 
-The middleware does so only if that is harmless: the HTTP method or a decorator allows the view to
-run twice, nothing that the view wrote was committed, and the request's body can be read again.
+A view is only retried if doing so is safe, which requires all of the following:
+
+* The HTTP method or a decorator allows the view to run more than once.
+* None of the view's writes have been committed or might still be committed.
+* The request body can be read again.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ from raftdjango.exceptions import TransactionConflict
 from raftdjango.middleware.base import Middleware
 from raftdjango.middleware.decorators import retry_choice
 from raftdjango.middleware.saved_request import SavedRequest
-from raftdjango.transaction.retry import immediate, prepare_next
+from raftdjango.transaction.retry import immediate_mode, wait_before_retry
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -32,35 +35,37 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.requests")
 
 STATE_ATTRIBUTE = "_raftdjango_retry"
-PARTLY_COMMITTED = (
-    "Something else that this request wrote is committed and stays: an earlier block, one of "
-    "another database, or what a hook wrote. So RetryMiddleware does not run the view again."
+PARTLY_COMMITTED_NOTE = (
+    "RetryMiddleware did not retry the view because the request has already committed other "
+    "writes, which cannot be rolled back. They were made by an earlier transaction, a transaction "
+    "on another database, or an on_commit() hook."
 )
 
 
 class RetryMiddleware(Middleware):
-    """Runs a view again if it raises `TransactionConflict`.
+    """Retries a view that raises `TransactionConflict`.
 
-    Put it last in `MIDDLEWARE`, because later middleware runs again with the view. Subclass it to
-    change its attributes.
+    List this middleware last in `MIDDLEWARE`, because any middleware after it also runs again on
+    each retry. To configure it, create a subclass and override the class attributes.
     """
 
     methods: ClassVar[frozenset[str]] = frozenset({"GET", "HEAD", "OPTIONS", "PUT", "DELETE"})
-    """The methods that are retried without a decorator. HTTP defines these as idempotent."""
+    """The HTTP methods that are retried without a decorator. The defaults are all idempotent."""
     attempts: ClassVar[int] = 5
+    """Maximum number of attempts, including the first."""
     exclusive_after: ClassVar[int] = 3
-    """After this many conflicts the view runs in the mode IMMEDIATE: see `atomic_retry`."""
+    """Number of conflicts after which the view runs in IMMEDIATE mode. See `atomic_retry`."""
 
     def __call__(self, request: HttpRequest) -> Any:
-        """Run the view until `process_exception` notes no conflict."""
+        """Run the view, and repeat it for as long as `process_exception()` requests a retry."""
         if self._async:
             return self._call_async(request)
         state = RetryState(request)
         while True:
             self._prepare_attempt(state)
             with (
-                immediate(None, when=state.attempt > self.exclusive_after),
-                recording() as state.written,
+                immediate_mode(None, when=state.attempt > self.exclusive_after),
+                recording() as state.writes,
             ):
                 response = self.get_response(request)
             if state.conflict is None:
@@ -69,12 +74,12 @@ class RetryMiddleware(Middleware):
     async def _call_async(self, request: HttpRequest) -> HttpResponseBase:
         state = RetryState(request)
         while True:
-            # This runs in the thread of synchronous views and of the queries of asynchronous ones,
-            # so it uses their connection.
+            # `sync_to_async()` uses the thread that runs synchronous views and the queries of async
+            # views, so this call shares the view's database connection.
             await sync_to_async(self._prepare_attempt)(state)
             with (
-                immediate(None, when=state.attempt > self.exclusive_after),
-                recording() as state.written,
+                immediate_mode(None, when=state.attempt > self.exclusive_after),
+                recording() as state.writes,
             ):
                 response: HttpResponseBase = await self.get_response(request)
             if state.conflict is None:
@@ -83,64 +88,69 @@ class RetryMiddleware(Middleware):
     def process_view(
         self, request: HttpRequest, view: Callable[..., Any], args: Any, kwargs: Any
     ) -> None:
-        """Decide whether this view may run again, and if so keep the request's body."""
+        """Determine whether the view may be retried, and if so, preserve the request body."""
         state: RetryState | None = getattr(request, STATE_ATTRIBUTE, None)
-        if state is not None:
-            chosen = retry_choice(view, request.method)
-            state.allowed = request.method in self.methods if chosen is None else chosen
-            if state.allowed:
-                _buffer_body(request)
-                if not hasattr(request, "_body"):
-                    state.saved.remember_forms()
+        if state is None:
+            return
+        choice = retry_choice(view, request.method)
+        state.may_retry = request.method in self.methods if choice is None else choice
+        if state.may_retry:
+            _buffer_body(request)
+            if not hasattr(request, "_body"):
+                state.saved_request.save_forms_when_parsed()
 
     def process_exception(self, request: HttpRequest, error: Exception) -> HttpResponse | None:
-        """Swallow a conflict and note it for `__call__`, if the view can run again."""
+        """Suppress a conflict and request a retry, provided that the view can be retried safely."""
         state: RetryState | None = getattr(request, STATE_ATTRIBUTE, None)
         if state is None or not isinstance(error, TransactionConflict):
             return None
-        if state.written.committed:
-            error.add_note(PARTLY_COMMITTED)
+        if state.writes.committed:
+            error.add_note(PARTLY_COMMITTED_NOTE)
         if (
-            not state.allowed
+            not state.may_retry
             or state.attempt >= self.attempts
-            or state.written.may_have_written
-            or not _can_be_read_again(state)
+            or state.writes.may_have_written
+            or not _can_reread_body(state)
         ):
             return None
         state.conflict = error
-        return HttpResponse(status=503)  # The next attempt replaces this response.
+        return HttpResponse(status=503)  # This placeholder is discarded when the view is retried.
 
     def _prepare_attempt(self, state: RetryState) -> None:
-        """Start an attempt. After a conflict, await the winning write and restore the request."""
+        """Start an attempt. Before a retry, back off and restore the request's original state."""
         aliases = replicated_aliases()
-        only = connections[aliases[0]] if len(aliases) == 1 else None
+        # A conflict does not identify its database, so a retry can only wait for the conflicting
+        # write if there is exactly one replicated database.
+        connection = connections[aliases[0]] if len(aliases) == 1 else None
         if state.conflict is not None:
-            logger.info("The view of %s runs again: %s", state.request.path, state.conflict)
-            prepare_next(only, state.conflict, state.attempt)
-            state.saved.restore()
+            logger.info(
+                "Retrying the view for %s after a conflict: %s", state.request.path, state.conflict
+            )
+            wait_before_retry(connection, state.conflict, state.attempt)
+            state.saved_request.restore()
         state.next_attempt()
 
 
 class RetryState:
-    """The state of one request across its attempts. It attaches itself to the request."""
+    """The retry state of a request. The constructor attaches the instance to the request."""
 
     def __init__(self, request: HttpRequest) -> None:
         self.request = request
         self.attempt = 0
-        self.allowed = False
+        self.may_retry = False
         self.conflict: TransactionConflict | None = None
-        self.written = Record()
+        self.writes = Record()
         setattr(request, STATE_ATTRIBUTE, self)
-        self.saved = SavedRequest(request)
+        self.saved_request = SavedRequest(request)
 
     def next_attempt(self) -> None:
         self.attempt += 1
         self.conflict = None
-        self.allowed = False
+        self.may_retry = False
 
 
 def _buffer_body(request: HttpRequest) -> None:
-    """Buffer the body for later attempts, unless it is multipart, too large or partly read."""
+    """Buffer the request body for retries, unless it is multipart, too large or partially read."""
     try:
         length = int(request.META.get("CONTENT_LENGTH") or 0)
     except ValueError:
@@ -153,15 +163,15 @@ def _buffer_body(request: HttpRequest) -> None:
         and not getattr(request, "_read_started", False)
     ):
         try:
-            request.body  # noqa: B018 - buffers the body
+            request.body  # noqa: B018 - accessing the property buffers the body
         except UnreadablePostError:
-            return  # The view gets the same error if it reads the body.
+            return  # The view will get an error too if it reads the body.
 
 
-def _can_be_read_again(state: RetryState) -> bool:
+def _can_reread_body(state: RetryState) -> bool:
     request = state.request
     if hasattr(request, "_body") or not getattr(request, "_read_started", False):
         return True
-    # The body was consumed, but the saved form can stand in for it. Only a POST has a real form:
-    # for other methods Django sets an empty one without parsing the body.
-    return request.method == "POST" and state.saved.has_forms
+    # The body has been consumed, but saved form data can be used instead. This only works for POST
+    # requests. For other methods, Django creates empty form data without parsing the body.
+    return request.method == "POST" and state.saved_request.has_forms

@@ -30,7 +30,7 @@ from raftdjango.conf import replicated_aliases
 from raftdjango.consistency import local
 from raftdjango.consistency.cluster_page import is_for_cluster_page
 from raftdjango.exceptions import ReplicationError
-from raftdjango.middleware.errors import RECORD_ATTRIBUTE, replication_error_behind
+from raftdjango.middleware.errors import RECORD_ATTRIBUTE, underlying_replication_error
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -66,7 +66,7 @@ def handle_session_errors(process_response: ProcessResponse) -> ProcessResponse:
         try:
             return process_response(self, request, response)
         except (SessionInterrupted, UpdateError, ReplicationError) as error:
-            cause = replication_error_behind(error)
+            cause = underlying_replication_error(error)
             if cause is None:
                 raise
         if not was_accessed or _is_session_unchanged(self, request):

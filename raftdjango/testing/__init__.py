@@ -1,8 +1,11 @@
-"""Test mode: a project's tests run against a cluster of one inside their own process.
+"""Test mode, in which a project's tests run against a single-node cluster in their own process.
 
-A project imports nothing for that. Django's test runner creates each test database through
-`creation.py`, which switches the database over. With `TEST = {"VERIFY": True}` in `DATABASES`, the
-applier compares the result of each write with what the worker saw. `faults.py` makes commits fail.
+A project does not need to import anything to enable test mode. Django's test runner creates each
+test database through `creation.py`, which connects the database to the in-process cluster.
+
+If the database has `"TEST": {"VERIFY": True}` in `DATABASES`, the applier verifies that each write
+produces the same rows as it did in the local transaction. Tests can use `faults.py` to make commits
+fail.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Adapts the applier to tests: inside the transaction of a `TestCase`, and in verify mode."""
+"""Applier support for tests: applying entries inside a `TestCase` transaction, and verify mode."""
 
 from __future__ import annotations
 
@@ -23,65 +23,75 @@ _SAVEPOINT = "raftdjango_nested"
 
 
 class VerificationFailed(EnvironmentFault):
-    """In verify mode, the applied tables differ from those of the worker's local transaction."""
+    """In verify mode, the applier produced different rows than the local transaction did."""
 
 
 class NestedApplier:
-    """Applies entries on a test's own connection, inside its open transaction. It never commits."""
+    """Applies entries inside the open transaction of a test's connection, without committing."""
 
     def __init__(self, connection: sqlite3.Connection, pinning: Pinning) -> None:
-        """Share `connection` with the worker. `pinning` is the one that it already has."""
+        """Share `connection` and its existing `pinning` with the database backend."""
         self._connection = connection
         self._machine = StateMachine(
             connection,
-            # The worker's guard stays the authorizer, because SQLite could not put it back.
+            # Leave the backend's authorizer installed, because SQLite provides no way to restore
+            # an authorizer after it has been replaced.
             execute_statement=partial(execute_pinned, connection, pinning),
             after_write_set=partial(verify_digest, connection),
         )
 
     def apply(self, entry: LogEntry) -> ApplyResult:
-        """Apply one entry that holds a command, and return its verdict."""
+        """Apply an entry that contains a command, and return the apply result."""
         if entry.command is None:
-            raise ValueError("Only commands are applied in a test's transaction.")
-        command, machine = decode_command(entry.command), self._machine
-        # The test may have rolled back since the last entry, so nothing cached is trusted.
+            raise ValueError("Only command entries can be applied inside a test's transaction.")
+        command = decode_command(entry.command)
+        machine = self._machine
+        # The test may have rolled back since the previous entry, so discard all cached state.
         machine.begin(machine.load_state(), foreign_keys_on=True)
         machine.schema.refresh()
         machine.forget_uncommitted()
         self._connection.execute(f"SAVEPOINT {_SAVEPOINT}")
         try:
-            verdict = machine.apply(entry, command).result
+            result = machine.apply(entry, command).result
             machine.store(entry)
-            machine.recorder.drop_triggers()  # The test's own statements must not fire them.
+            # The recorder's triggers must not fire for the test's own statements.
+            machine.recorder.drop_triggers()
         except BaseException:
             machine.schema.clear()
             self._connection.execute(f"ROLLBACK TO {_SAVEPOINT}")
             self._connection.execute(f"RELEASE {_SAVEPOINT}")
             raise
         self._connection.execute(f"RELEASE {_SAVEPOINT}")
-        assert verdict is not None
-        return verdict
+        assert result is not None
+        return result
 
 
 def expected_digest(connection: sqlite3.Connection, write_set: WriteSet) -> bytes:
-    """Return the digest of the tables that a write-set touches, after its changes were made.
+    """Return a digest of the current contents of the tables that a write-set modifies.
 
-    A write-set with statements may touch any table, so its digest covers all of them.
+    SQL statements can modify any table, so if the write-set contains a statement, the digest covers
+    all user tables.
     """
-    tables = [each.table.name for each in write_set.operations if not isinstance(each, Statement)]
+    tables = [
+        operation.table.name
+        for operation in write_set.operations
+        if not isinstance(operation, Statement)
+    ]
     if len(tables) < len(write_set.operations):
         return tables_digest(connection, user_tables(connection))
-    # A legacy write-set may name `raftdjango_key`, which only the applier changes.
+    # Skip system tables. A legacy write-set may refer to `raftdjango_key`, which is modified only
+    # by the applier.
     return tables_digest(connection, {name for name in tables if not name.startswith(PREFIX)})
 
 
 def verify_digest(connection: sqlite3.Connection, write_set: WriteSet) -> None:
-    """Raise `VerificationFailed` if an applied write-set carries a digest that does not match.
+    """Raise `VerificationFailed` if the tables do not match the digest in an applied write-set.
 
-    Pass this function, bound to the applier's connection, as `Applier(after_write_set=...)`.
+    Bind this function to the applier's connection and pass it as `Applier(after_write_set=...)`.
     """
     expected = write_set.expected_digest
     if expected and expected != expected_digest(connection, write_set):
         raise VerificationFailed(
-            "Verify mode: the tables differ from what they were in the local transaction."
+            "Verification failed: replicating the write produced different table contents than "
+            "the local transaction did."
         )

@@ -1,7 +1,7 @@
-"""Lets the child processes of a test call its clusters, as workers call a raftnode.
+"""Lets a test's child processes send requests to the clusters in the test process.
 
-With an applier of its own, a child would be a second raftnode on the same file, and would not
-queue for the same write lock.
+The test process plays the role of the raftnode. If a child ran its own applier, it would act as a
+second raftnode on the same file and would not share the parent's write lock.
 """
 
 from __future__ import annotations
@@ -20,85 +20,100 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from contextlib import AbstractContextManager
 
-    Answering = Callable[[], AbstractContextManager[Callable[..., Any]]]
-    """Returns a context for one thread of a child. It yields the function that answers its calls."""
+    SessionFactory = Callable[[], AbstractContextManager[Callable[..., Any]]]
+    """Creates a context manager that yields the request handler for a child's connection."""
 
 
-class Door:
-    """In the parent, the socket at which its children and their descendants call."""
+class ParentServer:
+    """The server in the test process that handles requests from all descendant processes."""
 
-    def __init__(self, answering: Answering) -> None:
-        self._answering = answering
+    def __init__(self, session_factory: SessionFactory) -> None:
+        self._session_factory = session_factory
         self._listener: Listener | None = None
         self._thread: threading.Thread | None = None
 
-    def open(self) -> str:
-        """Return the address, or "" if this process may not listen."""
+    def listen(self) -> str:
+        """Open the listening socket if necessary, and return its address.
+
+        Return an empty address if the socket cannot be opened. The address is still passed to child
+        processes, which only fail if they try to use it.
+        """
         if self._listener is None:
             try:
-                # Calls are pickled, so the socket is in a folder that only this user can enter.
+                # Requests are pickled, so the socket must be in a directory that only the current
+                # user can access.
                 path = f"{get_temp_dir()}/{os.getpid()}" if IS_UNIX else None
                 self._listener = Listener(path, backlog=128)
-            except (OSError, RuntimeError):  # The latter is that of pytest-socket.
+            except (OSError, RuntimeError):  # pytest-socket raises a RuntimeError.
                 return ""
         return str(self._listener.address)
 
     def serve(self) -> None:
-        """Answer calls from now on, if the door is open."""
+        """Start handling requests in a background thread, provided that the socket is open."""
         if self._listener is not None and self._thread is None:
             self._thread = threading.Thread(target=self._accept, args=[self._listener], daemon=True)
             self._thread.start()
 
-    def forget(self) -> None:
-        """In a forked child, leave the socket to the parent."""
+    def reset_after_fork(self) -> None:
+        """Close the listening socket that a forked child has inherited from its parent."""
         if self._listener is not None:
             self._listener.close()
-        self._listener = self._thread = None
+        self._listener = None
+        self._thread = None
 
     def _accept(self, listener: Listener) -> None:
-        with listener:  # If this thread fails, children get an error and do not wait for ever.
+        # Close the listener if this thread fails, so that children get an error instead of hanging.
+        with listener:
             while True:
                 with suppress(ConnectionAbortedError):
-                    line = listener.accept()
-                    threading.Thread(target=self._answer, args=[line], daemon=True).start()
+                    connection = listener.accept()
+                    threading.Thread(
+                        target=self._handle_connection, args=[connection], daemon=True
+                    ).start()
 
-    def _answer(self, line: Any) -> None:
-        with line, self._answering() as answer, suppress(EOFError, OSError):
+    def _handle_connection(self, connection: Any) -> None:
+        with connection, self._session_factory() as handle, suppress(EOFError, OSError):
             while True:
-                request = line.recv()
-                result: tuple[Any, Exception | None]
+                request = connection.recv()
+                response: tuple[Any, Exception | None]
                 try:
-                    result = answer(*request), None
+                    response = (handle(*request), None)
                 except Exception as error:
-                    result = None, error
-                line.send(result)
+                    response = (None, error)
+                connection.send(response)
 
 
-class Parent:
-    """In the child, the way to the parent. Each thread has a line of its own, since calls block."""
+class ParentClient:
+    """A child process's client for `ParentServer`.
+
+    Each thread uses its own connection because requests can block.
+    """
 
     def __init__(self, address: str) -> None:
         self._address = address
-        self._of_thread = threading.local()
+        self._thread_state = threading.local()
 
-    def forget_lines(self) -> None:
-        """Close the lines that a further child has inherited."""
-        self._of_thread = threading.local()
+    def reset_after_fork(self) -> None:
+        """Discard the connections that a forked child has inherited from its parent."""
+        self._thread_state = threading.local()
 
     def call(self, *request: Any) -> Any:
-        """Return the parent's answer, or raise its error."""
-        # A line that an exception interrupts is dropped, or the next call would get this answer.
-        line = vars(self._of_thread).pop("line", None)
+        """Send a request to the parent. Return its result, or re-raise its exception."""
+        # The connection is only stored again after a complete exchange. If an interrupted
+        # connection were reused, the next call would receive the response to this request.
+        connection = vars(self._thread_state).pop("connection", None)
         try:
-            line = line or Client(self._address)
-            line.send(request)
-            result, error = line.recv()
-        except (EOFError, OSError) as lost:
+            if connection is None:
+                connection = Client(self._address)
+            connection.send(request)
+            result, error = connection.recv()
+        except (EOFError, OSError) as connection_error:
             raise ClusterUnavailable(
-                "This process writes to the test database through that of the tests, which has "
-                "ended or could not open a socket. Have the test wait for its children."
-            ) from lost
-        self._of_thread.line = line
+                "Could not reach the test process, which handles all writes to the test database. "
+                "It has either exited or failed to open a socket. Make sure that the test waits "
+                "for its child processes to finish."
+            ) from connection_error
+        self._thread_state.connection = connection
         if error is not None:
             raise error
         return result

@@ -1,9 +1,9 @@
-"""A cluster of one inside the test's own process, with the real applier and no raftnode or socket.
+"""A single-node cluster that runs inside the test process, without a raftnode.
 
-Every proposal is encoded, decoded and applied, one at a time, through a second connection to the
-same file. So a test exercises the whole way of a write except for the network. Inside Django's
-`TestCase` the entry is applied on the test's own connection instead (`testcase.py`). A child
-process uses its parent's cluster (`children.py`).
+Proposals are encoded, decoded and applied one at a time by the real applier, using a second
+connection to the database file. A test therefore exercises the entire write path except for the
+network. Inside Django's `TestCase`, entries are applied on the test's own connection instead (see
+`testcase.py`). Child processes use their parent's cluster (see `children.py`).
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from raftdjango.system_tables.schema import EVENT, SUBSCRIPTION, stored_outcome
 from raftdjango.testing import children, injection
 from raftdjango.testing.applier import verify_digest
 from raftdjango.testing.leader import InProcessLeader
-from raftdjango.testing.testcase import CommitterUnderTest, FreshnessUnderTest, in_test_case
+from raftdjango.testing.testcase import CommitterUnderTest, ConsistentReadsUnderTest, in_test_case
 from raftdjango.wire.status import MemberState
 
 if TYPE_CHECKING:
@@ -59,18 +59,18 @@ APPLIED_INDEX_SQL = "SELECT applied_index FROM main.raftdjango_state"
 
 
 class InProcessCluster:
-    """The leader and the applier of one test database."""
+    """The leader and the applier of a test database."""
 
-    _all: ClassVar[dict[str, InProcessCluster]] = {}
-    _allowed: ClassVar[set[str]] = set()
+    _clusters: ClassVar[dict[str, InProcessCluster]] = {}
+    _allowed_paths: ClassVar[set[str]] = set()
     _lock: ClassVar[threading.Lock] = threading.Lock()
 
     def __init__(self, path: str) -> None:
         self.path = path
         self.winners = ConflictWinners()
         self.leader = InProcessLeader(self._apply)
-        self.in_use = threading.Lock()
-        """Held while the connection is used, during which no thread may fork."""
+        self.connection_lock = threading.Lock()
+        """Held while the connection is in use, to prevent other threads from forking."""
         self.connection = open_database(path)
         self.applier = Applier(
             self.connection,
@@ -83,191 +83,204 @@ class InProcessCluster:
                 self.connection.cursor(), RaiseFormatVersion(FORMAT_VERSION)
             )
             self.applier.prepare()
-        self._started = time.monotonic()
-        self._time_ms = self.applier.state.time_ms
+        self._started_at = time.monotonic()
+        self._start_time_ms = self.applier.state.time_ms
 
     @classmethod
     def allow(cls, path: str) -> None:
-        """Declare a file a test database. This class refuses to write to any other."""
+        """Register a file as a test database. This class never writes to unregistered files."""
         with cls._lock:
-            cls._allowed.add(_absolute(path))
+            cls._allowed_paths.add(_absolute(path))
         cls.of(path)
 
     @classmethod
     def is_allowed(cls, path: str) -> bool:
-        """Return whether a file is a test database."""
-        return _absolute(path) in cls._allowed
+        """Return whether a file is registered as a test database."""
+        return _absolute(path) in cls._allowed_paths
 
     @classmethod
     def inherit(cls, path: str, address: str) -> None:
-        """In a spawned process, use the cluster that the process at this address has of the file."""
+        """Route a spawned process's writes to `path` through the parent process at `address`."""
         with cls._lock:
-            if (path := _absolute(path)) not in cls._allowed:
-                cls._allowed.add(path)
-                cls._all[path] = _of_parent(address, path)
+            path = _absolute(path)
+            if path not in cls._allowed_paths:
+                cls._allowed_paths.add(path)
+                cls._clusters[path] = _parent_cluster(address, path)
 
     @classmethod
     def address(cls) -> str:
-        """Return where spawned processes reach the clusters of this one."""
+        """Start serving this process's clusters to child processes, and return the address."""
         with cls._lock:
-            address = _door.open()
-            _door.serve()
+            address = _server.listen()
+            _server.serve()
         return address
 
     @classmethod
     def of(cls, path: str) -> InProcessCluster:
-        """Return the cluster of a test database."""
+        """Return the cluster for a test database, creating the cluster if necessary."""
         path = _absolute(path)
         with cls._lock:
-            if path not in cls._allowed:
+            if path not in cls._allowed_paths:
                 raise ClusterUnavailable(
-                    f"{path} is not a test database of this process; "
-                    "what is written to it must go through its node."
+                    f"{path} is not one of this process's test databases. Writes to it must go "
+                    "through its raftnode."
                 )
-            if path not in cls._all:
-                cls._all[path] = cls(path)
-            return cls._all[path]
+            if path not in cls._clusters:
+                cls._clusters[path] = cls(path)
+            return cls._clusters[path]
 
     @classmethod
     def close(cls, path: str, *, forget: bool = False) -> bool:
-        """Close this process's cluster of the file. Return whether the file was a test database."""
+        """Close the cluster for a file, and return whether the file was a test database.
+
+        If `forget` is true, also unregister the file.
+        """
         path = _absolute(path)
         with cls._lock:
-            cluster = cls._all.pop(path, None)
-            known = path in cls._allowed
+            cluster = cls._clusters.pop(path, None)
+            was_allowed = path in cls._allowed_paths
             if forget:
-                cls._allowed.discard(path)
+                cls._allowed_paths.discard(path)
         if isinstance(cluster, cls):
             cluster.connection.close()
-        return known
+        return was_allowed
 
     def time_ms(self) -> int:
-        """Return the cluster time, which counts on from the time that is stored in the database."""
-        return self._time_ms + int((time.monotonic() - self._started) * 1000) + 1
+        """Return the cluster time, which continues from the value stored in the database."""
+        return self._start_time_ms + int((time.monotonic() - self._started_at) * 1000) + 1
 
     def applied_index(self) -> int:
         return self.applier.state.applied_index
 
     def _apply(self, command: bytes) -> Outcome:
-        """Apply a command as the next entry."""
+        """Apply a command as the next log entry."""
         index = self.applied_index() + 1
-        with self.in_use:
+        with self.connection_lock:
             (applied,) = self.applier.apply_batch([LogEntry(index, 1, self.time_ms(), command)])
         assert applied.result is not None
         self.winners.record(index, command, applied.result)
-        won = self.winners.find(index, applied.result)
-        return Outcome(applied.result, index, winner_index=won or index)
+        winner_index = self.winners.find(index, applied.result)
+        return Outcome(applied.result, index, winner_index=winner_index or index)
 
-    def follow(self) -> None:
-        """Apply an empty schema change, so that all connections notice an unreplicated write."""
-        nothing = WriteSet(
+    def notify_connections(self) -> None:
+        """Apply a no-op schema change so that all connections notice an unreplicated write."""
+        no_op = WriteSet(
             self.applier.state.schema_version, (Statement("SELECT 1", (), new_pins()),)
         )
         proposal_id = proposal_ids.next()
-        self.leader.propose(proposal_id, encode_command(Command(proposal_id, 0, nothing)))
+        self.leader.propose(proposal_id, encode_command(Command(proposal_id, 0, no_op)))
 
     def forget_changes(self) -> None:
-        """Delete the recorded changes and their watchers."""
-        with self.in_use:
+        """Delete all recorded change events and the subscriptions created by `watch()`."""
+        with self.connection_lock:
             if has_table(self.connection, EVENT):
                 self.connection.execute(f"DELETE FROM {EVENT}")
                 self.connection.execute(f"DELETE FROM {SUBSCRIPTION} WHERE reader = ?", (WATCHERS,))
 
 
-class _OfParent:
-    """In a child process, stands for a cluster of the parent, or for its leader or a method."""
+class _ParentProxy:
+    """A child process's proxy for a cluster in the parent, or for an attribute of that cluster."""
 
-    def __init__(self, parent: children.Parent, path: str, name: str = "") -> None:
-        self.parent, self.path, self._name = parent, path, name
+    def __init__(self, parent: children.ParentClient, path: str, name: str = "") -> None:
+        self.parent = parent
+        self.path = path
+        self._name = name
 
-    def __getattr__(self, name: str) -> _OfParent:
-        found = _OfParent(self.parent, self.path, f"{self._name}.{name}".lstrip("."))
-        setattr(self, name, found)
-        return found
+    def __getattr__(self, name: str) -> _ParentProxy:
+        proxy = _ParentProxy(self.parent, self.path, f"{self._name}.{name}".lstrip("."))
+        setattr(self, name, proxy)
+        return proxy
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         return self.parent.call(self.path, self._name, args, kwargs)
 
 
-def _of_parent(address: str, path: str) -> InProcessCluster:
-    return cast("InProcessCluster", _OfParent(children.Parent(address), path))
+def _parent_cluster(address: str, path: str) -> InProcessCluster:
+    return cast("InProcessCluster", _ParentProxy(children.ParentClient(address), path))
 
 
 @contextmanager
-def _answering() -> Iterator[Callable[..., Any]]:
-    """Answer one thread of a child, and end its locks when it is gone."""
+def _child_session() -> Iterator[Callable[..., Any]]:
+    """Yield a request handler for a child's thread, and release the thread's locks on exit."""
     tokens: set[tuple[InProcessLeader, bytes]] = set()
 
-    def answer(path: str, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    def handle(path: str, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         cluster = InProcessCluster.of(path)
         if name == "leader.lock":
             tokens.add((cluster.leader, args[0].proposal_id))
         return attrgetter(name)(cluster)(*args, **kwargs)
 
     try:
-        yield answer
+        yield handle
     finally:
         for leader, token in tokens:
             leader.unlock(token, keep_rows=False)
 
 
-_door = children.Door(_answering)
+_server = children.ParentServer(_child_session)
 
 
-class _Forking:
-    """Leaves this process's clusters to the parent when it forks."""
+class _ForkHooks:
+    """Fork handlers that keep the clusters in the parent and give the child proxies for them."""
 
     def before(self) -> None:
         InProcessCluster._lock.acquire()
         self._locks = ExitStack()
         self._locks.callback(InProcessCluster._lock.release)
-        self._own = [
-            each for each in InProcessCluster._all.values() if not isinstance(each, _OfParent)
+        self._local_clusters = [
+            cluster
+            for cluster in InProcessCluster._clusters.values()
+            if not isinstance(cluster, _ParentProxy)
         ]
-        for cluster in self._own:
-            self._locks.enter_context(cluster.in_use)
-        self._address = _door.open() if self._own else ""
+        for cluster in self._local_clusters:
+            self._locks.enter_context(cluster.connection_lock)
+        self._address = _server.listen() if self._local_clusters else ""
 
     def in_parent(self) -> None:
         with self._locks:
-            _door.serve()
+            _server.serve()
 
     def in_child(self) -> None:
         with self._locks:
-            _door.forget()
-            for cluster in InProcessCluster._all.values():
-                if isinstance(cluster, _OfParent):
-                    cluster.parent.forget_lines()
-            for cluster in self._own:
-                # While it is open, SQLite takes the parent's locks on the file for the child's.
+            _server.reset_after_fork()
+            for cluster in InProcessCluster._clusters.values():
+                if isinstance(cluster, _ParentProxy):
+                    cluster.parent.reset_after_fork()
+            for cluster in self._local_clusters:
+                # As long as the inherited connection is open, SQLite assumes that the child holds
+                # the parent's file locks.
                 cluster.connection.close()
-                InProcessCluster._all[cluster.path] = _of_parent(self._address, cluster.path)
+                proxy = _parent_cluster(self._address, cluster.path)
+                InProcessCluster._clusters[cluster.path] = proxy
 
 
 if hasattr(os, "register_at_fork"):
-    _forking = _Forking()
+    _fork_hooks = _ForkHooks()
     os.register_at_fork(
-        before=_forking.before, after_in_parent=_forking.in_parent, after_in_child=_forking.in_child
+        before=_fork_hooks.before,
+        after_in_parent=_fork_hooks.in_parent,
+        after_in_child=_fork_hooks.in_child,
     )
 
 
 def _absolute(path: str) -> str:
-    return os.path.abspath(path)  # noqa: PTH100 - several times as fast as a Path, at each write
+    # This runs on every write, and `os.path` is several times faster than `pathlib`.
+    return os.path.abspath(path)  # noqa: PTH100
 
 
 class InProcessClient:
-    """The `NodeClient` of a connection to a test database."""
+    """The `NodeClient` implementation for connections to a test database."""
 
     transaction_bytes_max = TRANSACTION_BYTES_MAX
 
     def __init__(self, django: DjangoState) -> None:
         self._django = django
         self._tokens: set[tuple[InProcessLeader, bytes]] = set()
-        """The transactions that may have locks, which `close` ends."""
+        """The transactions that may be holding locks. `close()` releases their locks."""
 
     @property
     def cluster(self) -> InProcessCluster:
-        """The cluster of the connection's present database file."""
+        """The cluster for the connection's current database file."""
         return InProcessCluster.of(self._django.path)
 
     # -- NodeClient -----------------------------------------------------------------------------
@@ -276,7 +289,7 @@ class InProcessClient:
         return self.cluster.time_ms()
 
     def format_version(self) -> int:
-        """Return the newest format level, since this cluster has no node of an older release."""
+        """Return the latest format version, since a test cluster never includes older releases."""
         return FORMAT_VERSION
 
     def propose(
@@ -288,18 +301,19 @@ class InProcessClient:
         fail_if_locked: bool = False,
         wait_while_applying: bool = False,
     ) -> Outcome:
-        """Apply the command as soon as no other thread's lock is in the way, or inject a fault."""
+        """Apply the command once no conflicting lock is held, or trigger an injected fault."""
         cluster = self.cluster
         wrapper = self._django.wrapper
         if wrapper.connection is not None:
             committer = replication_of(wrapper).transaction.committer
             if not isinstance(committer, CommitterUnderTest):
                 raise ImproperlyConfigured(
-                    f"This thread opened the database {wrapper.alias!r} before it became a test "
-                    "database. Close that connection first: django.db.connections.close_all()."
+                    f"This thread connected to database {wrapper.alias!r} before it became a test "
+                    "database. Close the connection first by calling "
+                    "django.db.connections.close_all()."
                 )
             if in_test_case(wrapper):
-                return committer.apply_here(command, cluster.time_ms())
+                return committer.apply_in_test_transaction(command, cluster.time_ms())
         try:
             outcome = injection.apply_or_fail(
                 self._django.alias,
@@ -319,14 +333,14 @@ class InProcessClient:
         return outcome
 
     def refresh(self, *, timeout_s: float) -> int:
-        """Return the applied index at once, since no other machine can be ahead."""
+        """Return the applied index immediately, since there is no other node to catch up with."""
         if in_test_case(self._django.wrapper):
             connection = self._django.wrapper.connection
             return int(connection.execute(APPLIED_INDEX_SQL).fetchone()[0])
         return self.cluster.applied_index()
 
     def lock(self, take: LockRequest, *, timeout_s: float) -> LockState:
-        """Ask for a lock, for which the threads of this process compete."""
+        """Request row locks or the write lock from the in-process leader."""
         cluster = self.cluster
         self._tokens.add((cluster.leader, take.proposal_id))
         state = cluster.leader.lock(take, timeout_s)
@@ -343,21 +357,24 @@ class InProcessClient:
             self._tokens.discard((leader, token))
 
     def note(self, note: LockEvent) -> None:
-        """Do nothing, since tests count nothing for operators."""
+        """Ignore the event, since a test cluster does not collect activity statistics."""
 
     def activity(self, *, timeout_s: float) -> dict[str, Any]:
         return {}
 
     def resolve(self, uncertain: CommitToken, *, timeout_s: float) -> bool | None:
-        """Answer at once: an entry that was not applied when it was proposed never will be."""
+        """Return whether the proposal was applied.
+
+        The result is always known, because this cluster applies proposals synchronously.
+        """
         if in_test_case(self._django.wrapper):
-            found = stored_outcome(self._django.wrapper.connection, uncertain.proposal_id)
-            return found is not None and found[0].kind is ApplyResultKind.APPLIED
-        verdict, _ = local_outcome(Path(self.cluster.path), uncertain.proposal_id)
-        return verdict is not None and verdict.kind is ApplyResultKind.APPLIED
+            outcome = stored_outcome(self._django.wrapper.connection, uncertain.proposal_id)
+            return outcome is not None and outcome[0].kind is ApplyResultKind.APPLIED
+        result, _ = local_outcome(Path(self.cluster.path), uncertain.proposal_id)
+        return result is not None and result.kind is ApplyResultKind.APPLIED
 
     def status(self, *, timeout_s: float, of_member: bool = False) -> Status:
-        """Return the status of a cluster whose only member is its leader."""
+        """Return the status of a cluster whose only member is the leader."""
         index = self.refresh(timeout_s=timeout_s)
         member: MemberStatus = {
             **unreported_row(MemberState.UP),
@@ -384,11 +401,11 @@ class InProcessClient:
         return status | {"health": summarize(status)}
 
     def close(self) -> None:
-        """End the locks that were taken through this client."""
+        """Release all locks that were acquired through this client."""
         while self._tokens:
             leader, token = self._tokens.pop()
             leader.unlock(token, keep_rows=False)
 
 
-PARTS = Parts(InProcessClient, CommitterUnderTest, FreshnessUnderTest)
-"""What a connection to a test database has in place of the usual parts."""
+PARTS = Parts(InProcessClient, CommitterUnderTest, ConsistentReadsUnderTest)
+"""The classes that replace their production counterparts in connections to a test database."""

@@ -1,4 +1,4 @@
-"""Creates and destroys test databases, and switches their connections to the in-process cluster."""
+"""Creates and destroys test databases, and connects them to the in-process cluster."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from django.conf import settings as project
+from django.conf import settings as project_settings
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.sqlite3 import creation
@@ -28,219 +28,260 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from types import ModuleType
 
-SHARED_MEMORY = Path("/dev/shm")  # noqa: S108 - a folder of our own is made in it
+SHARED_MEMORY = Path("/dev/shm")  # noqa: S108 - files are created in a dedicated subdirectory
 _PREFIX = f"raftdjango-test-{os.getuid() if hasattr(os, 'getuid') else 0}"
-_RUN = os.getpid()
-_NAMED = "RAFTDJANGO_TEST_DATABASES"
-"""The environment variable that tells spawned processes the address of each named test database."""
+_RUN_ID = os.getpid()
+_ADDRESSES_VARIABLE = "RAFTDJANGO_TEST_DATABASES"
+"""Environment variable that maps explicitly named test databases to their cluster's address.
+
+Spawned child processes use it to find the test process.
+"""
 
 
 class DatabaseCreation(creation.DatabaseCreation):
-    """Puts test databases into files, since SQLite's shared-cache memory locks whole tables."""
+    """Creates test databases as files.
+
+    In-memory databases are unsuitable because SQLite's shared-cache mode locks entire tables.
+    """
 
     _keepdb = False
 
-    # -- names ----------------------------------------------------------------------------------
+    # -- database names -------------------------------------------------------------------------
 
     def _get_test_db_name(self) -> str:
         settings = self.connection.settings_dict
         name = str(settings["TEST"]["NAME"] or "")
-        # pytest-django derives this name for each xdist worker, and it is no valid path if NAME is
-        # one.
-        derived = f"test_{settings['NAME']}"
-        suffix = name.removeprefix(derived) if name.startswith(derived) else ""
+        # For each xdist worker, pytest-django generates a name of the form "test_<NAME><suffix>".
+        # That is not a valid path if NAME is itself a path, so only the suffix is used.
+        generated_prefix = f"test_{settings['NAME']}"
+        suffix = name.removeprefix(generated_prefix) if name.startswith(generated_prefix) else ""
         if name and not suffix and not self.is_in_memory_db(name):
             return name
-        return str(self._test_folder() / f"{self.connection.alias}{suffix}.sqlite3")
+        return str(self._test_directory() / f"{self.connection.alias}{suffix}.sqlite3")
 
-    def _test_folder(self) -> Path:
-        """Return a folder in memory if possible. Without `--keepdb`, each run has its own."""
+    def _test_directory(self) -> Path:
+        """Return the directory for test databases, preferably on a memory-backed file system.
+
+        Each test run has its own directory unless `--keepdb` is used.
+        """
         root = SHARED_MEMORY if os.access(SHARED_MEMORY, os.W_OK) else Path(tempfile.gettempdir())
         if not self._keepdb:
-            return root / f"{_PREFIX}-{_RUN}"
-        return (
-            root / f"{_PREFIX}-kept-{hashlib.blake2b(bytes(Path.cwd()), digest_size=6).hexdigest()}"
-        )
+            return root / f"{_PREFIX}-{_RUN_ID}"
+        cwd_hash = hashlib.blake2b(bytes(Path.cwd()), digest_size=6).hexdigest()
+        return root / f"{_PREFIX}-kept-{cwd_hash}"
 
-    # -- making and destroying ------------------------------------------------------------------
+    # -- setup and teardown ---------------------------------------------------------------------
 
     def create_test_db(self, *args: Any, **kwargs: Any) -> str:
-        """Make the test database, and have its writes applied in this process."""
-        # Django 6.1 deprecates `serialize`, so the arguments are passed on just as they were given.
+        """Create the test database and connect it to an in-process cluster."""
+        # Forward the arguments unchanged, because Django 6.1 deprecates the "serialize" argument.
         create = super().create_test_db
-        given = inspect.signature(create).bind(*args, **kwargs).arguments
-        self._keepdb = given.get("keepdb", False)
+        arguments = inspect.signature(create).bind(*args, **kwargs).arguments
+        self._keepdb = arguments.get("keepdb", False)
         name: str = create(*args, **kwargs)
-        # Tests need none of the triggers that have captured what migrations wrote.
+        # Closing the connection drops the capture triggers that were created during migrations.
+        # The tests do not need them.
         self.connection.close()
         return name
 
-    def _create_test_db(self, verbosity: int, autoclobber: bool, keepdb: bool = False) -> str:  # noqa: FBT001, FBT002
+    def _create_test_db(
+        self,
+        verbosity: int,
+        autoclobber: bool,  # noqa: FBT001
+        keepdb: bool = False,  # noqa: FBT001, FBT002
+    ) -> str:
         directory = Path(self._get_test_db_name()).parent
         if directory.name.startswith(_PREFIX):
             _remove_abandoned(directory.parent)
             directory.mkdir(exist_ok=True)
         if not Path(self._get_test_db_name()).exists():
-            verbosity = 0  # Django would say that it destroys an old one.
+            verbosity = 0  # Otherwise, Django would report that it is destroying an old database.
         name: str = super()._create_test_db(verbosity, autoclobber, keepdb)  # type: ignore[misc]
         if not keepdb:
-            _remove(name)
-        self._serve(name)
+            _remove_database_files(name)
+        self._start_cluster(name)
         return name
 
-    def _serve(self, name: str) -> None:
-        """Have this process apply the file's writes, also those of processes that know its name."""
+    def _start_cluster(self, name: str) -> None:
+        """Start an in-process cluster for a database file.
+
+        If the project chose the file's name, make the cluster available to spawned processes too.
+        """
         self._switch_to_tests()
-        clusters = _cluster().InProcessCluster
-        clusters.allow(name)
+        cluster_class = _cluster_module().InProcessCluster
+        cluster_class.allow(name)
         if not Path(name).parent.name.startswith(_PREFIX):
-            os.environ[_NAMED] = json.dumps(_named() | {_key(name): clusters.address()})
+            addresses = _read_addresses()
+            addresses[_normalize_path(name)] = cluster_class.address()
+            os.environ[_ADDRESSES_VARIABLE] = json.dumps(addresses)
 
     def follow_parent(self) -> None:
-        """Enter test mode if a test has started this process, and it opens that test's database."""
-        if _NAMED in os.environ and self.connection.alias not in part_overrides:
+        """Enter test mode if this process was spawned by a test and uses the test's database."""
+        if _ADDRESSES_VARIABLE in os.environ and self.connection.alias not in part_overrides:
             name = str(self.connection.settings_dict["NAME"])
-            if (address := _named().get(_key(name))) is not None:
-                _cluster().InProcessCluster.inherit(name, address)
+            address = _read_addresses().get(_normalize_path(name))
+            if address is not None:
+                _cluster_module().InProcessCluster.inherit(name, address)
                 self._switch_to_tests()
 
     def _switch_to_tests(self) -> None:
-        part_overrides[self.connection.alias] = _cluster().PARTS
-        self._reconnect()
+        part_overrides[self.connection.alias] = _cluster_module().PARTS
+        self._reset_connection()
 
-    def _reconnect(self) -> None:
-        """Have the connection build its parts anew."""
+    def _reset_connection(self) -> None:
+        """Close the connection and discard its client, so that both are recreated on next use."""
         self.connection.close()
         proposer = replication_of(self.connection).proposer
         proposer.disconnect()
         proposer.forget_client()
 
     def set_as_test_mirror(self, primary_settings_dict: dict[str, Any]) -> None:
-        """Have a mirror's writes applied in this process too."""
+        """Set up this database as a test mirror that uses the primary's in-process cluster."""
         super().set_as_test_mirror(primary_settings_dict)
-        self._serve(str(primary_settings_dict["NAME"]))
+        self._start_cluster(str(primary_settings_dict["NAME"]))
 
     def _destroy_test_db(self, test_database_name: str, verbosity: int) -> None:
-        if test_database_name:
-            if _cluster().InProcessCluster.close(test_database_name, forget=True):
-                part_overrides.pop(self.connection.alias, None)
-                self._reconnect()
-            _remove(test_database_name)
-            if (named := _named()).pop(_key(test_database_name), None) is not None:
-                os.environ[_NAMED] = json.dumps(named)
-            directory = Path(test_database_name).parent
-            if directory.name.startswith(_PREFIX) and not any(directory.iterdir()):
-                directory.rmdir()
+        if not test_database_name:
+            return
+        if _cluster_module().InProcessCluster.close(test_database_name, forget=True):
+            part_overrides.pop(self.connection.alias, None)
+            self._reset_connection()
+        _remove_database_files(test_database_name)
+        addresses = _read_addresses()
+        if addresses.pop(_normalize_path(test_database_name), None) is not None:
+            os.environ[_ADDRESSES_VARIABLE] = json.dumps(addresses)
+        directory = Path(test_database_name).parent
+        if directory.name.startswith(_PREFIX) and not any(directory.iterdir()):
+            directory.rmdir()
 
-    # -- between tests --------------------------------------------------------------------------
+    # -- cleanup between tests ------------------------------------------------------------------
 
     @contextmanager
     def unreplicated(self) -> Iterator[None]:
-        """Let Django's stock backend write to the test database inside, without capture.
+        """Temporarily use Django's stock backend for the test database, bypassing replication.
 
-        This changes nothing in production, inside a transaction, or if the project has triggers
-        that fire only in captured writes.
+        This has no effect in production, inside a transaction, or if the project has triggers that
+        only fire during captured writes.
         """
-        connection, alias = self.connection, self.connection.alias
+        connection = self.connection
+        alias = connection.alias
         connection.ensure_connection()
         client = replication_of(connection).client
         if (
-            not isinstance(client, _cluster().InProcessClient)
+            not isinstance(client, _cluster_module().InProcessClient)
             or connection.in_atomic_block
             or read_triggers(connection.connection).conditional
         ):
             yield
             return
-        stock = next(
-            each
-            for each in type(connection).__mro__
-            if issubclass(each, BaseDatabaseWrapper)
-            and not issubclass(each, ReplicatedDatabaseWrapperMixin)
-        )
-        options = {k: v for k, v in connection.settings_dict["OPTIONS"].items() if k != "raft"}
-        connections[alias] = stock({**connection.settings_dict, "OPTIONS": options}, alias)
+        connections[alias] = _stock_connection(connection)
         try:
-            # No test database has to outlive a power cut.
+            # A test database does not need to survive a power failure.
             connections[alias].cursor().execute("PRAGMA synchronous = OFF")
-            # The next test may reset the sequences, and then expects keys from 1 on.
+            # The next test may reset the sequences and expect primary keys to start at 1.
             connections[alias].cursor().execute("DELETE FROM raftdjango_key")
             yield
         finally:
             connections[alias].close()
             connections[alias] = connection
-            client.cluster.follow()
+            client.cluster.notify_connections()
 
     def forget_changes(self) -> None:
-        """Keep the changes and watchers of one test from reaching the next."""
+        """Delete change events and `watch()` subscriptions to isolate tests from each other."""
         client = replication_of(self.connection).client
-        if isinstance(client, _cluster().InProcessClient) and not self.connection.in_atomic_block:
+        if (
+            isinstance(client, _cluster_module().InProcessClient)
+            and not self.connection.in_atomic_block
+        ):
             client.cluster.forget_changes()
 
-    # -- parallel runs --------------------------------------------------------------------------
+    # -- parallel test runs ---------------------------------------------------------------------
 
     def get_test_db_clone_settings(self, suffix: str) -> dict[str, Any]:
-        """Return the settings of a clone, whose file lies beside the original."""
+        """Return the settings for a clone, which is stored in the same directory as its source."""
         settings = self.connection.settings_dict
-        root, extension = os.path.splitext(str(settings["NAME"]))  # noqa: PTH122 - keeps the folder
+        root, extension = os.path.splitext(str(settings["NAME"]))  # noqa: PTH122
         return {**settings, "NAME": f"{root}_{suffix}{extension}"}
 
-    def _clone_test_db(self, suffix: str, verbosity: int, keepdb: bool = False) -> None:  # noqa: FBT001, FBT002
+    def _clone_test_db(
+        self,
+        suffix: str,
+        verbosity: int,
+        keepdb: bool = False,  # noqa: FBT001, FBT002
+    ) -> None:
         source = str(self.connection.settings_dict["NAME"])
-        # A kept clone is replaced too: it would lack later migrations, and copying is quick.
+        # Replace an existing clone even with --keepdb. The clone could be missing newer migrations,
+        # and copying is fast.
         target = self.get_test_db_clone_settings(suffix)["NAME"]
         if verbosity >= 1:
-            shown = self._get_database_display_str(verbosity, target)  # type: ignore[attr-defined]
-            self.log(f"Cloning test database for alias {shown}...")
-        # Workers are forked: no connection of this process may be open in them.
-        _cluster().InProcessCluster.close(source)
-        _remove(target)
+            label = self._get_database_display_str(verbosity, target)  # type: ignore[attr-defined]
+            self.log(f"Cloning test database for alias {label}...")
+        # The parallel test processes are forked and must not inherit an open SQLite connection.
+        _cluster_module().InProcessCluster.close(source)
+        _remove_database_files(target)
         try:
-            # A copy of the file alone would lack what is still in its write-ahead log.
-            with closing(sqlite3.connect(source)) as one, closing(sqlite3.connect(target)) as other:
-                one.backup(other)
+            # Use the backup API, because a plain file copy would omit the write-ahead log.
+            with (
+                closing(sqlite3.connect(source)) as source_connection,
+                closing(sqlite3.connect(target)) as target_connection,
+            ):
+                source_connection.backup(target_connection)
         except sqlite3.Error as error:
             self.log(f"Got an error cloning the test database: {error}")
             sys.exit(2)
 
     def setup_worker_connection(self, _worker_id: int) -> None:
-        """Switch a worker of a parallel run to its own clone."""
+        """Connect a parallel test process to its own clone of the test database."""
         settings = self.get_test_db_clone_settings(str(_worker_id))
-        # The dictionary is changed in place, so that other threads connect to the clone too.
+        # Update the settings in place so that other threads also connect to the clone.
         self.connection.settings_dict.update(settings)
-        self._serve(str(settings["NAME"]))
+        self._start_cluster(str(settings["NAME"]))
         if os.environ.get("RUNNING_DJANGOS_TEST_SUITE") == "true":
             self.mark_expected_failures_and_skips()
 
 
 def has_test_databases() -> bool:
-    """Return whether `DATABASES` names a test database of this process."""
-    names = (str(project.DATABASES.get(alias, {}).get("NAME")) for alias in part_overrides)
-    return any(_cluster().InProcessCluster.is_allowed(name) for name in names)
+    """Return whether `DATABASES` refers to any of this process's test databases."""
+    names = (str(project_settings.DATABASES.get(alias, {}).get("NAME")) for alias in part_overrides)
+    return any(_cluster_module().InProcessCluster.is_allowed(name) for name in names)
 
 
-def _cluster() -> ModuleType:
-    """Return `testing.cluster`, imported late so that production does not load the applier."""
+def _cluster_module() -> ModuleType:
+    """Import `testing.cluster` lazily, to avoid loading the applier in production."""
     from raftdjango.testing import cluster
 
     return cluster
 
 
-def _named() -> dict[str, str]:
-    return dict(json.loads(os.environ.get(_NAMED, "{}")))
+def _stock_connection(connection: BaseDatabaseWrapper) -> BaseDatabaseWrapper:
+    """Return an unreplicated connection to the same database, using Django's stock backend."""
+    stock_class = next(
+        base
+        for base in type(connection).__mro__
+        if issubclass(base, BaseDatabaseWrapper)
+        and not issubclass(base, ReplicatedDatabaseWrapperMixin)
+    )
+    settings = connection.settings_dict
+    options = {name: value for name, value in settings["OPTIONS"].items() if name != "raft"}
+    return stock_class({**settings, "OPTIONS": options}, connection.alias)
 
 
-def _key(name: str) -> str:
+def _read_addresses() -> dict[str, str]:
+    return dict(json.loads(os.environ.get(_ADDRESSES_VARIABLE, "{}")))
+
+
+def _normalize_path(name: str) -> str:
     return os.path.normpath(Path(name).absolute())
 
 
-def _remove(name: Any) -> None:
-    for ending in ("", "-wal", "-shm"):
-        Path(f"{name}{ending}").unlink(missing_ok=True)
+def _remove_database_files(name: Any) -> None:
+    for suffix in ("", "-wal", "-shm"):
+        Path(f"{name}{suffix}").unlink(missing_ok=True)
 
 
 def _remove_abandoned(root: Path) -> None:
-    """Remove the folders of killed runs, which would otherwise stay in memory."""
+    """Remove directories left behind by killed test runs, which would keep consuming memory."""
     for directory in root.glob(f"{_PREFIX}-*"):
-        process = directory.name.removeprefix(f"{_PREFIX}-")
-        if process.isdigit() and not may_be_alive(int(process)):
+        pid = directory.name.removeprefix(f"{_PREFIX}-")
+        if pid.isdigit() and not may_be_alive(int(pid)):
             shutil.rmtree(directory, ignore_errors=True)

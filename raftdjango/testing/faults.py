@@ -1,9 +1,9 @@
-"""Has the next commits of a test fail in the ways in which a cluster can make them fail.
+"""Fault injection, for testing how your code handles commits that fail in a cluster.
 
     with inject(conflict, times=2):
-        book(seat)  # meets two conflicts, then commits
+        book(seat)  # The first two attempts fail with a conflict, and the third commits.
 
-This works only with test databases, so it cannot be left on in production.
+Faults can only be injected into test databases, so they cannot be left enabled in production.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from django.db import DEFAULT_DB_ALIAS, connections
 
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.testing.cluster import InProcessClient
-from raftdjango.testing.injection import Fault, Injection, switch_off, switch_on
+from raftdjango.testing.injection import Fault, Injection, activate, deactivate
 from raftdjango.testing.testcase import in_test_case
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ uncertain = Fault.UNCERTAIN
 
 
 class FaultNotMet(AssertionError):
-    """A test asked for more faults than it made commits, so it does not test what it says."""
+    """The test made too few commits to trigger an injected fault the requested number of times."""
 
 
 @contextmanager
@@ -52,53 +52,71 @@ def inject(
     applied: bool = False,
     before: Callable[[], object] | None = None,
 ) -> Iterator[Injection]:
-    """Have the next `times` commits to the database `using`, from any thread, end in `fault`.
+    """Make the next `times` commits to the database `using` fail with `fault`.
 
-    With `times=None` every commit inside fails. For `uncertain`, `applied` says whether the write
-    is really applied, which `CommitUncertain.resolve()` then reports. Nested injections happen in
-    the order in which they were entered. Another thread calls `before` just before each failing
-    commit, which only a `TransactionTestCase` allows.
+    Commits from all threads are affected. If `times` is None, every commit inside the block fails.
+    Nested injections are triggered in the order in which they were entered.
 
-    Raise `FaultNotMet` at the end if there were fewer commits than `times`.
+    For the `uncertain` fault, `applied` determines whether the write is actually applied, and
+    therefore what `CommitUncertain.resolve()` returns.
+
+    If `before` is given, it is called in another thread just before each commit that fails. Use it
+    to write a conflicting row. This requires a `TransactionTestCase`.
+
+    Raise `FaultNotMet` on leaving the block if there were fewer than `times` commits, or if `times`
+    is None and there were no commits at all.
     """
     if applied and fault is not Fault.UNCERTAIN:
-        raise ValueError("Only the outcome `uncertain` may have been applied.")
+        raise ValueError("applied=True can only be used with the 'uncertain' fault.")
     if times is not None and times < 1:
-        raise ValueError(f"A fault happens at least once, not {times} times.")
+        raise ValueError(f"The times argument must be at least 1 or None, not {times}.")
     _check_test_database(using)
     if before is not None and in_test_case(connections[using]):
         raise ImproperlyConfigured(
-            "inject(before=...) writes on another connection, and a TestCase's transaction keeps all others "
-            "out. Use TransactionTestCase, or django_db(transaction=True)."
+            "inject(before=...) cannot be used in a TestCase because the callback writes on a "
+            "separate connection, which the test's transaction would block. Use "
+            "TransactionTestCase or django_db(transaction=True)."
         )
-    _settle(using)
+    _commit_deferred_writes(using)
     injection = Injection(fault, times, applied=applied, before=before)
-    switch_on(using, injection)
+    activate(using, injection)
     try:
         yield injection
-        _settle(using)
+        _commit_deferred_writes(using)
     finally:
-        switch_off(using, injection)
-    if not injection.happened or not (injection.times is None or injection.is_spent):
-        wanted = "at least once" if injection.times is None else f"{injection.times} times"
-        raise FaultNotMet(
-            f"{fault.name.lower()} was to happen {wanted} on {using!r} and happened "
-            f"{injection.happened} times: fewer transactions were committed."
-        )
+        deactivate(using, injection)
+    _check_triggered(injection, using)
 
 
 def _check_test_database(using: str) -> None:
     replication = getattr(connections[using], "replication", None)
     if replication is None:
-        raise ImproperlyConfigured(f"{using!r} is not a replicated database: no such faults there.")
+        raise ImproperlyConfigured(
+            f"Cannot inject faults into {using!r} because it is not a replicated database."
+        )
     if not isinstance(replication.client, InProcessClient):
         raise ImproperlyConfigured(
-            f"Faults can be injected into test databases only, and {using!r} is not one: run this "
-            "under Django's test runner or pytest-django."
+            f"Cannot inject faults into {using!r} because it is not a test database. Run this code "
+            "with Django's test runner or pytest-django."
         )
 
 
-def _settle(using: str) -> None:
-    """Commit the block that `delete()` has opened in a `TestCase`, on its own side of the fault."""
+def _check_triggered(injection: Injection, using: str) -> None:
+    """Raise `FaultNotMet` if the fault was triggered less often than requested."""
+    if injection.happened and (injection.times is None or injection.is_exhausted):
+        return
+    expected = "at least once" if injection.times is None else f"{injection.times} time(s)"
+    raise FaultNotMet(
+        f"Expected the {injection.fault.name.lower()} fault to occur {expected} on database "
+        f"{using!r}, but it occurred {injection.happened} time(s). The test made too few commits."
+    )
+
+
+def _commit_deferred_writes(using: str) -> None:
+    """Perform any commit that a `TestCase` connection has deferred, such as that of a `delete()`.
+
+    Otherwise, a write made before `inject()` could trigger the fault, and a write made at the end
+    of the block could miss it.
+    """
     if in_test_case(connections[using]):
         replication_of(connections[using]).transaction.committer.commit_pending_block()

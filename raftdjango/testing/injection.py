@@ -1,4 +1,4 @@
-"""Stands between a test's commits and the applier, and has them fail as `faults.inject` asks."""
+"""Intercepts a test's commits before they reach the applier, to implement `faults.inject()`."""
 
 from __future__ import annotations
 
@@ -35,22 +35,22 @@ INJECTED = "(injected by raftdjango.testing.faults)"
 
 
 class Fault(Enum):
-    """Errors that a commit can be made to raise."""
+    """The failures that can be injected into a commit."""
 
-    CONFLICT = "TransactionConflict: another transaction changed the same row first"
-    CONSTRAINT_CONFLICT = "ConstraintConflict: another transaction took the same unique value first"
-    UNAVAILABLE = "ClusterUnavailable: no majority answered"
-    UNCERTAIN = "CommitUncertain: whether it was made is not known"
+    CONFLICT = "TransactionConflict: Another transaction modified the same row first."
+    CONSTRAINT_CONFLICT = "ConstraintConflict: Another transaction saved the same unique value."
+    UNAVAILABLE = "ClusterUnavailable: A majority of the cluster did not respond."
+    UNCERTAIN = "CommitUncertain: The write may or may not have been committed."
 
 
 class InjectedOutcome(Outcome):
-    """A conflict that a test has asked for. No replay may hide it from the project's code."""
+    """The outcome of an injected conflict, which must not be hidden by a transaction replay."""
 
     __slots__ = ()
 
 
 class Injection:
-    """A fault that is switched on, and how often it has happened."""
+    """An injected fault. The `happened` attribute counts the commits that have triggered it."""
 
     def __init__(
         self,
@@ -67,39 +67,51 @@ class Injection:
         self.happened = 0
 
     @property
-    def is_spent(self) -> bool:
-        """Whether the fault has happened as often as the test has asked."""
+    def is_exhausted(self) -> bool:
+        """Whether the fault has been triggered the requested number of times."""
         return self.times is not None and self.happened >= self.times
 
-    def meet(
+    def trigger(
         self,
         using: str,
         command: Command,
         applied_index: Callable[[], int],
         apply: Callable[[], Outcome],
     ) -> Outcome:
-        """Return or raise the fault in place of a commit. Calling `apply` would make the commit."""
+        """Fail a commit by raising the fault's exception or returning a conflict outcome.
+
+        `apply` performs the real commit. It is only called for `uncertain` with `applied=True`.
+        """
+        # These messages start with the same prefixes as the real errors, because other code matches
+        # on those prefixes.
         if self.fault is Fault.UNAVAILABLE:
-            raise ClusterUnavailable(f"Nothing was written: no majority answered {INJECTED}.")
+            raise ClusterUnavailable(
+                f"Nothing was written: A majority of the cluster did not respond {INJECTED}."
+            )
         if self.fault is Fault.UNCERTAIN:
             if self.applied:
                 apply()
             raise CommitUncertain(
-                f"The write may or may not have been made: no answer came in time {INJECTED}.",
+                f"The write may or may not have been made: The request timed out {INJECTED}.",
                 str(CommitToken(using, command.proposal_id, command.expires_at_ms)),
             )
-        # A retry need not wait for the write that supposedly came first.
+        # Report an index that has already been applied, so that a retry does not wait for a
+        # conflicting write that may not exist.
         index = applied_index()
         assert isinstance(command.body, WriteSet)
-        verdict = self._verdict(command.body)
-        return InjectedOutcome(verdict, log_index=index, winner_index=index)
+        result = self._conflict_result(command.body)
+        return InjectedOutcome(result, log_index=index, winner_index=index)
 
-    def _verdict(self, write_set: WriteSet) -> ApplyResult:
+    def _conflict_result(self, write_set: WriteSet) -> ApplyResult:
         table, key, columns = _first_row(write_set)
         if self.fault is Fault.CONFLICT:
-            message = "" if table else f"Another transaction came first {INJECTED}. Run it again."
+            if table:
+                message = ""  # The backend builds the message from the table and the key.
+            else:
+                message = f"Another transaction committed first {INJECTED}. Retry the transaction."
             return ApplyResult(ApplyResultKind.CONFLICT, table=table, key=key, message=message)
         names = ", ".join(f"{table}.{column}" for column in columns)
+        # This imitates SQLite's error message and must not be reworded.
         message = f"UNIQUE constraint failed: {names}"
         return ApplyResult(
             ApplyResultKind.CONSTRAINT_CONFLICT, table=table, key=key, message=message
@@ -107,19 +119,19 @@ class Injection:
 
 
 _lock = threading.Lock()
-_winners = threading.local()
-"""Marks the threads that run an injection's `before`, whose commits meet no fault."""
+_thread_state = threading.local()
+"""Marks threads that run an injection's `before` callback. Their commits never trigger a fault."""
 _injections: dict[str, list[Injection]] = {}
 
 
-def switch_on(using: str, injection: Injection) -> None:
-    """Have the database's commits meet this fault, after those that are switched on already."""
+def activate(using: str, injection: Injection) -> None:
+    """Add an injection to a database. It takes effect once all earlier injections are exhausted."""
     with _lock:
         _injections.setdefault(using, []).append(injection)
 
 
-def switch_off(using: str, injection: Injection) -> None:
-    """Undo `switch_on`."""
+def deactivate(using: str, injection: Injection) -> None:
+    """Remove an injection that was added by `activate()`."""
     with _lock:
         _injections[using].remove(injection)
         if not _injections[using]:
@@ -134,39 +146,40 @@ def apply_or_fail(
     apply: Callable[[], Outcome],
     unlock: Callable[[], None],
 ) -> Outcome:
-    """Apply a command, unless a fault is switched on for it."""
-    if using not in _injections or getattr(_winners, "spared", False):
+    """Trigger the next injected fault if there is one, and otherwise apply the command."""
+    if using not in _injections or getattr(_thread_state, "is_exempt", False):
         return apply()
     decoded = decode_command(command)
-    injection = _next(using) if isinstance(decoded.body, WriteSet) else None
+    injection = _claim_next_injection(using) if isinstance(decoded.body, WriteSet) else None
     if injection is None:
         return apply()
     if injection.before is not None:
-        unlock()  # The other thread's write is to come first.
-        _elsewhere(injection.before)
-    return injection.meet(using, decoded, applied_index, apply)
+        unlock()  # Release this transaction's locks so that the callback can write.
+        _run_in_thread(injection.before)
+    return injection.trigger(using, decoded, applied_index, apply)
 
 
-def are_injected(using: str) -> bool:
-    """Return whether a fault is switched on for the database."""
+def has_injections(using: str) -> bool:
+    """Return whether any injection is active for the database."""
     return using in _injections
 
 
-def _next(using: str) -> Injection | None:
+def _claim_next_injection(using: str) -> Injection | None:
+    """Return the first injection that is not exhausted, after incrementing its counter."""
     with _lock:
         for injection in _injections.get(using, ()):
-            if not injection.is_spent:
+            if not injection.is_exhausted:
                 injection.happened += 1
                 return injection
     return None
 
 
-def _elsewhere(write: Callable[[], object]) -> None:
-    """Run `write` in another thread, on that thread's own connections, and wait for it."""
+def _run_in_thread(write: Callable[[], object]) -> None:
+    """Run `write` in a new thread, which has its own connections, and wait for it to finish."""
     errors: list[BaseException] = []
 
     def run() -> None:
-        _winners.spared = True
+        _thread_state.is_exempt = True
         try:
             write()
         except BaseException as error:
@@ -182,7 +195,7 @@ def _elsewhere(write: Callable[[], object]) -> None:
 
 
 def _first_row(write_set: WriteSet) -> tuple[str, Row, tuple[str, ...]]:
-    """Return the table, key and key columns of a written row, for the conflict's message."""
+    """Return the table, key and key columns of the first written row, for use in error messages."""
     for operation in write_set.operations:
         if isinstance(operation, Statement):
             continue

@@ -1,4 +1,4 @@
-"""Runs the raftnode's own lock code for a test database, in the test's threads."""
+"""The leader of a test database. It runs the raftnode's locking code in the test's threads."""
 
 from __future__ import annotations
 
@@ -20,17 +20,18 @@ if TYPE_CHECKING:
     from raftdjango.wire.peer_pb2 import LockMessage
 
 SWEEP_S = 0.02
+"""Interval between checks for expired locks and lock requests while a thread is waiting."""
 
 
 @dataclass(slots=True, eq=False)
 class _Proposal:
     command: bytes
     is_appended: bool | None = None
-    """True once it is appended, False if it was sent back, and None while a lock holds it back."""
+    """True if the proposal was appended, False if rejected, or None while it waits for a lock."""
 
 
 class InProcessLeader:
-    """Orders the proposals of all threads, and grants their locks as their `LocksHost`."""
+    """Orders the proposals of all threads and grants their locks. Implements `LocksHost`."""
 
     node_id = "test"
     has_caught_up = True
@@ -40,9 +41,10 @@ class InProcessLeader:
         self._changed = threading.Condition()
         self._held: dict[bytes, _Proposal] = {}
         self._log: deque[_Proposal] = deque()
-        """The appended proposals that are not applied yet. Each thread applies its own."""
+        """Proposals that are appended but not yet applied. Each thread applies its own proposal."""
         self.leader: str | None = self.node_id
-        self.applied_index = self.last_index = 1
+        self.applied_index = 1
+        self.last_index = 1
         self.locks = Locks(self, election_timeout_s=60)
         self.locks.on_leader(())
 
@@ -52,12 +54,12 @@ class InProcessLeader:
             self.locks.sweep()
             self._changed.notify_all()
 
-    # -- for clients ----------------------------------------------------------------------------
+    # -- client interface -----------------------------------------------------------------------
 
     def propose(
         self, proposal_id: bytes, command: bytes, *, fail_if_locked: bool = False
     ) -> Outcome:
-        """Append a command once no lock is in its way, and apply it."""
+        """Wait until no conflicting lock is held, then append and apply the command."""
         proposal = _Proposal(command)
         try:
             with self._changed:
@@ -67,7 +69,8 @@ class InProcessLeader:
                             raise LockedOut
                         self._changed.wait(SWEEP_S)
                         self.locks.sweep()
-                    proposal.is_appended, self._held[proposal_id] = None, proposal
+                    proposal.is_appended = None
+                    self._held[proposal_id] = proposal
                     self.retry_held(proposal_id)
                     self._wait_until(lambda: proposal.is_appended is not None)
                 self._wait_until(lambda: self._log[0] is proposal)
@@ -81,50 +84,54 @@ class InProcessLeader:
                     self.locks.on_applied()
                     self._changed.notify_all()
 
-    def lock(self, take: LockRequest, timeout_s: float) -> LockState:
-        """Ask for a lock, and wait for the answer."""
-        answered: list[LockState] = []
+    def lock(self, request: LockRequest, timeout_s: float) -> LockState:
+        """Request a lock and wait for the response."""
+        responses: list[LockState] = []
         with self._changed:
-            self.locks.acquire(take, deadline=self.now() + timeout_s, answered=answered.append)
-            self._wait_until(lambda: answered)
-        return answered[0]
+            self.locks.acquire(request, deadline=self.now() + timeout_s, answered=responses.append)
+            self._wait_until(lambda: responses)
+        return responses[0]
 
     def keep(self, token: bytes) -> LockState:
-        """Return whether the transaction still has the write lock, and whether others wait."""
+        """Report whether the transaction still holds the write lock and whether it is contended."""
         with self._changed:
             return self.locks.keep(token)
 
     def unlock(self, token: bytes, *, keep_rows: bool) -> None:
-        """Give locks back."""
+        """Release a transaction's write lock and, unless `keep_rows` is true, its row locks."""
         with self._changed:
-            (self.locks.unlock if keep_rows else self.locks.end)(token)
+            if keep_rows:
+                self.locks.unlock(token)
+            else:
+                self.locks.end(token)
             self._changed.notify_all()
 
-    # -- for the locks --------------------------------------------------------------------------
+    # -- LocksHost ------------------------------------------------------------------------------
 
     @property
     def commit_index(self) -> int:
-        """The last index, since a cluster of one commits whatever it appends."""
+        """The last log index, since a single-node cluster commits entries as it appends them."""
         return self.last_index
 
     def now(self) -> float:
         return time.monotonic()
 
     def held_up(self) -> str:
-        """Name no process that blocks the applier, since no other process has the file open."""
+        """Return an empty string, since a test cluster does not look for blocking processes."""
         return ""
 
-    def send_lock_message(self, to: str, item: LockMessage) -> None:
-        """Send nothing, since there is no other node."""
+    def send_lock_message(self, to: str, message: LockMessage) -> None:
+        """Do nothing, since there are no other nodes."""
 
     def retry_held(self, proposal_id: bytes) -> None:
-        """Append a proposal unless a lock keeps it out."""
-        if (proposal := self._held.get(proposal_id)) is None:
+        """Append a waiting proposal unless it is still blocked by a lock."""
+        proposal = self._held.get(proposal_id)
+        if proposal is None:
             return
-        refused = self.locks.manager.admit(proposal_id, proposal.command)
-        if refused is NotAppended.LOCKED:
+        reason = self.locks.manager.admit(proposal_id, proposal.command)
+        if reason is NotAppended.LOCKED:
             self.send_back(proposal_id)
-        elif refused is None:
+        elif reason is None:
             del self._held[proposal_id]
             proposal.is_appended = True
             self._log.append(proposal)
@@ -132,6 +139,7 @@ class InProcessLeader:
             self.locks.manager.appended(proposal_id, self.last_index, proposal.command)
 
     def send_back(self, proposal_id: bytes) -> None:
-        """Tell the proposal's thread that it is not appended."""
-        if (proposal := self._held.pop(proposal_id, None)) is not None:
+        """Mark a waiting proposal as rejected, so that its thread can retry or fail."""
+        proposal = self._held.pop(proposal_id, None)
+        if proposal is not None:
             proposal.is_appended = False

@@ -1,4 +1,4 @@
-"""Fixtures for pytest, which `pytest_plugins = ["raftdjango.testing.plugin"]` enables."""
+"""Fixtures for pytest. Enable them with `pytest_plugins = ["raftdjango.testing.plugin"]`."""
 
 from __future__ import annotations
 
@@ -17,10 +17,14 @@ __all__ = ["inject_fault"]
 
 @pytest.fixture
 def inject_fault() -> Iterator[Callable[..., Injection]]:
-    """Provide `inject` for the rest of the test: `inject_fault(conflict, times=2)`."""
+    """Provide a function that injects a fault for the rest of the test.
+
+    The function accepts the same arguments as `inject()`, for example
+    `inject_fault(conflict, times=2)`.
+    """
     with ExitStack() as stack:
 
-        def switch_on(*args: Any, **kwargs: Any) -> Injection:
+        def inject_until_teardown(*args: Any, **kwargs: Any) -> Injection:
             return stack.enter_context(inject(*args, **kwargs))
 
-        yield switch_on
+        yield inject_until_teardown

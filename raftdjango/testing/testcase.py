@@ -1,15 +1,17 @@
 """Runs replicated transactions inside Django's `TestCase`, whose own transaction never commits.
 
-The `atomic()` blocks that the test case has opened count as "no transaction", and the release of
-the first savepoint inside them counts as a commit. Usually the rows stay as SQLite has written
-them, so a suite takes little longer than on stock SQLite. What cannot be replicated is still
-refused.
+The `atomic()` blocks opened by the test case are not treated as a transaction. Instead, the
+outermost savepoint inside them represents the project's transaction, and releasing that savepoint
+counts as a commit.
 
-If a test verifies replication or injects faults, or if changes are recorded for a subscription, a
-write goes the whole way: its journal is collected, its savepoint is rolled back, and the applier
-applies its entry on the same connection.
+By default, writes bypass replication and the rows are kept as SQLite wrote them, so a test suite
+runs almost as fast as on stock SQLite. Statements that cannot be replicated are still rejected.
 
-Outside of a `TestCase`, as in a `TransactionTestCase`, transactions run as in production.
+A write takes the full replication path if the test verifies replication, if it injects faults, or
+if changes are being recorded for a subscription. In that case, the write-set is built from the
+journal, the savepoint is rolled back, and the applier applies the entry on the same connection.
+
+Outside a `TestCase`, for example in a `TransactionTestCase`, transactions run as in production.
 """
 
 from __future__ import annotations
@@ -47,6 +49,7 @@ if TYPE_CHECKING:
 
 SAVEPOINT = "raftdjango_nested"
 FOREIGN_KEY_FAILED = "FOREIGN KEY constraint failed"
+"""SQLite's error message, which is compared with apply results and must not be reworded."""
 
 
 def in_test_case(wrapper: BaseDatabaseWrapper) -> bool:
@@ -58,27 +61,29 @@ def in_test_case(wrapper: BaseDatabaseWrapper) -> bool:
 class CommitterUnderTest(committer.Committer):
     """Commits the writes of a connection to a test database."""
 
-    _owner: Any = None
-    """The `atomic(savepoint=False)` block for which this class has opened a savepoint."""
+    _savepoint_owner: Any = None
+    """The `atomic(savepoint=False)` block for which this committer has created a savepoint."""
     _has_kept_rows = False
-    """Whether the open block has written rows that are not in the journal."""
+    """Whether the current block has written rows without recording them in the journal."""
     _applier: NestedApplier | None = None
     _has_subscriptions: bool | None = None
-    """None if that has not been looked up since the last entry or rollback."""
+    """Cached result of the subscription lookup. It is reset after each entry or rollback."""
 
     @property
     def _in_test_case(self) -> bool:
         return in_test_case(self.django.wrapper)
 
     @property
-    def _verifies(self) -> bool:
+    def _verify_enabled(self) -> bool:
         return bool(self.django.wrapper.settings_dict["TEST"].get("VERIFY", False))
 
     @property
     def _keeps_rows(self) -> bool:
-        """Whether rows stay as SQLite writes them, without capture and applier."""
+        """Whether rows are kept as SQLite writes them, bypassing write capture and the applier."""
         return self._in_test_case and not (
-            self._verifies or injection.are_injected(self.django.alias) or self._records_changes
+            self._verify_enabled
+            or injection.has_injections(self.django.alias)
+            or self._records_changes
         )
 
     @property
@@ -89,23 +94,26 @@ class CommitterUnderTest(committer.Committer):
 
     @property
     def takes_locks(self) -> bool:
-        """No other transaction can write while that of a `TestCase` is open."""
+        """Whether locks are needed. A `TestCase` transaction already excludes all other writers."""
         return not self._in_test_case
 
     @property
     def pins_keys(self) -> bool:
-        """Rows that stay are never replayed, so their INSERTs are those of stock Django."""
+        """Whether an INSERT needs a parameter for its auto-increment primary key.
+
+        Writes that bypass replication are never replayed, so they can use Django's unmodified SQL.
+        """
         return not self._keeps_rows
 
     def start_writing(self) -> None:
-        """Take SQLite's own write lock, without the cluster's."""
+        """Acquire SQLite's write lock without acquiring the cluster-wide write lock."""
         if self.local.state is not LocalState.WRITING:
             self.executor.catch_up(writes=True)
 
-    # -- which savepoint stands for the transaction ---------------------------------------------
+    # -- savepoints -----------------------------------------------------------------------------
 
-    def _test_case_blocks(self) -> int:
-        """Return how many of the open `atomic()` blocks, from the outside, are the test case's."""
+    def _count_test_case_blocks(self) -> int:
+        """Return the number of outer `atomic()` blocks that were opened by the test case."""
         count = 0
         for block in self.django.wrapper.atomic_blocks:
             if not getattr(block, "_from_testcase", False):
@@ -113,41 +121,50 @@ class CommitterUnderTest(committer.Committer):
             count += 1
         return count
 
-    def _outermost(self) -> str | None:
-        """Return the savepoint that stands for the project's transaction, if one is open."""
-        ids = self.django.wrapper.savepoint_ids[: max(0, self._test_case_blocks() - 1)]
-        of_test_case = {str(name).lower() for name in ids}
+    def _transaction_savepoint(self) -> str | None:
+        """Return the name of the savepoint that represents the project's transaction, if any."""
+        # The test case's outermost block uses BEGIN, so it has no savepoint.
+        savepoint_count = max(0, self._count_test_case_blocks() - 1)
+        savepoint_ids = self.django.wrapper.savepoint_ids[:savepoint_count]
+        test_case_savepoints = {str(name).lower() for name in savepoint_ids}
         savepoints = self.executor.progress.history.savepoints
-        return next((name for name in savepoints if name not in of_test_case), None)
+        return next((name for name in savepoints if name not in test_case_savepoints), None)
 
     @property
     def in_autocommit(self) -> bool:
         return super().in_autocommit or (
             self._in_test_case
-            and len(self.django.wrapper.atomic_blocks) == self._test_case_blocks()
-            and self._outermost() is None
+            and len(self.django.wrapper.atomic_blocks) == self._count_test_case_blocks()
+            and self._transaction_savepoint() is None
         )
 
-    def _savepoint(self, kind: Kind, name: str) -> None:
-        if self.local.connection.in_transaction:  # Otherwise SQLite has undone everything.
+    def _execute_savepoint(self, kind: Kind, name: str) -> None:
+        # If no transaction is open, SQLite has already rolled back and discarded all savepoints.
+        if self.local.connection.in_transaction:
             self.local.connection.execute(f'{kind.value} "{name}"')
             self.executor.track_savepoint(kind, name)
 
-    # -- execute --------------------------------------------------------------------------------
+    # -- executing statements -------------------------------------------------------------------
 
     def execute(self, statement: UserStatement, for_update: Wanted | None) -> None:
-        """In a `TestCase`, take no lock, and commit at the release of the outermost savepoint."""
+        """Execute a statement that is part of a transaction.
+
+        In a `TestCase`, acquire no locks, and commit when the outermost savepoint is released.
+        """
         if not self._in_test_case:
             super().execute(statement, for_update)
             return
-        self.lock.release_all()  # In the mode IMMEDIATE the test case's BEGIN has taken it.
+        self.lock.release_all()  # In IMMEDIATE mode, the test case's BEGIN acquired the write lock.
         if statement.is_row_write and self._keeps_rows:
-            self._keep(statement)
+            self._execute_uncaptured(statement)
             return
         if statement.kind in WRITES:
             self._prepare_capture()
-        elif statement.kind is Kind.RELEASE and statement.parsed.name == self._outermost():
-            # If this fails, the savepoint stays open, and Django rolls back to it.
+        elif (
+            statement.kind is Kind.RELEASE
+            and statement.parsed.name == self._transaction_savepoint()
+        ):
+            # If the commit fails, the savepoint remains open so that Django can roll back to it.
             self._commit_savepoint(statement.parsed.name)
         self.executor.perform(statement)
         if self.local.state is LocalState.READING:
@@ -156,30 +173,36 @@ class CommitterUnderTest(committer.Committer):
     def _prepare_capture(self) -> None:
         self.start_writing()
         self.local.capture.invalidate_statement_cache()
-        if self._outermost() is None:  # A block without a savepoint needs one to be rolled back to.
-            self._savepoint(Kind.SAVEPOINT, SAVEPOINT)
-            self._owner = self.django.wrapper.atomic_blocks[self._test_case_blocks()]
+        if self._transaction_savepoint() is None:
+            # Committing involves rolling back to a savepoint, so create one if Django has not.
+            self._execute_savepoint(Kind.SAVEPOINT, SAVEPOINT)
+            blocks = self.django.wrapper.atomic_blocks
+            self._savepoint_owner = blocks[self._count_test_case_blocks()]
 
-    def _keep(self, statement: UserStatement) -> None:
-        """Execute a write whose rows stay."""
+    def _execute_uncaptured(self, statement: UserStatement) -> None:
+        """Execute a write directly in SQLite, bypassing replication."""
         self.start_writing()
         local = self.local
         local.capture.prepare_triggers_for_capture(statement.sql)
         with local.guard.uncaptured():
             local.run(statement.run)
         if local.capture.installed:
-            local.capture.clear()  # A later clearing would be undone by a commit that fails.
+            # Clear the journal now. If it were cleared later, a failed commit would restore it.
+            local.capture.clear()
         self._has_kept_rows = True
 
     def try_autocommit_write(self, statement: UserStatement) -> bool:
-        """In a `TestCase`, commit every write here, since no other transaction can be opened."""
+        """Commit an autocommit write. Return False if the caller must open a transaction for it.
+
+        This always returns True in a `TestCase`, where no other transaction can be opened.
+        """
         if not self._in_test_case:
             return super().try_autocommit_write(statement)
         if statement.is_row_write and self._keeps_rows:
-            self._keep(statement)
+            self._execute_uncaptured(statement)
             self._commit_kept_rows()
         elif self._keeps_rows or not super().try_autocommit_write(statement):
-            self._commit_single(statement)
+            self._commit_statement(statement)
         return True
 
     def schema_version(self) -> int:
@@ -190,60 +213,64 @@ class CommitterUnderTest(committer.Committer):
 
     def renew(self, wait: Callable[[], object]) -> None:
         if self._in_test_case:
-            wait()  # The test's own transaction has the latest snapshot.
+            wait()  # The test's transaction already has the latest snapshot.
         else:
             super().renew(wait)
 
-    # -- commit ---------------------------------------------------------------------------------
+    # -- committing -----------------------------------------------------------------------------
 
     def commit_pending_block(self, kind: Kind | None = None) -> None:
-        """Commit what a block without a savepoint has written, if that block has ended.
+        """Commit the writes of an `atomic(savepoint=False)` block if the block has exited.
 
-        Django does not tell the backend of its end, so the next statement, of `kind`, does this.
+        Django does not notify the backend when such a block exits, so the commit is deferred until
+        the next statement. `kind` is the type of that statement.
         """
-        if self._owner is None or self._owner in self.django.wrapper.atomic_blocks:
+        owner = self._savepoint_owner
+        if owner is None or owner in self.django.wrapper.atomic_blocks:
             return
-        self._owner = None
+        self._savepoint_owner = None
         if kind is Kind.ROLLBACK_TO:
             return
         try:
             self._commit_savepoint(SAVEPOINT)
         except BaseException:
-            self._savepoint(Kind.ROLLBACK_TO, SAVEPOINT)
+            self._execute_savepoint(Kind.ROLLBACK_TO, SAVEPOINT)
             raise
         finally:
-            self._savepoint(Kind.RELEASE, SAVEPOINT)
+            self._execute_savepoint(Kind.RELEASE, SAVEPOINT)
 
-    def _commit_single(self, statement: UserStatement) -> None:
-        """Commit a statement as a transaction of its own, again after each injected conflict."""
+    def _commit_statement(self, statement: UserStatement) -> None:
+        """Commit a statement in its own transaction, retrying after each injected conflict."""
         for _ in range(committer.ATTEMPTS_MAX - 1):
             try:
-                failure = self._try_single(statement)
+                integrity_error = self._try_commit_statement(statement)
                 break
             except TransactionConflict:
                 continue
         else:
-            failure = self._try_single(statement)
-        if failure is not None:
-            raise failure
+            integrity_error = self._try_commit_statement(statement)
+        if integrity_error is not None:
+            raise integrity_error
 
-    def _try_single(self, statement: UserStatement) -> IntegrityError | None:
-        failure = None
+    def _try_commit_statement(self, statement: UserStatement) -> IntegrityError | None:
+        """Execute and commit a statement. Return the `IntegrityError` that it raised, if any."""
+        integrity_error = None
         self.start_writing()
         self.local.capture.invalidate_statement_cache()
-        self._savepoint(Kind.SAVEPOINT, SAVEPOINT)
+        self._execute_savepoint(Kind.SAVEPOINT, SAVEPOINT)
         try:
             try:
                 execute_write(self.local, statement, self.executor.planner)
             except IntegrityError as error:
-                failure = error  # `OR FAIL` and `executemany()` keep the rows before the error.
+                # Commit anyway: `OR FAIL` and `executemany()` keep the rows written so far.
+                integrity_error = error
             self._commit_savepoint(SAVEPOINT)
         except BaseException:
-            self._savepoint(Kind.ROLLBACK_TO, SAVEPOINT)
+            self._execute_savepoint(Kind.ROLLBACK_TO, SAVEPOINT)
             raise
         finally:
-            self._savepoint(Kind.RELEASE, SAVEPOINT)
-        return failure
+            self._execute_savepoint(Kind.RELEASE, SAVEPOINT)
+        return integrity_error
 
     def _commit_kept_rows(self) -> None:
         self._has_kept_rows = False
@@ -251,22 +278,24 @@ class CommitterUnderTest(committer.Committer):
             record_commit()
             index = self.executor.progress.history.snapshot.index
             self.proposer.record_write_set(index, monotonic(), is_applied=True)
-        # A fault was injected after the transaction began, and this commit has to meet it.
-        elif conflict := self.propose(WriteSet(self.local.snapshot().schema_version, ())):
+            return
+        # A fault was injected after the transaction began. Propose an empty write-set so that this
+        # commit triggers the fault.
+        if conflict := self.propose(WriteSet(self.local.snapshot().schema_version, ())):
             raise conflict
 
     def _commit_savepoint(self, name: str) -> None:
-        """Undo what was written since the savepoint, and have the applier write it again."""
+        """Roll back the writes made since the savepoint, and redo them through the applier."""
         local = self.local
         if self._has_kept_rows:
             self._commit_kept_rows()
             return
         if local.state is not LocalState.WRITING or not local.capture.length():
             return
-        # Earlier entries were applied inside the test's transaction, which moved its snapshot on.
+        # Earlier entries were applied inside the test's transaction, so its snapshot has advanced.
         self.executor.progress.history.snapshot = local.snapshot()
         write_set = self.collect(local.capture.read_journal())
-        self._savepoint(Kind.ROLLBACK_TO, name)
+        self._execute_savepoint(Kind.ROLLBACK_TO, name)
         if write_set is None:
             return
         if Statement in map(type, write_set.operations):
@@ -275,22 +304,27 @@ class CommitterUnderTest(committer.Committer):
             if conflict := self.propose(write_set):
                 raise conflict
         except CommitUncertain:
-            # An injected fault may have applied the write. It must outlast Django's rollback.
-            self._savepoint(Kind.RELEASE, name)
-            self._savepoint(Kind.SAVEPOINT, name)
+            # The injected fault may have applied the write. Recreate the savepoint so that Django's
+            # rollback does not undo that write.
+            self._execute_savepoint(Kind.RELEASE, name)
+            self._execute_savepoint(Kind.SAVEPOINT, name)
             raise
 
     def collect(self, journal: Journal) -> WriteSet | None:
-        """With `TEST["VERIFY"]`, add a digest of the written tables, which the applier compares."""
+        """Build the write-set. In verify mode, add a table digest for the applier to check."""
         write_set = super().collect(journal)
-        if write_set is None or not self._verifies:
+        if write_set is None or not self._verify_enabled:
             return write_set
         with self.local.connection.plain():
             digest = expected_digest(self.local.connection, write_set)
         return replace(write_set, expected_digest=digest)
 
     def check_outcome(self, outcome: Outcome, write_set: WriteSet) -> TransactionConflict | None:
-        """Let an injected conflict reach the project's code, although a replay would succeed."""
+        """Return the conflict if the write should be retried, and raise any other apply error.
+
+        An injected conflict in an explicit transaction is raised rather than returned. Otherwise,
+        the transaction would be replayed successfully and the test would never see the conflict.
+        """
         if not isinstance(outcome, injection.InjectedOutcome):
             return super().check_outcome(outcome, write_set)
         try:
@@ -302,13 +336,15 @@ class CommitterUnderTest(committer.Committer):
         return None
 
     def forget(self) -> None:
-        """Also drop any block that waits for `settle`."""
-        self._owner, self._has_kept_rows, self._has_subscriptions = None, False, None
+        """Reset the per-transaction state, including any commit that is still deferred."""
+        self._savepoint_owner = None
+        self._has_kept_rows = False
+        self._has_subscriptions = None
 
-    # -- apply ----------------------------------------------------------------------------------
+    # -- applying entries -----------------------------------------------------------------------
 
-    def apply_here(self, command: bytes, time_ms: int) -> Outcome:
-        """Apply a command inside the test case's transaction, on this connection."""
+    def apply_in_test_transaction(self, command: bytes, time_ms: int) -> Outcome:
+        """Apply a command on this connection, inside the test case's transaction."""
         self.start_writing()
         capture = self.local.capture
         try:
@@ -322,7 +358,7 @@ class CommitterUnderTest(committer.Committer):
                     unlock=lambda: None,
                 )
         finally:
-            # The triggers have captured the applier's writes too.
+            # The capture triggers also fired for the applier's writes, so clear the journal.
             capture.clear()
             capture.schema_changed()
             self._has_subscriptions = None
@@ -333,27 +369,32 @@ class CommitterUnderTest(committer.Committer):
             self._applier = NestedApplier(connection, self.local.capture.pinning)
         index = self.local.snapshot().index + 1
         entry = LogEntry(index, 1, time_ms, command)
-        verdict = self._applier.apply(entry)
-        if verdict.message == FOREIGN_KEY_FAILED:
-            # As in any `TestCase`, deferred foreign keys are checked when the test ends.
-            entry = replace(entry, command=_without_foreign_keys(command))
+        result = self._applier.apply(entry)
+        if result.message == FOREIGN_KEY_FAILED:
+            # A `TestCase` only checks deferred foreign keys at the end of the test. To preserve
+            # that behavior, discard the result and apply the entry again without the check.
+            entry = replace(entry, command=_without_foreign_key_checks(command))
             connection.execute("DELETE FROM main.raftdjango_outcome WHERE log_index = ?", (index,))
             connection.execute("UPDATE main.raftdjango_state SET applied_index = ?", (index - 1,))
-            verdict = self._applier.apply(entry)
-        return Outcome(verdict, index, winner_index=index)
+            result = self._applier.apply(entry)
+        return Outcome(result, index, winner_index=index)
 
 
-def _without_foreign_keys(encoded: bytes) -> bytes:
+def _without_foreign_key_checks(encoded: bytes) -> bytes:
     command = decode_command(encoded)
     assert isinstance(command.body, WriteSet)
     return encode_command(replace(command, body=replace(command.body, foreign_keys_off=True)))
 
 
-class FreshnessUnderTest(ConsistencyTracker):
-    """Knows that a `TestCase` rolls its entries back, and that no other process adds any."""
+class ConsistentReadsUnderTest(ConsistencyTracker):
+    """Implements consistent reads for a test database.
+
+    Inside a `TestCase`, entries are rolled back after each test, so their indexes must not be
+    remembered. No other process can append entries, so waiting for a later index is pointless.
+    """
 
     def before_reading_changes(self) -> None:
-        """Commit a block that has ended, as the next statement would."""
+        """Perform any commit that was deferred until the next statement."""
         replication_of(self._django.wrapper).transaction.committer.commit_pending_block()
 
     def record_index(self, index: int) -> None:
@@ -361,10 +402,11 @@ class FreshnessUnderTest(ConsistencyTracker):
             super().record_index(index)
 
     def wait_for_index(self, level: Level, deadline: float, timeout_s: float) -> int:
-        index = self._local.snapshot().index if in_test_case(self._django.wrapper) else level.index
-        if index < level.index:
-            raise ClusterUnavailable(
-                f"A read was to show the database as of log index {level.index}, and this test's has "
-                f"come to {index}. No other process writes to it, so it will not come further."
-            )
+        if in_test_case(self._django.wrapper):
+            index = self._local.snapshot().index
+            if index < level.index:
+                raise ClusterUnavailable(
+                    f"The read requires log index {level.index}, but the test database is at index "
+                    f"{index}. It cannot catch up because no other process writes to it."
+                )
         return super().wait_for_index(level, deadline, timeout_s)

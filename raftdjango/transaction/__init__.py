@@ -1,4 +1,4 @@
-"""Tools for a project's transactions: retries, transaction modes, and uncertain commits."""
+"""Utilities for retrying transactions, setting their mode, and resolving uncertain commits."""
 
 from raftdjango.transaction.modes import transaction_mode
 from raftdjango.transaction.resolving import resolve

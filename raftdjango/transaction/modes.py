@@ -1,4 +1,4 @@
-"""`transaction_mode()`: chooses when the transactions inside it take the write lock."""
+"""Provides `transaction_mode()`, which controls when transactions acquire the write lock."""
 
 from __future__ import annotations
 
@@ -16,18 +16,23 @@ if TYPE_CHECKING:
 def transaction_mode(
     mode: str, using: str | None = None, *, timeout: float | None = None
 ) -> _GeneratorContextManager[None]:
-    """Give this mode to the transactions that begin inside, and lift their limit of 30 s.
+    """Set the mode of the transactions that begin inside a block or function.
 
-    Use it as a context manager, or as a decorator of an ordinary function. `mode` is a value of
-    `OPTIONS["transaction_mode"]`. Without `using` it applies to all replicated databases. `timeout`
-    is for how many seconds the holder may execute nothing while others wait; by default the mode
-    decides.
+    Use this as a context manager, or as a decorator on a function that is neither a coroutine nor a
+    generator. It also removes the 30-second limit on how long a busy transaction may hold the write
+    lock while other transactions are waiting.
+
+    `mode` accepts the same values as `OPTIONS["transaction_mode"]`. If `using` is None, the mode
+    applies to all replicated databases. `timeout` is the number of seconds for which the lock
+    holder may be idle while other transactions are waiting. Its default depends on the mode.
     """
     name = modes.NAMES.get(str(mode).upper())
     if name is None:
-        raise ValueError(f"The transaction mode is one of {', '.join(modes.NAMES)}, not {mode!r}.")
+        raise ValueError(
+            f"The transaction mode must be one of {', '.join(modes.NAMES)}, not {mode!r}."
+        )
     if using is not None and using not in connections:
-        raise ValueError(f"{using!r} is no alias in DATABASES.")
-    if timeout is not None and not timeout >= 0:
-        raise ValueError(f"The timeout is a number of seconds, not {timeout!r}.")
+        raise ValueError(f"The database alias {using!r} is not defined in DATABASES.")
+    if timeout is not None and not timeout >= 0:  # The negated comparison also rejects NaN.
+        raise ValueError(f"The timeout must be a non-negative number of seconds, not {timeout!r}.")
     return modes.override(modes.Mode(name, timeout, limit_s=math.inf), using)

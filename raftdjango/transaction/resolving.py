@@ -1,4 +1,4 @@
-"""`resolve()`: finds out whether a write that raised `CommitUncertain` was applied."""
+"""Provides `resolve()`, which determines the outcome of a write that raised `CommitUncertain`."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ from raftdjango.exceptions import resolve_token
 
 
 def resolve(token: str, timeout_s: float = 30.0) -> bool | None:
-    """Return True if the write was applied, False if it never will be, and None if still unknown.
+    """Return True if the write was applied, False if it never will be, or None if still unknown.
 
-    `token` is that of the `CommitUncertain`, from any process or machine of the cluster. A
-    malformed token, or one of another cluster, raises `ValueError`.
+    `token` is the `token` attribute of a `CommitUncertain` exception, which may have been raised in
+    any process on any machine in the cluster. Raise `ValueError` if the token is malformed or
+    belongs to a different cluster.
     """
     return resolve_token(token, timeout_s)

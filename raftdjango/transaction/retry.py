@@ -1,7 +1,7 @@
-"""`atomic_retry`: runs a function in a transaction, and again after a `TransactionConflict`.
+"""Provides `atomic_retry`, which runs a function in a transaction and retries it on conflict.
 
-After a conflict nothing was written, so a new run is safe for the database. Other effects of the
-function belong in `transaction.on_commit()`.
+A transaction that raises `TransactionConflict` has written nothing, so a retry is safe as far as
+the database is concerned. Any other side effects should be deferred with `transaction.on_commit()`.
 """
 
 from __future__ import annotations
@@ -32,11 +32,13 @@ R = TypeVar("R")
 
 ATTEMPTS = 10
 EXCLUSIVE_AFTER = 5
-"""After so many conflicts the transaction runs in the mode IMMEDIATE."""
-BACKOFF_S_MIN, BACKOFF_S_MAX = 0.01, 1.0
-"""The longest random pause doubles after each conflict, between these bounds."""
+"""Default number of conflicts after which the transaction switches to IMMEDIATE mode."""
+BACKOFF_S_MIN = 0.01
+"""Upper bound of the random delay before the first retry. The bound doubles with each retry."""
+BACKOFF_S_MAX = 1.0
+"""Maximum random delay before a retry."""
 WINNER_WAIT_S_MAX = 5.0
-"""How long a retry waits for this machine to show the write that caused the conflict."""
+"""Maximum time that a retry waits for the conflicting write to be applied on this machine."""
 
 
 @overload
@@ -58,15 +60,18 @@ def atomic_retry(
     durable: bool = True,
     serializable: bool = False,
 ) -> Any:
-    """Run the decorated function in `atomic()`, and again after each `TransactionConflict`.
+    """Run the decorated function in `atomic()`, and retry it if it raises `TransactionConflict`.
 
-    Write `@atomic_retry` or `@atomic_retry(using="other", attempts=3)`. `attempts` counts all runs,
-    and the conflict of the last one is raised. After `exclusive_after` conflicts the transaction
-    runs in the mode IMMEDIATE, so that others wait for it; 0 means from the start, and None means
-    never. With `serializable`, `serializable()` takes the place of `atomic()`.
+    Use it with or without arguments: `@atomic_retry` or `@atomic_retry(using="other", attempts=3)`.
 
-    The function must not be called inside another `atomic()` of the same database, since only a
-    whole transaction can be run again.
+    `attempts` is the maximum number of attempts, including the first. If the last attempt also
+    conflicts, the exception is re-raised. After `exclusive_after` conflicts, the transaction runs
+    in IMMEDIATE mode so that other transactions must wait for it. Pass 0 to use that mode from the
+    first attempt, or None to never switch to it. `durable` has the same meaning as in `atomic()`.
+    If `serializable` is true, `serializable()` is used instead of `atomic()`.
+
+    The function must not be called inside another `atomic()` block on the same database, because
+    only a complete transaction can be retried.
     """
     if callable(using):
         return Retry(None, ATTEMPTS, exclusive_after=EXCLUSIVE_AFTER, durable=True)(using)
@@ -76,7 +81,7 @@ def atomic_retry(
 
 
 class Retry:
-    """The decorator that `atomic_retry(...)` returns."""
+    """The decorator returned by `atomic_retry(...)`."""
 
     def __init__(
         self,
@@ -88,7 +93,7 @@ class Retry:
         serializable: bool = False,
     ) -> None:
         if attempts < 1:
-            raise ValueError(f"atomic_retry needs at least one attempt, not {attempts}.")
+            raise ValueError(f"atomic_retry requires at least one attempt, but got {attempts}.")
         self.using = using or DEFAULT_DB_ALIAS
         self.attempts = attempts
         self.exclusive_after = attempts if exclusive_after is None else exclusive_after
@@ -96,7 +101,7 @@ class Retry:
         self.serializable = serializable
 
     def __call__(self, function: Callable[P, R]) -> Callable[P, R]:
-        _refuse_deferred(function)
+        _reject_async_or_generator(function)
 
         @functools.wraps(function)
         def run(*args: P.args, **kwargs: P.kwargs) -> R:
@@ -105,104 +110,120 @@ class Retry:
         return run
 
     def __enter__(self) -> NoReturn:
-        """Refuse to be a context manager, since Python cannot run a `with` block twice."""
+        """Raise `TypeError`, because the body of a `with` statement cannot be retried."""
         raise TypeError(
-            "atomic_retry is a decorator: a with block cannot be run again. Move the block into a "
-            "function, or use transaction.atomic() and handle TransactionConflict yourself."
+            "atomic_retry cannot be used as a context manager because a 'with' block cannot be "
+            "retried. Move the block into a function and decorate it, or use transaction.atomic() "
+            "and handle TransactionConflict yourself."
         )
 
     def __exit__(self, *exc: object) -> None:
-        """Do nothing. Without this method, `with` would not call `__enter__` and its message."""
+        """Do nothing. Python only calls `__enter__()` if this method is also defined."""
 
     def _run(self, function: Callable[..., R], args: Any, kwargs: Any) -> R:
         connection = connections[self.using]
-        _refuse_nested(function, connection)
+        _check_outermost(function, connection)
         committed: list[bool] = []
         for attempt in range(1, self.attempts + 1):
             try:
-                with immediate(self.using, when=attempt > self.exclusive_after), self._block():
-                    _note_commit(connection, committed)
+                with (
+                    immediate_mode(self.using, when=attempt > self.exclusive_after),
+                    self._atomic(),
+                ):
+                    _track_commit(connection, committed)
                     result = function(*args, **kwargs)
                     if inspect.isawaitable(result):
-                        _refuse_awaitable(function, result)
+                        _reject_awaitable(function, result)
             except TransactionConflict as conflict:
                 if committed:
-                    raise  # An `on_commit` hook has raised it, and the transaction is committed.
+                    # The conflict came from an `on_commit()` hook. The transaction itself has
+                    # committed and must not be repeated.
+                    raise
                 if attempt == self.attempts:
                     conflict.add_note(f"atomic_retry gave up after {attempt} attempts.")
                     raise
-                prepare_next(connection, conflict, attempt)
+                wait_before_retry(connection, conflict, attempt)
             else:
                 return result
         raise AssertionError("unreachable")  # pragma: no cover
 
-    def _block(self) -> AbstractContextManager[object]:
-        block = serializable if self.serializable else transaction.atomic
-        return block(using=self.using, durable=self.durable)
+    def _atomic(self) -> AbstractContextManager[object]:
+        atomic = serializable if self.serializable else transaction.atomic
+        return atomic(using=self.using, durable=self.durable)
 
 
-def immediate(alias: str | None, *, when: bool) -> AbstractContextManager[None]:
-    """Have the transactions inside take the write lock at their beginning, if `when` is true."""
+def immediate_mode(alias: str | None, *, when: bool) -> AbstractContextManager[None]:
+    """Return a context manager that runs transactions in IMMEDIATE mode if `when` is true."""
     if not when:
         return nullcontext()
-    return modes.override(
-        (modes.current_override(alias) or modes.Mode())._replace(name=modes.IMMEDIATE), alias
-    )
+    current_mode = modes.current_override(alias) or modes.Mode()
+    return modes.override(current_mode._replace(name=modes.IMMEDIATE), alias)
 
 
-def _note_commit(connection: BaseDatabaseWrapper, committed: list[bool]) -> None:
-    """Append to `committed` at the commit, so that a hook's conflict causes no retry."""
+def _track_commit(connection: BaseDatabaseWrapper, committed: list[bool]) -> None:
+    """Register a hook that appends to `committed` when the transaction commits.
+
+    The hook is registered first, so it runs before any other hook can raise a conflict.
+    """
+    # Inside a `TestCase`, hooks do not run when the block exits.
     if not getattr(connection.atomic_blocks[0], "_from_testcase", False):
-        # This is the first hook. Inside a `TestCase` the end of the block runs no hooks.
         transaction.on_commit(lambda: committed.append(True), using=connection.alias)
 
 
-def _refuse_deferred(function: Callable[..., Any]) -> None:
-    """Refuse generators and coroutine functions, whose bodies would run after the transaction."""
+def _reject_async_or_generator(function: Callable[..., Any]) -> None:
+    """Reject async functions and generators, whose bodies would run after the transaction ends."""
     if iscoroutinefunction(function) or inspect.isasyncgenfunction(function):
         raise TypeError(
-            f"atomic_retry cannot run the async function {_name(function)}: database transactions "
-            f"are synchronous. Decorate a synchronous function and call it with sync_to_async()."
+            f"atomic_retry cannot decorate the async function {_qualified_name(function)} because "
+            "database transactions are synchronous. Decorate a synchronous function and call it "
+            "with sync_to_async()."
         )
     if inspect.isgeneratorfunction(function):
         raise TypeError(
-            f"atomic_retry cannot run the generator {_name(function)}: its body would run after "
-            f"the block. Return a list instead."
+            f"atomic_retry cannot decorate the generator function {_qualified_name(function)} "
+            "because its body would run outside the transaction. Return a list instead."
         )
 
 
-def _refuse_awaitable(function: Callable[..., Any], result: Any) -> NoReturn:
+def _reject_awaitable(function: Callable[..., Any], result: Any) -> NoReturn:
     if inspect.iscoroutine(result):
         result.close()
-    raise TypeError(f"{_name(function)} returned an awaitable, which would run after the block.")
+    raise TypeError(
+        f"{_qualified_name(function)} is decorated with atomic_retry but returned an awaitable, "
+        "which would run outside the transaction."
+    )
 
 
-def _refuse_nested(function: Callable[..., Any], connection: BaseDatabaseWrapper) -> None:
-    # Like Django's `durable=True`, this ignores the blocks that a `TestCase` has opened.
-    blocks = [b for b in connection.atomic_blocks if not getattr(b, "_from_testcase", False)]
-    if blocks:
+def _check_outermost(function: Callable[..., Any], connection: BaseDatabaseWrapper) -> None:
+    # Ignore blocks opened by a `TestCase`, as Django does for `atomic(durable=True)`.
+    if any(not getattr(block, "_from_testcase", False) for block in connection.atomic_blocks):
         raise transaction.TransactionManagementError(
-            f"{_name(function)} is decorated with atomic_retry, but was called inside an atomic "
-            f"block of {connection.alias!r}. Only the outermost block can be run again: decorate "
-            f"that one, or, with ATOMIC_REQUESTS, exempt the view by non_atomic_requests."
+            f"{_qualified_name(function)} is decorated with atomic_retry but was called inside an "
+            f"atomic block on database {connection.alias!r}. Only the outermost block can be "
+            "retried, so use atomic_retry for that block instead. If ATOMIC_REQUESTS is enabled, "
+            "decorate the view with non_atomic_requests."
         )
     if not connection.in_atomic_block and not connection.get_autocommit():
         raise transaction.TransactionManagementError(
-            f"{_name(function)} is decorated with atomic_retry, but autocommit is off for "
-            f"{connection.alias!r}: the transaction would not end with the function."
+            f"{_qualified_name(function)} is decorated with atomic_retry, but autocommit is off "
+            f"for database {connection.alias!r}, so the transaction would not be committed when "
+            "the function returns."
         )
 
 
-def prepare_next(
+def wait_before_retry(
     connection: BaseDatabaseWrapper | None, conflict: TransactionConflict, attempt: int
 ) -> None:
-    """Pause before a retry, then wait until this machine shows the conflicting write."""
-    pause_s_max = min(BACKOFF_S_MAX, BACKOFF_S_MIN * 2 ** (attempt - 1))
-    time.sleep(random.uniform(0, pause_s_max))  # noqa: S311 - spreads load, guards nothing
+    """Back off for a random time, then wait for the conflicting write to be applied locally.
+
+    If `connection` is None, only back off.
+    """
+    delay_s_max = min(BACKOFF_S_MAX, BACKOFF_S_MIN * 2 ** (attempt - 1))
+    time.sleep(random.uniform(0, delay_s_max))  # noqa: S311 - jitter is not security-sensitive
     if connection is None:
         return
     wait_applied(connection, conflict.log_index, WINNER_WAIT_S_MAX)
 
 
-def _name(function: Callable[..., Any]) -> str:
+def _qualified_name(function: Callable[..., Any]) -> str:
     return f"{getattr(function, '__module__', '?')}.{getattr(function, '__qualname__', function)}"

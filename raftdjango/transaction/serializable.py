@@ -1,4 +1,7 @@
-"""`serializable()`: an outermost `atomic()`, under the name that earlier releases needed for it."""
+"""Provides `serializable()`, an `atomic()` block that must be the outermost block.
+
+It exists for compatibility with earlier releases, which required it for serializable isolation.
+"""
 
 from __future__ import annotations
 
@@ -25,9 +28,9 @@ def serializable(using: Callable[P, R], /) -> Callable[P, R]: ...
 @overload
 def serializable(using: str | None = None, *, durable: bool = False) -> Serializable: ...
 def serializable(using: Callable[..., Any] | str | None = None, *, durable: bool = False) -> Any:
-    """Open an outermost `atomic()` block, as a context manager or a decorator.
+    """Open an outermost `atomic()` block. Use this as a context manager or a decorator.
 
-    Every transaction is serializable, so `transaction.atomic()` gives the same guarantee.
+    All transactions are serializable, so `transaction.atomic()` provides the same guarantee.
     """
     if callable(using):
         return Serializable(DEFAULT_DB_ALIAS, durable=False)(using)
@@ -35,19 +38,19 @@ def serializable(using: Callable[..., Any] | str | None = None, *, durable: bool
 
 
 class Serializable(ContextDecorator):
-    """The context manager and decorator that `serializable()` returns."""
+    """The context manager and decorator returned by `serializable()`."""
 
     def __init__(self, using: str, *, durable: bool) -> None:
         self.using = using
         self.durable = durable
-        self._open: list[transaction.Atomic] = []
+        self._open_blocks: list[transaction.Atomic] = []
 
     def _recreate_cm(self) -> Serializable:
-        """Give each call of a decorated function its own object, since calls may overlap."""
+        """Return a new instance for each call of a decorated function, since calls may overlap."""
         return Serializable(self.using, durable=self.durable)
 
     def __call__(self, function: Callable[P, R]) -> Callable[P, R]:  # type: ignore[override]
-        """Wrap a synchronous function so that it runs in the transaction."""
+        """Wrap a synchronous function so that it runs in a transaction."""
         if (
             iscoroutinefunction(function)
             or inspect.isgeneratorfunction(function)
@@ -55,9 +58,9 @@ class Serializable(ContextDecorator):
         ):
             name = getattr(function, "__qualname__", function)
             raise TypeError(
-                f"serializable() cannot decorate {name}: its body would run outside of the block. "
-                "Decorate a synchronous function that returns what it read, and call it with "
-                "sync_to_async() where that is needed."
+                f"serializable() cannot decorate {name} because its body would run outside the "
+                "transaction. Decorate a synchronous function that returns its results instead of "
+                "yielding them, and use sync_to_async() to call it from async code."
             )
         return super().__call__(function)
 
@@ -65,13 +68,13 @@ class Serializable(ContextDecorator):
         connection = connections[self.using]
         if not hasattr(connection, "replication"):
             raise NotSupportedError(
-                f"serializable() is for replicated databases, and {self.using!r} is none. Use "
-                "transaction.atomic() there."
+                f"serializable() is not supported on {self.using!r} because it is not a replicated "
+                "database. Use transaction.atomic() instead."
             )
-        _refuse_nested(connection)
+        _check_outermost(connection)
         atomic = transaction.Atomic(self.using, savepoint=True, durable=self.durable)
         atomic.__enter__()
-        self._open.append(atomic)
+        self._open_blocks.append(atomic)
         return self
 
     def __exit__(
@@ -80,18 +83,19 @@ class Serializable(ContextDecorator):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        self._open.pop().__exit__(kind, error, traceback)
+        self._open_blocks.pop().__exit__(kind, error, traceback)
 
 
-def _refuse_nested(connection: BaseDatabaseWrapper) -> None:
-    # Like Django's `durable=True`, this ignores the blocks that a `TestCase` has opened.
+def _check_outermost(connection: BaseDatabaseWrapper) -> None:
+    # Ignore blocks opened by a `TestCase`, as Django does for `atomic(durable=True)`.
     if any(not getattr(block, "_from_testcase", False) for block in connection.atomic_blocks):
         raise transaction.TransactionManagementError(
-            f"serializable() was entered inside an atomic block of {connection.alias!r}, and is for the "
-            "outermost block only. Use transaction.atomic(), which is serializable too."
+            "serializable() must be the outermost block, but it was used inside an atomic block on "
+            f"database {connection.alias!r}. Use transaction.atomic(), which is also serializable."
         )
     if not connection.in_atomic_block and not connection.get_autocommit():
         raise transaction.TransactionManagementError(
-            f"serializable() was entered while autocommit is off for {connection.alias!r}: the "
-            "transaction would not end with the block."
+            "serializable() cannot be used while autocommit is off for database "
+            f"{connection.alias!r}, because the transaction would not be committed when the block "
+            "exits."
         )

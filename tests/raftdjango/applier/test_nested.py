@@ -152,5 +152,5 @@ def test_a_foreign_key_made_by_the_entry_itself_counts(node):
 
 
 def test_only_commands_are_applied(node):
-    with pytest.raises(ValueError, match="Only commands"):
+    with pytest.raises(ValueError, match="Only command entries"):
         node.applier.apply(LogEntry(9, 1, 1, None))

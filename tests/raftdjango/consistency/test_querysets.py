@@ -126,9 +126,7 @@ PARTS = {
 @pytest.mark.parametrize("combine", PARTS.values(), ids=PARTS)
 def test_a_part_of_another_query_would_be_forgotten(node: Node, combine: Any) -> None:
     combine(accounts())
-    with pytest.raises(
-        ValueError, match="asks for linearizable reads is used inside another query"
-    ):
+    with pytest.raises(ValueError, match="'linearizable' cannot be used inside another query"):
         combine(accounts().linearizable())
 
 

@@ -128,7 +128,7 @@ def test_generators_are_refused() -> None:
         yield 1
 
     for function in (numbers, more):
-        with pytest.raises(TypeError, match="after the block"):
+        with pytest.raises(TypeError, match="after the call returns"):
             linearizable(function)
 
 
@@ -172,9 +172,9 @@ def test_arguments_in_the_wrong_place(wrong: Any, message: str) -> None:
 def test_what_is_no_replicated_database() -> None:
     with pytest.raises(ImproperlyConfigured, match="'plain' is not a replicated database"):
         linearizable("plain").__enter__()
-    with pytest.raises(ImproperlyConfigured, match="several: default, other"):
+    with pytest.raises(ImproperlyConfigured, match="databases: default, other"):
         at_least(5).__enter__()
-    with pytest.raises(ImproperlyConfigured, match="Say which"):
+    with pytest.raises(ImproperlyConfigured, match="Specify the database"):
         last_write()
 
 

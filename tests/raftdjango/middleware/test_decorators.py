@@ -217,7 +217,5 @@ def test_a_method_of_an_object() -> None:
 )
 @pytest.mark.parametrize("decorator", [retry_on_conflict, never_retry])
 def test_anything_else_is_refused(decorator: Any, wrong: Any) -> None:
-    with pytest.raises(
-        TypeError, match=f"@{decorator.__name__} decorates a view function, a class"
-    ):
+    with pytest.raises(TypeError, match=f"@{decorator.__name__} can only decorate a view function"):
         decorator(wrong)

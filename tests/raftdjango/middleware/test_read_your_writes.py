@@ -155,7 +155,7 @@ def test_a_machine_that_does_not_catch_up_answers_503(node: Node) -> None:
     response = answer(called.append, token=never)
     assert response.status_code == 503
     assert response.headers["Retry-After"] == "1"
-    assert b"does not show your last change yet" in response.content
+    assert b"has not caught up with your latest changes" in response.content
     assert called == []
     assert node.asked[0] <= ReadYourWritesMiddleware.wait_s_max
     node.down = True

@@ -24,7 +24,7 @@ from rest_framework.response import Response
 from raftdjango.backends.sqlite3 import modes
 from raftdjango.exceptions import ClusterUnavailable, TransactionConflict
 from raftdjango.middleware import RetryMiddleware, never_retry, retry_on_conflict
-from raftdjango.middleware.retry import PARTLY_COMMITTED
+from raftdjango.middleware.retry import PARTLY_COMMITTED_NOTE
 from raftdjango.testing.faults import conflict, inject, unavailable
 from raftdjango.transaction import retry as retry_module
 from tests.support.backend.models import Account, Tag
@@ -251,7 +251,7 @@ def test_nothing_is_run_again_once_something_was_committed() -> None:
     with pytest.raises(TransactionConflict, match="second transaction") as caught:
         Client().get("/committing/")
     assert (len(runs), balance()) == (2, 2)
-    assert caught.value.__notes__ == [PARTLY_COMMITTED]
+    assert caught.value.__notes__ == [PARTLY_COMMITTED_NOTE]
 
 
 def test_an_asynchronous_view_is_run_again() -> None:

@@ -196,14 +196,14 @@ class TestFreshFile(TransactionTestCase):
     def test_a_missing_folder_is_named(self) -> None:
         wrapper = self.wrapper("no-such-folder/a.db")
         with pytest.raises(
-            OperationalError, match=r"DATABASES\['default'\].*no-such-folder. Make it"
+            OperationalError, match=r"DATABASES\['default'\].*no-such-folder. Create"
         ):
             wrapper.connect()
 
     def test_migrate_names_a_missing_folder_in_one_line(self) -> None:
         with mock.patch.dict(connection.settings_dict, NAME="/no-such-folder/a.db"):
             for only_look in (False, True):
-                with pytest.raises(CommandError, match=r"/no-such-folder\. Make it"):
+                with pytest.raises(CommandError, match=r"/no-such-folder\. Create"):
                     call_command("migrate", plan=only_look, verbosity=0)
 
     def test_a_database_in_memory_cannot_be_replicated(self) -> None:

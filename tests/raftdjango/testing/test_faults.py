@@ -209,7 +209,7 @@ class Switch:
         blind()
 
     def test_a_fault_that_does_not_happen_fails_the_test(self) -> None:
-        with pytest.raises(FaultNotMet, match="was to happen 2 times on 'default' and happened 1"):
+        with pytest.raises(FaultNotMet, match=r"occur 2 time.* 'default', but it occurred 1 "):
             with inject(conflict, times=2), pytest.raises(TransactionConflict):
                 in_block()
         with pytest.raises(FaultNotMet, match="at least once"), inject(conflict, times=None):
@@ -312,7 +312,7 @@ def test_inject_works_in_test_databases_only(db: None) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.delitem(part_overrides, DEFAULT_DB_ALIAS)
         patch.setattr(proposer, "_client", None)
-        with pytest.raises(ImproperlyConfigured, match="test databases only"), inject(conflict):
+        with pytest.raises(ImproperlyConfigured, match="not a test database"), inject(conflict):
             pass
 
 
@@ -321,12 +321,12 @@ def test_an_uncertain_write_that_lost_was_not_made(db: None) -> None:
     lost = Outcome(ApplyResult(ApplyResultKind.CONFLICT), log_index=2)
     command = Command(b"of an unknown proposal..", 10**15, WriteSet(1, ()))
     with pytest.raises(CommitUncertain) as caught:
-        injection.meet("default", command, lambda: 1, lambda: lost)
+        injection.trigger("default", command, lambda: 1, lambda: lost)
     assert caught.value.resolve() is False
 
 
 def test_mistakes_of_its_use_are_named(db: None) -> None:
-    with pytest.raises(ValueError, match="at least once"), inject(conflict, times=0):
+    with pytest.raises(ValueError, match="at least 1"), inject(conflict, times=0):
         pass
     with pytest.raises(ValueError, match="uncertain"), inject(conflict, applied=True):
         pass

@@ -167,7 +167,7 @@ def test_a_conflict_that_was_swallowed_inside_is_still_one() -> None:
 
 def test_atomic_retry_is_never_a_context_manager() -> None:
     with (
-        pytest.raises(TypeError, match="cannot be run again"),
+        pytest.raises(TypeError, match="cannot be retried"),
         atomic_retry(using="plain"),  # type: ignore[attr-defined]
     ):
         pass

@@ -76,4 +76,4 @@ def end_subscriptions(alias: str = "default") -> None:
     cluster = replication_of(connections[alias]).client.cluster  # type: ignore[attr-defined]
     for table in ("raftdjango_subscription", "raftdjango_event"):
         cluster.connection.execute(f"DROP TABLE IF EXISTS {table}")
-    cluster.follow()
+    cluster.notify_connections()

@@ -105,7 +105,7 @@ def test_a_machine_that_lags_says_try_again(cluster: Cluster) -> None:
         _, _, token = cluster.worker(other).call("request", "POST", "slow", "")
         status, body, _ = worker.call("request", "GET", "slow", token)
         assert status == 503
-        assert "does not show your last change yet" in body
+        assert "has not caught up with your latest changes" in body
         assert worker.call("request", "GET", "slow", "")[:2] == [200, "0"]
     finally:
         cluster.signal(signal.SIGCONT, lagging)

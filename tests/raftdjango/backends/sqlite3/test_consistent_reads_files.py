@@ -138,7 +138,7 @@ def test_a_test_case_waits_for_nothing(clock: Clock, monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(clock, "sleep", lambda seconds: pytest.fail("waited"))
     with (
         at_least(10**9, "default"),
-        pytest.raises(ClusterUnavailable, match="No other process writes"),
+        pytest.raises(ClusterUnavailable, match="no other process writes"),
     ):
         balance()
     with transaction.atomic(), at_least(10**9, "default"), pytest.raises(ClusterUnavailable):

@@ -187,7 +187,7 @@ def test_only_the_outermost_block_can_be_one():
     with (
         transaction.atomic(),
         pytest.raises(
-            transaction.TransactionManagementError, match="inside an atomic block of 'default'"
+            transaction.TransactionManagementError, match="atomic block on database 'default'"
         ),
     ):
         with serializable():
@@ -233,14 +233,14 @@ def test_functions_whose_body_would_run_outside_are_refused():
         yield 1
 
     for function in (asynchronous, generator):
-        with pytest.raises(TypeError, match="outside of the block"):
+        with pytest.raises(TypeError, match="outside the transaction"):
             serializable(function)
 
 
 @pytest.mark.django_db(transaction=True, databases=["default"])
 def test_a_database_that_is_not_replicated(monkeypatch):
     monkeypatch.delattr(connections["default"], "replication")
-    with pytest.raises(Exception, match="is for replicated databases, and 'default' is none"):
+    with pytest.raises(Exception, match="'default' because it is not a replicated database"):
         serializable().__enter__()
 
 

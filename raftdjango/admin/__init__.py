@@ -1,16 +1,17 @@
-"""The admin's cluster page: its one URL, its permissions, and the way of an action.
+"""The cluster page in the Django admin: its URL, its permissions and its action requests.
 
-* `context.py` gathers what the page shows, `picture.py` draws the members, and `activity.py` the
-  plots and the slow writes.
-* The actions are those operations of `raftdjango.ops.subcommands` that declare a button. `actions.py`
-  offers and runs them, and `log.py` writes each into Django's admin log.
+* `context.py` builds the template context. It uses `picture.py` for the diagram of the members,
+  and `activity.py` for the plots and the section on slow writes.
+* An action is an operation in `raftdjango.ops.subcommands` that declares a button. `actions.py`
+  lists and runs the actions, and `log.py` records them in Django's admin log.
 
-`patches/requests.py` keeps the rest of a request for this page from waiting for the cluster.
+The page must work during an outage, so `patches/requests.py` prevents the other stages of the
+request from waiting for the cluster.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.contrib import admin, messages
 from django.contrib.messages.storage.cookie import CookieStorage
@@ -24,7 +25,12 @@ from django.utils.http import urlencode
 from django.utils.text import Truncator
 from django.utils.translation import gettext
 
-from raftdjango.admin.actions import FOR_ONE_DATABASE, actions_of, carry_out, changes_members
+from raftdjango.admin.actions import (
+    SINGLE_DATABASE_SUBCOMMANDS,
+    changes_members,
+    run_action,
+    site_actions,
+)
 from raftdjango.admin.context import page_context
 from raftdjango.admin.log import log_action
 from raftdjango.conf import get_settings, replicated_aliases
@@ -35,140 +41,204 @@ from raftdjango.ops.health.site_view import view_of
 from raftdjango.ops.subcommands import OPERATIONS
 
 if TYPE_CHECKING:
-    from django.http import HttpRequest, HttpResponse
+    from django.http import HttpRequest, HttpResponse, QueryDict
     from django.urls import URLPattern
 
-BUTTONS = {each.verb: each.button for each in OPERATIONS if each.button is not None}
+    from raftdjango.ops.subcommands.operation import Outcome
+
+BUTTONS = {
+    operation.verb: operation.button for operation in OPERATIONS if operation.button is not None
+}
 MESSAGE_LENGTH_MAX = 1200
-"""Django drops a message that does not fit into its cookie."""
+"""Maximum length of a result message. Django drops messages that do not fit in the cookie."""
+
+
+class _ActionForm(NamedTuple):
+    """The parameters of an action, parsed from a link or from the confirmation form."""
+
+    subcommand: str
+    aliases: list[str]
+    node: str
+    field_values: dict[str, str]
 
 
 @admin.register(Cluster)
 class ClusterAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
-    """The cluster page. Its model has no table: the data comes from the raftnodes."""
+    """The cluster page. The model has no table, because the data comes from the raftnodes."""
 
     def has_add_permission(self, request: HttpRequest) -> bool:
         return False
 
     def has_change_permission(self, request: HttpRequest, obj: Cluster | None = None) -> bool:
-        """Deny Django's change form. The actions check their permissions with `may`."""
+        """Disable Django's change form. Permissions for actions are checked by `can_run()`."""
         return False
 
     def has_delete_permission(self, request: HttpRequest, obj: Cluster | None = None) -> bool:
         return False
 
     def get_urls(self) -> list[URLPattern]:
-        """Return only the list's URL, because the views of single objects would query a table."""
+        """Return only the changelist URL, because the per-object views would query a table."""
         view = self.admin_site.admin_view(self.changelist_view)
-        # Under `ATOMIC_REQUESTS` the page would queue for the write lock, and an action would hold
-        # the lock that it has to wait for.
+        # With `ATOMIC_REQUESTS`, loading the page would wait for the write lock, and an action
+        # would block on the lock held by its own request.
         for alias in replicated_aliases():
             view = transaction.non_atomic_requests(alias)(view)
         return [path("", view, name=URL_NAME)]
 
-    def may(self, request: HttpRequest, verb: str) -> bool:
-        """Return whether the user may carry out a verb. Unknown verbs are denied."""
-        return verb in BUTTONS and request.user.has_perm(f"raftdjango.{BUTTONS[verb].permission}")
+    def can_run(self, request: HttpRequest, subcommand: str) -> bool:
+        """Return whether the subcommand has a button and the user has permission to use it."""
+        if subcommand not in BUTTONS:
+            return False
+        return request.user.has_perm(f"raftdjango.{BUTTONS[subcommand].permission}")
 
     def changelist_view(
         self, request: HttpRequest, extra_context: dict[str, Any] | None = None
     ) -> HttpResponse:
-        """Show the page, or with `live` its changing part, or with `verb` handle an action.
+        """Render the cluster page or handle an action, depending on the request parameters.
 
-        With `database`, the page is that of one database.
+        `database` limits the page to one database, `live` returns only the fragment that the
+        page's script refreshes, and `verb` selects an action.
         """
         if not self.has_view_permission(request):
             raise PermissionDenied
         if isinstance(getattr(request, "_messages", None), SessionStorage):
-            # An action's result has to arrive even if no session can be saved.
+            # The user must see the result of an action even if the session cannot be saved.
             request._messages = CookieStorage(request)  # type: ignore[attr-defined]
         if request.method == "POST" or "verb" in request.GET:
             return self._handle_action(request)
-        verbs = {verb for verb in BUTTONS if self.may(request, verb)}
-        context = page_context(_aliases(request), verbs) | _place(request) | (extra_context or {})
+
+        permitted = {subcommand for subcommand in BUTTONS if self.can_run(request, subcommand)}
+        context = page_context(_page_aliases(request), permitted)
+        context |= _navigation_context(request) | (extra_context or {})
         if "live" in request.GET:
             return TemplateResponse(request, "admin/raftdjango/_live.html", context)
-        chosen = context["chosen"]
-        title = gettext("Database %s") % chosen if chosen else gettext("Cluster")
-        return self._page(request, "cluster.html", {"title": title, **context})
+        alias = context["selected_alias"]
+        title = gettext("Database %s") % alias if alias else gettext("Cluster")
+        return self._render(request, "cluster.html", {"title": title, **context})
 
-    def _page(self, request: HttpRequest, template: str, context: dict[str, Any]) -> HttpResponse:
+    def _render(self, request: HttpRequest, template: str, context: dict[str, Any]) -> HttpResponse:
         request.current_app = self.admin_site.name
         context = {**self.admin_site.each_context(request), "opts": self.opts, **context}
         return TemplateResponse(request, f"admin/raftdjango/{template}", context)
 
     def _handle_action(self, request: HttpRequest) -> HttpResponse:
-        """Ask for the confirmation of an action, or carry out one that is confirmed."""
+        """Run an action if it has been confirmed. Otherwise, render the confirmation page."""
         is_post = request.method == "POST"
-        given = request.POST if is_post else request.GET
-        verb, node, back = given.get("verb", ""), given.get("node", ""), _place(request)["back"]
-        aliases = list(dict.fromkeys(given.getlist("alias"))) or _aliases(request)
-        if not self.may(request, verb) or not aliases or set(aliases) - {*replicated_aliases()}:
+        params = request.POST if is_post else request.GET
+        form = self._parse_action(request, params)
+        if is_post and _is_confirmed(form, params):
+            return self._run_action(request, form)
+        return self._render_confirmation(request, form)
+
+    def _parse_action(self, request: HttpRequest, params: QueryDict) -> _ActionForm:
+        """Parse an action's parameters. Raise `PermissionDenied` if the action is not allowed."""
+        subcommand = params.get("verb", "")
+        aliases = list(dict.fromkeys(params.getlist("alias"))) or _page_aliases(request)
+        if not self.can_run(request, subcommand):
             raise PermissionDenied
-        if changes_members(verb):
+        if not aliases or not set(aliases).issubset(replicated_aliases()):
+            raise PermissionDenied
+        if changes_members(subcommand):
             aliases = replicated_aliases()
-        button = BUTTONS[verb]
-        typed = {field.name: given.get(field.name, "").strip() for field in button.fields}
-        is_sure = "sure" in given or not (button.is_destructive or typed)
-        is_clear = "alias" in given and (len(aliases) == 1 or verb not in FOR_ONE_DATABASE)
-        if not (is_post and is_sure and is_clear):
-            return self._confirmation(request, verb, aliases, node, typed)
-        options = {"node": node} | {field.option: typed[field.name] for field in button.fields}
-        asked_by = f"{request.user.get_username()} in the admin of {get_settings().node_id}"
-        outcome, has_failed = carry_out(verb, aliases, asked_by=asked_by, **options)
-        where = aliases[0] if len(aliases) == 1 else gettext("%d databases") % len(aliases)
-        is_logged = log_action(
-            request.user, verb, where, options["node"], outcome.text, has_failed=has_failed
+        field_values = {
+            field.name: params.get(field.name, "").strip() for field in BUTTONS[subcommand].fields
+        }
+        return _ActionForm(subcommand, aliases, params.get("node", ""), field_values)
+
+    def _run_action(self, request: HttpRequest, form: _ActionForm) -> HttpResponse:
+        """Run and log a confirmed action, and return a download, a redirect or the form."""
+        fields = BUTTONS[form.subcommand].fields
+        options = {"node": form.node}
+        options |= {field.option: form.field_values[field.name] for field in fields}
+        requester = f"{request.user.get_username()} in the admin on {get_settings().node_id}"
+        outcome, has_failed = run_action(
+            form.subcommand, form.aliases, asked_by=requester, **options
         )
+        is_logged = log_action(
+            request.user,
+            form.subcommand,
+            _describe_databases(form.aliases),
+            options["node"],
+            outcome.text,
+            has_failed=has_failed,
+        )
+        self._add_messages(request, outcome, has_failed=has_failed, is_logged=is_logged)
+        if outcome.file is not None:
+            return FileResponse(outcome.file, as_attachment=True, filename=outcome.filename)  # type: ignore[return-value]
+        if has_failed and any(field.type != "hidden" for field in fields):
+            # Redisplay the form so that the user can correct the input.
+            return self._render_confirmation(request, form)
+        return HttpResponseRedirect(_page_url(request))
+
+    def _add_messages(
+        self, request: HttpRequest, outcome: Outcome, *, has_failed: bool, is_logged: bool
+    ) -> None:
         if outcome.file is None:
             level = messages.ERROR if has_failed else messages.SUCCESS
             self.message_user(request, Truncator(outcome.text).chars(MESSAGE_LENGTH_MAX), level)
         if not is_logged:
-            late = gettext(
-                "The admin's log does not have this action yet. It follows when this machine can "
-                "write."
+            warning = gettext(
+                "This action has not been recorded in the admin log yet. It will be recorded when "
+                "this machine can write to the database."
             )
-            self.message_user(request, late, messages.WARNING)
-        if outcome.file is not None:
-            return FileResponse(outcome.file, as_attachment=True, filename=outcome.filename)  # type: ignore[return-value]
-        if has_failed and any(field.type != "hidden" for field in button.fields):
-            # The form keeps what was typed.
-            return self._confirmation(request, verb, aliases, node, typed)
-        return HttpResponseRedirect(back)
+            self.message_user(request, warning, messages.WARNING)
 
-    def _confirmation(
-        self, request: HttpRequest, verb: str, aliases: list[str], node: str, typed: dict[str, str]
-    ) -> HttpResponse:
-        """Show what an action will do, or go back to the page if it cannot work now."""
-        site, place = view_of(side_by_side((get_overview, a) for a in aliases)), _place(request)
-        for action in actions_of(site):
+    def _render_confirmation(self, request: HttpRequest, form: _ActionForm) -> HttpResponse:
+        """Render the confirmation page, or redirect back if the action is unavailable."""
+        site = view_of(side_by_side((get_overview, alias) for alias in form.aliases))
+        for action in site_actions(site):
             offer = action.offer
-            if offer.verb == verb and offer.node in {node, ""}:
-                label, values = offer.button.label, {**typed, **offer.facts}
-                context = {
-                    "title": f"{offer.node}: {label}" if offer.node else label,
-                    "action": offer,
-                    "aliases": action.aliases,
-                    "names_aliases": len(replicated_aliases()) > 1 and not changes_members(verb),
-                    "cluster": site,
-                    "fields": [(each, str(values[each.name])) for each in offer.button.fields],
-                }
-                return self._page(request, "confirm.html", context | place)
-        refusal = gettext("Nothing was changed: that action is not possible at the moment.")
-        self.message_user(request, refusal, messages.ERROR)
-        return HttpResponseRedirect(place["back"])
+            if offer.verb != form.subcommand or offer.node not in {form.node, ""}:
+                continue
+            label = offer.button.label
+            values = {**form.field_values, **offer.facts}
+            context = {
+                "title": f"{offer.node}: {label}" if offer.node else label,
+                "action": offer,
+                "aliases": action.aliases,
+                "show_aliases": (
+                    len(replicated_aliases()) > 1 and not changes_members(form.subcommand)
+                ),
+                "cluster": site,
+                "fields": [(field, str(values[field.name])) for field in offer.button.fields],
+            }
+            return self._render(request, "confirm.html", context | _navigation_context(request))
+        error = gettext("This action is not currently available. Nothing was changed.")
+        self.message_user(request, error, messages.ERROR)
+        return HttpResponseRedirect(_page_url(request))
 
 
-def _aliases(request: HttpRequest) -> list[str]:
-    """Return the database whose page this is, or else all."""
-    chosen, aliases = request.GET.get("database"), replicated_aliases()
-    if chosen and chosen not in aliases:
-        raise Http404(gettext("No replicated database has this name."))
-    return [chosen] if chosen else aliases
+def _is_confirmed(form: _ActionForm, params: QueryDict) -> bool:
+    """Return whether a POST request may run its action without the confirmation page."""
+    needs_confirmation = BUTTONS[form.subcommand].is_destructive or bool(form.field_values)
+    if needs_confirmation and "sure" not in params:
+        return False
+    if "alias" not in params:
+        return False
+    return len(form.aliases) == 1 or form.subcommand not in SINGLE_DATABASE_SUBCOMMANDS
 
 
-def _place(request: HttpRequest) -> dict[str, str]:
-    """Return the database whose page this is, or "", and the address of that page."""
-    chosen = request.GET.get("database", "")
-    query = f"?{urlencode({'database': chosen})}" if chosen else ""
-    return {"chosen": chosen, "back": request.path + query}
+def _describe_databases(aliases: list[str]) -> str:
+    return aliases[0] if len(aliases) == 1 else gettext("%d databases") % len(aliases)
+
+
+def _page_aliases(request: HttpRequest) -> list[str]:
+    """Return the aliases shown on the page: the selected database or all replicated databases."""
+    selected_alias = request.GET.get("database")
+    aliases = replicated_aliases()
+    if not selected_alias:
+        return aliases
+    if selected_alias not in aliases:
+        raise Http404(gettext("There is no replicated database with this name."))
+    return [selected_alias]
+
+
+def _page_url(request: HttpRequest) -> str:
+    """Return the URL of the cluster page, preserving only the `database` parameter."""
+    if selected_alias := request.GET.get("database"):
+        return f"{request.path}?{urlencode({'database': selected_alias})}"
+    return request.path
+
+
+def _navigation_context(request: HttpRequest) -> dict[str, str]:
+    return {"selected_alias": request.GET.get("database", ""), "page_url": _page_url(request)}

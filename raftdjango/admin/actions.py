@@ -1,4 +1,4 @@
-"""Finds the buttons for one database or for the whole site, and carries their operations out."""
+"""Determine which actions the cluster page offers, and run them."""
 
 from __future__ import annotations
 
@@ -25,89 +25,107 @@ if TYPE_CHECKING:
     from raftdjango.ops.health.site_view import Site
     from raftdjango.ops.subcommands.operation import Offer
 
-FOR_ONE_DATABASE = {"backup", "reject"}
-"""These verbs send one file, or name one entry."""
+SINGLE_DATABASE_SUBCOMMANDS = {"backup", "reject"}
+"""Subcommands that cannot span databases, because they return one file or refer to one entry."""
 
 
 class Action(NamedTuple):
-    """A button, and the databases in which it can work now."""
+    """A button, together with the databases for which it is currently available."""
 
     offer: Offer
     aliases: list[str]
-    is_chosen: bool = False
-    """Whether its link names those databases. Otherwise it is for all of its page."""
+    has_explicit_aliases: bool = False
+    """Whether the link lists `aliases`. If not, the action applies to all databases on the page."""
 
-    def within(self, aliases: Collection[str]) -> Action:
-        """Return the action for only these databases."""
-        return self._replace(aliases=[a for a in self.aliases if a in aliases], is_chosen=True)
-
-
-def changes_members(verb: str) -> bool:
-    """Return whether a verb acts on all databases, on whichever page its button stands."""
-    return issubclass(SUBCOMMANDS[verb], MemberChange) and verb != Transfer.verb
+    def limited_to(self, aliases: Collection[str]) -> Action:
+        """Return a copy of the action that applies only to the given databases."""
+        common_aliases = [alias for alias in self.aliases if alias in aliases]
+        return self._replace(aliases=common_aliases, has_explicit_aliases=True)
 
 
-def offered(overview: Overview) -> list[Offer]:
-    """Return the buttons that can work in one database from this machine now."""
+def changes_members(subcommand: str) -> bool:
+    """Return whether a subcommand changes the membership, and so always affects all databases."""
+    return issubclass(SUBCOMMANDS[subcommand], MemberChange) and subcommand != Transfer.verb
+
+
+def available_offers(overview: Overview) -> list[Offer]:
+    """Return the buttons that are currently available for one database from this machine."""
     return [offer for operation in OPERATIONS for offer in operation.offers(overview)]
 
 
-def actions_of(site: Site) -> list[Action]:
-    """Return the buttons for the machines of a site, and for the site itself."""
-    found: dict[tuple[str, str], Action] = {}
+def site_actions(site: Site) -> list[Action]:
+    """Return the available actions for a site and its machines, in display order."""
+    actions_by_key: dict[tuple[str, str], Action] = {}
     for overview in site.databases:
-        for offer in offered(overview):
-            action = found.setdefault(key := (offer.verb, offer.node), Action(offer, []))
-            if overview.alias not in action.aliases:
-                action.aliases.append(overview.alias)
-                if offer.button.is_destructive:  # A machine may have joined only some of them.
-                    found[key] = action._replace(offer=offer)
-    actions = [each for each in found.values() if len(site.databases) == 1 or _suits(each, site)]
+        for offer in available_offers(overview):
+            key = (offer.verb, offer.node)
+            action = actions_by_key.setdefault(key, Action(offer, []))
+            if overview.alias in action.aliases:
+                continue
+            action.aliases.append(overview.alias)
+            # The offers differ if a machine has joined only some of the databases. In that case,
+            # show the destructive variant.
+            if offer.button.is_destructive:
+                actions_by_key[key] = action._replace(offer=offer)
+    actions = list(actions_by_key.values())
+    if len(site.databases) != 1:
+        actions = [action for action in actions if _can_span_databases(action, site)]
     return sorted(actions, key=lambda action: action.offer.button.position)
 
 
-def _suits(action: Action, site: Site) -> bool:
-    """Return whether one button may stand for several databases."""
-    verb, node, button, _ = action.offer
-    if verb in FOR_ONE_DATABASE:
+def _can_span_databases(action: Action, site: Site) -> bool:
+    """Return whether an action may be offered as a single button for several databases."""
+    offer = action.offer
+    if offer.verb in SINGLE_DATABASE_SUBCOMMANDS:
         return False
-    is_data_at_risk = any(
+    if offer.button.is_destructive and _has_data_at_risk(offer.node, site):
+        return False  # The machine's writes must be saved separately for each database.
+    if not issubclass(SUBCOMMANDS[offer.verb], MemberChange):
+        return True
+    # A membership change is all or nothing, so every database must accept it.
+    return all(_accepts_member_change(overview, action) for overview in site.databases)
+
+
+def _has_data_at_risk(node: str, site: Site) -> bool:
+    return any(
         problem.machine == node and problem.severity is Severity.DATA_AT_RISK
         for problem in site.problems
     )
-    if button.is_destructive and is_data_at_risk:
-        return False  # Its writes are saved database by database.
-    if not issubclass(SUBCOMMANDS[verb], MemberChange):
+
+
+def _accepts_member_change(overview: Overview, action: Action) -> bool:
+    if not overview.can_commit(MEMBERS_FORMAT_VERSION):
+        return False
+    if overview.alias in action.aliases or not action.offer.button.is_destructive:
         return True
-    # If one database refuses a change of members, it is made in none.
-    return all(
-        each.can_commit(MEMBERS_FORMAT_VERSION)
-        and (
-            each.alias in action.aliases
-            or not button.is_destructive
-            or all(row["id"] != node for row in each.members)
-        )
-        for each in site.databases
-    )
+    # This database does not offer the action, which matters only if the machine is a member.
+    return all(row["id"] != action.offer.node for row in overview.members)
 
 
-def carry_out(verb: str, aliases: Sequence[str], **options: Any) -> tuple[Outcome, bool]:
-    """Run an operation in these databases until one refuses. Return the result, and if one has."""
-    kind = SUBCOMMANDS[verb]
-    if issubclass(kind, MemberChange):  # It goes through the databases by itself.
-        aliases, options = aliases[:1], options | {"aliases": list(aliases)}
+def run_action(subcommand: str, aliases: Sequence[str], **options: Any) -> tuple[Outcome, bool]:
+    """Run a subcommand on each database, stopping at the first failure.
+
+    Return the outcome and whether the subcommand failed.
+    """
+    operation_class = SUBCOMMANDS[subcommand]
+    if issubclass(operation_class, MemberChange):
+        # A membership change iterates over the databases itself, so run it only once.
+        options["aliases"] = list(aliases)
+        aliases = aliases[:1]
     outcomes: list[Outcome] = []
     for alias in aliases:
         try:
-            refuse_on_replica(kind)
-            outcomes.append(kind(alias, Dialog(), timeout=patience_s(), **options).run_in_admin())
-        except (OperationAborted, Unreachable, ReplicationError) as refusal:
-            words = [str(refusal), scope_of([alias])] if len(aliases) > 1 else [str(refusal)]
+            refuse_on_replica(operation_class)
+            operation = operation_class(alias, Dialog(), timeout=patience_s(), **options)
+            outcomes.append(operation.run_in_admin())
+        except (OperationAborted, Unreachable, ReplicationError) as error:
+            sentences = [str(error)]
+            if len(aliases) > 1:
+                sentences.append(scope_of([alias]))
             if outcomes:
-                words.append(
-                    gettext("It was done only in %s.") % join_names(aliases[: len(outcomes)])
-                )
-            return Outcome(" ".join(words)), True
+                completed = join_names(aliases[: len(outcomes)])
+                sentences.append(gettext("The action was completed only for %s.") % completed)
+            return Outcome(" ".join(sentences)), True
     if len(aliases) > 1:
         return Outcome(f"{outcomes[0].text} {scope_of(aliases)}"), False
     return outcomes[0], False

@@ -1,4 +1,4 @@
-"""Builds the context of the plots and of "Why is my write slow?"."""
+"""Build the template context for the plots and for the "Why is my write slow?" section."""
 
 from __future__ import annotations
 
@@ -12,39 +12,45 @@ if TYPE_CHECKING:
     from raftdjango.node.status.activity.meter import Tally
     from raftdjango.ops.health.activity import Activity, Locking
 
-WAITERS_SHOWN = 8
-OTHERS_SHOWN = 5
-"""How many callers that need no advice are listed."""
+WAITERS_MAX = 8
+OTHER_CALLERS_MAX = 5
+"""Maximum number of callers to list in addition to the callers for which there is advice."""
 
 
 def activity_context(alias: str) -> dict[str, Any]:
-    """Return the context of `_plots.html` and `_slow_writes.html`. It is empty without figures."""
+    """Return the context for `_plots.html` and `_slow_writes.html`.
+
+    The context is empty if no raftnode provides activity statistics.
+    """
     activity = get_activity(alias)
-    return {} if activity is None else context_of(activity)
+    return {} if activity is None else context_from_activity(activity)
 
 
-def context_of(activity: Activity) -> dict[str, Any]:
-    """Return the context for these figures."""
-    callers = [_caller(name, tally, activity.seconds) for name, tally in activity.callers.items()]
+def context_from_activity(activity: Activity) -> dict[str, Any]:
+    """Convert activity statistics to a template context."""
+    callers = [
+        _caller_context(name, tally, activity.seconds) for name, tally in activity.callers.items()
+    ]
+    callers_with_advice = [caller for caller in callers if caller["advice"]]
+    other_callers = [caller for caller in callers if not caller["advice"]]
     return {
         "source": activity.source,
         "period": format_duration(activity.seconds),
         "drawing": draw_plots(activity),
-        "holder": activity.holder and _locking(activity.holder),
-        "waiters": [_locking(each) for each in activity.waiters[:WAITERS_SHOWN]],
-        "more_waiters": len(activity.waiters[WAITERS_SHOWN:]) + activity.unnamed_waiters,
-        "callers": [each for each in callers if each["advice"]]
-        + [each for each in callers if not each["advice"]][:OTHERS_SHOWN],
+        "holder": _transaction_context(activity.holder) if activity.holder else None,
+        "waiters": [_transaction_context(waiter) for waiter in activity.waiters[:WAITERS_MAX]],
+        "more_waiters": len(activity.waiters[WAITERS_MAX:]) + activity.unnamed_waiters,
+        "callers": callers_with_advice + other_callers[:OTHER_CALLERS_MAX],
     }
 
 
-def _locking(locking: Locking) -> dict[str, Any]:
-    return locking._asdict() | {"time": format_duration(locking.seconds)}
+def _transaction_context(transaction: Locking) -> dict[str, Any]:
+    return transaction._asdict() | {"time": format_duration(transaction.seconds)}
 
 
-def _caller(name: str, tally: Tally, period_s: float) -> dict[str, Any]:
-    def count(prefix: str) -> int:
-        return sum(times for event, times in tally.events.items() if event.startswith(prefix))
+def _caller_context(name: str, tally: Tally, period_s: float) -> dict[str, Any]:
+    def count_events(prefix: str) -> int:
+        return sum(count for event, count in tally.events.items() if event.startswith(prefix))
 
     return {
         "name": name,
@@ -52,7 +58,7 @@ def _caller(name: str, tally: Tally, period_s: float) -> dict[str, Any]:
         "longest": format_duration(tally.longest_s),
         "held": format_duration(tally.held_s),
         "waited": format_duration(tally.waited_s),
-        "lost": count("lost_"),
-        "conflicts": count("conflict_"),
+        "lost": count_events("lost_"),
+        "conflicts": count_events("conflict_"),
         "advice": advise(name, tally, period_s),
     }

@@ -1,4 +1,7 @@
-"""Gathers and words what the cluster page shows. It judges nothing: the raftnodes do that."""
+"""Build the template context for the cluster page.
+
+This module only collects and formats data. The raftnodes assess the health of the cluster.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ from django.utils import timezone
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
-from raftdjango.admin.actions import actions_of
+from raftdjango.admin.actions import site_actions
 from raftdjango.admin.activity import activity_context
 from raftdjango.admin.picture import draw
 from raftdjango.conf import get_settings
@@ -28,73 +31,83 @@ if TYPE_CHECKING:
     from raftdjango.admin.actions import Action
     from raftdjango.node.problems import Problem
     from raftdjango.ops.health.overview import Overview
-    from raftdjango.ops.health.site_view import Machine
-    from raftdjango.wire.status import EventStatus, ReplicasStatus
+    from raftdjango.ops.health.site_view import Machine, Site
+    from raftdjango.wire.status import EventStatus
 
-    Question = tuple[Callable[[str], Any], str]
+    Query = tuple[Callable[[str], Any], str]
 
-STATES = {
+STATE_LABELS = {
     "up": _("up"),
     "behind": _("behind"),
     "not-ready": _("not ready"),
-    "differs": _("differs"),
+    "differs": _("diverged"),
     "down": _("down"),
     "unknown": _("unknown"),
     "healthy": _("healthy"),
     "degraded": _("degraded"),
     "read-only": _("read-only"),
 }
-EVENTS_SHOWN, EVENTS_MAX = 6, 100
+RECENT_EVENTS = 6
+"""Number of audit trail events that are visible without expanding "Older events"."""
+EVENTS_MAX = 100
 
 
-def page_context(aliases: Sequence[str], verbs: Collection[str]) -> dict[str, Any]:
-    """Return the context of the page of these databases, for a user who may carry out these verbs.
+def page_context(aliases: Sequence[str], subcommands: Collection[str]) -> dict[str, Any]:
+    """Return the page's context for the given databases, with buttons only for `subcommands`.
 
-    A single database is shown in detail, and several as the rows of a table.
+    A single database is shown in detail. Multiple databases are summarized in a table.
     """
     context: dict[str, Any] = {"machine": get_settings().node_id, "now": timezone.now()}
     if not aliases:
         return context
-    questions: list[Question] = [(get_overview, alias) for alias in aliases]
+    queries: list[Query] = [(get_overview, alias) for alias in aliases]
     if len(aliases) == 1:
-        questions.append((_activity, aliases[0]))
-    answers = side_by_side(questions)
-    site = view_of(answers[: len(aliases)])
-    actions = [action for action in actions_of(site) if action.offer.verb in verbs]
-    now, tree = datetime.now(UTC), site.with_replicas
-    members = [_member(machine, actions, now) for machine in site.machines]
-    _mark_versions(members)
+        queries.append((_render_activity, aliases[0]))
+    results = side_by_side(queries)
+    site = view_of(results[: len(aliases)])
+    actions = [action for action in site_actions(site) if action.offer.verb in subcommands]
+    now = datetime.now(UTC)
+    members = [_member_context(machine, actions, now) for machine in site.machines]
+    _mark_minority_versions(members)
     if len(aliases) == 1:
-        context["database"] = _database(site.databases[0], members, now) | answers[1]
+        context["database"] = _database_context(site.databases[0], members, now) | results[1]
     else:
-        context["databases"] = [_row(each, now) for each in site.databases]
-        context["has_archive"] = any(each.status.get("archive") for each in site.databases)
-    return context | {
+        context |= _database_table_context(site, now)
+    return context | _site_context(site, members, actions)
+
+
+def _site_context(
+    site: Site, members: list[dict[str, Any]], actions: Sequence[Action]
+) -> dict[str, Any]:
+    return {
         "cluster": site,
         "problems": [(problem, _remedies(problem, actions)) for problem in site.problems],
         "unresponsive": {member["id"] for member in members if member.get("is_unresponsive")},
         "members": members,
         "expected": [
-            {"id": name, "address": address, "actions": _on(name, actions)}
+            {"id": name, "address": address, "actions": _actions_for(name, actions)}
             for name, address in site.expected.items()
         ],
-        "replicas": tree and _replicas(tree.status["replicas"]) | {"alias": tree.alias},
-        "actions": _on("", actions),
+        "replicas": _replicas_context(site),
+        "actions": _actions_for("", actions),
     }
 
 
-def _activity(alias: str) -> dict[str, Any]:
+def _render_activity(alias: str) -> dict[str, Any]:
     context = activity_context(alias)
     return {
-        part: render_to_string(f"admin/raftdjango/_{part}.html", context)
-        for part in ("plots", "slow_writes")
+        section: render_to_string(f"admin/raftdjango/_{section}.html", context)
+        for section in ("plots", "slow_writes")
     }
 
 
-def _database(overview: Overview, members: list[dict[str, Any]], now: datetime) -> dict[str, Any]:
+def _database_context(
+    overview: Overview, members: list[dict[str, Any]], now: datetime
+) -> dict[str, Any]:
     status = overview.status
+    archive = status.get("archive")
     events = [
-        {"event": event, "time": _moment(event.time)}
+        {"event": event, "time": _to_datetime(event.time)}
         for event in read_audit_trail(overview.alias)[:EVENTS_MAX]
     ]
     return {
@@ -102,102 +115,126 @@ def _database(overview: Overview, members: list[dict[str, Any]], now: datetime) 
         "status": status,
         "picture": draw(members),
         "is_replica": is_replica(get_settings().data_dir),
-        "place": "replica" in status and describe_location(status),
-        "last_backup": _last(status.get("last_backup"), now),
-        "archive": (archive := status.get("archive")) and describe_archive(archive),
-        "last_comparison": _last(status.get("last_comparison"), now),
-        "events": events[:EVENTS_SHOWN],
-        "older_events": events[EVENTS_SHOWN:],
+        "replica_location": describe_location(status) if "replica" in status else None,
+        "last_backup": _event_context(status.get("last_backup"), now),
+        "archive": describe_archive(archive) if archive else None,
+        "last_comparison": _event_context(status.get("last_comparison"), now),
+        "events": events[:RECENT_EVENTS],
+        "older_events": events[RECENT_EVENTS:],
     }
 
 
-def _row(overview: Overview, now: datetime) -> dict[str, Any]:
+def _database_table_context(site: Site, now: datetime) -> dict[str, Any]:
+    return {
+        "databases": [_database_row(overview, now) for overview in site.databases],
+        "has_archive": any(overview.status.get("archive") for overview in site.databases),
+    }
+
+
+def _database_row(overview: Overview, now: datetime) -> dict[str, Any]:
     status = overview.status
+    archive = status.get("archive")
     return {
         "alias": overview.alias,
         "state": status["health"]["state"],
-        "state_label": STATES[status["health"]["state"]],
+        "state_label": STATE_LABELS[status["health"]["state"]],
         "leader": status.get("leader"),
         "size": overview.size,
-        "last_backup": _last(status.get("last_backup"), now),
-        "archive_lag": (archive := status.get("archive")) and duration(archive["lag_s"]),
+        "last_backup": _event_context(status.get("last_backup"), now),
+        "archive_lag": _format_age(archive["lag_s"]) if archive else None,
     }
 
 
 def _remedies(problem: Problem, actions: Sequence[Action]) -> list[Action]:
-    """Return the buttons that fix a problem, limited to the databases that it affects."""
+    """Return the actions that fix a problem, limited to the affected databases."""
     if not problem.machine_state:
         return []
     remedies = [
-        action.within(problem.databases)
-        for action in _on(problem.machine or "", actions)
+        action.limited_to(problem.databases)
+        for action in _actions_for(problem.machine or "", actions)
         if action.offer.button.remedy_for == problem.machine_state
     ]
     return [action for action in remedies if action.aliases]
 
 
-def _member(machine: Machine, actions: Sequence[Action], now: datetime) -> dict[str, Any]:
+def _member_context(machine: Machine, actions: Sequence[Action], now: datetime) -> dict[str, Any]:
     row = machine.row
-    since, uptime_s = _moment(row.get("since")), row.get("uptime_s")
+    since = _to_datetime(row.get("since"))
+    uptime_s = row.get("uptime_s")
+    state_label = STATE_LABELS.get(row["state"], row["state"])
     return {
-        **dict.fromkeys(("round_trip_ms", "free_bytes")),
+        "round_trip_ms": None,
+        "free_bytes": None,
         **row,
-        "state_label": gettext("not responding")
-        if row.get("is_unresponsive")
-        else STATES.get(row["state"], row["state"]),
+        "state_label": gettext("not responding") if row.get("is_unresponsive") else state_label,
         "scope": machine.scope,
         "leads": machine.leads,
-        "is_here": row["id"] == get_settings().node_id,
+        "is_local": row["id"] == get_settings().node_id,
         "since": since,
-        "lasting": since and duration((now - since).total_seconds()),
-        "uptime": None if uptime_s is None else duration(uptime_s),
-        "actions": _on(row["id"], actions),
+        "time_in_state": None if since is None else _format_age((now - since).total_seconds()),
+        "uptime": None if uptime_s is None else _format_age(uptime_s),
+        "actions": _actions_for(row["id"], actions),
     }
 
 
-def _replicas(replicas: ReplicasStatus) -> dict[str, Any]:
-    """Return the tree of replicas as nested lists."""
-    lists: list[list[dict[str, Any]]] = [[]]
+def _replicas_context(site: Site) -> dict[str, Any] | None:
+    """Return the replica tree as nested lists, or None if the site has no replicas."""
+    overview = site.with_replicas
+    if overview is None:
+        return None
+    replicas = overview.status["replicas"]
+    # The rows are in depth-first order. `stack[depth]` is the list that receives the next row at
+    # that depth.
+    stack: list[list[dict[str, Any]]] = [[]]
     for row in replicas["tree"]:
-        del lists[row["depth"] + 1 :]
-        lists.append([])
+        del stack[row["depth"] + 1 :]
+        children: list[dict[str, Any]] = []
         state = "behind" if row["problem"] else "up"
-        is_here = row["id"] == get_settings().node_id
-        lists[-2].append({**row, "state": state, "is_here": is_here, "branches": lists[-1]})
-    return {"summary": describe_replicas(replicas), "branches": lists[0]}
+        is_local = row["id"] == get_settings().node_id
+        stack[-1].append({**row, "state": state, "is_local": is_local, "branches": children})
+        stack.append(children)
+    return {"summary": describe_replicas(replicas), "branches": stack[0], "alias": overview.alias}
 
 
-def _on(node: str, actions: Sequence[Action]) -> list[Action]:
+def _actions_for(node: str, actions: Sequence[Action]) -> list[Action]:
+    """Return the actions for one node, or the site-wide actions if `node` is empty."""
     return [action for action in actions if action.offer.node == node]
 
 
-def _mark_versions(members: Sequence[dict[str, Any]]) -> None:
-    """List each member's versions, and mark those that most of the members do not share."""
-    known = [member.get("versions") or {} for member in members]
-    having = Counter(name for versions in known for name in versions)
-    sharing = Counter(pair for versions in known for pair in versions.items())
-    for member, versions in zip(members, known, strict=True):
+def _mark_minority_versions(members: Sequence[dict[str, Any]]) -> None:
+    """Convert each member's versions to a list, marking any that the majority does not share."""
+    member_versions = [member.get("versions") or {} for member in members]
+    name_counts = Counter(name for versions in member_versions for name in versions)
+    version_counts = Counter(pair for versions in member_versions for pair in versions.items())
+    for member, versions in zip(members, member_versions, strict=True):
         member["versions"] = [
-            {"name": name, "number": number, "differs": 2 * sharing[name, number] <= having[name]}
+            {
+                "name": name,
+                "number": number,
+                "differs": 2 * version_counts[name, number] <= name_counts[name],
+            }
             for name, number in versions.items()
         ]
 
 
-def _last(fact: EventStatus | None, now: datetime) -> dict[str, Any] | None:
-    if not fact or (time := _moment(fact["time"])) is None:
+def _event_context(event: EventStatus | None, now: datetime) -> dict[str, Any] | None:
+    if not event:
         return None
-    return {**fact, "time": time, "age": duration((now - time).total_seconds())}
+    time = _to_datetime(event["time"])
+    if time is None:
+        return None
+    return {**event, "time": time, "age": _format_age((now - time).total_seconds())}
 
 
-def _moment(unix_time: float | None) -> datetime | None:
+def _to_datetime(unix_time: float | None) -> datetime | None:
     if unix_time is None:
         return None
     return datetime.fromtimestamp(unix_time, timezone.get_current_timezone())
 
 
-def duration(seconds: float) -> str:
-    """Return a length of time in its largest unit that gives at least two, such as "90 min"."""
-    seconds = max(seconds, 0)  # The machines' clocks may differ.
+def _format_age(seconds: float) -> str:
+    """Format a duration in the largest unit for which the value is at least 2, e.g. "90 min"."""
+    seconds = max(seconds, 0)  # Clock skew between machines can make the value negative.
     if seconds < 120:
         return gettext("%d s") % seconds
     if seconds < 2 * 3600:

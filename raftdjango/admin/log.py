@@ -1,7 +1,8 @@
-"""Writes the cluster page's actions into Django's admin log.
+"""Record the cluster page's actions in Django's admin log.
 
-That log is a table, and many actions are taken just when this machine cannot write. So a thread
-writes the line, and keeps trying after the operator has got the action's result.
+The admin log is a database table, and operators often run actions precisely when this machine
+cannot write. A background thread therefore writes the log entry, and keeps retrying after the
+response has been sent.
 """
 
 from __future__ import annotations
@@ -22,48 +23,56 @@ from raftdjango.models import Cluster
 
 logger = logging.getLogger("raftdjango.admin")
 
-WAIT_S = 1.0
-"""How long the request waits for the line."""
-PAUSE_S = 2.0
-KEEP_TRYING_S = 3600.0
+WRITE_WAIT_S = 1.0
+"""Maximum time that a request waits for its log entry to be written."""
+RETRY_INTERVAL_S = 2.0
+RETRY_TIMEOUT_S = 3600.0
 
 
 def log_action(
-    user: Any, verb: str, alias: str, node: str, result: str, *, has_failed: bool
+    user: Any, subcommand: str, alias: str, node: str, result: str, *, has_failed: bool
 ) -> bool:
-    """Log an action with its result, and return whether the admin's log has it already."""
-    what = f"{verb} {node} ({alias})" if node else f"{verb} ({alias})"
+    """Log an action and its result. Return whether the admin log entry has been written yet."""
+    action = f"{subcommand} {node} ({alias})" if node else f"{subcommand} ({alias})"
     if has_failed:
-        what = gettext("%(action)s, failed") % {"action": what}
-    # Django's default configuration prints nothing below a warning.
-    logger.warning("%r asked in the admin for %r: %r", user.get_username(), what, result)
-    line = {
+        action = gettext("%(action)s, failed") % {"action": action}
+    # Log a warning, because the default logging configuration discards lower levels.
+    logger.warning(
+        "User %r ran the admin action %r. Result: %r", user.get_username(), action, result
+    )
+    fields = {
         "action_time": timezone.now(),
         "user_id": user.pk,
         "object_id": alias,
-        "object_repr": what[:200],
+        "object_repr": action[:200],
         "action_flag": CHANGE,
         "change_message": result,
     }
     written = Event()
-    Thread(target=_write, args=(line, written), name="raftdjango-admin-log", daemon=True).start()
-    return written.wait(WAIT_S)
+    Thread(
+        target=_write_entry, args=(fields, written), name="raftdjango-admin-log", daemon=True
+    ).start()
+    return written.wait(WRITE_WAIT_S)
 
 
-def _write(line: dict[str, Any], written: Event) -> None:
-    deadline = time.monotonic() + KEEP_TRYING_S
+def _write_entry(fields: dict[str, Any], written: Event) -> None:
+    deadline = time.monotonic() + RETRY_TIMEOUT_S
     while True:
         try:
-            # An earlier attempt whose outcome was uncertain may have written the line.
+            # An earlier attempt with an uncertain outcome may already have created the entry.
             LogEntry.objects.get_or_create(
-                content_type=ContentType.objects.get_for_model(Cluster), **line
+                content_type=ContentType.objects.get_for_model(Cluster), **fields
             )
             break
         except DatabaseError as error:
             if not isinstance(error, ReplicationError) or time.monotonic() > deadline:
-                logger.error("The admin's log did not take %r: %s", line["object_repr"], error)
+                logger.error(
+                    "Could not record the action %r in the admin log: %s",
+                    fields["object_repr"],
+                    error,
+                )
                 return
         finally:
-            connections.close_all()  # A resync replaces the file.
-        time.sleep(PAUSE_S)
+            connections.close_all()  # A resync may replace the database file between attempts.
+        time.sleep(RETRY_INTERVAL_S)
     written.set()

@@ -1,8 +1,9 @@
-"""Runs Django's `migrate` for one database, under the migration lock.
+"""Run Django's `migrate` for one database while holding the migration lock.
 
-Each migration is committed together with its record, and the command waits for that commit for as
-long as the nodes need to apply it. The state is kept here and not on the command, because the
-command may also be an instance of another app's class, whose attributes are unknown.
+Each migration is committed together with its row in `django_migrations`, and the command waits for
+as long as the nodes need to apply that commit. The state of the run is stored here rather than on
+the command, because the command may inherit from another app's class, whose attribute names are
+unknown.
 """
 
 from __future__ import annotations
@@ -24,10 +25,10 @@ from raftdjango.exceptions import (
     MigrationLockLost,
     TransactionConflict,
 )
-from raftdjango.management.late_apps import late_apps, run_recorded_migrations
+from raftdjango.management.late_apps import find_late_apps, run_recorded_migrations
 from raftdjango.management.migration_lease import migration_lock
-from raftdjango.management.migration_progress import Activity, showing_progress
-from raftdjango.management.migration_transaction import with_its_record
+from raftdjango.management.migration_progress import StatementTracker, show_progress
+from raftdjango.management.migration_transaction import atomic_migration
 from raftdjango.management.missing_tables import (
     create_dropped_tables,
     dropped_models,
@@ -44,35 +45,40 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.replication import Replication
     from raftdjango.management.migration_lease import MigrationLease
 
-ATTEMPTS = 3
-"""How often a migration is tried if it loses the write lock, as it does when the leader changes."""
-LOST = (
-    "The migrations reported as OK above are done. One without an OK was undone, unless it is "
-    "marked atomic = False. Run migrate again."
+ATTEMPTS_MAX = 3
+"""Maximum number of attempts if a migration loses the write lock, e.g. after a leader change."""
+ROLLED_BACK_HINT = (
+    "The migrations reported as OK above are complete. Any migration without an OK was rolled "
+    "back, unless it sets atomic = False. Run migrate again."
 )
-FENCED_OFF = (
-    "The migrations reported as OK above are done. The last one was undone; if it is marked atomic = False, "
-    "the steps before the lock was lost are done. Run migrate again: it does what is left."
+LOCK_LOST_HINT = (
+    "The migrations reported as OK above are complete. The interrupted migration was rolled back, "
+    "but if it sets atomic = False, the steps that finished before the lock was lost remain in "
+    "effect. Run migrate again to complete the remaining migrations."
 )
-UNCERTAIN = (
-    "The migrations reported as OK above are done. The nodes may still apply one without an OK, "
-    "and then they record it too, unless it is marked atomic = False. Run migrate again once this "
-    "machine's raftnode is ready: it does what is left."
+UNCERTAIN_HINT = (
+    "The migrations reported as OK above are complete. The nodes may still apply a migration "
+    "without an OK. In that case they will also record it, unless it sets atomic = False. When "
+    "this machine's raftnode is ready, run migrate again to complete the remaining migrations."
 )
-AGAIN = "\n  Another transaction came first; nothing was written, trying again. It said: {error}"
+RETRY_MESSAGE = (
+    "\n  The migration conflicted with another transaction and wrote nothing, so it will be "
+    "retried. The error was: {error}"
+)
 
 
 class DatabaseMigration:
-    """One run of `migrate` for the database in `options`.
+    """One run of `migrate` for the database `options["database"]`.
 
-    `handle` is the method of the next command class, which applies the migrations.
+    `handle` is the `handle()` method of the next command class in the method resolution order. It
+    applies the migrations.
     """
 
-    _commits: int
-    """How many commits this connection had made before the running migration began."""
-    _running: ExitStack
-    """What encloses the running migration: its transaction, and the display of its progress."""
-    _activity: Activity
+    _commits_at_start: int
+    """The connection's commit count when the current migration started, or -1 if none has."""
+    _migration_stack: ExitStack
+    """The context managers of the current migration, such as its transaction and progress line."""
+    _tracker: StatementTracker
 
     def __init__(
         self,
@@ -89,141 +95,167 @@ class DatabaseMigration:
         self._lock: MigrationLease | None = None
 
     def run(self) -> Any:
-        """Take the migration lock and migrate. A command that only shows its plan needs no lock."""
-        options = self._options
+        """Migrate the database, holding the migration lock unless the run is read-only."""
         replication = getattr(connections[self.alias], "replication", None)
         if replication is None:
-            return self._handle(*self._args, **options)
-        file = Path(connections[self.alias].settings_dict["NAME"])
-        # A file that was not adopted keeps the raftnode from starting, so say that instead of
-        # timing out.
-        if problem := database_directory_problem(self.alias, file.absolute()) or _not_adopted(file):
-            raise CommandError(problem)
-        only_looks = options.get("plan") or options.get("check_unapplied")
-        if only_looks and not options.get("prune"):  # Django prunes first.
-            return self._handle(*self._args, **options)
+            return self._handle(*self._args, **self._options)
+        _check_database_file(self.alias)
+        if _is_read_only(self._options):
+            return self._handle(*self._args, **self._options)
         try:
-            with ExitStack() as stack:
-                with ExitStack() as waiting:
-                    self._show(waiting, "Waiting for the migration lock...", lambda: ("", ""))
-                    lock = migration_lock(replication, on_wait=self._say_wait)
-                    self._lock = stack.enter_context(lock)
-                return self._migrate(replication)
+            return self._migrate_with_lock(replication)
         except TransactionConflict as error:
-            raise CommandError(f"{error}\n{LOST}") from error
+            raise CommandError(f"{error}\n{ROLLED_BACK_HINT}") from error
         except MigrationLockLost as error:
-            raise CommandError(f"{error}\n{FENCED_OFF}") from error
+            raise CommandError(f"{error}\n{LOCK_LOST_HINT}") from error
         except CommitUncertain as error:
-            raise CommandError(f"{error}\n{UNCERTAIN}") from error
+            raise CommandError(f"{error}\n{UNCERTAIN_HINT}") from error
         except ClusterUnavailable as error:
-            raise CommandError(f"{error}\n{LOST}" if self._lock else str(error)) from error
+            message = f"{error}\n{ROLLED_BACK_HINT}" if self._lock else str(error)
+            raise CommandError(message) from error
 
-    def _migrate(self, replication: Replication) -> Any:
-        """Migrate, and try again after a conflict in a migration that has written nothing."""
-        _use_temporary_folder_of_raftnode()
-        self._activity = Activity(replication)
-        for attempt in range(1, ATTEMPTS + 1):
-            self._commits = -1
+    def _migrate_with_lock(self, replication: Replication) -> Any:
+        with ExitStack() as lock_stack:
+            with ExitStack() as progress_stack:
+                self._start_progress(
+                    progress_stack, "Waiting for the migration lock...", lambda: ("", "")
+                )
+                lock = migration_lock(replication, on_wait=self._report_lock_holder)
+                self._lock = lock_stack.enter_context(lock)
+            return self._migrate_with_retries(replication)
+
+    def _migrate_with_retries(self, replication: Replication) -> Any:
+        """Migrate, and retry after a conflict if the failed migration has committed nothing."""
+        _use_raftnode_temp_directory()
+        self._tracker = StatementTracker(replication)
+        for attempt in range(1, ATTEMPTS_MAX + 1):
+            self._commits_at_start = -1
             try:
                 with (
                     transaction_mode("IMMEDIATE", self.alias, timeout=math.inf),
                     replication.transaction.local.migrating(),
-                    ExitStack() as self._running,
+                    ExitStack() as self._migration_stack,
                 ):
-                    return self._attempt()
+                    return self._migrate_once()
             except TransactionConflict as error:
-                # If SQLite has rolled back, as on a full disk, it would only do so again.
-                is_last = attempt == ATTEMPTS or isinstance(error.__cause__, sqlite3.Error)
-                if is_last or replication.proposer.commits != self._commits:
+                # If SQLite itself rolled back, for example on a full disk, a retry would fail too.
+                is_final = attempt == ATTEMPTS_MAX or isinstance(error.__cause__, sqlite3.Error)
+                if is_final or replication.proposer.commits != self._commits_at_start:
                     raise
-                self._command.stderr.write(AGAIN.format(error=error))
+                self._command.stderr.write(RETRY_MESSAGE.format(error=error))
             except KeyboardInterrupt:
-                if self._commits >= 0:
-                    self._command.stderr.write(f"\nInterrupted. {UNCERTAIN}")
+                if self._commits_at_start >= 0:
+                    self._command.stderr.write(f"\nInterrupted. {UNCERTAIN_HINT}")
                 raise
         raise AssertionError("unreachable")  # pragma: no cover
 
-    def _attempt(self) -> Any:
+    def _migrate_once(self) -> Any:
         options = self._options
         if is_shard(self.alias) and not options.get("fake"):
-            self._add_late_apps()
+            self._migrate_late_apps()
         output = self._handle(*self._args, **options)
         if not any(options.get(name) for name in ("app_label", "fake", "prune")):
             self._restore_dropped_tables()
         return output
 
-    def _add_late_apps(self) -> None:
-        if labels := late_apps(connections[self.alias]):
-            self._say(
-                f"Running the earlier migrations of {', '.join(labels)}, since {self.alias} has "
-                "none of the tables."
+    def _migrate_late_apps(self) -> None:
+        if labels := find_late_apps(connections[self.alias]):
+            self._write_message(
+                f"Running the existing migrations for {', '.join(labels)}, because their tables "
+                f"are missing from {self.alias}."
             )
             run_recorded_migrations(connections[self.alias], labels)
 
     def _restore_dropped_tables(self) -> None:
         connection = connections[self.alias]
         for label, models in dropped_models(connection).items():
-            self._say(f"Creating the tables of {label} again, because they have been dropped.")
+            self._write_message(f"Recreating the tables for {label}, because they were dropped.")
             if has_unapplied_migrations(connection, label):
                 self._handle(*self._args, **{**self._options, "app_label": label})
             else:
                 create_dropped_tables(connection, models)
 
     @contextmanager
-    def reporting(self, action: str, migration: Any, *, fake: bool) -> Iterator[None]:
-        """Enclose a report of Django's executor, which marks where a migration begins or ends."""
+    def wrap_progress_callback(self, action: str, migration: Any, *, fake: bool) -> Iterator[None]:
+        """Wrap Django's progress callback to open and close the context of each migration.
+
+        The context is closed before the callback reports success, so that Django prints "OK" only
+        after the migration has been committed.
+        """
         if self._lock is not None and action in {"apply_success", "unapply_success"}:
-            self._running.close()
+            self._migration_stack.close()
         yield
         if self._lock is not None and action in {"apply_start", "unapply_start"}:
-            verb = "Applying" if action == "apply_start" else "Unapplying"
-            self._begin(self._lock, migration, f"  {verb} {migration}...", fake=fake)
+            label = "Applying" if action == "apply_start" else "Unapplying"
+            self._start_migration(self._lock, migration, f"  {label} {migration}...", fake=fake)
 
-    def _begin(
+    def _start_migration(
         self, lock: MigrationLease, migration: Migration, heading: str, *, fake: bool
     ) -> None:
-        running, connection = self._running, lock.replication.django.wrapper
+        stack = self._migration_stack
+        connection = lock.replication.django.wrapper
         lock.renew()
-        self._commits = lock.replication.proposer.commits
-        self._show(running, heading, self._activity.describe, is_written=True)
-        running.enter_context(connection.execute_wrapper(self._activity))
-        running.enter_context(with_its_record(connection, migration, fake=fake))
+        self._commits_at_start = lock.replication.proposer.commits
+        self._start_progress(stack, heading, self._tracker.describe, is_heading_written=True)
+        stack.enter_context(connection.execute_wrapper(self._tracker))
+        stack.enter_context(atomic_migration(connection, migration, fake=fake))
 
-    def _show(
+    def _start_progress(
         self,
         stack: ExitStack,
         heading: str,
         describe: Callable[[], tuple[str, str]],
         *,
-        is_written: bool = False,
+        is_heading_written: bool = False,
     ) -> None:
-        """Show progress until the stack is closed, unless the verbosity is 0."""
+        """Show progress until `stack` is closed, unless the verbosity is 0."""
         if self._options["verbosity"] >= 1:
-            stack.enter_context(
-                showing_progress(self._command.stdout, heading, describe, is_written=is_written)
+            progress = show_progress(
+                self._command.stdout, heading, describe, is_heading_written=is_heading_written
             )
+            stack.enter_context(progress)
 
-    def _say(self, text: str) -> None:
+    def _write_message(self, text: str) -> None:
         if self._options["verbosity"] >= 1:
             self._command.stdout.write(text)
 
-    def _say_wait(self, holder: str) -> None:
+    def _report_lock_holder(self, holder: str) -> None:
         self._command.stderr.write(
-            f"{holder} is migrating this database; waiting for it to finish."
+            f"{holder} is migrating this database. Waiting for it to finish."
         )
 
 
-def _use_temporary_folder_of_raftnode() -> None:
-    """SQLite sorts the keys of a large index in temporary files, and `/tmp` may be read-only."""
+def _is_read_only(options: dict[str, Any]) -> bool:
+    if options.get("prune"):  # Django prunes before it handles `--plan` or `--check`.
+        return False
+    return bool(options.get("plan") or options.get("check_unapplied"))
+
+
+def _check_database_file(alias: str) -> None:
+    """Raise `CommandError` if the database file is inaccessible or has not been adopted.
+
+    The raftnode cannot start in either case, so `migrate` would otherwise fail with a timeout that
+    does not explain the cause.
+    """
+    path = Path(connections[alias].settings_dict["NAME"])
+    if problem := database_directory_problem(alias, path.absolute()):
+        raise CommandError(problem)
+    try:
+        instructions = adoption_instructions(path)
+    except sqlite3.Error:
+        return  # Django will report the unreadable file.
+    if instructions:
+        raise CommandError(instructions)
+
+
+def _use_raftnode_temp_directory() -> None:
+    """Store SQLite's temporary files under `DATA_DIR`, because `/tmp` may be read-only.
+
+    SQLite needs temporary files to sort the keys of a large index.
+    """
     directory = get_settings().data_dir
-    if directory.is_dir():  # Tests need no raftnode, and run on systems that lack its modules.
+    # Tests run without a raftnode, possibly on a platform that cannot import the raftnode modules.
+    if directory.is_dir():
         from raftdjango.node.resources import keep_temporary_files_in
 
         keep_temporary_files_in(directory)
-
-
-def _not_adopted(file: Path) -> str | None:
-    try:
-        return adoption_instructions(file)
-    except sqlite3.Error:
-        return ""  # Django will report the unreadable file.

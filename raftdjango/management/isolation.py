@@ -1,15 +1,17 @@
-"""Protects the raftnode and the operator's commands from the other apps of the project.
+"""Isolate the raftnode and the operator commands from the project's other apps.
 
-Django loads every app before it runs a command, and an operator needs these commands most when the
-site is broken. The apps are still loaded, because the commands use the project's storages, routers,
-users and models. But in a process that runs one of `OPERATOR_COMMANDS`:
+Django loads every app before it runs a command, but operators need these commands most when the
+site is broken. The apps must still be loaded, because the commands use the project's storages,
+routers, users and models. A process that runs one of the `OPERATOR_COMMANDS` is therefore protected
+in three ways:
 
-* An app that raises, exits or hangs in its `models` or `ready()` is reported and skipped.
-* Afterwards, the process-wide state that the commands rely on is restored.
-* The apps' output goes to standard error, so that it cannot corrupt JSON or a backup.
+* If an app raises an exception, exits or hangs while importing its models or in `ready()`, the
+  failure is reported and that step is skipped.
+* After the apps have loaded, the process-wide state that the commands rely on is restored.
+* Output from the apps is redirected to stderr so that it cannot corrupt JSON output or a backup.
 
-Under `manage.py`, the protection begins when Django reaches raftdjango in `INSTALLED_APPS`. At that
-point no models have been imported yet. `python -m raftdjango` begins it before the settings load.
+With `manage.py`, isolation starts when Django reaches raftdjango in `INSTALLED_APPS`, before any
+models are imported. With `python -m raftdjango`, it starts before the settings are loaded.
 """
 
 from __future__ import annotations
@@ -40,36 +42,40 @@ if TYPE_CHECKING:
     from django.apps import AppConfig
     from django.dispatch import Signal
 
-LOADING_STEP_S = 60
-"""How long one step of loading an app may take. A large app needs seconds on a busy machine."""
+LOADING_TIMEOUT_S = 60
+"""Timeout for each step of loading an app. A large app can take seconds on a busy machine."""
 SIGNALS = ("SIGALRM", "SIGCHLD", "SIGINT", "SIGPIPE", "SIGTERM")
-"""The signals whose handlers decide whether the commands stop, survive and see their children."""
+"""Signals whose handlers are restored, because they affect termination and child processes."""
 PATH_SETTINGS = ("DATA_DIR", "CA_FILE", "CERT_FILE", "KEY_FILE")
 
 
 class LoadingTimeout(BaseException):
-    """An app hangs. This is no `Exception`, so that the app's retry loop does not catch it."""
+    """Raised when an app takes too long to load.
+
+    This class does not inherit from `Exception`, so that a retry loop in the app cannot catch it.
+    """
 
 
 class Isolation:
-    """The protection of this process. It does nothing unless the process runs such a command."""
+    """The isolation state of this process. It is inactive unless an operator command is run."""
 
     def __init__(self) -> None:
         self.command: str | None = None
-        """The name of the operator's command that this process runs."""
+        """The name of the operator command that this process is running, if any."""
         self.apps_without_models: list[str] = []
         """The apps whose package or models could not be imported."""
         self._restorers: list[Callable[[], object]] = []
 
     def begin(self) -> bool:
-        """Record the state of the process, once. Return whether the process needs protection."""
+        """Save the process state on the first call, and return whether isolation is active."""
         if self.command is not None:
             return True
         name = sys.argv[1] if len(sys.argv) > 1 else ""
         if name not in OPERATOR_COMMANDS or threading.current_thread() != threading.main_thread():
             return False
         self.command = name
-        import_module("raftdjango.node.link.direct")  # It keeps the unpatched network libraries.
+        # This module saves references to the network libraries before an app can patch them.
+        import_module("raftdjango.node.link.direct")
         self._restorers = [
             partial(socket.setdefaulttimeout, None),
             partial(_restore_streams, sys.stdout, sys.stderr),
@@ -78,22 +84,23 @@ class Isolation:
             partial(_ignore_failing_receivers, connection_created),
         ]
         if name == "raftnode":
-            self._restorers.append(_forget_rest_framework_settings)
+            self._restorers.append(_clear_rest_framework_settings)
             return True
-        with suppress(OSError):  # The directory may have been deleted.
+        with suppress(OSError):  # The working directory may have been deleted.
             self._restorers.append(partial(_restore_directory, Path.cwd()))
         reserve_output()
-        # Threads and exit handlers can print later too, which a program could not parse.
+        # Keep stdout reserved if the output is machine-readable, because an app's threads and exit
+        # handlers may still print after loading has finished.
         if not {"--json", "-"}.intersection(sys.argv):
             self._restorers.append(release_output)
         return True
 
     def guard_models(self, config: AppConfig) -> None:
-        """Keep a failure in an app's models from ending the process."""
+        """Prevent an error in an app's models from terminating the process."""
         config.import_models = partial(self._import_models, config.name, config.import_models)  # type: ignore[method-assign]
 
     def guard_ready(self, config: AppConfig) -> None:
-        """Keep a failure in an app's `ready()` from ending the process."""
+        """Prevent an error in an app's `ready()` method from terminating the process."""
         config.ready = partial(self._ready, config, config.ready)  # type: ignore[method-assign]
 
     def _import_models(self, name: str, import_models: Callable[[], None]) -> None:
@@ -110,15 +117,15 @@ class Isolation:
                 self._restorers.pop(0)()
 
     def attempt(self, description: str, step: Callable[[], object]) -> bool:
-        """Run code of another app. If it fails, report that on standard error and return False."""
+        """Run another app's code and return whether it succeeded. Report failures on stderr."""
         try:
             with _time_limit():
                 step()
         except (Exception, SystemExit, LoadingTimeout) as error:
-            place = traceback.extract_tb(error.__traceback__)[-1]
+            frame = traceback.extract_tb(error.__traceback__)[-1]
             sys.stderr.write(
-                f"{description} failed, and {self.command} continues without it. "
-                f"{type(error).__name__}: {error} ({place.filename}, line {place.lineno})\n"
+                f"{description} failed, so {self.command} will skip this step. "
+                f"{type(error).__name__}: {error} ({frame.filename}, line {frame.lineno})\n"
             )
             return False
         return True
@@ -134,10 +141,10 @@ def _time_limit() -> Iterator[None]:
         return
 
     def interrupt(*args: object) -> None:
-        raise LoadingTimeout(f"It did not finish within {LOADING_STEP_S} seconds.")
+        raise LoadingTimeout(f"The step did not finish within {LOADING_TIMEOUT_S} seconds.")
 
     previous = signal.signal(signal.SIGALRM, interrupt)
-    signal.alarm(LOADING_STEP_S)
+    signal.alarm(LOADING_TIMEOUT_S)
     try:
         yield
     finally:
@@ -148,45 +155,50 @@ def _time_limit() -> Iterator[None]:
 def _signal_restorers() -> Iterator[Callable[[], object]]:
     for name in SIGNALS:
         number = getattr(signal, name, None)
-        if number is not None and (handler := signal.getsignal(number)) is not None:
+        if number is None:
+            continue
+        handler = signal.getsignal(number)
+        if handler is not None:
             yield partial(signal.signal, number, handler)
 
 
 _replaced_streams: list[Any] = []
-"""An app's wrapper may close the underlying stream when it is garbage collected, so it is kept."""
+"""Keeps the apps' stream wrappers alive, since collecting one may close the underlying stream."""
 
 
 def _restore_streams(stdout: Any, stderr: Any) -> None:
     with suppress(Exception):
         sys.stdout.flush()
     _replaced_streams.extend((sys.stdout, sys.stderr))
-    sys.stdout = _unless_detached(stdout, sys.stdout)
-    sys.stderr = _unless_detached(stderr, sys.stderr)
+    sys.stdout = _usable_stream(stdout, sys.stdout)
+    sys.stderr = _usable_stream(stderr, sys.stderr)
 
 
-def _unless_detached(original: Any, replacement: Any) -> Any:
+def _usable_stream(original: Any, replacement: Any) -> Any:
     try:
         original.flush()
-    except ValueError:  # The app has moved its buffer into the replacement.
+    except ValueError:  # The app detached the original's buffer and wrapped it in a new stream.
         return replacement
     return original
 
 
 def _restore_directory(directory: Path) -> None:
-    """Make relative paths on the command line mean what the operator meant.
+    """Restore the working directory so that relative command-line paths resolve as expected.
 
-    If the settings have relative paths, stay in the app's directory. The raftnode and the
-    application processes resolve them there, and the command must use the same files.
+    If the settings contain relative paths, stay in the directory that an app changed to. The
+    raftnode and the application processes resolve those paths in that directory, and the command
+    must use the same files.
     """
     paths = [database.get("NAME") for database in settings.DATABASES.values()]
-    if isinstance(own := getattr(settings, "RAFTDJANGO", None), dict):
-        paths += [own.get(key) for key in PATH_SETTINGS]
+    raft_settings = getattr(settings, "RAFTDJANGO", None)
+    if isinstance(raft_settings, dict):
+        paths += [raft_settings.get(key) for key in PATH_SETTINGS]
     if all(Path(str(path)).is_absolute() for path in paths if path):
         os.chdir(directory)
 
 
 def _repair_logging() -> None:
-    """Enable raftdjango's loggers again, and keep a failing handler from raising in their callers."""
+    """Re-enable raftdjango's loggers, and prevent errors in log handlers from propagating."""
     logging.disable(logging.NOTSET)
     handlers = set(logging.root.handlers)
     for name, logger in list(logging.root.manager.loggerDict.items()):
@@ -208,14 +220,15 @@ def _handle_safely(
 
 
 def _ignore_failing_receivers(event: Signal) -> None:
-    """Keep an app's receiver from raising in the sender of a signal. Django logs its error."""
+    """Log exceptions raised by the signal's receivers instead of propagating them to the sender."""
     event.send = event.send_robust  # type: ignore[method-assign,assignment]
 
 
-def _forget_rest_framework_settings() -> None:
-    """Keep REST framework from importing the project's classes, which our endpoints never use."""
+def _clear_rest_framework_settings() -> None:
+    """Stop REST framework from importing project classes that the raftnode's API never uses."""
     from rest_framework.settings import api_settings
 
-    if isinstance(project_settings := getattr(settings, "REST_FRAMEWORK", None), dict):
+    project_settings = getattr(settings, "REST_FRAMEWORK", None)
+    if isinstance(project_settings, dict):
         project_settings.clear()
         api_settings.reload()

@@ -1,7 +1,7 @@
-"""Makes the tables of an app that was added to `shard_databases(apps=...)` later.
+"""Create the tables of apps that were added to `shard_databases(apps=...)` after being migrated.
 
-Django records every migration in every database, also one that the router has kept out of it. So
-`migrate` would never run those again.
+Django records every migration as applied in every database, even if the router prevented it from
+running there. `migrate` alone would therefore never create the tables of such an app in the shards.
 """
 
 from __future__ import annotations
@@ -25,20 +25,21 @@ if TYPE_CHECKING:
     from django.db.migrations import Migration
 
 
-def late_apps(connection: BaseDatabaseWrapper) -> list[str]:
-    """Return the sharded apps whose recorded migrations make tables, of which a shard has none."""
+def find_late_apps(connection: BaseDatabaseWrapper) -> list[str]:
+    """Return the sharded apps that have no tables here although their migrations are recorded."""
     recorded = {label for label, _ in MigrationRecorder(connection).applied_migrations()}
-    # Today's models are at hand, and nearly always settle it.
-    if not (labels := _without_tables(connection, apps, recorded.intersection(sharded_apps()))):
+    # Check the current models first. That is cheap and almost always rules out every app.
+    labels = _apps_without_tables(connection, apps, recorded.intersection(sharded_apps()))
+    if not labels:
         return []
     state, migrations = _recorded_migrations(connection)
     for migration in migrations:
         migration.mutate_state(state, preserve=False)
-    return _without_tables(connection, state.apps, labels)
+    return _apps_without_tables(connection, state.apps, labels)
 
 
 def run_recorded_migrations(connection: BaseDatabaseWrapper, labels: list[str]) -> None:
-    """Run the recorded migrations of these apps. One transaction leaves all tables or none."""
+    """Run the recorded migrations of the given apps in a single transaction."""
     state, migrations = _recorded_migrations(connection)
     with schema_transaction(connection):
         for migration in migrations:
@@ -50,24 +51,28 @@ def run_recorded_migrations(connection: BaseDatabaseWrapper, labels: list[str]) 
 
 
 def _recorded_migrations(connection: BaseDatabaseWrapper) -> tuple[ProjectState, list[Migration]]:
-    """Return the state before all migrations, and the recorded ones in their order."""
+    """Return the initial project state and the recorded migrations in dependency order."""
     executor = MigrationExecutor(connection)
     loader = executor.loader
     plan = executor.migration_plan(loader.graph.leaf_nodes(), clean_start=True)
-    return ProjectState(real_apps=loader.unmigrated_apps), [
-        each for each, _ in plan if (each.app_label, each.name) in loader.applied_migrations
+    migrations = [
+        migration
+        for migration, _ in plan
+        if (migration.app_label, migration.name) in loader.applied_migrations
     ]
+    return ProjectState(real_apps=loader.unmigrated_apps), migrations
 
 
-def _without_tables(
+def _apps_without_tables(
     connection: BaseDatabaseWrapper, registry: Apps, labels: Iterable[str]
 ) -> list[str]:
     tables = set(connection.introspection.table_names(include_views=True))
-    models = [
+    metas = [
         model._meta
         for model in registry.get_models()
         if model._meta.can_migrate(connection)
         and router.allow_migrate_model(connection.alias, model)
     ]
-    present = {each.app_label for each in models if each.db_table in tables}
-    return sorted({each.app_label for each in models}.intersection(labels) - present)
+    apps_with_models = {meta.app_label for meta in metas}
+    apps_with_tables = {meta.app_label for meta in metas if meta.db_table in tables}
+    return sorted(apps_with_models.intersection(labels) - apps_with_tables)

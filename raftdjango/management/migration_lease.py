@@ -1,6 +1,6 @@
-"""The migration lock, which lets one of several `migrate` commands work while the others wait.
+"""The migration lock, which allows only one `migrate` command to run at a time.
 
-The lock is a lease in the replicated database, taken and renewed through the log.
+The lock is a lease stored in the replicated database. It is acquired and renewed through the log.
 """
 
 from __future__ import annotations
@@ -36,38 +36,39 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.migrations")
 
 LEASE_MS = 30 * 1000
-"""The lock ends so long after the last renewal, in case its holder has died."""
-RENEW_S = 10.0
-ANSWER_S = 5.0
-"""How long a request for the lock waits for its verdict.
+"""Time after the last renewal at which the lock expires, in case its holder has crashed."""
+RENEW_INTERVAL_S = 10.0
+RESULT_TIMEOUT_S = 5.0
+"""Maximum time that a lock request waits for its apply result.
 
-A migration keeps the applier from giving any, for minutes. Renewals must reach the log meanwhile,
-where their order decides.
+A migration can occupy the applier for minutes, during which no results are produced. Renewals must
+still be appended to the log in the meantime, because the log order determines who holds the lock.
 """
-POLL_S = 0.5
+POLL_INTERVAL_S = 0.5
 SECRET_BYTES = 16
 
-_held: dict[bytes, MigrationLease] = {}
-"""The locks that this process holds, by their fence."""
+_held_locks: dict[bytes, MigrationLease] = {}
+"""The locks held by this process, keyed by fencing token."""
 
 
 class MigrationLease:
-    """One `migrate` command's claim to the migration lock.
+    """One `migrate` command's lease on the migration lock.
 
-    Safety does not rest on the lease's time, which a stopped process cannot watch. Each write-set
-    of the migrating connection names the holder (its `fence`), and the appliers reject it if
-    another command has had the lock since.
+    Safety does not depend on the expiry time, because a paused process cannot notice that its lease
+    has expired. Instead, each write-set from the migrating connection carries the holder's id as a
+    fencing token (`fence`). The appliers reject the write-set if another command has acquired the
+    lock in the meantime.
     """
 
     def __init__(self, replication: Replication) -> None:
         self.replication = replication
         name = f"{get_settings().node_id} (process {os.getpid()})"
         self.holder = os.urandom(SECRET_BYTES) + name.encode()
-        self.lost = False
-        """Whether another command has had the lock since this one took it. That is final."""
+        self.is_lost = False
+        """Whether another command has taken over the lock. A lost lease cannot be renewed."""
 
-    def take(self, *, renew: bool = False, wait_while_applying: bool = False) -> bool:
-        """Take or renew the lock. Return False if another command has it, or had it meanwhile."""
+    def acquire(self, *, renew: bool = False, wait_while_applying: bool = False) -> bool:
+        """Acquire or renew the lock. Return False if another command holds it or took it over."""
         until_ms = self.replication.client.cluster_time_ms() + LEASE_MS
         return self._propose(
             MigrationLock(self.holder, until_ms, renew=renew),
@@ -76,17 +77,18 @@ class MigrationLease:
 
     def renew(self, *, wait_while_applying: bool = True) -> None:
         """Extend the lease, or raise `MigrationLockLost`."""
-        self.lost = self.lost or not self.take(renew=True, wait_while_applying=wait_while_applying)
-        if self.lost:
+        if not self.is_lost:
+            self.is_lost = not self.acquire(renew=True, wait_while_applying=wait_while_applying)
+        if self.is_lost:
             raise MigrationLockLost(MIGRATION_LOCK_LOST)
 
     def release(self) -> None:
-        """Give the lock back."""
+        """Release the lock."""
         self._propose(MigrationLock(self.holder, 0, release=True), wait_while_applying=False)
 
     def _propose(self, body: MigrationLock, *, wait_while_applying: bool) -> bool:
         outcome = self.replication.proposer.propose(
-            body, timeout_s=None if wait_while_applying else ANSWER_S
+            body, timeout_s=None if wait_while_applying else RESULT_TIMEOUT_S
         )
         raise_apply_error(outcome)
         return outcome.apply_result.granted
@@ -96,69 +98,80 @@ class MigrationLease:
 def migration_lock(
     replication: Replication, *, on_wait: Callable[[str], None]
 ) -> Iterator[MigrationLease]:
-    """Hold the lock, once this machine shows everything that the last holder has written.
+    """Acquire the lock, wait until the previous holder's writes are visible locally, and yield.
 
-    While waiting, call `on_wait` with the name of each holder that comes first. The lock is reentrant,
-    because an app's `migrate` may call another `migrate` on the same connection.
+    While waiting for the lock, call `on_wait` with the name of each process that holds it. The lock
+    is reentrant, because an app's `migrate` command may call `migrate` on the same connection.
     """
-    if (outer := _held.get(replication.proposer.fence)) is not None:
-        yield outer
+    outer_lock = _held_locks.get(replication.proposer.fence)
+    if outer_lock is not None:
+        yield outer_lock
         return
     lock = MigrationLease(replication)
-    free = {b"", lock.holder}  # A request whose verdict came too late may have got the lock.
-    told = holder = b""
-    while not _take(lock, wait_while_applying=holder == lock.holder):
-        holder = present_holder(replication)
-        while True:
-            if holder not in {told, *free}:
-                told = holder
-                on_wait(holder[SECRET_BYTES:].decode(errors="replace") or "Another process")
-            time.sleep(POLL_S)
-            if (holder := present_holder(replication)) in free:
-                break
+    _wait_for_lock(lock, on_wait)
     try:
         replication.refresh()
         replication.proposer.wait_for_format_version(FORMAT_VERSION)
         replication.proposer.fence = lock.holder
-        _held[lock.holder] = lock
-        with _kept(lock):
+        _held_locks[lock.holder] = lock
+        with _renew_in_background(lock):
             yield lock
     finally:
         replication.proposer.fence = b""
-        _held.pop(lock.holder, None)
+        _held_locks.pop(lock.holder, None)
         try:
             lock.release()
         except ReplicationError as error:
-            # The migrations stay applied. The next command waits until the lease runs out.
+            # The migrations remain applied. The next command just waits for the lease to expire.
             logger.warning(
-                "This migrate could not give its lock back; the next one begins within half a minute: %s",
+                "Could not release the migration lock, so the next migrate command may have to "
+                "wait up to 30 seconds: %s",
                 error,
             )
 
 
-def _take(lock: MigrationLease, *, wait_while_applying: bool) -> bool:
+def _wait_for_lock(lock: MigrationLease, on_wait: Callable[[str], None]) -> None:
+    """Block until the lock has been acquired."""
+    # A request that timed out may still have been granted, so this command's own id also means
+    # that the lock is available.
+    available = {b"", lock.holder}
+    holder = b""
+    reported_holder = b""
+    while not _try_acquire(lock, wait_while_applying=holder == lock.holder):
+        holder = current_holder(lock.replication)
+        while True:
+            if holder != reported_holder and holder not in available:
+                reported_holder = holder
+                on_wait(holder[SECRET_BYTES:].decode(errors="replace") or "Another process")
+            time.sleep(POLL_INTERVAL_S)
+            holder = current_holder(lock.replication)
+            if holder in available:
+                break
+
+
+def _try_acquire(lock: MigrationLease, *, wait_while_applying: bool) -> bool:
     try:
-        return lock.take(wait_while_applying=wait_while_applying)
+        return lock.acquire(wait_while_applying=wait_while_applying)
     except CommitUncertain:
-        return False  # A migration keeps the applier busy or waiting. Asking again is harmless.
+        return False  # A migration is blocking the applier. It is safe to repeat the request.
     except ClusterUnavailable:
         if long_entry(lock.replication) is None:
             raise
-        return False  # A restarted raftnode takes no writes until it has applied the migration.
+        return False  # A restarted raftnode rejects writes until it has applied the migration.
 
 
 def long_entry(replication: Replication) -> LongEntryStatus | None:
-    """Return the status of the entry that this machine has long been applying, if there is one."""
+    """Return the status of the long-running entry that this machine is applying, if any."""
     try:
-        return replication.client.status(timeout_s=POLL_S).get("long_entry")
+        return replication.client.status(timeout_s=POLL_INTERVAL_S).get("long_entry")
     except ClusterUnavailable:
         return None
 
 
-def present_holder(replication: Replication) -> bytes:
-    """Return the lock's holder, or b"" if the lock looks free.
+def current_holder(replication: Replication) -> bytes:
+    """Return the id of the lock's holder, or b"" if the lock appears to be free.
 
-    This reads the local database, so that waiting commands do not fill the log with their attempts.
+    This reads the local database so that waiting commands do not fill the log with lock requests.
     """
     lock = Lock.objects.using(replication.django.alias).filter(pk="migration").first()
     if lock is None or lock.until_ms < replication.client.cluster_time_ms():
@@ -167,35 +180,39 @@ def present_holder(replication: Replication) -> bytes:
 
 
 @contextmanager
-def _kept(lock: MigrationLease) -> Iterator[None]:
-    """Renew the lock from another thread: one migration may take longer than the lease."""
+def _renew_in_background(lock: MigrationLease) -> Iterator[None]:
+    """Renew the lock from another thread, because a single migration may outlast the lease."""
     if not lock.replication.transaction.takes_locks:
-        yield  # No other connection could write the renewal.
+        yield  # A second connection would not be able to write the renewal.
         return
-    ended = threading.Event()
+    stopped = threading.Event()
     alias = lock.replication.django.alias
 
-    def keep() -> None:
-        own = copy(lock)
-        own.replication = replication_of(connections[alias])
+    def renew_periodically() -> None:
+        # Django connections cannot be shared between threads, so use a copy of the lease that is
+        # bound to this thread's connection.
+        thread_lock = copy(lock)
+        thread_lock.replication = replication_of(connections[alias])
         try:
-            while not (lock.lost or ended.wait(RENEW_S)):
+            while not (lock.is_lost or stopped.wait(RENEW_INTERVAL_S)):
                 try:
-                    own.renew(wait_while_applying=False)
+                    thread_lock.renew(wait_while_applying=False)
                 except MigrationLockLost as error:
-                    lock.lost = True
+                    lock.is_lost = True
                     logger.error("%s", error)
                 except CommitUncertain:
-                    pass  # This machine applies the renewal once the migration is over.
+                    pass  # This machine will apply the renewal after the migration has finished.
                 except ReplicationError as error:
-                    logger.warning("The migration lock could not be renewed: %s", error)
+                    logger.warning("Could not renew the migration lock: %s", error)
         finally:
             connections[alias].close()
 
-    keeper = threading.Thread(target=keep, name="raftdjango-migration-lock", daemon=True)
-    keeper.start()
+    thread = threading.Thread(
+        target=renew_periodically, name="raftdjango-migration-lock", daemon=True
+    )
+    thread.start()
     try:
         yield
     finally:
-        ended.set()
-        keeper.join()
+        stopped.set()
+        thread.join()

@@ -1,7 +1,8 @@
-"""Says what `migrate` is doing while one step takes long.
+"""Show what `migrate` is doing during a long-running step.
 
-SQLite cannot tell how far a statement has come, so this shows the phase and the time. A terminal
-gets one line that is rewritten, and a log file gets a line now and then.
+SQLite does not report how much of a statement is complete, so only the current phase and the
+elapsed time are shown. On a terminal, a single line is updated in place. If the output is
+redirected, a new line is written periodically.
 """
 
 from __future__ import annotations
@@ -23,11 +24,11 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.replication import Replication
 
 QUIET_S = 3.0
-"""A step that ends within this time looks exactly as it does in Django."""
-LOOK_S = 0.5
+"""Delay before progress is shown. Steps that finish sooner produce only Django's usual output."""
+REFRESH_INTERVAL_S = 0.5
 LOG_INTERVAL_S = 10.0
-"""A log file gets a line for each new phase, and otherwise at this interval."""
-WORDS_SHOWN = 4
+"""Interval between progress lines in redirected output while the phase stays the same."""
+WORDS_MAX = 4
 
 WAITING = "waiting for the write lock"
 RUNNING = "running on this machine"
@@ -35,58 +36,90 @@ APPLYING = "waiting for the nodes to apply it"
 
 
 @contextmanager
-def showing_progress(
-    out: OutputWrapper, heading: str, describe: Callable[[], tuple[str, str]], *, is_written: bool
+def show_progress(
+    out: OutputWrapper,
+    heading: str,
+    describe: Callable[[], tuple[str, str]],
+    *,
+    is_heading_written: bool,
 ) -> Iterator[None]:
-    """Show the time since the block began, with the phase and the detail that `describe` returns.
+    """Show the elapsed time, along with the phase and detail returned by `describe`.
 
-    `is_written` says that `heading` stands on the current line. It does again after the block.
+    Pass `is_heading_written=True` if `heading` has already been written to the current line. The
+    heading is then restored when the block exits, so that Django can append "OK".
     """
-    ended, began = threading.Event(), time.monotonic()
-
-    def rewrite_line() -> None:
-        shown = ""
-        while not ended.is_set():
-            text = f"{heading} {status(*describe())}"[: shutil.get_terminal_size().columns - 1]
-            write(f"\r{text.ljust(len(shown))}")
-            shown = text
-            ended.wait(LOOK_S)
-        write(f"\r{' ' * len(shown)}\r{heading if is_written else ''}")
-
-    def add_lines() -> None:
-        write("\n" if is_written else f"{heading}\n")
-        shown, shown_at = None, 0.0
-        while not ended.is_set():
-            phase, detail = describe()
-            waited_s = time.monotonic() - shown_at
-            if waited_s >= (LOG_INTERVAL_S if phase == shown else QUIET_S) or shown is None:
-                write(f"    {status(phase, detail)}\n")
-                shown, shown_at = phase, time.monotonic()
-            ended.wait(LOOK_S)
-        write(heading if is_written else "")
-
-    def status(*parts: str) -> str:
-        return ": ".join([f"{time.monotonic() - began:.0f} s", *filter(None, parts)])
-
-    def write(text: str) -> None:
-        out.write(text, ending="")
-        out.flush()
-
-    def show() -> None:
-        if not ended.wait(QUIET_S):
-            (rewrite_line if out.isatty() else add_lines)()
-
-    thread = threading.Thread(target=show, name="raftdjango-migration-progress", daemon=True)
+    display = _ProgressDisplay(out, heading, describe, is_heading_written=is_heading_written)
+    thread = threading.Thread(target=display.run, name="raftdjango-migration-progress", daemon=True)
     thread.start()
     try:
         yield
     finally:
-        ended.set()
+        display.finished.set()
         thread.join()
 
 
-class Activity:
-    """Follows a migrating connection as one of Django's execute wrappers."""
+class _ProgressDisplay:
+    """Writes the progress of one step until `finished` is set."""
+
+    def __init__(
+        self,
+        out: OutputWrapper,
+        heading: str,
+        describe: Callable[[], tuple[str, str]],
+        *,
+        is_heading_written: bool,
+    ) -> None:
+        self.finished = threading.Event()
+        self._out = out
+        self._heading = heading
+        self._describe = describe
+        self._is_heading_written = is_heading_written
+        self._started_at = time.monotonic()
+
+    def run(self) -> None:
+        if self.finished.wait(QUIET_S):
+            return
+        if self._out.isatty():
+            self._update_in_place()
+        else:
+            self._append_lines()
+
+    def _update_in_place(self) -> None:
+        previous_text = ""
+        while not self.finished.is_set():
+            text = f"{self._heading} {self._format_status(*self._describe())}"
+            text = text[: shutil.get_terminal_size().columns - 1]
+            self._write(f"\r{text.ljust(len(previous_text))}")
+            previous_text = text
+            self.finished.wait(REFRESH_INTERVAL_S)
+        restored_text = self._heading if self._is_heading_written else ""
+        self._write(f"\r{' ' * len(previous_text)}\r{restored_text}")
+
+    def _append_lines(self) -> None:
+        self._write("\n" if self._is_heading_written else f"{self._heading}\n")
+        last_phase = None
+        last_written_at = 0.0
+        while not self.finished.is_set():
+            phase, detail = self._describe()
+            interval_s = LOG_INTERVAL_S if phase == last_phase else QUIET_S
+            if last_phase is None or time.monotonic() - last_written_at >= interval_s:
+                self._write(f"    {self._format_status(phase, detail)}\n")
+                last_phase = phase
+                last_written_at = time.monotonic()
+            self.finished.wait(REFRESH_INTERVAL_S)
+        self._write(self._heading if self._is_heading_written else "")
+
+    def _format_status(self, phase: str, detail: str) -> str:
+        parts = (f"{time.monotonic() - self._started_at:.0f} s", phase, detail)
+        return ": ".join(part for part in parts if part)
+
+    def _write(self, text: str) -> None:
+        self._out.write(text, ending="")
+        self._out.flush()
+
+
+class StatementTracker:
+    """A Django execute wrapper that tracks the statement that a migration is currently running."""
 
     def __init__(self, replication: Replication) -> None:
         self._replication = replication
@@ -100,19 +133,19 @@ class Activity:
             self._sql = ""
 
     def describe(self) -> tuple[str, str]:
-        """Return the phase, and the beginning of the running statement. Any thread may ask."""
+        """Return the phase and the first words of the current statement. This is thread-safe."""
         replication = self._replication
         if replication.proposer.is_proposing:
             return APPLYING, ""
         if self._sql and not replication.has_write_lock and replication.transaction.is_open:
             return WAITING, ""
-        return RUNNING, _beginning(self._sql)
+        return RUNNING, _statement_prefix(self._sql)
 
 
-def _beginning(sql: str) -> str:
-    """Return a statement's words up to its first quoted name. Values are never among them."""
+def _statement_prefix(sql: str) -> str:
+    """Return the first words of a statement, up to the first quoted name and without any values."""
     words = []
-    for token in islice(tokenize(sql), WORDS_SHOWN):
+    for token in islice(tokenize(sql), WORDS_MAX):
         if token.is_identifier:
             words.append(token.text)
         if token.kind is not TokenKind.WORD:

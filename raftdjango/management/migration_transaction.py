@@ -1,8 +1,8 @@
-"""Puts a migration and its row in `django_migrations` into one transaction, and so into one entry.
+"""Commit a migration and its row in `django_migrations` as a single transaction and log entry.
 
-Django writes that row after the migration's commit if there is deferred SQL, such as the index of a
-new foreign key, and always when it unapplies. A `migrate` that died while the nodes applied the
-first entry would leave a migration that is applied and not recorded.
+Django writes that row after committing the migration if there is deferred SQL, such as the index
+for a new foreign key, and whenever it unapplies a migration. If `migrate` crashed between the two
+commits, the migration would be applied but not recorded.
 """
 
 from __future__ import annotations
@@ -21,38 +21,43 @@ if TYPE_CHECKING:
 
 
 @contextmanager
-def with_its_record(
+def atomic_migration(
     connection: BaseDatabaseWrapper, migration: Migration, *, fake: bool
 ) -> Iterator[None]:
-    """Enclose all that Django's executor does for one migration."""
+    """Wrap the execution and recording of one migration in a transaction, where possible."""
     with ExitStack() as stack:
 
-        def then_begin(run: Callable[..., Any]) -> Callable[..., Any]:
-            def run_and_begin(*args: Any, **kwargs: Any) -> Any:
+        def begin_transaction_after(run: Callable[..., Any]) -> Callable[..., Any]:
+            def wrapper(*args: Any, **kwargs: Any) -> Any:
                 state = run(*args, **kwargs)
                 stack.enter_context(schema_transaction(connection))
                 return state
 
-            return run_and_begin
+            return wrapper
 
         if fake or migration.atomic or _only_changes_models(migration):
             stack.enter_context(schema_transaction(connection))
         elif migration.replaces:
-            # It has several rows. With only some of them, Django would repeat the other migrations.
+            # A squashed migration is recorded as several rows. Write them atomically, because
+            # Django would rerun any replaced migration whose row is missing.
             for method in ("apply", "unapply"):
-                setattr(migration, method, then_begin(getattr(migration, method)))
+                setattr(migration, method, begin_transaction_after(getattr(migration, method)))
         yield
 
 
 def _only_changes_models(migration: Migration) -> bool:
-    """Return whether it has none of the project's code or SQL, which may rely on `atomic = False`."""
-    own = {fields.__name__, models.__name__}
-    return all(type(operation).__module__ in own for operation in migration.operations)
+    """Return whether a migration consists only of Django's model and field operations.
+
+    Such a migration can always run in a transaction, whereas custom code or SQL may rely on
+    `atomic = False`.
+    """
+    builtin_modules = {fields.__name__, models.__name__}
+    return all(type(operation).__module__ in builtin_modules for operation in migration.operations)
 
 
 @contextmanager
 def schema_transaction(connection: BaseDatabaseWrapper) -> Iterator[None]:
-    """Open a transaction in which the schema editor can work, which needs foreign keys off."""
+    """Open a transaction with foreign key checks disabled, as the schema editor requires."""
     connection.disable_constraint_checking()
     try:
         with transaction.atomic(connection.alias):

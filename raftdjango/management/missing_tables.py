@@ -1,11 +1,12 @@
-"""Handles tables that are missing during a project's first `migrate`.
+"""Handle tables that are missing during a project's first `migrate`.
 
-An application that has stopped using django-celery-results or django-celery-beat may have a
-migration that drops their tables. If the project installs them again for `raftdjango.celery`, the
-first `migrate` creates the tables and then drops them. `migrate` therefore restores them at its end.
+A project that once stopped using django-celery-results or django-celery-beat may have a migration
+that drops their tables. If the project reinstalls these apps for `raftdjango.celery`, the first
+`migrate` creates the tables and then drops them. `migrate` therefore recreates them at the end.
 
-A migration may also use a `DatabaseCache` whose table does not exist yet. `migrate` only names the
-command that creates it, because a later migration of the project may create that table itself.
+A migration may also use a `DatabaseCache` whose table does not exist yet. In that case, `migrate`
+suggests `createcachetable` instead of creating the table, because one of the project's later
+migrations may create the table itself.
 """
 
 from __future__ import annotations
@@ -33,37 +34,37 @@ CELERY_APPS = ("django_celery_results", "django_celery_beat")
 
 
 def dropped_models(connection: BaseDatabaseWrapper) -> dict[str, list[type[Model]]]:
-    """Return the models of `CELERY_APPS` that have no table after a full `migrate`, by app."""
+    """Return the models in `CELERY_APPS` whose tables are missing, grouped by app label."""
     if not apps.is_installed("raftdjango.celery"):
         return {}
     tables = set(connection.introspection.table_names(include_views=True))
     dropped: dict[str, list[type[Model]]] = {}
     for label in filter(apps.is_installed, CELERY_APPS):
         if MigrationLoader.migrations_module(label)[0] is None:
-            continue  # MIGRATION_MODULES has turned its migrations off.
+            continue  # Migrations for this app are disabled in MIGRATION_MODULES.
         for model in apps.get_app_config(label).get_models():
-            belongs_here = router.allow_migrate_model(connection.alias, model)
-            if belongs_here and model._meta.db_table not in tables:
+            is_routed_here = router.allow_migrate_model(connection.alias, model)
+            if is_routed_here and model._meta.db_table not in tables:
                 dropped.setdefault(label, []).append(model)
     return dropped
 
 
 def has_unapplied_migrations(connection: BaseDatabaseWrapper, label: str) -> bool:
-    """Return whether an app has unapplied migrations, as it does if their records were deleted."""
+    """Return whether an app has unapplied migrations, e.g. because their records were deleted."""
     loader = MigrationLoader(connection)
     return any(key not in loader.applied_migrations for key in loader.graph.leaf_nodes(label))
 
 
 def create_dropped_tables(connection: BaseDatabaseWrapper, models: list[type[Model]]) -> None:
-    """Create the tables of fully migrated models, in one transaction."""
+    """Create the tables for fully migrated models in a single transaction."""
     with schema_transaction(connection), connection.schema_editor() as editor:
         for model in models:
             editor.create_model(model)
 
 
 @contextmanager
-def explaining_missing_cache_table() -> Iterator[None]:
-    """Turn SQLite's error about the table of a `DatabaseCache` into one that gives the fix."""
+def explain_missing_cache_table() -> Iterator[None]:
+    """Replace SQLite's error for a missing `DatabaseCache` table with an actionable message."""
     try:
         yield
     except OperationalError as error:
@@ -73,8 +74,8 @@ def explaining_missing_cache_table() -> Iterator[None]:
                 alias = router.db_for_write(DatabaseCache(table, {}).cache_model_class)
                 option = "" if alias == DEFAULT_DB_ALIAS else f" --database {shlex.quote(alias)}"
                 raise CommandError(
-                    f"The project uses the cache {name!r} while it migrates, but the table "
-                    f"{table!r} does not exist yet. Create it, and then run migrate again: "
-                    f"manage.py createcachetable{option}"
+                    f"The project uses the cache {name!r} during migration, but its table "
+                    f"{table!r} does not exist yet. Create the table with the following command, "
+                    f"and then run migrate again: manage.py createcachetable{option}"
                 ) from error
         raise

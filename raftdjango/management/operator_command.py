@@ -1,6 +1,7 @@
-"""The base class of the commands that must work while the site is broken.
+"""The base class for commands that must work even when the site is broken.
 
-`isolation.py` protects these commands while the project loads, and this class while they run.
+`isolation.py` protects these commands while the project loads. This class protects them while they
+run.
 """
 
 from __future__ import annotations
@@ -26,36 +27,24 @@ if TYPE_CHECKING:
 
 
 class OperatorCommand(BaseCommand):
-    """A command that runs only raftdjango's system checks, and does not wait for apps' threads."""
+    """A command that skips other apps' system checks and does not wait for their threads."""
 
     def __init__(self, stdout: Any = None, *args: Any, **kwargs: Any) -> None:
         super().__init__(stdout or command_output(), *args, **kwargs)
 
     def check(self, app_configs: Any = None, tags: Any = None, *args: Any, **kwargs: Any) -> None:
-        """Run raftdjango's own system checks. Those of Django and other apps concern the site."""
-        messages: list[CheckMessage] = []
-
-        def run(check: Callable[..., Any]) -> None:
-            messages.extend(check(app_configs=app_configs, databases=None))
-
-        check: Any
-        for check in registry.get_checks():
-            is_ours = getattr(check, "__module__", "").startswith("raftdjango.")
-            if not is_ours or (tags and set(tags).isdisjoint(check.tags)):
-                continue
-            if isolation.command is None:
-                run(check)
-            else:  # Our checks import the project's middleware, storages and routers.
-                isolation.attempt(f"The system check {check.__name__}", partial(run, check))
-        visible = [message for message in messages if not message.is_silenced()]
-        report = "\n".join(["System check identified some issues:", *sorted(map(str, visible))])
-        if any(message.is_serious() for message in visible):
+        """Run only raftdjango's system checks. Other checks are irrelevant to these commands."""
+        messages = [
+            message for message in _run_own_checks(app_configs, tags) if not message.is_silenced()
+        ]
+        report = "\n".join(["System check identified some issues:", *sorted(map(str, messages))])
+        if any(message.is_serious() for message in messages):
             raise SystemCheckError(self.style.ERROR(f"SystemCheckError: {report}"))
-        if visible:
+        if messages:
             self.stderr.write(report, self.style.WARNING)
 
     def run_from_argv(self, argv: list[str]) -> None:
-        """Run the command, and then exit even if a thread of an app would keep the process alive."""
+        """Run the command, and exit even if another app has left a non-daemon thread running."""
         app_threads = [
             thread
             for thread in threading.enumerate()
@@ -63,7 +52,8 @@ class OperatorCommand(BaseCommand):
         ]
         try:
             super().run_from_argv(argv)
-            command_output().flush()  # At exit, Python would not report a full disk.
+            # Flush explicitly, because Python would not report a full disk during shutdown.
+            command_output().flush()
         except BaseException as error:
             if any(thread.is_alive() for thread in app_threads):
                 _exit_now(_exit_status(error))
@@ -72,8 +62,28 @@ class OperatorCommand(BaseCommand):
             _exit_now(0)
 
 
+def _run_own_checks(app_configs: Any, tags: Any) -> list[CheckMessage]:
+    messages: list[CheckMessage] = []
+
+    def run(check: Callable[..., Any]) -> None:
+        messages.extend(check(app_configs=app_configs, databases=None))
+
+    check: Any
+    for check in registry.get_checks():
+        if not getattr(check, "__module__", "").startswith("raftdjango."):
+            continue
+        if tags and set(tags).isdisjoint(check.tags):
+            continue
+        if isolation.command is None:
+            run(check)
+        else:
+            # The checks import the project's middleware, storages and routers, which may be broken.
+            isolation.attempt(f"The system check {check.__name__}", partial(run, check))
+    return messages
+
+
 def _exit_status(error: BaseException) -> int:
-    """Return the status with which Python would exit, and print what it would print."""
+    """Return the exit status for an uncaught exception, and print a traceback if appropriate."""
     if isinstance(error, SystemExit) and isinstance(error.code, int | None):
         return error.code or 0
     traceback.print_exception(error)

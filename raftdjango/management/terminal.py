@@ -1,4 +1,4 @@
-"""The dialog of `raftctl` with the operator: text or JSON, questions, and a line of progress."""
+"""Terminal I/O for `raftctl`: text or JSON output, confirmation prompts and a progress line."""
 
 from __future__ import annotations
 
@@ -22,36 +22,42 @@ ESTIMATE_AFTER_S = 1.0
 
 
 class _Step(NamedTuple):
-    """A step with its last report, and the time and the share of its first."""
+    """The progress of one step of an operation."""
 
     label: str
-    share: float
-    began: float
-    first_share: float
+    fraction: float
+    """The most recently reported progress, from 0 to 1."""
+    started_at: float
+    initial_fraction: float
+    """The progress at `started_at`, which is the baseline for estimating the remaining time."""
 
     def describe(self, now: float) -> str:
-        passed_s = now - self.began
-        if self.share >= 1:  # What follows tells no progress.
-            return f"{self.label}: {_minutes(passed_s)} so far"
-        text = f"{self.label}: {int(100 * self.share)} %"
-        if passed_s < ESTIMATE_AFTER_S or self.share <= self.first_share:
+        elapsed_s = now - self.started_at
+        if self.fraction >= 1:  # Any remaining work does not report its progress.
+            return f"{self.label}: {_format_minutes(elapsed_s)} so far"
+        text = f"{self.label}: {int(100 * self.fraction)} %"
+        if elapsed_s < ESTIMATE_AFTER_S or self.fraction <= self.initial_fraction:
             return text
-        left_s = passed_s * (1 - self.share) / (self.share - self.first_share)
-        return f"{text}, {_minutes(left_s)} left"
+        remaining_s = elapsed_s * (1 - self.fraction) / (self.fraction - self.initial_fraction)
+        return f"{text}, {_format_minutes(remaining_s)} left"
 
 
-def _minutes(seconds: float) -> str:
-    return "{}:{:02}".format(*divmod(round(seconds), 60))
+def _format_minutes(duration_s: float) -> str:
+    minutes, seconds = divmod(round(duration_s), 60)
+    return f"{minutes}:{seconds:02}"
 
 
 class Terminal(Dialog):
-    """Writes to the streams of a command. Progress is shown only to a person at a terminal.
+    """A dialog that writes to a management command's output streams.
 
-    A thread draws its line, so that the line also moves while a step reports nothing.
+    Progress is shown only if stderr is a terminal and JSON output is disabled. A background thread
+    redraws the progress line, so the time keeps updating between progress reports.
     """
 
     def __init__(self, command: BaseCommand, *, wants_json: bool, has_agreed: bool) -> None:
-        self.style, self._stdout, self._stderr = command.style, command.stdout, command.stderr
+        self.style = command.style
+        self._stdout = command.stdout
+        self._stderr = command.stderr
         self._wants_json = wants_json
         self._has_agreed = has_agreed
         self._shows_progress = self._stderr.isatty() and not wants_json
@@ -82,38 +88,43 @@ class Terminal(Dialog):
             return
         if not sys.stdin.isatty():
             raise OperationAborted(
-                "Nothing was changed. This command cannot ask here: add --yes to go on."
+                "Nothing was changed. This command requires confirmation, but standard input is "
+                "not a terminal. Pass --yes to proceed."
             )
         try:
             answer = input(f"{question} [y/N] ")
         except (EOFError, KeyboardInterrupt):
             answer = ""
-            self._stdout.write("")  # End the line of the question.
+            self._stdout.write("")  # Terminate the prompt with a newline.
         if answer.strip().lower() not in {"y", "yes"}:
             raise OperationAborted("Nothing was changed.")
 
     def step(self, label: str) -> Progress:
-        return partial(self._note, label) if self._shows_progress else super().step(label)
+        return (
+            partial(self._record_progress, label) if self._shows_progress else super().step(label)
+        )
 
     def end_progress(self) -> None:
-        """Clear the line of progress for the output that follows."""
+        """Clear the progress line before other output is written."""
         with self._lock:
             self._step = None
             if self._width:
                 self._draw("", ending="\r")
 
-    def _note(self, label: str, done: int, total: int) -> None:
-        share = done / total if total else 1.0
+    def _record_progress(self, label: str, done: int, total: int) -> None:
+        fraction = done / total if total else 1.0
         with self._lock:
             step = self._step
-            if step is None or step.label != label or share < step.share:
-                step = _Step(label, share, time.monotonic(), share)
-            self._step = step._replace(share=share)
+            if step is None or step.label != label or fraction < step.fraction:
+                step = _Step(
+                    label, fraction, started_at=time.monotonic(), initial_fraction=fraction
+                )
+            self._step = step._replace(fraction=fraction)
             if not self._is_drawing:
                 self._is_drawing = True
-                threading.Thread(target=self._keep_drawing, daemon=True).start()
+                threading.Thread(target=self._redraw_periodically, daemon=True).start()
 
-    def _keep_drawing(self) -> None:
+    def _redraw_periodically(self) -> None:
         while True:
             time.sleep(UPDATE_INTERVAL_S)
             with self._lock:

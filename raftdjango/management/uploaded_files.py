@@ -1,4 +1,7 @@
-"""What Django's data commands know of uploaded files, whose tables are no models."""
+"""Support for uploaded files in `dumpdata`, `loaddata` and `flush`.
+
+The tables that store uploaded files have no models, so Django's commands ignore them.
+"""
 
 from __future__ import annotations
 
@@ -12,22 +15,24 @@ from raftdjango.storage.tables import CHUNK_TABLE, FILE_TABLE, UNUSED_TABLE
 
 
 def file_databases() -> set[str]:
-    """Return the aliases of the databases that hold uploaded files."""
+    """Return the aliases of the databases that store uploaded files."""
     return set(storage_databases().values())
 
 
-def refuse_if_only_files(alias: str, advice: str) -> None:
-    """Raise `CommandError` for a database that has uploaded files and no model's table."""
-    tables: Any = connections[alias].introspection
-    is_for_files = alias in file_databases() - {DEFAULT_DB_ALIAS}
-    if is_for_files and not tables.installed_models(tables.table_names()):
-        raise CommandError(f"The database {alias!r} has no models, only uploaded files. {advice}")
+def reject_files_only_database(alias: str, hint: str) -> None:
+    """Raise `CommandError` if a non-default database stores uploaded files but no models."""
+    introspection: Any = connections[alias].introspection
+    is_file_database = alias in file_databases() - {DEFAULT_DB_ALIAS}
+    if is_file_database and not introspection.installed_models(introspection.table_names()):
+        raise CommandError(
+            f"The database {alias!r} contains only uploaded files and has no models. {hint}"
+        )
 
 
-def delete_all(alias: str, style: Any) -> None:
-    """Delete the uploaded files of all buckets in a database."""
+def delete_uploaded_files(alias: str, style: Any) -> None:
+    """Delete the uploaded files from all buckets in a database."""
     connection = connections[alias]
-    if tables := sorted(
-        {FILE_TABLE, CHUNK_TABLE, UNUSED_TABLE} & {*connection.introspection.table_names()}
-    ):
+    existing_tables = set(connection.introspection.table_names())
+    tables = sorted({FILE_TABLE, CHUNK_TABLE, UNUSED_TABLE} & existing_tables)
+    if tables:
         connection.ops.execute_sql_flush(connection.ops.sql_flush(style, tables))

@@ -1,8 +1,8 @@
-"""Django's `flush`, with `--all` for a site of several databases.
+"""Override Django's `flush` command to add `--all` for sites with multiple databases.
 
-It skips replication when a `TransactionTestCase` empties its database. Django creates content types
-and permissions again after each such test. Replicating them would take most of the time, and would
-test nothing of the project.
+The command bypasses replication when a `TransactionTestCase` flushes its database. Django recreates
+the content types and permissions after each such test. Replicating those writes would dominate the
+test time without exercising any of the project's code.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from raftdjango.backends.sqlite3.replication import part_overrides
 from raftdjango.conf import is_shard, replicated_aliases
 from raftdjango.consistency import linearizable
-from raftdjango.management.uploaded_files import delete_all, file_databases
+from raftdjango.management.uploaded_files import delete_uploaded_files, file_databases
 from raftdjango.shards.commands import OneDatabaseCommand
 from raftdjango.shards.current import using_shard
 from raftdjango.shards.databases import KEYS_ALIAS, all_shards, is_sharded
@@ -27,68 +27,84 @@ from raftdjango.shards.databases import KEYS_ALIAS, all_shards, is_sharded
 if TYPE_CHECKING:
     from django.core.management.base import CommandParser
 
-FOR_ALL = "To empty the whole site, run: manage.py flush --all"
-WITH_ROWS_IN_SHARDS = {
-    DEFAULT_DB_ALIAS: "so automatic keys do not begin anew: no new user or tenant gets old rows",
-    KEYS_ALIAS: "but no key leads to them any more",
+FLUSH_ALL_HINT = "To flush the whole site, run: manage.py flush --all"
+SHARD_WARNINGS = {
+    DEFAULT_DB_ALIAS: (
+        "The shards still contain data. Auto-increment primary keys will not be reset, so that new "
+        "users or tenants do not inherit existing rows."
+    ),
+    KEYS_ALIAS: "The shards still contain data, but no shard key will point to it anymore.",
 }
-QUESTION = """This will IRREVERSIBLY DESTROY all rows and uploaded files in these databases: {}.
+CONFIRMATION_PROMPT = """\
+This will IRREVERSIBLY DESTROY all rows and uploaded files in these databases: {}.
 Are you sure you want to do this?
 
     Type 'yes' to continue, or 'no' to cancel: """
 
 
 class Command(OneDatabaseCommand, flush.Command):
-    """Django's `flush` command."""
+    """Django's `flush` command, with support for shards and uploaded files."""
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """Add Django's arguments, and `--all`."""
+        """Add `--all` to Django's arguments."""
         super().add_arguments(parser)
-        with suppress(ArgumentError):  # An app's `flush` has its own `--all`; `check` reports that.
+        # Another app's `flush` command may already define `--all`. A system check reports this.
+        with suppress(ArgumentError):
             parser.add_argument(
                 "--all",
                 action="store_true",
                 dest="all_databases",
-                help="Flushes the default database and all replicated ones, with the uploaded "
-                "files.",
+                help="Flushes the default database and all replicated databases, including "
+                "uploaded files.",
             )
 
     def handle(self, **options: Any) -> None:
-        """Empty all tables."""
-        alias = options["database"]
+        """Flush the selected database, or all databases if `--all` was given."""
         if options.get("all_databases"):
             self._flush_all(options)
         elif options.get("reset_sequences", True):
-            if alias in WITH_ROWS_IN_SHARDS and _shards_have_rows():
-                options["reset_sequences"] = False
-                self.warn(f"The shards keep their rows, {WITH_ROWS_IN_SHARDS[alias]}. {FOR_ALL}")
-            if alias in file_databases() or (file_databases() and not self.has_database_option):
-                self.warn(f"This leaves out the uploaded files. {FOR_ALL}")
-            super().handle(**options)
+            self._flush_one(options)
         else:
-            # Only `TransactionTestCase` keeps the sequences. A flush that a test calls itself is
-            # replicated.
-            creation: Any = connections[alias].creation
-            is_replicated = hasattr(creation, "unreplicated")
-            with creation.unreplicated() if is_replicated else nullcontext():
-                super().handle(**options)
-                if alias in part_overrides:  # Only a test database has these.
-                    delete_all(alias, self.style)
-            if is_replicated:
-                creation.forget_changes()
+            # Only `TransactionTestCase` passes `reset_sequences=False`. If a test calls `flush`
+            # explicitly, the flush is replicated as usual.
+            self._flush_after_test(options)
+
+    def _flush_one(self, options: dict[str, Any]) -> None:
+        alias = options["database"]
+        if alias in SHARD_WARNINGS and _shards_have_rows():
+            options["reset_sequences"] = False
+            self.warn(f"{SHARD_WARNINGS[alias]} {FLUSH_ALL_HINT}")
+        if alias in file_databases() or (file_databases() and not self.has_database_option):
+            self.warn(f"This flush does not delete uploaded files. {FLUSH_ALL_HINT}")
+        super().handle(**options)
+
+    def _flush_after_test(self, options: dict[str, Any]) -> None:
+        alias = options["database"]
+        creation: Any = connections[alias].creation
+        is_replicated = hasattr(creation, "unreplicated")
+        with creation.unreplicated() if is_replicated else nullcontext():
+            super().handle(**options)
+            if alias in part_overrides:  # Only test databases have a substitute.
+                delete_uploaded_files(alias, self.style)
+        if is_replicated:
+            creation.forget_changes()
 
     def _flush_all(self, options: dict[str, Any]) -> None:
         if self.has_database_option:
-            raise CommandError("Give either --all or --database.")
-        # The shards go first, so that an interruption leaves no row without its user or its key.
+            raise CommandError("The --all and --database options cannot be used together.")
+        # Flush the shards first, so that an interruption cannot leave rows whose user or shard key
+        # has already been deleted.
         aliases = list(dict.fromkeys([*all_shards(), DEFAULT_DB_ALIAS, *replicated_aliases()]))
-        if options["interactive"] and input(QUESTION.format(", ".join(aliases))) != "yes":
+        if (
+            options["interactive"]
+            and input(CONFIRMATION_PROMPT.format(", ".join(aliases))) != "yes"
+        ):
             self.stdout.write("Flush cancelled.")
             return
         for alias in aliases:
             with linearizable(), using_shard(alias if is_shard(alias) else None):
                 super().handle(**{**options, "database": alias, "interactive": False})
-                delete_all(alias, self.style)
+                delete_uploaded_files(alias, self.style)
 
 
 def _shards_have_rows() -> bool:

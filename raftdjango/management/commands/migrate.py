@@ -1,10 +1,11 @@
-"""Django's `migrate`, which holds the migration lock on a replicated database.
+"""Override Django's `migrate` command to hold the migration lock on replicated databases.
 
-A deployment may start it on every machine at once. One command works, and the others wait and then
-find nothing left to do. Without `--database`, the shards are migrated after `default`.
+A deployment may run `migrate` on every machine at the same time. One process applies the
+migrations, while the others wait and then find nothing left to do. If `--database` is omitted, the
+shards are migrated after the default database.
 
-If an app subclasses Django's command, `patches/commands.py` places the app's class between
-`Command` and `Innermost`.
+If another app subclasses Django's command, `patches/commands.py` inserts that app's class between
+`Command` and `Innermost` in the method resolution order.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from django.db import DEFAULT_DB_ALIAS
 
 from raftdjango.conf import is_shard
 from raftdjango.management.database_migration import DatabaseMigration
-from raftdjango.management.missing_tables import explaining_missing_cache_table
+from raftdjango.management.missing_tables import explain_missing_cache_table
 from raftdjango.ops.health.status import Unreachable, get_status
 from raftdjango.shards.current import using_shard
 from raftdjango.shards.databases import KEYS_ALIAS, all_shards
@@ -27,46 +28,47 @@ if TYPE_CHECKING:
 
     from django.core.management.base import CommandParser
 
-SKIPPED = (
-    "{alias} is not migrated, since most raftnodes do not have it yet. Run migrate again when they "
-    "have been restarted."
+SKIPPED_MESSAGE = (
+    "Skipped database {alias} because most raftnodes do not serve it yet. Run migrate again after "
+    "they have been restarted."
 )
-STATUS_S = 10.0
+STATUS_TIMEOUT_S = 10.0
 
 
 class Command(migrate.Command):
-    """Django's `migrate` command, under the migration lock."""
+    """Django's `migrate` command, run while holding the migration lock."""
 
     database_migration: DatabaseMigration | None = None
-    """The run for the database that is being migrated now."""
+    """The migration run for the database that is currently being migrated."""
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """Add Django's arguments. With shards, tell a missing `--database` from `default`."""
+        """If there are shards, default `--database` to None to detect whether it was given."""
         super().add_arguments(parser)
         if all_shards() and parser.get_default("database") == DEFAULT_DB_ALIAS:
             parser.set_defaults(database=None)
 
     def get_check_kwargs(self, options: dict[str, Any]) -> dict[Any, Any]:
-        """Have the checks of databases run for all that are migrated."""
-        aliases = _aliases(options) or [DEFAULT_DB_ALIAS]
+        """Run the database checks for every database that will be migrated."""
+        aliases = _aliases_to_migrate(options) or [DEFAULT_DB_ALIAS]
         return {**super().get_check_kwargs(options), "databases": aliases}
 
     def execute(self, *args: Any, **options: Any) -> Any:
         """Run the system checks and the migrations, either of which may use the cache."""
-        with explaining_missing_cache_table():
+        with explain_missing_cache_table():
             return super().execute(*args, **options)
 
     def handle(self, *args: Any, **options: Any) -> Any:
-        """Migrate one database after the other."""
-        aliases = _aliases(options)
-        if not aliases:  # An app's `handle()` chooses them, and `Innermost` takes their locks.
+        """Migrate each selected database in turn."""
+        aliases = _aliases_to_migrate(options)
+        if not aliases:
+            # Another app's `handle()` selects the databases, and `Innermost` acquires their locks.
             return super().handle(*args, **options)
         output = None
         for alias in aliases:
             if len(aliases) > 1 and options["verbosity"] >= 1:
                 self.stdout.write(self.style.MIGRATE_HEADING(f"Database {alias}:"))
             if len(aliases) > 1 and _is_being_added(alias):
-                self.stderr.write(SKIPPED.format(alias=alias))
+                self.stderr.write(SKIPPED_MESSAGE.format(alias=alias))
                 continue
             output = _migrate(self, super().handle, args, {**options, "database": alias})
         return output
@@ -77,19 +79,23 @@ class Command(migrate.Command):
         migration: Any = None,
         fake: bool = False,  # noqa: FBT001, FBT002
     ) -> None:
-        """Report progress as Django does. This is also where each migration begins and ends."""
+        """Report progress, and use the callback to detect when each migration starts and ends."""
         current = self.database_migration
-        with current.reporting(action, migration, fake=fake) if current else nullcontext():
+        with (
+            current.wrap_progress_callback(action, migration, fake=fake)
+            if current
+            else nullcontext()
+        ):
             super().migration_progress_callback(action, migration, fake)
 
 
 class Innermost(migrate.Command):
-    """Takes the lock of another database if an app's `handle()` has changed `database`."""
+    """Acquires the correct lock if another app's `handle()` changes the `database` option."""
 
     database_migration: DatabaseMigration | None
 
     def handle(self, *args: Any, **options: Any) -> Any:
-        """Run Django's `handle()` under the lock of the database that it will migrate."""
+        """Call Django's `handle()` while holding the migration lock of the target database."""
         current = self.database_migration
         if current is not None and current.alias == options["database"]:
             return super().handle(*args, **options)
@@ -102,29 +108,34 @@ def _migrate(
     args: tuple[Any, ...],
     options: dict[str, Any],
 ) -> Any:
-    """Migrate the database in `options`. Data migrations run inside their shard."""
+    """Migrate `options["database"]`. If it is a shard, make it current for data migrations."""
     alias = options["database"]
-    outer = command.database_migration
+    previous = command.database_migration
     command.database_migration = DatabaseMigration(command, handle, args, options)
     try:
         with using_shard(alias if is_shard(alias) else None):
             return command.database_migration.run()
     finally:
-        command.database_migration = outer
+        command.database_migration = previous
 
 
-def _aliases(options: dict[str, Any]) -> list[str]:
-    """Return the databases to migrate, or none if an app's command has no default for them."""
-    if (chosen := options.get("database")) is not None:
-        return [chosen]
+def _aliases_to_migrate(options: dict[str, Any]) -> list[str]:
+    """Return the aliases to migrate, or an empty list if another app's command selects them."""
+    if (alias := options.get("database")) is not None:
+        return [alias]
     if "database" in options and all_shards():
         return [DEFAULT_DB_ALIAS, KEYS_ALIAS, *all_shards()]
     return []
 
 
 def _is_being_added(alias: str) -> bool:
-    """Return whether a database waits for restarts, which may wait for this command."""
+    """Return whether a new database is still waiting for the raftnodes to be restarted.
+
+    `migrate` must not wait for such a database, because the deployment may in turn be waiting for
+    `migrate` to finish before it restarts the raftnodes.
+    """
     try:
-        return bool(get_status(alias, timeout_s=STATUS_S).get("being_added"))
+        return bool(get_status(alias, timeout_s=STATUS_TIMEOUT_S).get("being_added"))
     except Unreachable:
-        return False  # Taking the migration lock waits for the raftnode, or says what is wrong.
+        # Acquiring the migration lock will either wait for the raftnode or report the error.
+        return False

@@ -1,4 +1,4 @@
-"""`manage.py raftcerts`: makes or renews the certificates with which the nodes speak TLS."""
+"""`manage.py raftcerts`: create or renew the nodes' TLS certificates."""
 
 from __future__ import annotations
 
@@ -13,72 +13,95 @@ from raftdjango.checks.validators import NAME_PATTERN, url_problem
 from raftdjango.management.operator_command import OperatorCommand
 from raftdjango.ops.errors import OperationAborted
 
-DAYS = 5 * 365
+DEFAULT_DAYS = 5 * 365
 DAYS_MAX = 100 * 365
 
 
 class Command(OperatorCommand):
     help = (
-        "Makes a certificate authority in a folder, and a key and a certificate for each node in "
-        "NODES. Run it again to renew the certificates or to add a node; it never replaces a key."
+        "Creates a certificate authority in a directory, along with a key and a certificate for "
+        "each node in NODES. Run it again to renew the certificates or to add a node. Existing "
+        "keys are never replaced."
     )
-    # The checks would refuse a CA_FILE that this command has yet to make.
+    # The system checks would fail on a CA_FILE that this command has not created yet.
     requires_system_checks = ()
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """Add the folder, the nodes and `--days`."""
         parser.add_argument(
-            "folder", metavar="directory", type=Path, help="where the files are kept"
+            "folder",
+            metavar="directory",
+            type=Path,
+            help="The directory in which the keys and certificates are stored.",
         )
         parser.add_argument(
             "nodes",
             nargs="*",
             metavar="id",
-            help="only these nodes of NODES, or a replica as id=URL",
+            help="The nodes to create certificates for. Specify a replica as id=URL. Defaults to "
+            "all nodes in NODES.",
         )
         parser.add_argument(
             "--days",
             type=int,
-            default=DAYS,
-            help="how long the nodes' certificates are valid (default: %(default)d)",
+            default=DEFAULT_DAYS,
+            help="The validity period of the node certificates, in days. Defaults to %(default)d.",
         )
 
     def handle(self, *, folder: Path, nodes: list[str], days: int, **options: Any) -> None:
-        """Write the files, and say where they belong."""
+        """Write the keys and certificates, and explain how to install them."""
         try:
             from raftdjango.ops.certificates import make_certificates
         except ImportError as error:
             raise CommandError(
-                f"This command needs the package cryptography ({error}). Install it with the "
-                "extra raftdjango[tls], or with: pip install cryptography"
+                f"This command requires the cryptography package ({error}). Install the "
+                "raftdjango[tls] extra, or run: pip install cryptography"
             ) from None
         if not 0 < days <= DAYS_MAX:
             raise CommandError(f"--days must be between 1 and {DAYS_MAX}.")
         try:
-            for path, what in make_certificates(folder, _hosts(nodes), days):
-                self.stdout.write(f"{path}: {what}")
+            for path, description in make_certificates(folder, _hosts_by_node(nodes), days):
+                self.stdout.write(f"{path}: {description}")
         except (OperationAborted, OSError) as error:
             raise CommandError(str(error)) from None
         self.stdout.write(
-            "Give each machine ca.crt as its CA_FILE, and its own .crt and .key as CERT_FILE and "
-            "KEY_FILE. No node needs ca.key: keep it safe, to renew certificates and to add nodes."
+            "On each machine, set CA_FILE to ca.crt, and set CERT_FILE and KEY_FILE to that "
+            "machine's .crt and .key files. The nodes do not need ca.key. Store it securely, "
+            "because you will need it to renew certificates and to add nodes."
         )
 
 
-def _hosts(names: list[str]) -> dict[str, str]:
-    """Return the host of each named node, or of all. This machine need not be one of them."""
+def _hosts_by_node(arguments: list[str]) -> dict[str, str]:
+    """Return the hostname of each node in `arguments`, or of all nodes if none is given.
+
+    The command does not have to run on one of the nodes.
+    """
     nodes = LenientSettings().nodes
     hosts = {}
-    for name in names or nodes:
-        if names and "=" in name:
-            replica, _, url = name.partition("=")
-            if url_problem(url) or not NAME_PATTERN.fullmatch(replica):
-                raise CommandError(f"Write a replica as r1=https://10.0.0.9:7001, not as {name}.")
-            hosts[replica] = urlsplit(url).hostname or ""
-            continue
-        if name not in nodes:
-            raise CommandError(f"Add {name!r} to RAFTDJANGO['NODES'] first, with its URL.")
-        if url_problem(nodes[name]) or not NAME_PATTERN.fullmatch(str(name)):
-            raise CommandError(f"RAFTDJANGO['NODES'][{name!r}] is invalid: see manage.py check.")
-        hosts[name] = urlsplit(nodes[name]).hostname
+    for argument in arguments or nodes:
+        if arguments and "=" in argument:
+            name, host = _parse_replica(argument)
+            hosts[name] = host
+        else:
+            _validate_node(argument, nodes)
+            hosts[argument] = urlsplit(nodes[argument]).hostname
     return hosts
+
+
+def _parse_replica(argument: str) -> tuple[str, str]:
+    """Return the node id and the hostname from an argument of the form id=URL."""
+    name, _, url = argument.partition("=")
+    if url_problem(url) or not NAME_PATTERN.fullmatch(name):
+        raise CommandError(
+            f"{argument!r} is not a valid replica. Use the form id=URL, for example "
+            "r1=https://10.0.0.9:7001."
+        )
+    return name, urlsplit(url).hostname or ""
+
+
+def _validate_node(name: str, nodes: dict[Any, Any]) -> None:
+    if name not in nodes:
+        raise CommandError(f"Unknown node. Add {name!r} to RAFTDJANGO['NODES'] with its URL first.")
+    if url_problem(nodes[name]) or not NAME_PATTERN.fullmatch(str(name)):
+        raise CommandError(
+            f"RAFTDJANGO['NODES'][{name!r}] is invalid. For details, run: manage.py check"
+        )

@@ -1,4 +1,4 @@
-"""`manage.py raftfiles`: brings files into a `ReplicatedStorage`, or out of it."""
+"""`manage.py raftfiles`: import files into a `ReplicatedStorage` or export files from it."""
 
 from __future__ import annotations
 
@@ -22,41 +22,54 @@ if TYPE_CHECKING:
 
 
 class Command(OperatorCommand):
-    help = "Copies files into a ReplicatedStorage or out of it, or clears what deleted files left."
+    help = (
+        "Imports files into a ReplicatedStorage, exports files from it, or frees the space used by "
+        "deleted files."
+    )
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("verb", choices=["import", "export", "clear"])
         parser.add_argument(
-            "folder", metavar="directory", nargs="?", help="where from or to (default: MEDIA_ROOT)"
+            "folder",
+            metavar="directory",
+            nargs="?",
+            help="The directory to import from or export to. Defaults to MEDIA_ROOT.",
         )
         parser.add_argument(
-            "--storage", default="default", metavar="ALIAS", help="which of STORAGES"
+            "--storage",
+            default="default",
+            metavar="ALIAS",
+            help='The alias of the storage in STORAGES. Defaults to "default".',
         )
         parser.add_argument(
-            "--overwrite", action="store_true", help="replace other files of the same names"
+            "--overwrite",
+            action="store_true",
+            help="Overwrites existing files that have the same name but different contents.",
         )
 
     def handle(self, *, verb: str, folder: str | None, storage: str, **options: Any) -> None:
         bucket = bucket_of(storages[storage] if storage in settings.STORAGES else None)
         if bucket is None:
             raise CommandError(
-                f"STORAGES[{storage!r}] is no raftdjango.storage.ReplicatedStorage. Set its "
-                "BACKEND, or name another with --storage.",
+                f"STORAGES[{storage!r}] is not a raftdjango.storage.ReplicatedStorage. Change its "
+                "BACKEND, or select a different storage with --storage.",
                 returncode=2,
             )
         try:
             if verb == "clear":
                 while bucket.tables.purge_batch():
                     pass
-                self.stdout.write("What has been unused for an hour is cleared.")
+                self.stdout.write(
+                    "Removed all file data that had been unused for at least an hour."
+                )
             else:
                 self._copy(verb, folder or settings.MEDIA_ROOT, bucket, **options)
         except ReplicationError as error:
-            raise CommandError(f"{error} Run the command again: it goes on from here.") from None
+            raise CommandError(f"{error} Run the command again to resume.") from None
 
     def _copy(
         self,
-        verb: str,
+        subcommand: str,
         directory: str,
         bucket: Bucket,
         *,
@@ -65,19 +78,20 @@ class Command(OperatorCommand):
         **options: Any,
     ) -> None:
         if not directory:
-            raise CommandError("MEDIA_ROOT is not set. Name a folder.", returncode=2)
-        if verb == "import" and not Path(directory).is_dir():
-            raise CommandError(f"{directory} is no folder.", returncode=2)
-        copy = import_folder if verb == "import" else export_folder
+            raise CommandError("MEDIA_ROOT is not set. Specify a directory.", returncode=2)
+        if subcommand == "import" and not Path(directory).is_dir():
+            raise CommandError(f"{directory} is not a directory.", returncode=2)
+        copy_files = import_folder if subcommand == "import" else export_folder
         counts: Counter[Outcome] = Counter()
-        for name, outcome, reason in copy(Path(directory), bucket, overwrite=overwrite):
+        for name, outcome, reason in copy_files(Path(directory), bucket, overwrite=overwrite):
             counts[outcome] += 1
             if reason:
-                self.stderr.write(f"{name!r} is left out: {reason.rstrip('.')}.")
+                self.stderr.write(f"Skipped {name!r}: {reason.rstrip('.')}.")
             elif verbosity > 1:
                 self.stdout.write(name)
-        self.stdout.write(
-            f"Files: {', '.join(f'{counts[each]:,} {each.value}' for each in Outcome)}."
-        )
+        summary = ", ".join(f"{counts[outcome]:,} {outcome.value}" for outcome in Outcome)
+        self.stdout.write(f"Files: {summary}.")
         if counts[Outcome.LEFT_OUT]:
-            raise CommandError("Some files were left out. Mend them, and run the command again.")
+            raise CommandError(
+                "Some files were skipped. Fix the problems listed above and run the command again."
+            )

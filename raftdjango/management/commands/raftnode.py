@@ -1,4 +1,4 @@
-"""`manage.py raftnode`: runs this machine's node until a signal stops it."""
+"""`manage.py raftnode`: run this machine's raftnode until it is stopped by a signal."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ LOG_LEVELS = {0: logging.WARNING, 1: logging.INFO, 2: logging.DEBUG, 3: logging.
 
 class Command(OperatorCommand):
     help = (
-        "Runs this machine's node: it keeps the log, talks to the other nodes, and applies what is "
-        "committed to the local database. SIGTERM or Ctrl-C stops it in good order, twice at once."
+        "Runs this machine's raftnode, which stores the log, communicates with the other nodes and "
+        "applies committed entries to the local database. Send SIGTERM or press Ctrl-C once to "
+        "shut down gracefully, or twice to exit immediately."
     )
-    # raftdjango's checks with other tags may query the database, and so need the node that is only
-    # about to start.
+    # Checks with other tags may query the database, which requires a running raftnode.
     requires_system_checks = (Tags.compatibility, Tags.models, Tags.security)
 
     def add_arguments(self, parser: CommandParser) -> None:
@@ -32,33 +32,35 @@ class Command(OperatorCommand):
             "--database",
             action="append",
             metavar="ALIAS",
-            help="serve only this replicated database; may be given several times (default: all)",
+            help="Serves only this replicated database. Can be used multiple times. Defaults to "
+            "all replicated databases.",
         )
-
         parser.add_argument(
             "--join",
             action="store_true",
-            help="ask the nodes in NODES to let this machine into their cluster; one that is a "
-            "member simply starts",
+            help="Joins the existing cluster formed by the nodes in NODES. If this machine is "
+            "already a member, it starts normally.",
         )
         parser.add_argument(
             "--observer",
             action="store_true",
-            help="with --join: have the data here, and no vote",
+            help="Joins as an observer, which stores the data but does not vote. Requires --join.",
         )
         parser.add_argument(
             "--follow",
             action="append",
-            type=_url,
+            type=_parse_url,
             metavar="URL",
-            help="be a replica, and no member: take the data from the node at this address, or "
-            "from another while that fails; may be given several times",
+            help="Runs as a replica instead of a member. The replica receives data from the node "
+            "at this URL, or from another node while that node is unavailable. Can be used "
+            "multiple times.",
         )
         parser.add_argument(
             "--url",
-            type=_url,
-            help="with --follow: where other replicas reach this one (default: its own IP address "
-            "over http, with port 7001 or that of LISTEN)",
+            type=_parse_url,
+            help="The URL at which other replicas can reach this replica. Requires --follow. "
+            "Defaults to an HTTP URL with this machine's IP address and the port from LISTEN, or "
+            "port 7001.",
         )
 
     def handle(
@@ -71,23 +73,18 @@ class Command(OperatorCommand):
         url: str | None = None,
         **options: Any,
     ) -> None:
-        """Run the node. If it cannot start or fails, raise `CommandError` with the reason."""
+        """Run the raftnode. Raise `CommandError` if it cannot start or exits with an error."""
         if not IS_UNIX:
-            raise CommandError(f"This system is not supported. {UNIX_REQUIRED}")
-        if observer and not join:
-            raise CommandError("--observer works only together with --join.", returncode=2)
-        if follow and join:
-            raise CommandError("A replica is no member: give --follow or --join.", returncode=2)
-        if url and not follow:
-            raise CommandError("--url works only together with --follow.", returncode=2)
-        # Imported late: Windows cannot import these, and only a running node needs the server.
+            raise CommandError(f"This operating system is not supported. {UNIX_REQUIRED}")
+        _validate_options(join=join, observer=observer, follow=follow, url=url)
+        # These modules cannot be imported on Windows, and only a running node needs the server.
         from raftdjango.node.interpreter import log_to, run_node
         from raftdjango.node.member import RaftNode
         from raftdjango.node.replica.node import ReplicaNode
         from raftdjango.wire.peer_pb2 import Join
 
         log_to(cast("TextIO", self.stdout), LOG_LEVELS[options["verbosity"]])
-        aliases = _aliases(database)
+        aliases = _aliases_to_serve(database)
         try:
             settings = get_settings()
             databases = {group_of(alias): database_path(alias) for alias in aliases}
@@ -95,13 +92,13 @@ class Command(OperatorCommand):
             def make_node() -> RaftNode | ReplicaNode:
                 if follow:
                     return ReplicaNode(settings, databases, follow=follow, url=url or "")
-                joining = Join(url=settings.url, observer=observer) if join else None
-                return RaftNode(settings, databases, join=joining)
+                join_request = Join(url=settings.url, observer=observer) if join else None
+                return RaftNode(settings, databases, join=join_request)
 
-            ready = f"raftnode {settings.node_id} ready"
-            failure = run_node(make_node, on_ready=lambda: self._write_line(ready))
-        except (StartupError, ImproperlyConfigured) as refusal:
-            raise CommandError(str(refusal)) from refusal
+            ready_line = f"raftnode {settings.node_id} ready"
+            failure = run_node(make_node, on_ready=lambda: self._write_line(ready_line))
+        except (StartupError, ImproperlyConfigured) as error:
+            raise CommandError(str(error)) from error
         if failure:
             raise CommandError(failure)
 
@@ -110,25 +107,43 @@ class Command(OperatorCommand):
         self.stdout.flush()
 
 
-def _aliases(requested: list[str] | None) -> list[str]:
-    known = replicated_aliases()
-    if not known:
+def _validate_options(
+    *, join: bool, observer: bool, follow: list[str] | None, url: str | None
+) -> None:
+    if observer and not join:
+        raise CommandError("The --observer option requires --join.", returncode=2)
+    if follow and join:
         raise CommandError(
-            "No database is replicated. Set ENGINE of one in DATABASES to "
+            "The --follow and --join options cannot be used together, because a replica is not a "
+            "member of the cluster.",
+            returncode=2,
+        )
+    if url and not follow:
+        raise CommandError("The --url option requires --follow.", returncode=2)
+
+
+def _aliases_to_serve(requested: list[str] | None) -> list[str]:
+    replicated = replicated_aliases()
+    if not replicated:
+        raise CommandError(
+            "No database is replicated. Set the ENGINE of at least one database in DATABASES to "
             "'raftdjango.backends.sqlite3'."
         )
     for alias in requested or ():
-        if alias not in known:
+        if alias not in replicated:
             raise CommandError(
-                f"{alias!r} is no replicated database; replicated are: {', '.join(known)}."
+                f"{alias!r} is not a replicated database. Choose from: {', '.join(replicated)}."
             )
-    return requested or known
+    return requested or replicated
 
 
-def _url(text: str) -> str:
+def _parse_url(text: str) -> str:
     """Parse the value of `--follow` or `--url`."""
-    from raftdjango.checks.validators import url_problem  # The checks need Django to be set up.
+    # Imported here because the checks package requires Django to be set up.
+    from raftdjango.checks.validators import url_problem
 
     if problem := url_problem(text):
-        raise ArgumentTypeError(f"{text}: {problem} Use the form http://10.0.0.1:7001.")
+        raise ArgumentTypeError(
+            f"{text!r} is not a valid URL. {problem} Use the form http://10.0.0.1:7001."
+        )
     return text.rstrip("/")

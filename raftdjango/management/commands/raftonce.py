@@ -1,4 +1,4 @@
-"""`manage.py raftonce`: runs a program on only one of the machines whose cron starts it."""
+"""`manage.py raftonce`: run a cron job on only one of the machines that schedule it."""
 
 from __future__ import annotations
 
@@ -21,39 +21,44 @@ if TYPE_CHECKING:
     from django.core.management.base import CommandParser
 
 UNIT_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
-CANNOT_EXECUTE = 126
-NOT_FOUND = 127
+EXIT_CANNOT_EXECUTE = 126
+EXIT_NOT_FOUND = 127
 
 
 class Command(BaseCommand):
     help = (
-        "Runs a program once per due time, on only one of the machines that start this command. "
+        "Runs a program once per scheduled time, even if several machines invoke this command. "
         "Example: raftonce --name report --every 1d -- python manage.py send_report"
     )
-    # An unrelated app's failing check must not stop a job such as a backup.
+    # A failing system check in an unrelated app must not block a job such as a backup.
     requires_system_checks = ()
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument(
-            "--name", required=True, help="The name of the job, the same on every machine."
+            "--name",
+            required=True,
+            help="The name of the job. It must be the same on every machine.",
         )
         parser.add_argument(
             "--every",
             required=True,
-            type=_interval_s,
+            type=_parse_interval,
             metavar="INTERVAL",
-            help="The shortest time between two due times, such as 5m, 1h or 1d.",
+            help="The shortest interval between two scheduled runs, such as 5m, 1h or 1d.",
         )
-        parser.add_argument("command", nargs="+", help="The program and its arguments, after --.")
+        parser.add_argument(
+            "command", nargs="+", help="The program to run and its arguments, preceded by --."
+        )
 
     def handle(self, *, name: str, every: int, command: list[str], **options: Any) -> None:
-        started_at = time.time()  # noqa: TID251 - cron follows this machine's wall clock
-        # Check first, so that a machine without the program leaves the due time to the others.
+        started_at = time.time()  # noqa: TID251 - cron uses this machine's wall clock
+        # Look for the program before claiming the run, so that another machine can run the job if
+        # the program is missing here.
         if shutil.which(command[0]) is None:
             raise CommandError(
-                f"The program {command[0]!r} was not found or is not executable. Give its full "
-                "path, because cron sets a short PATH.",
-                returncode=NOT_FOUND,
+                f"The program {command[0]!r} was not found or is not executable. Specify its full "
+                "path, because cron runs jobs with a minimal PATH.",
+                returncode=EXIT_NOT_FOUND,
             )
         _check_database()
         job = Job(name, every, warn=self.stderr.write)
@@ -62,7 +67,7 @@ class Command(BaseCommand):
         except JobNotRun as error:
             raise CommandError(str(error), returncode=NOT_RUN) from None
         if status is None and options["verbosity"] > 1:
-            self.stdout.write(f"The job {name!r} has already been started for this due time.")
+            self.stdout.write(f"The job {name!r} has already been started for this scheduled time.")
         if status:
             sys.exit(status)
 
@@ -71,13 +76,16 @@ class Command(BaseCommand):
             return run_program(command)
         except OSError as error:
             self.stderr.write(f"The program {command[0]!r} could not be started: {error}")
-            return CANNOT_EXECUTE
+            return EXIT_CANNOT_EXECUTE
 
 
-def _interval_s(text: str) -> int:
+def _parse_interval(text: str) -> int:
+    """Convert an interval such as "5m" to seconds."""
     match = re.fullmatch(r"([1-9][0-9]{0,5})([smhd])", text)
     if match is None:
-        raise ArgumentTypeError(f"{text!r} is not an interval such as 30s, 5m, 1h or 7d.")
+        raise ArgumentTypeError(
+            f"{text!r} is not a valid interval. Use a value such as 30s, 5m, 1h or 7d."
+        )
     return int(match[1]) * UNIT_SECONDS[match[2]]
 
 
@@ -86,13 +94,13 @@ def _check_database() -> None:
         alias = lock_database_alias()
     except ValueError:
         raise CommandError(
-            "raftonce needs a replicated database. If 'default' is not replicated, add "
+            "raftonce requires a replicated database. If 'default' is not replicated, add "
             "'raftdjango.routers.ReplicatedRouter' to DATABASE_ROUTERS.",
             returncode=NOT_RUN,
         ) from None
     if JobRun._meta.db_table not in connections[alias].introspection.table_names():
         raise CommandError(
-            f"The database {alias!r} has no table for the runs of jobs. Run: manage.py migrate "
-            f"raftdjango --database {alias}",
+            f"The database {alias!r} is missing the table that records job runs. To create it, "
+            f"run: manage.py migrate raftdjango --database {alias}",
             returncode=NOT_RUN,
         )

@@ -1,9 +1,9 @@
-// Keeps the cluster page up to date: fetches its changing part, and patches what differs.
-// Nodes that stay keep their focus, their selection and whether they are open.
+// Keep the cluster page up to date by polling for its live section and patching the DOM in place.
+// Reusing existing nodes preserves the focus, the text selection and open <details> elements.
 "use strict";
 {
-    const INTERVAL_MS = 2000;
-    const PATIENCE_MS = 6000;
+    const POLL_INTERVAL_MS = 2000;
+    const FETCH_TIMEOUT_MS = 6000;
     const page = document.querySelector(".raft-cluster");
     let timer = null;
     let isFetching = false;
@@ -12,47 +12,48 @@
         return `${node.nodeName} ${node.dataset?.key ?? node.classList?.[0] ?? ""}`;
     }
 
-    function patch(old, fresh) {
-        if (old.nodeType !== Node.ELEMENT_NODE) {
-            if (old.nodeValue !== fresh.nodeValue) old.nodeValue = fresh.nodeValue;
+    function patch(current, updated) {
+        if (current.nodeType !== Node.ELEMENT_NODE) {
+            if (current.nodeValue !== updated.nodeValue) current.nodeValue = updated.nodeValue;
             return;
         }
-        for (const name of new Set([...old.getAttributeNames(), ...fresh.getAttributeNames()])) {
-            const value = fresh.getAttribute(name);
-            if (name === "open" || value === old.getAttribute(name)) continue;
-            if (value === null) old.removeAttribute(name);
-            else old.setAttribute(name, value);
+        const names = new Set([...current.getAttributeNames(), ...updated.getAttributeNames()]);
+        for (const name of names) {
+            const value = updated.getAttribute(name);
+            if (name === "open" || value === current.getAttribute(name)) continue;
+            if (value === null) current.removeAttribute(name);
+            else current.setAttribute(name, value);
         }
-        patchChildren(old, fresh);
+        patchChildren(current, updated);
     }
 
-    // Elements are matched first and never moved, since moving one takes its focus away.
-    function patchChildren(old, fresh) {
-        let next = old.firstChild;
-        for (const child of [...fresh.childNodes]) {
+    // Match elements by key and never move them, because an element loses focus when it is moved.
+    function patchChildren(current, updated) {
+        let next = current.firstChild;
+        for (const child of [...updated.childNodes]) {
             const key = keyOf(child);
             let match = next;
             if (child.nodeType === Node.ELEMENT_NODE) {
                 while (match && keyOf(match) !== key) match = match.nextSibling;
             }
             if (match && keyOf(match) === key) {
-                while (next !== match) next = removeAndGoOn(next);
+                while (next !== match) next = removeAndGetNext(next);
                 next = match.nextSibling;
                 patch(match, child);
             } else {
-                old.insertBefore(child, next);
+                current.insertBefore(child, next);
             }
         }
-        while (next) next = removeAndGoOn(next);
+        while (next) next = removeAndGetNext(next);
     }
 
-    function removeAndGoOn(node) {
+    function removeAndGetNext(node) {
         const next = node.nextSibling;
         node.remove();
         return next;
     }
 
-    function show(state) {
+    function setState(state) {
         page.dataset.state = state;
         for (const notice of page.querySelectorAll("[data-notice]")) {
             notice.hidden = notice.dataset.notice !== state;
@@ -62,15 +63,15 @@
     async function update() {
         const response = await fetch(location.search ? `${location.search}&live` : "?live", {
             redirect: "manual",
-            signal: AbortSignal.timeout(PATIENCE_MS),
+            signal: AbortSignal.timeout(FETCH_TIMEOUT_MS),
         });
         if (response.type === "opaqueredirect" || [401, 403].includes(response.status)) {
             return "logged-out";
         }
-        const answer = new DOMParser().parseFromString(await response.text(), "text/html");
-        const fresh = response.ok && answer.getElementById("raft-live");
-        if (!fresh) return "stale";
-        patch(document.getElementById("raft-live"), fresh);
+        const parsed = new DOMParser().parseFromString(await response.text(), "text/html");
+        const updated = response.ok ? parsed.getElementById("raft-live") : null;
+        if (!updated) return "stale";
+        patch(document.getElementById("raft-live"), updated);
         return "live";
     }
 
@@ -78,16 +79,16 @@
         clearTimeout(timer);
         if (isFetching) return;
         if (document.hidden) {
-            if (page.dataset.state === "live") show("paused");
+            if (page.dataset.state === "live") setState("paused");
             return;
         }
         isFetching = true;
-        show(await update().catch(() => "stale"));
+        setState(await update().catch(() => "stale"));
         isFetching = false;
-        timer = setTimeout(poll, INTERVAL_MS);
+        timer = setTimeout(poll, POLL_INTERVAL_MS);
     }
 
     document.addEventListener("visibilitychange", poll);
-    show("live");
-    timer = setTimeout(poll, INTERVAL_MS);
+    setState("live");
+    timer = setTimeout(poll, POLL_INTERVAL_MS);
 }

@@ -10,7 +10,7 @@ import pytest
 from django.template.loader import render_to_string
 from django.utils import translation
 
-from raftdjango.admin.activity import activity_context, context_of
+from raftdjango.admin.activity import activity_context, context_from_activity
 from raftdjango.admin.plots import draw_plots, format_duration
 from raftdjango.node.status.activity.meter import LOCK_EVENT_NAMES, Tally
 from raftdjango.ops.health import lock_advice as advice
@@ -59,8 +59,8 @@ def test_the_lines_of_the_plots() -> None:
     assert (writes.ticks, writes.line) == (["4", "2", "0"], "M9 0 10 200 11 100 12 100h0")
     assert commits.ticks == ["100\xa0ms", "10\xa0ms", "1\xa0ms"]
     assert (commits.line, commits.peaks) == ("M9 200h0M11 100 12 200h0", "M9 100h0M11 0 12 200h0")
-    assert (waits.summary, waits.line) == ("none yet", "")
-    assert lag.summary == "now 0, at most 5"
+    assert (waits.summary, waits.line) == ("no data yet", "")
+    assert lag.summary == "current 0, peak 5"
 
 
 def test_durations_in_words() -> None:
@@ -81,7 +81,7 @@ def test_names_stay_text_and_nothing_needs_a_script_or_a_style(settings: Any) ->
         callers={name: Tally(1, 2, 2)},
     )
     with translation.override("de"):
-        page = html(context_of(activity))
+        page = html(context_from_activity(activity))
     assert "view GET /&lt;script&gt;/" in page
     assert "and 7 more" in page
     assert not re.search("<script|style", page)
@@ -90,5 +90,5 @@ def test_names_stay_text_and_nothing_needs_a_script_or_a_style(settings: Any) ->
 
 @pytest.mark.django_db
 def test_a_raftnode_that_gives_no_figures() -> None:
-    assert "No raftnode gives these figures now." in html(activity_context("default"))
-    assert "No transaction has had the write lock" in html(context_of(QUIET))
+    assert "not currently available from any raftnode" in html(activity_context("default"))
+    assert "No transaction has held the write lock" in html(context_from_activity(QUIET))

@@ -130,7 +130,7 @@ class PageTests(OperatorTestCase):
         text = text_of(self.page(status(row)))
         assert (
             "up for 10 min Lag 170 entries Round trip 0.4 ms Uptime 3 days Data 5.0 MB "
-            "Log 32.0 MB Free disk 0 bytes"
+            "Log 32.0 MB Free space 0 bytes"
         ) in text
         assert re.search(r"Lag 0 entries Round trip \W Uptime \W Data \W Log \W ", text)
         assert "Terms and indexes Term 7 Commit index 123456" in text
@@ -245,7 +245,7 @@ class ActionTests(OperatorTestCase):
         assert not self.carry_out.called
         self.assertContains(self.post(verb="remove", sure="yes"), "It is done.")
         self.assertContains(self.post(verb="transfer"), "It is done.")
-        asked_by = f"olivia in the admin of {get_settings().node_id}"
+        asked_by = f"olivia in the admin on {get_settings().node_id}"
         assert [
             (each.verb, each.alias, each.options.node, each.options.asked_by)
             for (each,), _ in self.carry_out.call_args_list
@@ -264,7 +264,7 @@ class ActionTests(OperatorTestCase):
         )
 
     def test_an_action_that_is_no_longer_offered(self) -> None:
-        self.assertContains(self.post(verb="replace"), "not possible at the moment")
+        self.assertContains(self.post(verb="replace"), "not currently available")
 
     def test_a_rejection_names_the_entry_that_the_operator_has_seen(self) -> None:
         stuck = {"index": 1234, "tables": ["shop_item"], "members": {"n1": "failed"}}
@@ -324,7 +324,7 @@ class LogTests(TransactionTestCase):
 
         with (
             mock.patch.object(LogEntry.objects, "get_or_create", attempt),
-            mock.patch.multiple(log, PAUSE_S=0, WAIT_S=180),
+            mock.patch.multiple(log, RETRY_INTERVAL_S=0, WRITE_WAIT_S=180),
         ):
             assert log.log_action(user, "resync", "default", "n2", "Done.", has_failed=False)
         assert attempts == [False, True, False]

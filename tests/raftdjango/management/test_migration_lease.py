@@ -41,7 +41,7 @@ class TestFence(TransactionTestCase):
         call_command("migrate", "sessions", "zero", verbosity=0)
         Account.objects.create(name="a")
         # A process that takes the lock has lost it the next moment.
-        self.enterContext(mock.patch.multiple(migration_lease, LEASE_MS=0, POLL_S=0.01))
+        self.enterContext(mock.patch.multiple(migration_lease, LEASE_MS=0, POLL_INTERVAL_S=0.01))
 
     def tearDown(self) -> None:
         raw("DROP TABLE IF EXISTS made")
@@ -151,7 +151,7 @@ class TestFence(TransactionTestCase):
 
     def have_the_lock_for_a_while(self) -> None:
         other = MigrationLease(connection.replication)
-        wait_until(other.take, "the lock")
+        wait_until(other.acquire, "the lock")
         other.release()
 
     def test_what_others_write_is_not_fenced(self) -> None:
@@ -162,13 +162,13 @@ class TestFence(TransactionTestCase):
     def test_the_thread_that_renews_says_so(self) -> None:
         """And does not take it anew, though it is free: the plan is from before."""
         with (
-            mock.patch.object(migration_lease, "RENEW_S", 0.001),
+            mock.patch.object(migration_lease, "RENEW_INTERVAL_S", 0.001),
             migration_lease.migration_lock(connection.replication, on_wait=pytest.fail) as mine,
         ):
             with self.assertLogs("raftdjango.migrations", "ERROR") as logs:
                 elsewhere(self.have_the_lock_for_a_while)
                 wait_until(lambda: logs.records, "the loss to be logged")
-            assert mine.lost
+            assert mine.is_lost
             assert raw("SELECT * FROM raftdjango_lock WHERE name != 'level'") == []
             with pytest.raises(MigrationLockLost, match="another migrate"):
                 mine.renew()

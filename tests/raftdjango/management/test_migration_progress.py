@@ -10,7 +10,7 @@ import pytest
 from django.core.management.base import OutputWrapper
 
 from raftdjango.management import migration_progress
-from raftdjango.management.migration_progress import Activity, showing_progress
+from raftdjango.management.migration_progress import StatementTracker, show_progress
 from tests.support.waiting import wait_until
 
 HEADING = "  Applying shop.0002..."
@@ -24,7 +24,7 @@ class Terminal(io.StringIO):
 def show(output: io.StringIO, *phases: tuple[str, str]) -> str:
     now = [phases[0]]
     output.write(HEADING)
-    with showing_progress(OutputWrapper(output), HEADING, lambda: now[0], is_written=True):
+    with show_progress(OutputWrapper(output), HEADING, lambda: now[0], is_heading_written=True):
         for now[0] in phases:
             wait_until(lambda: now[0][0] in output.getvalue(), "the phase")
     return output.getvalue() + " OK"
@@ -32,7 +32,7 @@ def show(output: io.StringIO, *phases: tuple[str, str]) -> str:
 
 @pytest.fixture
 def at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, seconds in (("QUIET_S", 0), ("LOOK_S", 0.001), ("LOG_INTERVAL_S", 3600)):
+    for name, seconds in (("QUIET_S", 0), ("REFRESH_INTERVAL_S", 0.001), ("LOG_INTERVAL_S", 3600)):
         monkeypatch.setattr(migration_progress, name, seconds)
 
 
@@ -70,5 +70,5 @@ def test_the_phase_of_a_statement(has_lock, sql, described):
         transaction=SimpleNamespace(is_open=True),
         has_write_lock=has_lock,
     )
-    activity = Activity(replication)
+    activity = StatementTracker(replication)
     assert activity(lambda sql: activity.describe(), sql) == described

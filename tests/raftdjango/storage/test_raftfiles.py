@@ -42,19 +42,19 @@ def test_what_is_left_out_is_named(media, storage):
     (media / os.fsdecode(b"latin-\xe4")).touch()
     (media / "new").touch()
     said = io.StringIO()
-    with pytest.raises(CommandError, match="left out"):
+    with pytest.raises(CommandError, match="were skipped"):
         raftfiles("import", stderr=said)
     assert [line.split("'")[1] for line in said.getvalue().splitlines()] == [
         *("empty", r"latin-\udce4", "link")
     ]
     assert (storage.size("empty"), storage.size("new")) == (0, 0)
-    with pytest.raises(CommandError, match="left out"):
+    with pytest.raises(CommandError, match="were skipped"):
         raftfiles("import", "--overwrite")
     assert storage.size("empty") == 7
 
 
 def test_wrong_usage(media):
-    with pytest.raises(CommandError, match="is no folder"):
+    with pytest.raises(CommandError, match="is not a directory"):
         raftfiles("import", media / "missing")
-    with pytest.raises(CommandError, match=r"is no raftdjango\.storage\.ReplicatedStorage"):
+    with pytest.raises(CommandError, match=r"is not a raftdjango\.storage\.ReplicatedStorage"):
         raftfiles("import", "--storage", "staticfiles")

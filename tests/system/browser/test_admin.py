@@ -182,10 +182,10 @@ def test_an_open_page_writes_nothing_and_keeps_what_the_operator_does(
 def test_the_page_says_when_it_is_out_of_date(open_page: Open, look: Look) -> None:
     page = open_page("n1")
     page.route("**/?live", lambda route: route.fulfill(body="A proxy's own page"))
-    page.wait_for_selector("text=The web server does not answer")
+    page.wait_for_selector("text=The web server is not responding")
     look(page, "stale")
     page.unroute("**/?live")
-    page.wait_for_selector("text=The web server does not answer", state="hidden")
+    page.wait_for_selector("text=The web server is not responding", state="hidden")
     page.context.clear_cookies()
     page.click("text=Log in again")
     page.wait_for_selector("[name=password]")
@@ -306,7 +306,7 @@ def test_a_lost_majority(sites: Sites, open_page: Open, look: Look) -> None:
             page.click("[name=sure]")
         assert download.value.path().read_bytes().startswith(b"SQLite format 3")
         page.click("text=Back to the cluster")
-        assert "log does not have this action yet" in page.inner_text(".messagelist")
+        assert "not been recorded in the admin log yet" in page.inner_text(".messagelist")
     finally:
         sites.start(*(name for name in sites.names if sites.nodes[name].poll() is not None))
     await_healthy(page)

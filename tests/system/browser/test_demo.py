@@ -161,7 +161,7 @@ def test_cluster_page(demo: Demo, new_page: NewPage) -> None:
     clock = page.text_content(".raft-clock")
     wait_until(lambda: page.text_content(".raft-clock") != clock, "the page to change")
     assert page.is_visible("text=Why is my write slow?")
-    page.click("text=The whole cluster")
+    page.click("text=Cluster overview")
     page.click("[data-key=verify]")
     page.click("[name=sure]")
     assert "and likewise in" in page.inner_text(".messagelist .success")

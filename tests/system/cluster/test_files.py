@@ -142,7 +142,7 @@ def test_a_backup_is_put_back_under_running_workers(cluster: Cluster) -> None:
     restore = ["restore", "--storage", "backups", backup]
     asked = raftctl(cluster, here, *restore)
     assert asked.returncode == 1
-    assert "add --yes" in asked.stderr
+    assert "Pass --yes" in asked.stderr
     (line,) = [line for line in asked.stdout.splitlines() if line.startswith("project_item ")]
     assert line.split()[1:] == [str(count), str(count), "1", "1", "0"]
     assert set(worker.call("items", "put")) == {"put-kept", "put-later"}

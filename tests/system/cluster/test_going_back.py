@@ -42,7 +42,7 @@ def test_the_orders_come_back_and_each_restore_can_be_undone(tmp_path: Path) -> 
         assert only_rows[-2:] == ["--missing-rows", "project_account"]
         asked = cluster.manage("n3", "raftctl", *only_rows)
         assert re.search(r"project_account +3,660 +0 +0", asked.stdout)
-        assert "add --yes" in asked.stderr
+        assert "Pass --yes" in asked.stderr
         assert state() == deleted
 
         (undo_rows,) = commands_in(cluster.raftctl("n3", *only_rows, "--yes"))

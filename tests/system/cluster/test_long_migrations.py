@@ -204,7 +204,7 @@ def test_users_log_in_while_a_slow_migration_saves_them(cluster: Cluster) -> Non
     leader = cluster.leader()
     wait_until(lambda: cluster.await_status(leader)["turns"]["waiting"] == 4, "all in the queue")
     gate.open()
-    assert "trying again" not in migrating.result()
+    assert "it will be retried" not in migrating.result()
     for user in users:
         user.result()
     counts = "SELECT count(last_login), sum(first_name LIKE 'User %') FROM auth_user"

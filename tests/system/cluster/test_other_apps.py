@@ -290,5 +290,5 @@ def test_the_first_migrate_with_dropped_tables_and_a_database_cache(tmp_path, de
 
         done = cluster.manage("n1", "migrate", "--skip-checks")
         assert done.returncode == 0, done.stderr
-        assert "Creating the tables of django_celery_results again" in done.stdout
+        assert "Recreating the tables for django_celery_results" in done.stdout
         assert query(cluster.database("n1"), "SELECT * FROM django_celery_results_taskresult") == []

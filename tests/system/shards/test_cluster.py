@@ -157,7 +157,7 @@ def test_status_and_backup_of_all(cluster: Cluster, tmp_path: Path) -> None:
     )
     assert (back.returncode, "Add --database shard_1" in back.stderr) == (1, True), back.stderr
     one = cluster.manage("n1", "raftctl", "backup", PATIENT, str(tmp_path / "one"))
-    assert (one.returncode, "backup FOLDER --all" in one.stderr) == (0, True)
+    assert (one.returncode, "backup DIRECTORY --all" in one.stderr) == (0, True)
     assert cluster.manage("n1", "raftctl", "backup", PATIENT, "-", "--all").returncode == 2
 
 
@@ -219,7 +219,7 @@ def test_the_count_grows(cluster: Cluster) -> None:
     keys = ["old 1", "old 2", "old 3"]
     before = old.call("order", *keys)
     restart(cluster, "n1", count=3)
-    assert "shard_2 is not migrated" in cluster.manage("n1", "migrate").stderr
+    assert "Skipped database shard_2" in cluster.manage("n1", "migrate").stderr
     assert statuses(cluster, "n1")["shard_2"]["being_added"]
     assert cluster.stop("n2") == 0
     wait_until(lambda: is_ready(cluster, "n1"), "n1 to be ready while n2 is down")

@@ -61,7 +61,7 @@ def test_the_manual_moves_the_rows_of_an_app(tmp_path: Path) -> None:
 
         assert "raftfiles export" in manage("dumpdata", "--database=files", code=1)
         assert "raftfiles import" in manage("loaddata", "any", "--database=files", code=1)
-        assert "The shards keep their rows" in manage("flush", "--no-input")
+        assert "The shards still contain data" in manage("flush", "--no-input")
         unsharded.touch()
         assert "'shop' is not sharded, but the shards still contain its tables" in manage("check")
         unsharded.unlink()

@@ -40,13 +40,13 @@ def lock_row() -> list[tuple[object, ...]]:
 class TestLock(TransactionTestCase):
     def test_one_at_a_time(self) -> None:
         mine, other = MigrationLease(connection.replication), MigrationLease(connection.replication)
-        assert mine.take()
-        assert not other.take()
+        assert mine.acquire()
+        assert not other.acquire()
         mine.renew()
         with pytest.raises(MigrationLockLost):
             other.renew()
         mine.release()
-        assert other.take()
+        assert other.acquire()
         other.release()
 
     def test_migrate_holds_it_and_gives_it_back(self) -> None:
@@ -77,7 +77,7 @@ class TestLock(TransactionTestCase):
             raise ClusterUnavailable("Nothing was written: no raftnode answers")
 
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(MigrationLease, "take", refuse)
+            patch.setattr(MigrationLease, "acquire", refuse)
             with pytest.raises(CommandError, match="no raftnode answers"):
                 call_command("migrate", verbosity=0)
 
@@ -111,7 +111,7 @@ class TestLock(TransactionTestCase):
         call_command("migrate", "sessions", "zero", verbosity=0)
         assert "django_session" not in connection.introspection.table_names()
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(migration_lease, "POLL_S", 0.01)
+            patch.setattr(migration_lease, "POLL_INTERVAL_S", 0.01)
             outputs = together(self.migrate, 3)
         assert "django_session" in connection.introspection.table_names()
         worked = [output for output in outputs if "Applying sessions.0001_initial... OK" in output]
@@ -119,7 +119,7 @@ class TestLock(TransactionTestCase):
 
     def test_a_waiting_migrate_names_the_locks_holder(self) -> None:
         other, told = MigrationLease(connection.replication), []
-        assert other.take()
+        assert other.acquire()
 
         def on_wait(holder: str) -> None:
             told.append(holder)
@@ -129,7 +129,7 @@ class TestLock(TransactionTestCase):
             pytest.MonkeyPatch.context() as patch,
             migration_lease.migration_lock(connection.replication, on_wait=on_wait),
         ):
-            patch.setattr(migration_lease, "POLL_S", 0.01)
+            patch.setattr(migration_lease, "POLL_INTERVAL_S", 0.01)
         assert told == [f"n1 (process {os.getpid()})"]
 
     def test_it_does_not_wait_for_itself_if_its_verdict_comes_late(self) -> None:
@@ -143,7 +143,7 @@ class TestLock(TransactionTestCase):
             return outcome
 
         with (
-            mock.patch.object(migration_lease, "POLL_S", 0.01),
+            mock.patch.object(migration_lease, "POLL_INTERVAL_S", 0.01),
             mock.patch.object(proposer, "propose", slowly),
             migration_lease.migration_lock(connection.replication, on_wait=pytest.fail),
         ):
@@ -159,7 +159,7 @@ class TestLock(TransactionTestCase):
             return int(until_ms)
 
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(migration_lease, "RENEW_S", 0.01)
+            patch.setattr(migration_lease, "RENEW_INTERVAL_S", 0.01)
             with migration_lease.migration_lock(
                 connection.replication, on_wait=pytest.fail
             ) as mine:
@@ -239,7 +239,7 @@ class TestLost(TransactionTestCase):
 
     def test_a_conflicting_migration_runs_again(self) -> None:
         with self.losing(2):
-            assert self.migrate().count("nothing was written, trying again") == 2
+            assert self.migrate().count("wrote nothing, so it will be retried") == 2
         assert Tag.objects.count() == 2
 
     def test_migrate_gives_up_after_three_conflicts(self) -> None:

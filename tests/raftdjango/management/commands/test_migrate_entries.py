@@ -185,7 +185,7 @@ class TestFullDisk(MigrationTestCase):
         said = StringIO()
         with self.migration(insert), pytest.raises(CommandError, match=r"rolled back.*disk"):
             call_command("migrate", "sessions", verbosity=0, stderr=said)
-        assert "trying again" not in said.getvalue()
+        assert "it will be retried" not in said.getvalue()
         assert raw(RECORDED) == [(0,)]
         assert not Booking.objects.exists()
 

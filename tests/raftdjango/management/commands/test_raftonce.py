@@ -45,5 +45,5 @@ def test_without_a_majority_nothing_runs(tmp_path):
 
 @pytest.mark.parametrize("every", ["0m", "5", "daily", "1.5h"])
 def test_an_invalid_interval_is_rejected(every):
-    with pytest.raises(CommandError, match="not an interval"):
+    with pytest.raises(CommandError, match="not a valid interval"):
         raftonce("true", every=every)

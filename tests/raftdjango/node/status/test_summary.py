@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.admin.actions import offered
+from raftdjango.admin.actions import available_offers
 from raftdjango.node.problems import Kind
 from raftdjango.node.status.condition import LATE_S, ApplyDelay
 from raftdjango.node.status.summary import summarize
@@ -98,7 +98,7 @@ def test_a_steady_delay_gives_a_steady_state_at_any_load(writes_a_second, delay_
 
 
 def actions(status, local_problem=""):
-    found = offered(Overview("default", status, "n1", local_problem))
+    found = available_offers(Overview("default", status, "n1", local_problem))
     return {f"{action.verb} {action.node}".strip() for action in found} - {"backup"}
 
 

@@ -14,7 +14,7 @@ from unittest import mock
 import pytest
 from django.core.management import CommandError
 
-from raftdjango.admin.activity import context_of
+from raftdjango.admin.activity import context_from_activity
 from raftdjango.node.problems import Kind, Problems
 from raftdjango.node.status.summary import down_health
 from raftdjango.ops.errors import OperationAborted
@@ -64,7 +64,7 @@ def site_is(statuses: dict[str, Any]) -> Iterator[None]:
         for name, fake in {
             "admin.get_overview": lambda alias: Overview(alias, statuses[alias], "n1"),
             "admin.context.get_overview": lambda alias: Overview(alias, statuses[alias], "n1"),
-            "admin.context.activity_context": lambda alias: context_of(QUIET),
+            "admin.context.activity_context": lambda alias: context_from_activity(QUIET),
             "ops.health.overview.get_status": lambda alias, **_: statuses[alias],
             "ops.health.overview.node_client": mock.Mock(),
             "admin.context.read_audit_trail": lambda alias: [],
@@ -238,7 +238,13 @@ class PageTests(OperatorTestCase):
 
     def test_a_dead_machine_is_started_before_it_is_replaced(self) -> None:
         alarm = self.get(site(DOWN)).partition("raft-members")[0]
-        order = ["n3 is down.", "Start the raftnode on n3", "read its log", "<details>", "=replace"]
+        order = [
+            "n3 is down.",
+            "Start the raftnode on n3",
+            "check its log",
+            "<details>",
+            "=replace",
+        ]
         assert sorted(order, key=alarm.index) == order
 
     def test_a_machine_that_may_be_running_is_shown_as_not_responding(self) -> None:
@@ -318,7 +324,9 @@ class PageTests(OperatorTestCase):
         results = [Outcome("It copies."), OperationAborted("Not now.")]
         with mock.patch.object(Resync, "run_in_admin", side_effect=results):
             answer = self.click(site(), self.get(site()), "resync")
-        self.assertContains(answer, "Not now. In database files. It was done only in default.")
+        self.assertContains(
+            answer, "Not now. In database files. The action was completed only for default."
+        )
         assert self.logged.call_args.kwargs == {"has_failed": True}
 
     def test_a_confirmation_shows_the_first_problem_with_its_next_step(self) -> None:

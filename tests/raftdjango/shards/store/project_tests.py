@@ -259,8 +259,8 @@ class Commands(TransactionTestCase):
 
     def test_commands_say_what_they_leave_out(self) -> None:
         for command, advice in (
-            (["dumpdata"], "raftctl backup FOLDER --all"),
-            (["dumpdata", "shop.Order"], "each shard with --database"),
+            (["dumpdata"], "raftctl backup DIRECTORY --all"),
+            (["dumpdata", "shop.Order"], "each shard separately"),
             (["dumpdata", "--exclude=shop"], "raftfiles export"),
             (["showmigrations"], "migrate --plan"),
             (["sqlflush"], "--database shard_0"),
@@ -303,14 +303,14 @@ class Commands(TransactionTestCase):
 
     def test_after_a_flush_no_new_user_has_an_old_order(self) -> None:
         for named in ([], ["--database=default"]):
-            assert "The shards keep their rows" in run("flush", "--no-input", *named)[1]
+            assert "The shards still contain data" in run("flush", "--no-input", *named)[1]
             assert User.objects.create(username="new").pk > self.user.pk
             assert Tenant.objects.create().pk > self.tenants[-1].pk
         assert "uploaded files" in run("flush", "--no-input", "--database=files")[1]
         self.assertRaises(CommandError, run, "flush", "--all", "--database=default")
         with mock.patch("builtins.input", return_value="no"):
             assert "cancelled" in run("flush", "--all")[0]
-        assert "no key leads" in run("flush", "--no-input", "--database=shard_keys")[1]
+        assert "no shard key will point" in run("flush", "--no-input", "--database=shard_keys")[1]
         with mock.patch("builtins.input", return_value="yes") as question:
             run("flush", "--all")
         question.assert_called_once()

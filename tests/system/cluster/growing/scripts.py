@@ -21,7 +21,11 @@ from tests.support.project.models import Item
 def migrate(target: str, lease_ms: int = migration_lease.LEASE_MS) -> str:
     """Migrate, and return the output. With a short lease, the next one soon follows a killed one."""
     output = io.StringIO()
-    lease = {"LEASE_MS": lease_ms, "RENEW_S": lease_ms / 6000, "ANSWER_S": lease_ms / 6000}
+    lease = {
+        "LEASE_MS": lease_ms,
+        "RENEW_INTERVAL_S": lease_ms / 6000,
+        "RESULT_TIMEOUT_S": lease_ms / 6000,
+    }
     with (
         mock.patch.multiple(migration_lease, **lease),
         mock.patch.object(migration_progress, "QUIET_S", 0.5),

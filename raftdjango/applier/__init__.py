@@ -12,8 +12,9 @@ computes apply results independently and stores them in `raftdjango_outcome`, a 
 compare. During a rolling upgrade, two releases would store different bytes for the same entry, and
 the cluster would diverge. Each such text is marked with a comment.
 
-The text of an `EnvironmentFault` reaches an apply result only if all members agree to reject the
-entry. It is then part of the reason in the `Reject` entry, which every node reads from the log.
+The message of an `EnvironmentFault` appears in an apply result only if all members agree to reject
+the failing entry. The message is then included in the reason of the `Reject` entry, so every node
+reads the same text from the log.
 """
 
 from __future__ import annotations

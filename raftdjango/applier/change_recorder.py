@@ -49,7 +49,7 @@ class _SubscribedTable(NamedTuple):
     definition: TableDefinition | None
     """The table's definition, or None if the table does not exist or cannot have triggers."""
     shape: dict[str, tuple[str, ...]]
-    """The column names of the table and its existing ancestors, by table name."""
+    """The column names of the table and of each ancestor table that exists, by table name."""
 
 
 class ChangeRecorder:
@@ -65,18 +65,18 @@ class ChangeRecorder:
         self._connection = cursor.connection
         self._schema = schema
         self._generation = -1
-        """The schema cache generation for which the triggers were created.
+        """The value of `SchemaCache.generation` when the triggers were created.
 
         A rollback starts a new generation, which causes the triggers to be recreated.
         """
         self._has_created_triggers = False
         self._tables: dict[str, _SubscribedTable] = {}
         self._traces: dict[int, TraceTable] = {}
-        """The trace tables that are in use, by their number of key columns."""
+        """The trace tables in use, keyed by the number of primary key columns."""
         self._counts: Counter[str] = Counter()
         """Number of changes that the current entry has recorded for each table."""
         self._replace_targets: set[str] = set()
-        """The tables whose keys were all traced, because the entry may replace rows in them."""
+        """The tables in which the entry may replace rows. All of their keys have been traced."""
         self._reset_tables: set[str] = set()
 
     # -- write-sets -----------------------------------------------------------------------------
@@ -108,8 +108,8 @@ class ChangeRecorder:
         self._record_traced_changes()
         old_tables = self._tables
         pages: dict[int, str] = {}
-        # The triggers would interfere with ALTER, so they are dropped first. They must stay in
-        # place for DROP, which may cascade to other tables.
+        # Drop the triggers before an ALTER statement, because they would interfere with it. Keep
+        # the triggers for a DROP statement, which may cascade to other tables.
         if has_keyword(statement.sql, "ALTER"):
             self.drop_triggers()
             pages = self._tables_by_page()
@@ -193,9 +193,9 @@ class ChangeRecorder:
         if previous is not None and previous.covers(command.parents):
             return
         self._generation = -1
-        # The reader has missed changes: either to a newly added parent table, or all changes since
-        # its subscription expired. Watchers need no reset in the second case, because they detect
-        # the gap from the subscription's position.
+        # The reader has missed changes, either because a parent table was added or because the
+        # subscription had expired. In the latter case, watchers do not need a reset, because they
+        # detect the gap from the subscription's position.
         if previous is not None and (previous.until_ms or command.reader != WATCHERS):
             self._reset(entry, [fold_case(command.table)])
 
@@ -262,7 +262,7 @@ class ChangeRecorder:
         return {fold_case(table.name): table.column_names for table in tables}
 
     def _find_replicated_table(self, name: str) -> TableDefinition | None:
-        """Return a table's definition if its rows are replicated, and otherwise None.
+        """Return a table's definition, or None if the table's rows are not replicated.
 
         Only replicated rows are guaranteed to be identical on all nodes.
         """

@@ -61,7 +61,7 @@ class TraceTable:
         return self.insert(table, "1, 1, 0", "t", f"FROM main.{quote(table.name)} AS t")
 
     def insert_missing_keys(self, table: TableDefinition) -> str:
-        """Return an INSERT statement that traces a deletion for each traced key that is gone."""
+        """Return an INSERT statement that marks traced rows as deleted if they no longer exist."""
         key = ", ".join(f"{quote(name)} COLLATE BINARY" for name in table.key_names)
         return (
             f"INSERT INTO {self.name} SELECT NULL, {_name_literal(table)}, 1, 0, 1, * FROM ("
@@ -127,8 +127,8 @@ def _paths_to_ancestors(
 
 
 def _trigger(event: str, table: TableDefinition, body: str) -> str:
-    # Application processes omit some no-op updates from their write-sets. For consistency, no
-    # update that leaves the row unchanged is recorded.
+    # Application processes omit some no-op updates from their write-sets. For consistency, the
+    # triggers ignore all no-op updates.
     when = f"WHEN {_values_differ_sql(table.column_names)}" if event == "UPDATE" else ""
     return f"AFTER {event} ON main.{quote(table.name)} {when} BEGIN {body} END"
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 WAL_PAGES = 1000
 """Size of the write-ahead log, in pages, at which COMMIT runs a checkpoint (SQLite's default)."""
 LONG_MIGRATION_S = 0.5
-"""Duration above which a migration is checkpointed in the background, so writers resume sooner."""
+"""Migrations that take longer than this are checkpointed in the background to unblock writers."""
 
 
 class Checkpoints:
@@ -37,8 +37,8 @@ class Checkpoints:
         """Set whether COMMIT may run a checkpoint and truncate the write-ahead log.
 
         Both are always disabled while the background checkpoint is running. Truncating a log of
-        several gigabytes takes seconds, so it is then left to `truncate()` or to a later COMMIT
-        that restarts the log.
+        several gigabytes takes seconds. While truncation is disabled, it is deferred to
+        `truncate()` or to a later COMMIT that restarts the log.
         """
         allowed = allowed and not self._is_running
         if self._allowed_at_commit is not allowed:

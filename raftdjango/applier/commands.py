@@ -65,12 +65,12 @@ def _execute_cluster_command(cursor: sqlite3.Cursor, body: Body) -> None:
         case ChangeMember():
             _change_member(cursor, body)
         case Reject():
-            # A member that was declared lost may have applied the rejected entry, so it must never
-            # return to the cluster.
+            # A member that was declared lost must never rejoin the cluster, because its database
+            # may already contain the rejected entry's changes.
             for member in body.lost:
                 _change_member(cursor, ChangeMember(member, role=MemberRole.LEAVING))
         case _ if not isinstance(body, Barrier | HandOver | Compare):
-            # This text can reach an apply result through the reason of a `Reject` entry.
+            # This message may be included in the reason of a `Reject` entry.
             raise TypeError(f"{type(body).__name__} is no command.")
 
 

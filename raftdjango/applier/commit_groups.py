@@ -36,7 +36,7 @@ class CommitGroup(NamedTuple):
     is_exclusive: bool = False
     """Whether the group is a single entry that runs in its own transaction on every node."""
     foreign_keys_on: bool = False
-    """Whether SQLite's own foreign key checks are on, which replicated statements require."""
+    """Whether SQLite's own foreign key checks are enabled, as required for SQL statements."""
 
     def is_migration(self) -> bool:
         """Return whether the group is a write-set from `migrate`."""
@@ -65,7 +65,7 @@ def commit_groups(entries: Sequence[LogEntry]) -> Iterator[CommitGroup]:
         except (MalformedCommand, MemoryError) as error:
             if shared:
                 yield CommitGroup(shared)
-            # These texts can reach an apply result through the reason of a `Reject` entry.
+            # These messages may be included in the reason of a `Reject` entry.
             reason = str(error) or "Memory has run out."
             raise EnvironmentFault(f"Entry {entry.index} cannot be applied: {reason}") from error
         if command is None or not _needs_own_transaction(command.body):

@@ -1,8 +1,8 @@
-"""Finds the entry that caused a conflict, among the entries that this node applied recently.
+"""Searches this node's recently applied entries for the entry that caused a conflict.
 
 The winning entry is only used as a hint in the error message and is not part of the apply result.
-It cannot be found if it is too old or was applied before the node restarted. The cached entries are
-decoded only when a conflict occurs.
+The search fails if that entry is too old or was applied before the node restarted. The cached
+entries are decoded only when a conflict occurs.
 """
 
 from __future__ import annotations
@@ -53,8 +53,8 @@ class ConflictWinners:
         Return 0 if no such entry is cached.
         """
         if result.kind is not ApplyResultKind.CONFLICT or not result.key:
-            # The key in a constraint conflict identifies the losing transaction's own row, so it
-            # cannot be used to find the winner.
+            # The key in a constraint conflict identifies the losing transaction's own row, which
+            # does not help to find the winning entry.
             return 0
         for earlier_index, command in reversed(tuple(self._entries)):
             if earlier_index < index and _changes_row(command, result.table, result.key):

@@ -27,7 +27,7 @@ ROW_GONE = "gone"
 ROW_PRESENT = "present"
 ROW_COUNT_DIFFERS = "rows"
 ONE_BY_ONE = "one by one"
-"""Makes the application process execute a `ChangeWhere` locally and send the changed rows."""
+"""Tells the application process to execute a `ChangeWhere` locally and send the changed rows."""
 
 
 def conflict(table: str, message: str, key: Row = ()) -> Rejected:

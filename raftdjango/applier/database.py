@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 STATEMENTS_CACHED = 512
 OPEN_TIMEOUT_S = 30.0
-"""Timeout for a new connection to get access to the database file.
+"""Busy timeout that applies while a connection is being opened.
 
 The file is locked while the first connection after a crash recovers the write-ahead log, and while
 the last connection is closing.
@@ -68,7 +68,7 @@ def open_database(
     connection.execute("PRAGMA cache_size = -16384")
     # Reclaim the disk space that the write-ahead log used for a large entry.
     connection.execute(f"PRAGMA journal_size_limit = {WAL_KEPT_BYTES}")
-    # After this first read, no other connection can lock the file exclusively.
+    # Perform an initial read, which prevents other connections from locking the file exclusively.
     connection.execute("PRAGMA schema_version").fetchall()
     connection.execute(f"PRAGMA busy_timeout = {int(timeout_s * 1000)}")
     return connection
@@ -94,7 +94,7 @@ def open_snapshot(path: Path | str) -> sqlite3.Connection:
 def _begin_reading(connection: sqlite3.Connection) -> None:
     if not connection.in_transaction:
         connection.execute("BEGIN")
-    # BEGIN does not acquire a snapshot. The first read of the transaction does.
+    # SQLite acquires the snapshot at the transaction's first read, not at BEGIN.
     connection.execute("PRAGMA main.schema_version").fetchall()
 
 

@@ -42,7 +42,7 @@ COLUMNS_MAX = 500
 SQLite allows 2,000 by default, but it can be built with a lower limit.
 """
 _ALIAS = re.compile(r"c\d+", re.IGNORECASE)
-"""Matches the column aliases from `_select()`, which shadow same-named columns in ORDER BY."""
+"""Matches the aliases in `_select()`. In ORDER BY, an alias shadows a column of the same name."""
 
 
 def user_tables(connection: sqlite3.Connection, schema: str = "main") -> list[str]:
@@ -165,7 +165,7 @@ def _unordered_digest(connection: sqlite3.Connection, query: str) -> str:
 def _tables_with_rows(
     cursor: sqlite3.Cursor, lower_names: Iterable[str]
 ) -> dict[str, TableDefinition]:
-    """Return the definitions of the given tables that are not empty, by lowercase name.
+    """Return the definition of each given table that has rows, keyed by lowercase name.
 
     Each query checks many tables at once, because a test database can have hundreds of empty
     tables.

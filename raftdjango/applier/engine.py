@@ -96,7 +96,7 @@ class Applier:
         self._state = AppliedState()
         self._foreign_keys_on: bool | None = None
         self.current: tuple[int, Command | None] | None = None
-        """The index and command of the entry that is being applied or that stopped the applier.
+        """The index and command of the entry being applied, or of the entry that last failed.
 
         Any thread may read this attribute.
         """
@@ -111,7 +111,7 @@ class Applier:
         self.on_compare: Callable[[int], None] = lambda index: None
         """Called with the index of a `Compare` entry, before any later entry is applied."""
         self.on_restore: Callable[[int, Path], None] = lambda index, path: None
-        """Called with the index of a `Restore` entry and a database file as of that index."""
+        """Called with the index of a `Restore` entry and the path of the restored database file."""
         self.on_stale_index: Callable[[], None] = lambda: None
         """Called when the computed indexes had to be rebuilt in order to apply an entry."""
         self.unbuilt_indexes: dict[str, str] = {}
@@ -134,7 +134,7 @@ class Applier:
             self._delete_own_statistics()
 
     def _delete_own_statistics(self) -> None:
-        """Delete any statistics that `ANALYZE` collected for system tables in earlier releases."""
+        """Delete any `ANALYZE` statistics that earlier releases kept for raftdjango's tables."""
         try:
             self._lock.begin()
         except Locked:
@@ -146,7 +146,7 @@ class Applier:
         self._cursor.execute("PRAGMA writable_schema = RESET")  # This reloads the statistics.
 
     def rebuild_indexes(self, names: Collection[str] | None = None) -> list[str]:
-        """Rebuild the given indexes and return the names of the indexes that succeeded.
+        """Rebuild the given indexes and return the names of those rebuilt successfully.
 
         By default, rebuild all computed indexes. Call this before applying entries to a database
         that other software may have written to (see `sql/computed_indexes.py`). Raise
@@ -237,7 +237,7 @@ class Applier:
             raise environment_fault(error, self._state.applied_index) from error
 
     def _abandon_unused_transaction(self) -> None:
-        """Roll back a transaction that has not written anything, and keep the caches."""
+        """Roll back a transaction that has not written anything, without clearing the caches."""
         self._time_zone_errors.clear()
         if self._connection.in_transaction:  # SQLite rolls back automatically on some read errors.
             self._cursor.execute("ROLLBACK")
@@ -385,7 +385,8 @@ class Applier:
             return list(self._apply_group(group))
         self._file_check.check(self._state)
         machine.schema.refresh()
-        machine.recorder.drop_triggers()  # The triggers' tables may not exist in the file.
+        # Drop the change triggers, because the restored file might not contain their tables.
+        machine.recorder.drop_triggers()
         path = self.find_file(digest)
         if path is None:
             raise restoring.FileMissing(entry.index)
@@ -395,7 +396,7 @@ class Applier:
         ):
             applier = Applier(restored)
             applier.prepare()
-            # The file's computed indexes were built on another machine and may be stale here.
+            # The file's computed indexes were built on another machine and may be stale.
             applier._reindex(computed_indexes(restored))
             applied = list(applier._apply_group(group))
             self.on_restore(entry.index, path)

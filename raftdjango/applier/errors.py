@@ -71,7 +71,7 @@ class TransactionLost(EnvironmentFault):
     """
 
     def __init__(self, result: ApplyResult) -> None:
-        # This text can reach an apply result through the reason of a `Reject` entry.
+        # This message may be included in the reason of a `Reject` entry.
         super().__init__("An entry's SQL undid the whole transaction of its batch.")
         self.result = result
 
@@ -110,12 +110,12 @@ def is_deterministic(error: Exception, format_version: int) -> bool:
 
 
 def is_corrupt_full_text_index(error: Exception) -> bool:
-    """Return whether the error means that a row to be removed is missing from a full-text index."""
+    """Return whether the error indicates that a full-text index is out of sync with its table."""
     return getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_CORRUPT_VTAB
 
 
 def may_be_caused_by_entry(fault: BaseException) -> bool:
-    """Return whether a fault may be caused by the entry, rather than by the disk or the release.
+    """Return whether the entry may have caused a fault, as opposed to a disk or version problem.
 
     The nodes reject an entry automatically only for such faults.
     """
@@ -153,5 +153,5 @@ def environment_fault(error: Exception, applied_index: int) -> EnvironmentFault:
     """Return the `EnvironmentFault` that stops the applier because of `error`."""
     name = getattr(error, "sqlite_errorname", type(error).__name__)
     details = f"{error} ({name})" if str(error) else name
-    # This text can reach an apply result through the reason of a `Reject` entry.
+    # This message may be included in the reason of a `Reject` entry.
     return EnvironmentFault(f"The database failed after entry {applied_index}: {details}.")

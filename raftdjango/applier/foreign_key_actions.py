@@ -120,7 +120,7 @@ class ForeignKeyActions:
                 )
 
     def _children(self, reference: Reference, old: Row, action: str) -> list[tuple[TableSql, Row]]:
-        """Return the child rows that refer to `old`, or an empty list if `action` ignores them."""
+        """Return the child rows of `old` that the foreign key action `action` must change."""
         if action not in ROW_CHANGING_ACTIONS or (values := reference.values(old)) is None:
             return []
         child = self._table_sql.by_name(reference.foreign_key.child)

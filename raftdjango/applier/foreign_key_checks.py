@@ -1,4 +1,4 @@
-"""Checks foreign keys at the end of each entry by looking up the key values that it touched.
+"""Checks foreign keys after each entry by looking up the key values that the entry changed.
 
 SQLite checks deferred foreign keys at COMMIT, which covers all entries that share the transaction.
 An apply result must not depend on those other entries, so rows are applied with SQLite's checks
@@ -35,7 +35,7 @@ class ForeignKeyChecks:
         Insertion order matters, because the apply result reports the first violation.
         """
         self._violation_count = 0
-        """Number of values that remained after `drop_satisfied()` last checked them."""
+        """Number of violations found by the most recent check in `drop_satisfied()`."""
 
     def clear(self) -> None:
         """Discard all pending values."""
@@ -43,7 +43,7 @@ class ForeignKeyChecks:
         self._violation_count = 0
 
     def record_written(self, sql: TableSql, rows: Iterable[Row]) -> None:
-        """Record inserted or updated rows, so that their parents can be checked for existence."""
+        """Record inserted or updated rows, for a later check that their parent rows exist."""
         for reference in sql.outgoing:
             self._record(reference, rows)
 
@@ -57,25 +57,25 @@ class ForeignKeyChecks:
                 self._record(reference, (old,))
 
     def record_deleted(self, sql: TableSql, row: Row) -> None:
-        """Record a deleted row, so that it can be checked for remaining children."""
+        """Record a deleted row, for a later check that no child rows still refer to it."""
         for reference in sql.incoming:
             self._record(reference, (row,))
 
     def first_violation(self, cursor: sqlite3.Cursor) -> ResolvedForeignKey | None:
-        """Return the first foreign key that has a pending value with a child but no parent."""
+        """Return the first foreign key that is violated by a pending value, or None."""
         for foreign_key, pending_values in self.pending.items():
             if any(_is_violated(cursor, foreign_key, values) for values in pending_values):
                 return foreign_key
         return None
 
     def drop_satisfied(self, cursor: sqlite3.Cursor, values_max: int) -> None:
-        """Once many values are pending, discard the values that satisfy their foreign key.
+        """Discard pending values that satisfy their foreign key, if too many have accumulated.
 
         This is safe for row changes, because any later row change that violates the foreign key
         records the value again. It is not safe for statements, which record no values.
         """
-        # Violations can persist until the end of the entry. Raise the threshold by their number to
-        # avoid rechecking them after every operation.
+        # Violations can persist until the end of the entry. To avoid rechecking them after every
+        # operation, increase the threshold by twice the number of known violations.
         if sum(map(len, self.pending.values())) >= values_max + 2 * self._violation_count:
             for foreign_key, pending_values in self.pending.items():
                 self.pending[foreign_key] = {

@@ -1,4 +1,4 @@
-"""Allows another thread to stop the applier before an entry, so that all nodes can reject it."""
+"""Lets another thread pause the applier while the members decide whether to reject an entry."""
 
 from __future__ import annotations
 

@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from raftdjango.system_tables.changes import Changes
 
 KEYS_TAKEN = "keys"
-"""Conflict message for chosen keys that are taken. Apply results store it, so never change it."""
+"""Conflict message for keys already in use. It is stored in apply results and must not change."""
 
 
 class ValidatedReads:

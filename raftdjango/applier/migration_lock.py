@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 MIGRATION_LOCK = "migration"
 """The name of the lock's row in `raftdjango_lock`."""
 LOCK_LOST = "fence"
-"""Conflict message for a lost migration lock. Apply results store it, so never change it."""
+"""Conflict message for a lost migration lock. It is stored in apply results and must not change."""
 
 
 def execute(cursor: sqlite3.Cursor, command: MigrationLock, time_ms: int) -> ApplyResult:

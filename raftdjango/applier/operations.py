@@ -164,7 +164,7 @@ class OperationExecutor:
                 raise Rejected(_result_for_error(first, error)) from error
 
     def _trim_pending_checks(self, write_set: WriteSet, *, has_statements: bool) -> None:
-        """Limit the memory that a large write-set's pending foreign key checks use."""
+        """Limit the memory used by the pending foreign key checks of a large write-set."""
         if write_set.foreign_keys_off:
             self._checks.clear()
         elif not has_statements:
@@ -260,7 +260,7 @@ class OperationExecutor:
         self.changed_tables.add(sql.table.name)
 
     def _with_generated_columns(self, sql: TableSql, row: Row) -> Row:
-        """Return a newly written row, extended with the generated columns that foreign keys use."""
+        """Extend a newly written row with any generated columns used by foreign keys."""
         if not sql.generated:
             return row
         stored_row = self._cursor.execute(sql.select_by_key, sql.table.key_of(row)).fetchone()

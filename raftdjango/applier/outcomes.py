@@ -1,4 +1,4 @@
-"""Stores each proposal's apply result, so that a proposal logged twice is applied only once."""
+"""Stores each proposal's apply result, so that duplicate proposals are applied only once."""
 
 from __future__ import annotations
 

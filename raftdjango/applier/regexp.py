@@ -18,7 +18,7 @@ from contextlib import suppress
 from functools import lru_cache
 
 STEPS_MAX = 10**8
-"""Maximum number of steps for an in-process search. This many steps take less than a second."""
+"""Maximum number of steps for an in-process search. Such a search takes under a second."""
 _REPEATED_GROUP = re.compile(r"\)\s*[*+?{#]")
 _CHILD_SOURCE = """
 import marshal, os, re, signal, sys

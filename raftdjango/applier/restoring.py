@@ -58,7 +58,7 @@ def with_system_tables(
     after the restore. This step is idempotent, so it can be repeated after a crash.
     """
     with open_for_editing(path) as new:
-        # This may be the only remaining copy of the file, so it must survive a power failure.
+        # The file must survive a power failure, because it may be the only remaining copy.
         new.execute("PRAGMA synchronous = FULL")
         match_page_size(live, new)
         new.execute("BEGIN IMMEDIATE")

@@ -31,7 +31,7 @@ class ResolvedForeignKey:
     on_delete: str
     on_update: str
     error: str | None
-    """The error that SQLite would report if the parent table or key is missing, otherwise None."""
+    """SQLite's error message for a missing parent table or key, or None if both exist."""
     parent_exists_sql: str
     child_exists_sql: str
     child_where: str

@@ -43,7 +43,7 @@ ROW_BYTES_MAX = 64 * 1024
 
 
 class SmallBatch(NamedTuple):
-    """A batch that is fast to apply, provided that none of the rows it changes is large."""
+    """A batch that is fast to apply unless it changes a large existing row."""
 
     group: CommitGroup
     existing_rows: list[tuple[TableSql, Row]]
@@ -53,7 +53,7 @@ class SmallBatch(NamedTuple):
 def small_batch(
     entries: Sequence[LogEntry], schema: SchemaCache, table_sql: TableSqlCache
 ) -> SmallBatch | None:
-    """Return the batch if it needs only one COMMIT and writes few rows, and otherwise None."""
+    """Return a `SmallBatch`, or None if the entries need several COMMITs or may be slow."""
     existing_rows: list[tuple[TableSql, Row]] = []
     row_count = 0.0
     try:

@@ -1,4 +1,4 @@
-"""Acquires SQLite's write lock on the local file, which local application processes also use.
+"""Acquires SQLite's write lock, for which the applier competes with local application processes.
 
 This is not the cluster's write lock, which is implemented in `raftdjango/write_lock/`.
 """
@@ -39,7 +39,7 @@ class SqliteWriteLock:
             time.sleep(FAST_POLL_INTERVAL_S if waited_s < FAST_POLL_DURATION_S else POLL_INTERVAL_S)
 
     def try_begin(self) -> bool:
-        """Begin a transaction if the lock is free. Return whether the transaction was begun."""
+        """Begin a transaction if the lock is free. Return False if the lock is busy."""
         try:
             self._cursor.execute("BEGIN IMMEDIATE")
         except sqlite3.OperationalError as error:

@@ -226,8 +226,8 @@ class StateMachine:
             try:
                 result = self._executor.execute(write_set)
             except Rejected:
-                # If the write succeeded and only reading its returned values failed, the row stays
-                # in the table, so the change must still be recorded.
+                # The write itself may have succeeded, with the error occurring only when its result
+                # was read. The row then remains in the table, so the change must still be recorded.
                 self.recorder.finish()
                 raise
         self.recorder.finish()
@@ -241,8 +241,8 @@ class StateMachine:
 
     def _has_schema_conflict(self, write_set: WriteSet, *, has_statements: bool) -> bool:
         """Return whether the write-set depends on a schema version that is no longer current."""
-        # A single statement is valid for any schema version. A sequence of statements is not: for
-        # example, a table rebuild would drop any columns that were added in the meantime.
+        # A single statement is valid for any schema version. A sequence of statements may not be.
+        # For example, a table rebuild would drop any columns that were added in the meantime.
         if has_statements and len(write_set.operations) == 1 and write_set.reads is None:
             return False
         return write_set.schema_version != self.state.schema_version
@@ -278,7 +278,7 @@ class StateMachine:
                 result = self._executor.execute(write_set)
             if has_statements:
                 # The authorizer cannot prevent a table from being renamed to a reserved name,
-                # because SQLite does not pass it the new name.
+                # because SQLite does not pass the new name to the authorizer.
                 if reserved := reserved_names_in_use(self._connection):
                     # This text is stored in apply results. Rewording it would make nodes diverge.
                     raise operational_error(f"the name {reserved[0]} is reserved")

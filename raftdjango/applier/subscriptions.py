@@ -124,8 +124,8 @@ def prune(cursor: sqlite3.Cursor, entry: LogEntry) -> bool:
             (subscription.log_index for subscription in readers.values()), default=entry.index
         )
         _delete_changes(cursor, table, first_unsent_index, before_ms)
-    # Keep the row of an expired subscription, so that a task that subscribes again can be notified
-    # that it has missed changes.
+    # Keep the rows of expired subscriptions. If a task subscribes again, it can then be notified of
+    # the missed changes.
     expire_sql = f"UPDATE main.{SUBSCRIPTION} SET until_ms = 0 WHERE until_ms BETWEEN 1 AND ? - 1"
     return cursor.execute(expire_sql, (entry.time_ms,)).rowcount > 0
 

@@ -52,7 +52,7 @@ class BlindInsertSql(NamedTuple):
     returned_count: int
     """Number of leading columns in `returned` that are sent to the application process."""
     returns_row: bool
-    """Whether `returned` ends with the whole row, to check foreign keys that use default values."""
+    """Whether `returned` ends with the whole row, as needed to check foreign keys with defaults."""
 
 
 class TableSql:
@@ -72,7 +72,7 @@ class TableSql:
         self.has_regexp = schema.has_regexp(table.name)
         self.fold = schema.fold
         self.generated: tuple[str, ...] = ()
-        """The generated columns that foreign keys use. They come last in the rows of `select`."""
+        """The generated columns used by foreign keys. The `select` query returns them last."""
         self.outgoing, self.incoming = self._references(schema)
         self.has_foreign_keys = bool(self.outgoing or self.incoming)
         self.has_triggers = schema.has_triggers(table.name)
@@ -104,7 +104,7 @@ class TableSql:
         }
 
         def reference(foreign_key: ResolvedForeignKey, columns: tuple[str, ...]) -> Reference:
-            # The columns of an invalid foreign key may not exist. Any operation that uses the
+            # The columns of an invalid foreign key might not exist. Any operation that uses the
             # foreign key is rejected.
             if foreign_key.error:
                 return Reference(foreign_key, ())
@@ -132,11 +132,11 @@ class TableSql:
         return ", ".join(self._selected[position] for position in columns)
 
     def select_one(self, result_columns: str) -> str:
-        """Return a query that selects the given columns of one row. Its parameters are the key."""
+        """Return a query that selects the given columns of one row by primary key."""
         return f"SELECT {result_columns} FROM {self.name} WHERE {self._where}"
 
     def update(self, columns: tuple[int, ...]) -> str:
-        """Return an UPDATE of the given columns, with the new values and the key as parameters."""
+        """Return the SQL to update `columns`. Its parameters are the new values, then the key."""
         sql = self._updates.get(columns)
         if sql is None:
             changes = ", ".join(

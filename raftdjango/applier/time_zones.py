@@ -46,7 +46,7 @@ class TimeZoneErrors:
         """Raise `EnvironmentFault` if a time zone could not be read in the open transaction."""
         if self._errors:
             error = self._errors[0]
-            # This text can reach an apply result through the reason of a `Reject` entry.
+            # This message may be included in the reason of a `Reject` entry.
             raise EnvironmentFault(
                 "A time zone that the schema names cannot be read here: "
                 f"{error}. Is tzdata installed?"

@@ -1,9 +1,9 @@
 """Support for legacy write-sets whose auto-increment keys were chosen without a key lease.
 
-Such a write-set contains a marker: a `ValidatedRead` of the key allocator's table, whose key
-consists of the project's table name and the first chosen key. The applier accepts the write-set if
-neither that key nor any higher key has been leased or used. It does not compare the allocator's
-row, because a lease of lower keys is harmless.
+Such a write-set contains a marker: a `ValidatedRead` of the key allocator's table. The marker's key
+consists of the name of the project's table and the first chosen key. The applier accepts the
+write-set if neither that key nor any higher key has been leased or used. The allocator's row is not
+checked for changes, because a lease of lower keys is harmless.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def with_advice(message: str) -> str:
 
 
 def keys_chosen_by(operation: Operation) -> tuple[str, int] | None:
-    """Return the table name and first key if the operation is a chosen-keys marker, or None."""
+    """Return the table and first key of a chosen-keys marker, or None for other operations."""
     if not isinstance(operation, ValidatedRead) or operation.table != _TABLE or operation.before:
         return None
     table, first = operation.key

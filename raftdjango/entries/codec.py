@@ -258,7 +258,9 @@ def _decode_other(kind: str | None, message: pb.Command) -> Body:
     if kind == "key_lease":
         lease = message.key_lease
         if not (lease.table and 0 < lease.count <= INTEGER_MAX):
-            raise MalformedCommand("A key lease has no table name or an invalid key count.")
+            raise MalformedCommand(
+                "The table name or key count of a key lease is missing or invalid."
+            )
         return KeyLease(lease.table, lease.count)
     if kind == "stage":
         return _decode_stage(message.stage.first, message.stage.rows)
@@ -292,7 +294,9 @@ def _decode_stage(first: int, data: bytes) -> Stage:
 def _decode_subscribe(message: pb.Subscribe) -> Subscribe:
     sent = message.sent_index, message.sent_number
     if not message.table or max(sent) > INTEGER_MAX:
-        raise MalformedCommand("A subscription has no table name or an invalid change position.")
+        raise MalformedCommand(
+            "The table name or position of a subscription is missing or invalid."
+        )
     parents = tuple((parent.child, parent.link, parent.parent) for parent in message.parents)
     return Subscribe(message.table, message.reader, parents, sent)
 
@@ -317,12 +321,16 @@ def _decode_cluster_command(kind: str | None, message: pb.Command) -> Body:
         return Restore(message.restore.digest)
     if kind == "reject":
         return Reject(message.reject.index, message.reject.reason, tuple(message.reject.lost))
-    raise MalformedCommand("The command has no body that this release of raftdjango recognizes.")
+    raise MalformedCommand(
+        "The command's body is missing or is unknown to this release of raftdjango."
+    )
 
 
 def _decode_change_member(message: pb.ChangeMember) -> ChangeMember:
     if not message.node_id or message.role > max(MemberRole):
-        raise MalformedCommand("A membership change has no member id or an unknown role.")
+        raise MalformedCommand(
+            "The member id or role of a membership change is missing or invalid."
+        )
     return ChangeMember(message.node_id, message.url, message.incarnation, MemberRole(message.role))
 
 
@@ -447,7 +455,7 @@ def _decode_write_set_header(data: bytes) -> tuple[WriteSet, tuple[Table, ...]]:
 def _encode_plain_result(kind: ApplyResultKind, row_count: int) -> bytes:
     """Encode an apply result that has only a kind and a row count.
 
-    Almost all results either have this form or add a single returned row to it.
+    Almost all results have this form, sometimes with a single returned row in addition.
     """
     message = pb.ApplyResult(kind=int(kind), row_count=row_count)  # type: ignore[arg-type]
     return message.SerializeToString(deterministic=True)
@@ -455,7 +463,7 @@ def _encode_plain_result(kind: ApplyResultKind, row_count: int) -> bytes:
 
 _ROW_TAG = bytes([pb.ApplyResult.ROWS_FIELD_NUMBER << 3 | 2])
 _ONE_ROW_PREFIX = _encode_plain_result(ApplyResultKind.APPLIED, 1) + _ROW_TAG
-"""The prefix of the encoded result of a `create()`. A length byte and the row follow it."""
+"""The encoded result of `create()` consists of this prefix, a length byte and the returned row."""
 _ONE_BYTE_MAX = 127
 
 

@@ -28,12 +28,12 @@ STAGED_FORMAT_VERSION = 6
 """The format version that adds chunked inserts: `Stage`, `InsertStaged` and `Unstage`."""
 STAGED_COLUMNS_MAX = 64
 STAGED_BYTES_MAX = 512 * 1024 * 1024
-"""Maximum size of a `Stage` command. This limit ensures that SQLite can store each of its rows."""
+"""Maximum size of a `Stage` command. The limit ensures that SQLite can store every staged row."""
 
 EXACT_FORMAT_VERSION = 7
-"""The first format version in which the applier exactly matches SQLite's behavior in two cases.
+"""The format version from which the applier follows SQLite's behavior more exactly.
 
-The two cases are the case sensitivity of names, and triggers that ignore or replace rows.
+The change affects the case sensitivity of names, and triggers that ignore or replace rows.
 """
 
 REJECT_FORMAT_VERSION = 8
@@ -93,7 +93,7 @@ class Delete:
 
 @immutable
 class ValidatedRead:
-    """A row that must be unchanged because a legacy client read it with `select_for_update()`."""
+    """A row that a legacy client read with `select_for_update()`. Any change is a conflict."""
 
     table: Table
     key: Row
@@ -199,7 +199,7 @@ class Query:
     """A query that a legacy serializable transaction ran before writing to the queried tables."""
 
     sql: str
-    """A query with positional parameters that `is_repeatable()` accepts."""
+    """The SQL text, with positional parameters. It must be accepted by `is_repeatable()`."""
     parameters: Row
     columns: int
     """The number of columns in the result."""
@@ -230,19 +230,17 @@ class WriteSet:
     """The operations of one transaction, in execution order."""
 
     schema_version: int
-    """The index of the last entry in the transaction's snapshot that contained a `Statement`."""
+    """The index of the last entry with a `Statement`, as of the transaction's snapshot."""
     operations: Sequence[Operation]
     """The operations, as a tuple or, for a large write-set, as `PackedOperations`."""
     foreign_keys_off: bool = False
     """True if foreign keys were not enforced, as is the case in Django's schema editor."""
     expected_digest: bytes = b""
-    """A digest of all tables that the transaction wrote. It is set only in the tests' verify mode.
-    """
+    """A digest of all tables that the transaction wrote to. Only set by tests in verify mode."""
     reads: Reads | None = None
-    """The reads to validate, if any. Changed rows are always validated, regardless of this field.
-    """
+    """The reads to validate, if any. Changed rows are validated regardless of this field."""
     fence: bytes = b""
-    """If set, the write-set is applied only if this holder still holds the migration lock."""
+    """If set, the id that must hold the migration lock for the write-set to be applied."""
 
 
 @immutable
@@ -271,12 +269,12 @@ class KeyLease:
 
 @immutable
 class Barrier:
-    """A no-op command. A read waits for it to be applied to ensure that the node is up to date."""
+    """A no-op command. Reads wait until it is applied to ensure that the node is up to date."""
 
 
 @immutable
 class FormCluster:
-    """The first command of a new cluster, which records its identity and initial members."""
+    """The first command of a new cluster, which records the cluster's id and initial members."""
 
     cluster_id: bytes
     group: str
@@ -391,7 +389,7 @@ class Reject:
     reason: str
     """The message for the rejected entry's apply result."""
     lost: tuple[str, ...] = ()
-    """The members to remove, which made no promise because an operator declared them lost."""
+    """The members that an operator declared lost. They made no promise and will be removed."""
 
 
 @immutable
@@ -404,11 +402,10 @@ class Subscribe:
     parents: tuple[tuple[str, str, str], ...] = ()
     """The parent tables that this table extends, as in Django's multi-table inheritance.
 
-    Each item consists of a child table, its column that references the parent, and the parent
-    table.
+    Each item is a tuple of (child table, link column, parent table).
     """
     sent: tuple[int, int] = (0, 0)
-    """The first change that the reader still needs, as a log index and a number in that entry."""
+    """The first change that the reader still needs, as (log index, position within the entry)."""
 
 
 Body = (
@@ -446,10 +443,9 @@ class ApplyResultKind(IntEnum):
     APPLIED = 1
     CONFLICT = 2
     INTEGRITY_ERROR = 3
-    """An operation that was not checked beforehand, such as a blind write, violated a constraint.
-    """
+    """A constraint was violated by an operation not checked in advance, such as a blind write."""
     CONSTRAINT_CONFLICT = 4
-    """A constraint that held in the original transaction was violated when applying the entry."""
+    """A constraint was satisfied in the original transaction but failed in the applier."""
     EXPIRED = 5
     OPERATIONAL_ERROR = 6
     """A statement failed in the same way on every node."""
@@ -471,8 +467,8 @@ class ApplyResult:
     row_count: int = 0
     """The number of rows changed by the last blind write or statement.
 
-    When a legacy node responds to a key lease in advance, this field instead contains the number of
-    keys that are guaranteed, or 0 if all keys are guaranteed.
+    If a legacy node responds to a key lease request before applying it, this field instead contains
+    the number of guaranteed keys, or 0 if all keys are guaranteed.
     """
     rows: tuple[Row, ...] = ()
     """The values returned by blind inserts, with one row per insert, in order."""

@@ -22,7 +22,7 @@ class FeedEntry:
     apply_result: bytes = b""
     """The encoded apply result, or empty if the command is a duplicate or expired proposal."""
     rejection: str = ""
-    """The reason why the nodes rejected the entry, if any. Never execute a rejected command."""
+    """The reason for rejecting the entry, if any. A rejected command must never be executed."""
 
     @property
     def is_applied(self) -> bool:
@@ -32,7 +32,7 @@ class FeedEntry:
         return decode_apply_result(self.apply_result).kind is ApplyResultKind.APPLIED
 
     def has_same_effect(self, apply_result: bytes) -> bool:
-        """Return whether an encoded apply result from another database matches this entry's."""
+        """Return whether another database's encoded apply result is equivalent to this entry's."""
         return apply_result == self.apply_result or _effect(apply_result) == _effect(
             self.apply_result
         )

@@ -66,7 +66,7 @@ def pack_row_name(row: LockedRow) -> PackedRowName:
 
 
 def encode_locked_rows(rows: Iterable[LockedRow]) -> bytes:
-    """Encode rows as MessagePack, with one `[table, [], keys]` item per run of the same table."""
+    """Encode rows as MessagePack, grouping consecutive rows of a table as `[table, [], keys]`."""
     groups = groupby(map(pack_row_name, rows), key=itemgetter(0))
     packed: bytes = msgpack.packb([[table, [], [key for _, key in run]] for table, run in groups])
     return packed
@@ -90,7 +90,7 @@ def decode_locked_rows(data: bytes) -> list[PackedRowName]:
 def is_write(command: bytes) -> bool:
     """Return whether a command must wait while another transaction holds the write lock.
 
-    This is the case for commands that change the project's rows or lease keys.
+    This applies to key leases and to commands that change the project's rows.
     """
     body = body_field(command)
     return body is None or body in _WRITE_FIELDS

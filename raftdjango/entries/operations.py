@@ -57,10 +57,10 @@ RUN_LENGTH_MIN = 500
 """Minimum number of operations to encode as a run.
 
 A run is a sequence of consecutive operations of the same kind on the same table and columns.
-Encoding it as a single message takes a third of the time.
+Encoding a run as a single message is three times as fast as encoding each operation separately.
 """
 _HEADER_FIELDS = ("columns", "returning", "returning_names", "expected_rows", "without_key")
-"""The fields of a `BlindInsert` and its protobuf message that are shared by a model's inserts."""
+"""The `BlindInsert` fields common to all inserts of a model. The protobuf names are the same."""
 _get_header_fields = attrgetter(*_HEADER_FIELDS)
 NOW_LENGTH = len("2026-01-01 00:00:00.000")
 
@@ -273,7 +273,7 @@ def _encode_blind_insert(operation: BlindInsert, message: pb.Operation) -> None:
 
 @lru_cache(maxsize=1024)
 def _encode_blind_insert_header(*values: Any) -> bytes:
-    """Encode the `_HEADER_FIELDS` of a blind insert. A model's inserts share the cached result."""
+    """Encode the `_HEADER_FIELDS` of a blind insert. The result is cached for each model."""
     fields = dict(zip(_HEADER_FIELDS, values, strict=True))
     return pb.Operation(kind=BLIND_INSERT, **fields).SerializeToString()
 
@@ -410,7 +410,9 @@ def _decode_read(message: pb.Operation, table: Table) -> ValidatedRead:
 def _decode_statement(message: pb.Operation) -> Statement:
     pins = Pins(message.pins.random_seed, message.pins.now)
     if not message.sql or len(pins.now) != NOW_LENGTH:
-        raise MalformedCommand("A statement is missing its SQL or a valid timestamp.")
+        raise MalformedCommand(
+            "A statement is missing its SQL text or does not have a valid timestamp."
+        )
     return Statement(message.sql, unpack_row(message.parameters, PARAMETERS_MAX), pins)
 
 
@@ -450,8 +452,8 @@ def _decode_change_where(message: pb.Operation, table: Table) -> ChangeWhere:
     columns = _decode_positions(message.columns, table)
     if message.sql.startswith("SET ") is not bool(columns):
         raise MalformedCommand(
-            f"A conditional change to table {table.name!r} has SQL that does not match its "
-            "column list."
+            f"The SQL of a conditional update or delete on table {table.name!r} does not match "
+            "the operation's column list."
         )
     parameters = unpack_row(message.parameters, PARAMETERS_MAX)
     return ChangeWhere(table, columns, message.sql, parameters, _decode_expected_rows(message))

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 OBJECTS_MAX = 100_000
 """Maximum number of operations to keep as Python objects. Larger write-sets stay encoded."""
 PART_BYTES = 64 * 1024
-"""Target size of a part. Each part ends with the first operation that reaches this size."""
+"""Target size of a part. A part is closed as soon as it reaches this size."""
 # Commands use only these two protobuf wire types.
 _VARINT = 0
 _BYTES = 2
@@ -70,7 +70,7 @@ class PackedOperations(Sequence[Operation]):
 
 
 def has_operation(write_set: WriteSet, kind: type) -> bool:
-    """Return whether a write-set contains an operation of this class, without decoding it."""
+    """Return whether a write-set contains an operation of type `kind`, without decoding any."""
     all_operations = write_set.operations
     if type(all_operations) is PackedOperations:
         return kind in all_operations.kinds

@@ -136,7 +136,7 @@ def row_digest(row: Sequence[Value]) -> bytes:
 
 
 def rows_digest(rows: Iterable[Row]) -> bytes:
-    """Return a 16-byte digest of a query result that is independent of the order of its rows."""
+    """Return a 16-byte digest of a query result. The order of the rows does not matter."""
     digest = blake2b(digest_size=DIGEST_BYTES)
     for row in sorted(map(pack_row, rows)):
         digest.update(row)

@@ -166,7 +166,7 @@ class RowExpression:
     is_parameter: bool
     """Whether the expression consists of a single parameter."""
     may_convert: bool
-    """Whether arithmetic or a comparison of columns may convert between text and numbers."""
+    """Whether arithmetic or a column comparison may cause a conversion between text and numbers."""
     has_arithmetic: bool
     """Whether the expression contains `+`, `-` or `*`."""
 
@@ -330,7 +330,7 @@ def _is_allowed_name(name: str) -> bool:
 class _Grammar:
     """Checks that each token of a query appears in a position where it is allowed.
 
-    Arithmetic is not allowed in the queries of legacy entries, because their format predates it.
+    Queries in legacy entries must not use arithmetic, which was added to the allowlist later.
     """
 
     def __init__(self, tokens: list[Token], *, allows_arithmetic: bool) -> None:

@@ -1,7 +1,7 @@
 """Checks a database file for corruption with SQLite's integrity check.
 
-Only findings that a storage fault could have caused count as corruption. A finding that follows
-from the data itself would occur on every node and take the whole cluster out of service at once.
+A finding counts as corruption only if a storage fault could have caused it. A problem with the data
+itself would be found on every node, and reporting it would take the whole cluster out of service.
 Constraint violations and stale indexes (see `computed_indexes.py`) are therefore not corruption.
 
 The same check is used for backups and for files that are restored or adopted, so a backup that

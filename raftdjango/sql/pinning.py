@@ -55,8 +55,7 @@ TIME_AND_RANDOM_FUNCTIONS = frozenset(
 )
 """SQL functions that may read the clock or generate random numbers.
 
-The applier allows this only in a statement with pinned values, and never while it is applying row
-changes.
+The applier allows such calls only in statements with pinned values, never in row changes.
 """
 PINNED_FUNCTIONS = TIME_AND_RANDOM_FUNCTIONS | _CURRENT.keys()
 
@@ -92,7 +91,7 @@ _FORBIDDEN_TABLES = {
 
 
 class PinnedValues(Protocol):
-    """The random seed and timestamp that a log entry stores for a statement. See `entries.Pins`."""
+    """The random seed and timestamp stored in the log for a statement. See `entries.Pins`."""
 
     @property
     def random_seed(self) -> bytes: ...
@@ -305,7 +304,7 @@ def nondeterminism_reason(sql: str, *, in_time_zone: bool = False) -> str | None
 
 
 def _function_name(token: Token) -> str:
-    """Return the lowercased name in a token that precedes "(", or "" if it is not an identifier."""
+    """Return a token's lowercased function name, or "" if the token is not an identifier."""
     return token.unquoted.lower() if token.is_identifier else ""
 
 

@@ -88,7 +88,7 @@ class TableDefinition:
     sql: str
     all_columns: tuple[Column, ...]
     columns: tuple[Column, ...]
-    """The writable columns, which excludes generated columns."""
+    """The writable columns, that is, all columns except generated columns."""
     key: tuple[int, ...]
     """The positions of the primary key columns in `columns`. Empty if no key is declared."""
 
@@ -116,7 +116,7 @@ class TableDefinition:
 
     @property
     def has_autoincrement(self) -> bool:
-        """Whether AUTOINCREMENT is used, so that the highest key is kept in `sqlite_sequence`."""
+        """Whether the table uses AUTOINCREMENT, which tracks keys in `sqlite_sequence`."""
         return has_keyword(self.sql, "AUTOINCREMENT")
 
     @property

@@ -130,7 +130,7 @@ def functions_and_collations(sql: str) -> Iterator[tuple[Token, bool]]:
 
 @lru_cache(maxsize=1024)
 def has_keyword(sql: str, keyword: str) -> bool:
-    """Return whether `sql` contains `keyword`, given in uppercase, outside quotes and comments.
+    """Return whether `sql` contains `keyword` (pass it in uppercase) outside quotes and comments.
 
     The applier uses this function to inspect table definitions, so its result must not change
     between releases. It therefore preserves two deviations from SQLite's rules: a non-ASCII symbol

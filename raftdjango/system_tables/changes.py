@@ -30,7 +30,7 @@ class Changes:
         self._pending: dict[str, int] = {}
 
     def record(self, names: Iterable[str], index: int) -> None:
-        """Record that the entry at `index` changed these tables. Call `store()` to persist this."""
+        """Record that the entry at `index` changed these tables. `store()` saves the record."""
         for name in names:
             self._pending[fold_case(name)] = index
 

@@ -42,7 +42,7 @@ class Action(IntEnum):
 
 
 class Position(NamedTuple):
-    """The position of a change in the sequence of changes to its table."""
+    """The position of a change in a table's change history."""
 
     log_index: int
     number: int = 0

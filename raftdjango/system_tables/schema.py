@@ -147,8 +147,8 @@ def read_state(
     if table_format < TABLES_FORMAT:
         raise EnvironmentFault(
             f"The database's {PREFIX}* tables use format {table_format}, which predates the first "
-            f"release of raftdjango. This release supports only format {TABLES_FORMAT}. Export "
-            "the data with dumpdata using the old version, and load it into a new database."
+            f"release of raftdjango. This release supports only format {TABLES_FORMAT}. Run "
+            "dumpdata with the old version to export the data, and load it into a new database."
         )
     if table_format != TABLES_FORMAT:
         raise EnvironmentFault(
@@ -195,5 +195,5 @@ def project_tables_and_views(connection: sqlite3.Connection) -> list[str]:
 
 
 def is_project_name(name: str) -> bool:
-    """Return whether a name is outside the prefixes reserved for SQLite and the system tables."""
+    """Return True unless a name starts with a prefix reserved for SQLite or the system tables."""
     return not fold_case(name).startswith(("sqlite_", PREFIX))

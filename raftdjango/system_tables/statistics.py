@@ -42,7 +42,7 @@ _IS_OWN_TABLE = f"tbl IN ({', '.join('?' * len(OWN_TABLES))})"
 
 
 def analyzes_own_table(action: int, table: str | None) -> bool:
-    """Return whether an authorizer call is for running `ANALYZE` on one of raftdjango's tables."""
+    """Return whether the action being authorized is `ANALYZE` on one of raftdjango's tables."""
     return action == sqlite3.SQLITE_ANALYZE and fold_case(table or "") in OWN_TABLES
 
 

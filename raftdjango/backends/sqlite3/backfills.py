@@ -80,9 +80,9 @@ def _table_qualifies(local: LocalTransaction, change: _Change) -> bool:
 def _uses_overridden_functions(local: LocalTransaction, change: _Change) -> bool:
     """Return whether a function or collation may behave differently here than in the applier."""
     connection = local.connection
-    if connection.overrides(change.functions_and_collations | _COLLATIONS):
+    if connection.overrides(change.calls | _COLLATIONS):
         return True
-    return "like" in change.functions_and_collations and connection.is_customized
+    return "like" in change.calls and connection.is_customized
 
 
 @lru_cache(maxsize=256)

@@ -158,7 +158,7 @@ def test_a_field_of_a_newer_version_is_refused_and_not_skipped(large, monkeypatc
 
 
 def test_a_body_of_a_newer_version_is_refused():
-    with pytest.raises(MalformedCommand, match="no body that this release"):
+    with pytest.raises(MalformedCommand, match="body is missing or is unknown"):
         decode_command(pb.Command(proposal_id=b"1").SerializeToString())
 
 
